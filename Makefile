@@ -8,6 +8,9 @@ BIN := $(VENV)/$(if $(filter Windows_NT,$(OS)),Scripts,bin)
 READY := $(VENV)/ready
 LOWEST := $(VENV)/lowest
 
+# Without byte code, every process that a test starts would compile mqlite again.
+unexport PYTHONDONTWRITEBYTECODE
+
 .DEFAULT_GOAL := help
 .PHONY: help serve test test-libsql test-lowest check format bench fuzz chaos docs dist clean
 
