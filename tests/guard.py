@@ -29,6 +29,7 @@ from typing import Any
 import pytest
 
 import guarding
+import scratch
 from guarding import processes, reports
 
 _late: list[str] = []
@@ -36,7 +37,7 @@ _late: list[str] = []
 
 
 def pytest_configure() -> None:
-    reports.begin()
+    reports.begin(scratch.folder())
     guarding.start()
     processes.guard_children()
 

@@ -17,10 +17,10 @@ _LONGEST_LOOK: Final = 256 * 1024
 _read = 0
 
 
-def begin() -> None:
+def begin(folder: os.PathLike[str]) -> None:
     """Keep reports in a new file, for this process and those that it starts."""
     global _read
-    file, os.environ[VARIABLE] = tempfile.mkstemp(prefix="guard-")
+    file, os.environ[VARIABLE] = tempfile.mkstemp(prefix="guard-", dir=folder)
     os.close(file)
     _read = 0
 

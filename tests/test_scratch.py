@@ -1,0 +1,35 @@
+"""The suite leaves neither a server nor its files behind."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+
+from patience import eventually
+
+_KILLED = """
+import os, signal, postgres
+postgres.restart()
+with postgres.frozen():
+    print((postgres.folder() / "postmaster.pid").read_text(), flush=True)
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def test_a_killed_run_takes_its_server_along_even_restarted_and_frozen() -> None:
+    run = subprocess.run(
+        [sys.executable, "-c", _KILLED], cwd=Path(__file__).parent, capture_output=True, check=False
+    )
+    assert run.stdout, run.stderr
+    pid, data = run.stdout.decode().splitlines()[:2]
+    eventually(lambda: _has_ended(int(pid)) and not Path(data).parent.exists())
+
+
+def _has_ended(pid: int) -> bool:
+    try:
+        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
