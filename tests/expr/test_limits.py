@@ -192,3 +192,38 @@ def test_filters_are_limited_in_nodes() -> None:
 def test_there_is_no_way_to_python(source: str) -> None:
     with pytest.raises(ExprError):
         run(source)
+
+
+@pytest.mark.parametrize(
+    ("function", "start", "digit"), [("int", "", "0"), ("float", "", "1"), ("float", "0x", "1")]
+)
+def test_what_is_almost_a_number_is_refused_without_backtracking(
+    function: str, start: str, digit: str
+) -> None:
+    """In quadratic time this takes hours, and holds the interpreter's lock."""
+    sample = FilterInput(body=f"{start}{digit * 1_000_000}x".encode())
+    with pytest.raises(ExprRuntimeError, match="invalid operation"):
+        compile_filter(f"{function}(body_text) > 1").matches(sample)
+
+
+def test_searching_backwards_and_trimming_take_linear_time() -> None:
+    half = "a" * 1_000_000
+    search = FilterInput(subject=half * 4, reply_to=f"{half}b{half}")
+    assert compile_filter("lastIndexOf(subject, reply_to) == -1").matches(search)
+    trim = FilterInput(subject="A" * 500_000, reply_to="Ł" * 1_000_000 + "A")
+    assert compile_filter('trim(subject, reply_to) == ""').matches(trim)
+
+
+def test_a_body_that_is_over_budget_does_not_look_empty_to_the_next_filter() -> None:
+    sample = FilterInput(body=b'{"private": true, "a": ' + b"[" * 200_000)
+    public, budget = compile_filter("body_json.private != true"), Budget(100)
+    for _ in range(2):
+        with pytest.raises(ExprRuntimeError, match="work budget exceeded"):
+            public.matches(sample, budget)
+
+
+def test_long_arguments_are_searched_for_and_trimmed_like_short_ones() -> None:
+    part = "ab" * 50
+    sample = FilterInput(subject=f"{part}é{part}x{part[:3]}", reply_to=part)
+    assert compile_filter("lastIndexOf(subject, reply_to) == 102").matches(sample)
+    assert compile_filter('trim(subject, reply_to) == "é" + reply_to + "x"').matches(sample)

@@ -111,3 +111,22 @@ def test_a_body_that_nests_too_deep_to_be_read_fast_costs_work() -> None:
     assert mentions.matches(FilterInput(body=body), Budget())
     with pytest.raises(ExprRuntimeError, match="work budget exceeded"):
         mentions.matches(FilterInput(body=body), Budget(work=10_000))
+
+
+@pytest.mark.parametrize(
+    ("source", "text"),
+    [
+        ("float(subject) > 1", "\N{LATIN SMALL LETTER DOTLESS I}nf"),
+        ("date(subject) > enqueued_at", "02 Jan 06 15:04 GMT+" + "1" * 5000),
+        ("timezone(subject) != nil", "a/" * 2000 + "b"),
+    ],
+    ids=["float", "date", "timezone"],
+)
+def test_text_that_python_chokes_on_is_an_error_of_the_language(source: str, text: str) -> None:
+    with pytest.raises(ExprRuntimeError):
+        compile_filter(source).matches(FilterInput(subject=text))
+
+
+def test_a_layout_may_hold_any_byte() -> None:
+    appended = compile_filter('enqueued_at.AppendFormat(b"", body_text)[0] == 255')
+    assert appended.matches(FilterInput(body=b"\xff"))

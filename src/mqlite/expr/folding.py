@@ -24,11 +24,7 @@ def folded(source: str, node: Node) -> Node | None:
             return _logic(op in ("and", "&&"), left, right)
         case Binary("==", Folded(a), Folded(b)):  # arrays: there are no others at this point
             return Literal(equal(Budget(), a, b))
-        case Binary("==", Literal(a), Literal(b)) if type(a) is type(b) and type(a) in (
-            int,
-            str,
-            bool,
-        ):
+        case Binary("==", Literal(a), Literal(b)) if type(a) is type(b) in (int, str, bool):
             return Literal(a == b)
         case Binary("+", Literal(a), Literal(b)) if type(a) is type(b) is str:
             return Literal(add(Budget(), a, b))

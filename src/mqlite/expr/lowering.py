@@ -70,7 +70,7 @@ _MAPPING_LOOPS = {
 }
 
 
-# Arguments that the checker never saw, see `Builtin.takes`.
+# Arguments that the checker never saw, see `BuiltinFunction.takes`.
 _TOO_FEW = "runtime error: index out of range"
 
 _NAMED_POINTERS = {"index": loops.INDEX, "acc": loops.ACCUMULATOR}

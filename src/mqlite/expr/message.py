@@ -79,11 +79,12 @@ class FilterInput:
         """
         found = self._projected[reads]
         if found is None:
-            found = self._projected[reads] = self._without_body()
+            found = self._without_body()
             if reads & READS_TEXT:
                 found["body_text"] = from_bytes(self.body)
             if reads & READS_JSON:
                 found["body_json"] = self._decoded(budget or Budget())
+            self._projected[reads] = found  # only when whole: decoding may run out of budget
         return found
 
     def _without_body(self) -> dict[str, Value]:

@@ -14,7 +14,6 @@ from .budget import Budget
 from .errors import EvaluationError
 from .gotime.clock import Duration, Time
 from .text import is_broken, same_domain, to_bytes
-from .textform import text_of
 from .values import (
     AnyMap,
     Ints,
@@ -256,7 +255,7 @@ def descending(order: Value, problem: str) -> bool:
             f"interface conversion: interface {{}} is {go_name(order)}, not string"
         )
     if order not in ("asc", "desc"):
-        raise EvaluationError(problem.format(text_of(Budget(), order)))
+        raise EvaluationError(problem.format(order))
     return bool(order == "desc")
 
 

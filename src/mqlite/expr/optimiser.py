@@ -102,10 +102,8 @@ def _in_range_becomes_comparison(node: Node) -> Node | None:
 def _map_joins_filter(node: Node) -> Node | None:
     """`map(filter(xs, p), e)` is one loop, unless e wants to know positions."""
     match node:
-        case Builtin("map", [Builtin("filter", given, None), Predicate(body)]) if not _uses_index(
-            body
-        ):
-            return Builtin("filter", given, then_map=body)
+        case Builtin("map", [Builtin("filter", given, None), Predicate(body)]):
+            return None if _uses_index(body) else Builtin("filter", given, then_map=body)
     return None
 
 
@@ -147,10 +145,8 @@ def _len_of_filter_becomes_count(node: Node) -> Node | None:
 def _count_becomes_any(node: Node) -> Node | None:
     """`count(xs, p) > 0` and `>= 1`."""
     match node:
-        case Binary(op, Builtin("count", [_, _] as given), Literal(limit)) if type(
-            limit
-        ) is int and (op, limit) in ((">", 0), (">=", 1)):
-            return Builtin("any", given)
+        case Binary(op, Builtin("count", [_, _] as given), Literal(limit)) if type(limit) is int:
+            return Builtin("any", given) if (op, limit) in ((">", 0), (">=", 1)) else None
     return None
 
 
@@ -201,7 +197,7 @@ def _sum_of_range_is_computed(node: Node) -> Node | None:
             product = wrap(count * wrap(first + last))
             total = -(-product // 2) if product < 0 else product // 2
             result = _sum_of(name, given, total, count)
-            return None if result is None else Literal(result, type=INT)
+            return None if result is None else Literal(wrap(result), type=INT)
     return None
 
 
@@ -211,24 +207,17 @@ def _sum_of(name: str, given: Sequence[Node], total: int, count: int) -> int | N
         case ("sum", []) | ("sum", [Predicate(Pointer(""))]):
             return total
         case "sum", [Predicate(Binary(op, Pointer(""), Literal(k)))] if type(k) is int:
-            others = wrap(count * k)
-            return {"*": wrap(total * k), "+": wrap(total + others), "-": wrap(total - others)}.get(
-                op
-            )
+            return {"*": total * k, "+": total + count * k, "-": total - count * k}.get(op)
         case "sum", [Predicate(Binary(op, Literal(k), Pointer("")))] if type(k) is int:
-            others = wrap(count * k)
-            return {"*": wrap(total * k), "+": wrap(total + others), "-": wrap(others - total)}.get(
-                op
-            )
-        case "reduce", [Predicate(Binary("+", Pointer(one), Pointer(other))), *start] if {
-            one,
-            other,
-        } == {"", "acc"}:
+            return {"*": total * k, "+": total + count * k, "-": count * k - total}.get(op)
+        case "reduce", [Predicate(Binary("+", Pointer(one), Pointer(other))), *start]:
+            if {one, other} != {"", "acc"}:
+                return None
             match start:
                 case []:
                     return total
                 case [Literal(k)] if type(k) is int:
-                    return wrap(k + total)
+                    return k + total
     return None
 
 

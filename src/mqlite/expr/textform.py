@@ -12,8 +12,7 @@ from typing import NamedTuple
 from .budget import Budget
 from .errors import EvaluationError
 from .gotime.clock import Duration, Month, Time, TimeZone, Weekday
-from .gotime.layout import RFC3339_NANO, format_time
-from .gotime.methods import find_method
+from .gotime.layout import RFC3339_NANO, STRING_LAYOUT, format_time
 from .text import to_bytes
 from .values import AnyMap, Environment, FunctionValue, Value, go_name, is_array, is_map, is_nil
 
@@ -112,8 +111,7 @@ def _plain(value: Value) -> str:
     if isinstance(value, FunctionValue):
         return go_name(value)
     if isinstance(value, Time):
-        method = find_method(value, "String")
-        return "" if method is None else str(method.call(value))
+        return format_time(value, STRING_LAYOUT)
     return str(value)
 
 

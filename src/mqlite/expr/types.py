@@ -103,11 +103,6 @@ def array_of(element: Type) -> Type:
     return Type(ARRAY.name, "array", element=element)
 
 
-def struct_type(name: str) -> Type:
-    """The type of a whole environment."""
-    return Type(name, "struct")
-
-
 def function_type(signature: Signature, receiver: Type | None = None) -> Type:
     """The type of a function, or of a method named without a call."""
     taken = (() if receiver is None else (receiver,)) + signature.parameters
@@ -383,4 +378,4 @@ class Env:
     @property
     def type(self) -> Type:
         """The type of `$env`."""
-        return struct_type(self.type_name)
+        return Type(self.type_name, "struct")

@@ -34,11 +34,13 @@ from mqlite.expr.values import (
 
 from .registry import builtin, judged, signature, takes_one
 
-_INTEGER = re.compile(r"([+-]?)(?=[0-9])0*([0-9]*)")
+# Possessive: messages choose the text, and no budget can end a match that backtracks.
+_INTEGER = re.compile(r"([+-]?)(?=[0-9])0*+([0-9]*+)")
+_DIGITS = r"[0-9]++(?:_[0-9]++)*"
+_DECIMAL = re.compile(rf"[+-]?(?:{_DIGITS}(?:\.(?:{_DIGITS})?)?|\.{_DIGITS})(?:[eE][+-]?[0-9]++)?")
+_HEXADECIMAL = re.compile(r"([+-]?)0[xX]_?([0-9a-fA-F_]*+)\.?([0-9a-fA-F_]*+)[pP]([+-]?[0-9]++)")
+_NAMED_FLOAT = re.compile(r"[+-]?(?:inf|infinity)|nan", re.IGNORECASE | re.ASCII)
 _BASE64 = re.compile(r"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?")
-_DECIMAL = re.compile(r"[+-]?(?:[0-9]+(?:_[0-9]+)*\.?(?:[0-9]+(?:_[0-9]+)*)?|\.[0-9]+(?:_[0-9]+)*)(?:[eE][+-]?[0-9]+)?")  # fmt: skip
-_HEXADECIMAL = re.compile(r"([+-]?)0[xX]_?([0-9a-fA-F_]*)\.?([0-9a-fA-F_]*)[pP]([+-]?[0-9]+)")
-_NAMED_FLOAT = re.compile(r"[+-]?(?:inf|infinity)|nan", re.IGNORECASE)
 
 # Few characters of JSON may make a value.
 _JSON_READ_PER_VISIT = 4

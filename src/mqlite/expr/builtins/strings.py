@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from itertools import dropwhile
+from typing import Any, AnyStr
 
 from mqlite.expr.arithmetic import to_int
 from mqlite.expr.budget import MEMORY_BUDGET, Budget
@@ -24,6 +25,9 @@ from .registry import builtin, signature
 _ONE = signature(STRING, gives=STRING)
 _TWO = signature(STRING, STRING, gives=STRING)
 
+_SHORT = 64
+"""`strip` and `rfind` can take the product of both lengths in time: they get no longer argument."""
+
 # Greek letters with an iota below: their capital is one character, but not to `str.upper`.
 _IOTA_CAPITALS = {
     **{code: code + 8 for start in (0x1F80, 0x1F90, 0x1FA0) for code in range(start, start + 8)},
@@ -36,7 +40,12 @@ def trim(budget: Budget, text: Value, chars: Value = WHITE_SPACE) -> str:
     """The text without white space, or without the given characters, at its ends."""
     text, chars = need_string(text), need_string(chars)
     budget.build(len(text))
-    return str(text.strip(chars))
+    if len(chars) <= _SHORT:
+        return str(text.strip(chars))
+    budget.build(len(chars))
+    unwanted = set(chars).__contains__
+    rest = "".join(dropwhile(unwanted, text))
+    return "".join(dropwhile(unwanted, reversed(rest)))[::-1]
 
 
 def _without_end(name: str, remove: Callable[[Any, Any], str | bytes]) -> None:
@@ -195,8 +204,15 @@ def last_index_of(budget: Budget, text: Value, part: Value) -> int:
 def _position(budget: Budget, text: str, part: str, *, last: bool) -> int:
     budget.read(text)
     whole, wanted = same_domain(text, part)
-    at = whole.rfind(wanted) if last else whole.find(wanted)
+    at = _find_last(whole, wanted) if last else whole.find(wanted)
     return byte_offset(text, at) if isinstance(whole, str) and at > 0 else at
+
+
+def _find_last(text: AnyStr, part: AnyStr) -> int:
+    if len(part) <= _SHORT:
+        return text.rfind(part)
+    from_end = text[::-1].find(part[::-1])
+    return -1 if from_end < 0 else len(text) - len(part) - from_end
 
 
 def _has_end(name: str, has: Callable[[Any, Any], bool]) -> None:

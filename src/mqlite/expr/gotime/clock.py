@@ -85,7 +85,7 @@ def load(name: str) -> TimeZone:
         return LOCAL
     try:
         return TimeZone(name, _reader(ZoneInfo(name)))
-    except (OSError, ValueError):
+    except (OSError, ValueError, RecursionError):  # each slash is a package that zoneinfo imports
         raise LookupError(name) from None
 
 

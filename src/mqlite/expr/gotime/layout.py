@@ -152,7 +152,7 @@ DATE_LAYOUTS = (
 """What `date(s)` tries, in order."""
 
 _FRACTION = re.compile(r"[.,][0-9]+")
-_SIGNED_HOURS = re.compile(r"[+-][0-9]+")
+_SIGNED_HOURS = re.compile(r"[+-][0-9]{1,19}(?![0-9])")
 _ABBREVIATION = re.compile(r"ChST|MeST|[A-Z]{3,6}")
 # Far enough from any date for summer time to have begun, or ended.
 _HALF_A_YEAR = 183 * 86_400

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from mqlite.expr import types
+from mqlite.expr.text import to_bytes
 from mqlite.expr.types import Signature, Type
 from mqlite.expr.values import MAX_INT, MIN_INT, Int64, wrap
 
@@ -144,7 +145,7 @@ _TIME_METHODS: dict[str, Method] = {
     "GobEncode": _method(_bytes_of_time, types.BYTES, results=2),
     "MarshalJSON": _method(lambda t: b'"' + _bytes_of_time(t) + b'"', types.BYTES, results=2),
     "AppendFormat": _method(
-        lambda t, head, layout: head + format_time(t, layout).encode(),
+        lambda t, head, layout: head + to_bytes(format_time(t, layout)),
         types.BYTES,
         types.BYTES,
         types.STRING,
