@@ -16,12 +16,20 @@ _OUTCOMES: Final[dict[ErrorCode, StorageOutcome]] = {
 }
 
 
+class ServerFailure(Exception):
+    """A request to a database server failed before any statement did."""
+
+    status: int | None = None
+    """The HTTP status, if there was an answer."""
+
+
 class ErrorReport(NamedTuple):
     """How an operation failed, in the words of the vocabulary and in a sentence for people."""
 
     code: ErrorCode
     category: Category
     explanation: str
+    http_status: int | None = None
 
     @property
     def outcome(self) -> StorageOutcome:
@@ -43,8 +51,8 @@ _BUSY: Final = ErrorReport(
 _FULL: Final = ErrorReport(
     "full", "storage", "the disk, or the room the database may take, is full"
 )
-_IO: Final = ErrorReport("io", "storage", "the database file could not be read or written")
-_GONE: Final = ErrorReport("io", "storage", "the database file is not where it was opened")
+_IO: Final = ErrorReport("io", "storage", "the database could not be read or written")
+_GONE: Final = ErrorReport("io", "storage", "the database is not where it was opened")
 _CORRUPT: Final = ErrorReport("corrupt", "storage", "the database file is damaged")
 _NO_MEMORY: Final = ErrorReport("other", "storage", "SQLite is out of memory")
 _CONSTRAINT: Final = ErrorReport(
@@ -68,6 +76,19 @@ _OTHER: Final = ErrorReport(
     "other",
     "the operation failed in a way that nobody foresaw; the private log tells more",
 )
+_UNREACHABLE: Final = ErrorReport(
+    "connection", "unavailable", "the database server cannot be reached, or refuses service"
+)
+_DENIED: Final = ErrorReport(
+    "connection", "authentication", "the database server refuses the credentials"
+)
+_THROTTLED: Final = ErrorReport("busy", "rate_limit", "the database server limits the request rate")
+
+_BY_STATUS: Final[dict[int | None, ErrorReport]] = {401: _DENIED, 403: _DENIED, 429: _THROTTLED}
+
+_CONNECTION_ERRORS: Final = ("OperationalError", "ConnectionTimeout")
+_CONNECTION_STATES: Final = ("08", "57P")
+"""How PostgreSQL's codes for a failed connection and a shutdown begin."""
 
 _BY_SQLITE_NAME: Final = {
     "BUSY": _BUSY,
@@ -94,7 +115,6 @@ _BY_REASON: Final = {
     "disk_full": _FULL,
     "database_gone": _GONE,
     "read_only": _IO,
-    "storage": _IO,
 }
 """By the reason of `Unavailable`, where SQLite was not asked."""
 
@@ -112,8 +132,23 @@ def fault_of(error: BaseException) -> ErrorReport:
         known = name if name in _BY_SQLITE_NAME else name.partition("_")[0]
         return _BY_SQLITE_NAME.get(known, _OTHER)
     if isinstance(error, Unavailable):
+        if error.reason == "storage":
+            return _of_server(error) or _IO
         return _BY_REASON.get(error.reason, _OTHER)
-    return _REJECTED if isinstance(error, MqliteError) else _OTHER
+    return _REJECTED if isinstance(error, MqliteError) else _of_server(error) or _OTHER
+
+
+def _of_server(error: BaseException) -> ErrorReport | None:
+    """The report, if what failed is the connection to a database server."""
+    for cause in _causes(error):
+        if isinstance(cause, ServerFailure):
+            return _BY_STATUS.get(cause.status, _UNREACHABLE)._replace(http_status=cause.status)
+        # psycopg is optional, and not imported here. Its errors have no code without an answer.
+        state = getattr(cause, "sqlstate", "")
+        unanswered = state is None and type(cause).__name__ in _CONNECTION_ERRORS
+        if unanswered or str(state).startswith(_CONNECTION_STATES):
+            return _UNREACHABLE
+    return None
 
 
 def sqlite_name(error: BaseException) -> str:
@@ -141,4 +176,5 @@ def detail(error: BaseException, fault: ErrorReport, step: str, at_ms: int) -> E
         explanation=fault.explanation,
         fingerprint=hashlib.sha256(kind.encode()).hexdigest()[:16],
         sqlite_code=name or None,
+        http_status=fault.http_status,
     )

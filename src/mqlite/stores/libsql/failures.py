@@ -7,6 +7,7 @@ import sqlite3
 from typing import Final, NoReturn
 
 from mqlite.errors import InvalidArgument, MqliteError, OutcomeUnknown, Unavailable
+from mqlite.observation.faults import ServerFailure
 from mqlite.stores.libsql.location import TOKEN
 from mqlite.stores.remote import Unacknowledged
 from mqlite.stores.sqlite.failures import is_busy, unavailable
@@ -23,21 +24,21 @@ _BROKER: Final = "if it is a broker, use mqlite.connect or MQLITE_ENDPOINT"
 _BUSY: Final = ("database is locked", "database table is locked", "database is busy")
 
 
-class Unreachable(Exception):
+class Unreachable(ServerFailure):
     """The server was not reached: nothing was done."""
 
 
-class Unheard(Exception):
+class Unheard(ServerFailure):
     """A request was handed over, and its answer was lost."""
 
 
-class Refused(Exception):
+class Refused(ServerFailure):
     """The server, or what stands before it, has not looked at the statements. `kept`: it was to have a
     transaction open."""
 
     def __init__(self, status: int, message: str, *, kept: bool) -> None:
         super().__init__(message)
-        self.status = status
+        self.status: int = status
         self.kept = kept
 
 
