@@ -200,7 +200,7 @@ _FIELDS: Final = (
     _Field("day of week", 0, 6, tuple(_WEEKDAYS.split())),
 )
 
-_ZONE_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_+-]*(?:/[A-Za-z0-9_+-]+)*")
+_ZONE_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_+-]*(?:/[A-Za-z0-9_+-]+){0,3}")
 # What systems keep beside IANA's zones: the machine's own zone, and clocks with leap seconds.
 _NOT_IANA: Final = frozenset({"local", "localtime", "posix", "posixrules", "right"})
 

@@ -493,8 +493,8 @@ def test_vacuum_and_doctor_are_local(
     command: str, cli: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     refused = (
-        f"error: {command} works on the local database file, not through an endpoint: stop the"
-        " broker, then give --endpoint= and MQLITE_DB\n"
+        f"error: {command} opens the database itself, not through a broker:"
+        " give --endpoint= and MQLITE_DB\n"
     )
     assert cli(command, "--endpoint", "http://h") == (1, "", refused)
     monkeypatch.setenv("MQLITE_ENDPOINT", "http://h")

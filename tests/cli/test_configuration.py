@@ -426,3 +426,16 @@ def test_the_database_of_a_blockqueue_is_refused(cli: Run, write: Write) -> None
         refused = cli(command, "--config", write("sqlite: {db_name: q.db}"))
         assert refused.code == 1
         assert "belongs to BlockQueue" in refused.err
+
+
+def test_the_token_of_the_file_is_not_sent_to_the_database_of_the_environment(
+    cli: Run, write: Write, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with libsql.sqlite_server(tmp_path / "other.db") as other:
+        other.token = "token-of-the-database"
+        monkeypatch.setenv("MQLITE_DB", other.url)
+        file = write(f"""
+http: {{driver: turso}}
+turso: {{url: "libsql://shop.example.org?authToken={other.token}"}}
+""")
+        assert "refuses the token" in cli("migrate", "--config", file).err

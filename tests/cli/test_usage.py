@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
@@ -251,3 +252,22 @@ def test_a_pipe_that_nobody_reads_is_one_line(args: tuple[str, ...]) -> None:
     assert result.stderr.endswith("error: cannot write to standard output: Broken pipe\n")
     assert "Traceback" not in result.stderr
     assert "Exception ignored" not in result.stderr
+
+
+def test_a_sequence_number_of_thousands_of_digits_is_one_line(cli: Run) -> None:
+    assert cli("redrive", "q", "--seq", "9" * 5000).err.startswith("error: --seq takes positive")
+
+
+def test_a_scheduled_message_that_nobody_gets_is_warned_about(cli: Run) -> None:
+    cli("subscribe", "topic", "nothing", "--expr", "false")
+    assert cli("schedule", "topic", "x", "--at", "1h").err.startswith("warning: nobody gets it")
+
+
+def test_trying_a_cron_expression_makes_no_database(cli: Run, database: Path) -> None:
+    assert cli("schedules", "next", "0 3 * * *").code == 0
+    assert not database.exists()
+
+
+def test_a_time_zone_of_many_slashes_is_one_line(cli: Run) -> None:
+    result = cli("schedules", "next", "0 3 * * *", "--timezone", "a/" * 2000 + "b")
+    assert (result.code, result.err.count("\n")) == (1, 1)

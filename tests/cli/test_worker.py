@@ -190,7 +190,7 @@ def test_changed_code_is_started_anew(
 ) -> None:
     mq.create_queue("jobs")
     with mq.serving(tokens="off") as url:
-        process = start("tasks:workers", "--reload", "--endpoint", url)
+        process = start("tasks:workers", "--reload=1", "--endpoint", url)
         mq.send("jobs", "one")
         assert process.stdout.readline() == "began one\n"
         while (line := process.stdout.readline()) != "begun two\n":

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar, Unpack
 
 import mqlite
@@ -48,6 +48,10 @@ class Session(NamedTuple):
         opened = closing(self.open_client()) if self.target.endpoint else embedded()
         with opened as mq:
             yield mq
+
+    def connect_stateless(self) -> AbstractContextManager[MQ]:
+        """For a question that needs no data: the broker, or else a queue in memory."""
+        return self.connect() if self.target.endpoint else mqlite.open(":memory:")
 
     async def connect_async(self) -> AsyncEmbedded | mqlite.AsyncClient:
         """The store for async callers, to be closed by the caller."""

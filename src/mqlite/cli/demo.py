@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
+from itertools import count
 from random import Random
 from typing import Any, Final
 
@@ -180,12 +181,7 @@ class _Shop:
     def __init__(self, mq: MQ) -> None:
         self._mq = mq
         self._random = Random(7)
-        self._orders = self._number()
-
-    def _number(self) -> Iterator[int]:
-        number = 1000 + self._mq.stats("analytics").total
-        while True:
-            yield (number := number + 1)
+        self._orders = count(1001 + mq.stats("analytics").total)
 
     def sell(self, orders: int) -> None:
         choose = self._random.choice

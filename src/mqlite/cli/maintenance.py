@@ -24,8 +24,7 @@ _SYNCHRONOUS: Final[dict[str | int, str]] = {0: "OFF", 1: "NORMAL", 2: "FULL", 3
 """As SQLite numbers them."""
 _NEXT_STEP: Final = "'The database fails' in docs/operations.md says how to go on"
 _LOCAL_ONLY: Final = (
-    "{} works on the local database file, not through an endpoint: stop the broker, then give"
-    " --endpoint= and MQLITE_DB"
+    "{} opens the database itself, not through a broker: give --endpoint= and MQLITE_DB"
 )
 
 

@@ -94,6 +94,10 @@ def send(
     with session.connect() as mq:
         seq = mq.send(queue, body, ttl=_ttl(given), **fields)
     session.out.done(queue=queue, seq=seq)
+    _warn_if_dropped(queue, seq)
+
+
+def _warn_if_dropped(queue: str, seq: int) -> None:
     if not seq:
         streams.warn(f"nobody gets it: no subscription of {queue!r} takes this message")
 
@@ -144,6 +148,7 @@ def schedule(session: Session, queue: str, words: tuple[str, ...], at: str, **gi
     with session.connect() as mq:
         seq = mq.send(queue, body, at=due, ttl=_ttl(given), **fields)
     session.out.done(queue=queue, seq=seq, at=rfc3339(to_epoch_ms(due, "--at", 0)))
+    _warn_if_dropped(queue, seq)
 
 
 @store_command("cancel", help="Delete a scheduled message that was never delivered.")
@@ -211,12 +216,13 @@ def _look(
         while most:
             page = mq.peek(queue, from_seq=following, max_messages=most, **wanted)
             examined += page.examined
-            progress.show(f"looked at {examined:,} messages" if page.next_from_seq else "")
+            progress.show("")  # or the first row would continue that line
             yield from page
             most -= len(page)
             following = page.next_from_seq
             if not following:
                 return
+            progress.show(f"looked at {examined:,} messages")
     streams.note(f"there may be more: --from {following}")
 
 
@@ -251,7 +257,7 @@ def read_stdin(limit: int = MAX_STDIN_BYTES) -> bytes:
     """Standard input up to `limit` bytes. Raises CommandError beyond, never cuts."""
     data = sys.stdin.buffer.read(limit + 1)
     if len(data) > limit:
-        raise CommandError(f"standard input is over the limit of {limit} bytes; use --file")
+        raise CommandError(f"standard input is over the limit of {limit} bytes; give a file")
     return data
 
 

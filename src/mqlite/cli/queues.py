@@ -9,7 +9,6 @@ from typing import Any, Final, get_args
 import click
 from msgspec.structs import asdict, fields
 
-import mqlite
 from mqlite.cli import streams
 from mqlite.cli.command import (
     DURATION,
@@ -122,12 +121,13 @@ def _given(config: QueueConfig) -> dict[str, Any]:
     """Settings that a queue has, as `create_queue` takes them: those that it would set back."""
     settings: dict[str, Any] = {}
     for name, value in asdict(config).items():
-        if name not in EXTENSION_SETTINGS:
-            unbounded = name.startswith("dlq_") and value == -1
-            in_ms = name.endswith("_ms") and not unbounded
-            settings[name.removesuffix("_ms")] = (
-                None if unbounded else f"{value}ms" if in_ms else value
-            )
+        if name in EXTENSION_SETTINGS:
+            continue
+        setting = name.removesuffix("_ms")
+        if name.startswith("dlq_") and value == -1:
+            settings[setting] = None
+        else:
+            settings[setting] = f"{value}ms" if name.endswith("_ms") else value
     return settings
 
 
@@ -267,19 +267,15 @@ def _subscription_line(one: SubscriptionInfo) -> str:
 @option("--message-id", help="message id")
 @option("--delay", type=DURATION, help="the sample is scheduled for so much later")
 def test_filter(session: Session, expr: str, **given: Any) -> None:
-    result = _tried(session, expr, _sample(given), given["delay"])
+    sample = _sample(given)
+    with session.connect_stateless() as mq:
+        result = mq.test_filter(expr, sample, visible_at=given["delay"])
     if session.out.json:
         session.out.document(result)
     if result.error:
         raise refusal(result.error)
     if not session.out.json:
         session.out.ok(_verdict(result))
-
-
-def _tried(session: Session, expr: str, sample: OutMessage | None, delay: str | None) -> FilterTest:
-    """What the broker makes of it, or this process: that needs no database."""
-    with session.connect() if session.target.endpoint else mqlite.open(":memory:") as mq:
-        return mq.test_filter(expr, sample, visible_at=delay)
 
 
 def _sample(given: dict[str, Any]) -> OutMessage | None:

@@ -3,6 +3,7 @@ between."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Final
 
@@ -89,7 +90,7 @@ def read_numbers(text: str) -> list[int]:
     """Positive integers separated by commas; blanks are skipped."""
     pieces = [piece.strip() for piece in text.split(",") if piece.strip()]
     for piece in pieces:
-        if not (piece.isascii() and piece.isdigit() and int(piece) > 0):
+        if not re.fullmatch("[0-9]{1,19}", piece) or int(piece) == 0:
             raise CommandError(f"--seq takes positive sequence numbers, got {piece!r}")
     if not pieces:
         raise CommandError("--seq holds no number; give some, such as 42,57")

@@ -17,7 +17,7 @@ from mqlite.cli.command import (
 )
 from mqlite.cli.connect import Session
 from mqlite.cli.messages import content_options, read_body, read_fields
-from mqlite.cli.output import shown
+from mqlite.cli.output import named, shown
 from mqlite.cli.times import moment
 from mqlite.model import (
     DEFAULT_NEXT_RUNS,
@@ -118,7 +118,7 @@ def update(
 @_TIMEZONE
 @option("--limit", type=Integer(1, MAX_NEXT_RUNS), default=DEFAULT_NEXT_RUNS, help="so many times")
 def next_runs(session: Session, cron: str, timezone: str, limit: int) -> None:
-    with session.connect() as mq:
+    with session.connect_stateless() as mq:
         found = mq.next_runs(cron, timezone=timezone, limit=limit)
     session.out.rows(found, _time_line, none="(never)")
 
@@ -199,7 +199,6 @@ def runs(session: Session, name: str, queue: str, limit: int) -> None:
 
 
 def _run_line(run: ScheduleRun) -> str:
-    more = {"message-id": run.message_id, "error": run.error}
-    told = "".join(f" {key}={shown(value)}" for key, value in more.items() if value)
-    finished = f" finished={moment(run.finished_at_ms)}" if run.finished_at_ms else ""
-    return f"{moment(run.scheduled_for_ms)} {run.status:<9}{finished}{told}"
+    finished = moment(run.finished_at_ms) if run.finished_at_ms else ""
+    more = named({"finished": finished, "message-id": run.message_id, "error": run.error})
+    return f"{moment(run.scheduled_for_ms)} {run.status:<9}{more}"

@@ -103,7 +103,7 @@ class LoadedConfiguration(NamedTuple):
             ),
             "MQLITE_DLQ_MAX_COUNT": ("maintenance.dead_letter_retention", "0"),
         }
-        if credential:
+        if credential and not os.environ.get("MQLITE_DB", "").strip():  # not for another server
             found["MQLITE_DB_AUTH_TOKEN"] = ("turso.url", credential)
         return found | ({"MQLITE_TOKENS": ("http.tokens", http.tokens)} if http.tokens else {})
 

@@ -122,7 +122,8 @@ def _reloading() -> None:
         from watchfiles import PythonFilter, run_process
     except ImportError:
         raise CommandError("--reload needs the reload extra: pip install watchfiles") from None
-    words = [word for word in sys.argv[1:] if word.lstrip("-") not in ("reload", "reload=true")]
+    words = sys.argv[1:]
+    words.insert([*words, "--"].index("--"), "--reload=false")  # the last occurrence wins
     run_process(
         ".",
         target=shlex.join([sys.executable, "-m", "mqlite", *words]),
