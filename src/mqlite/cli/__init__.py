@@ -34,7 +34,7 @@ GROUPS: Final[dict[str, tuple[Entry, ...]]] = {
     "Messages": (
         Entry("send", "messages.send", "send a message, or many, to a queue or topic"),
         Entry("publish", "topics.publish", "publish a message to a topic, once under its key"),
-        Entry("message", "topics.message", "tell how far a published message is"),
+        Entry("message", "topics.message", "show the delivery status of a published message"),
         Entry("cancel-message", "topics.cancel_message", "cancel a published message everywhere"),
         Entry("receive", "receive.receive", "receive messages and complete what was printed"),
         Entry("peek", "messages.peek", "browse messages without locking them"),
@@ -42,7 +42,7 @@ GROUPS: Final[dict[str, tuple[Entry, ...]]] = {
         Entry(
             "deliver-now", "messages.deliver_now", "deliver scheduled messages before their time"
         ),
-        Entry("cancel", "messages.cancel", "delete a scheduled message, or any"),
+        Entry("cancel", "messages.cancel", "delete a scheduled message; with --force, any"),
         Entry(
             "receive-deferred",
             "receive.receive_deferred",
@@ -50,7 +50,7 @@ GROUPS: Final[dict[str, tuple[Entry, ...]]] = {
         ),
     ),
     "Settling": (
-        Entry("complete", "receive.complete", "done: remove a locked message"),
+        Entry("complete", "receive.complete", "remove a locked message as processed"),
         Entry("abandon", "receive.abandon", "give a locked message back for another delivery"),
         Entry("release", "receive.release", "give a locked message back as if not delivered"),
         Entry("reject", "receive.reject", "dead-letter a locked message"),
@@ -80,32 +80,32 @@ GROUPS: Final[dict[str, tuple[Entry, ...]]] = {
         Entry("test-filter", "queues.test_filter", "try a filter, with or without a message"),
     ),
     "Jobs": (
-        Entry("jobs enqueue", "jobs.enqueue", "send a message that is kept track of"),
+        Entry("jobs enqueue", "jobs.enqueue", "enqueue a job and print its id"),
         Entry("jobs list", "jobs.list_jobs", "list jobs, and what they wait for"),
-        Entry("jobs show", "jobs.show", "tell all about a job and its workflow"),
+        Entry("jobs show", "jobs.show", "show a job and its workflow"),
         Entry("jobs wait", "jobs.wait", "wait for a job, and print its result"),
-        Entry("jobs cancel", "jobs.cancel", "cancel a job, and all that come after it"),
+        Entry("jobs cancel", "jobs.cancel", "cancel a job and its dependents"),
     ),
     "Schedules": (
         Entry("schedules list", "schedules.list_schedules", "list schedules, and when they run"),
-        Entry("schedules create", "schedules.create", "send a message again and again, by cron"),
-        Entry("schedules update", "schedules.update", "replace all that a schedule does"),
-        Entry("schedules next", "schedules.next_runs", "tell when a cron expression is due next"),
+        Entry("schedules create", "schedules.create", "send a message on a cron schedule"),
+        Entry("schedules update", "schedules.update", "replace a schedule's settings"),
+        Entry("schedules next", "schedules.next_runs", "show the next times of a cron expression"),
         Entry("schedules delete", "schedules.delete", "delete a schedule and its history"),
-        Entry("schedules pause", "schedules.pause", "let a schedule rest"),
-        Entry("schedules resume", "schedules.resume", "let a paused schedule run again"),
+        Entry("schedules pause", "schedules.pause", "pause a schedule"),
+        Entry("schedules resume", "schedules.resume", "resume a paused schedule"),
         Entry("schedules run", "schedules.run", "run a schedule now"),
-        Entry("schedules runs", "schedules.runs", "show what became of the latest runs"),
+        Entry("schedules runs", "schedules.runs", "list a schedule's latest runs"),
     ),
     "Dead letters": (
-        Entry("failures", "deadletters.failures", "tell why deliveries of a message failed"),
+        Entry("failures", "deadletters.failures", "list the failed deliveries of a message"),
         Entry("redrive", "deadletters.redrive", "make dead letters active again"),
         Entry("purge-dlq", "deadletters.purge_dlq", "delete dead letters"),
     ),
     "Access keys": (
         Entry("key create", "key.create", "create an access key and print its token"),
         Entry("key list", "key.list_keys", "list access keys, without their tokens"),
-        Entry("key revoke", "key.revoke", "let an access key in no more"),
+        Entry("key revoke", "key.revoke", "revoke an access key"),
     ),
     "Operation": (
         Entry("serve", "serve.serve", "run a broker on the database"),
@@ -113,14 +113,14 @@ GROUPS: Final[dict[str, tuple[Entry, ...]]] = {
         Entry("demo", "demo.demo", "fill an empty database with the queues of a small shop"),
         Entry("mcp", "mcp.mcp", "offer a broker's operations as tools to an AI agent"),
         Entry("status", "maintenance.status", "describe the store"),
-        Entry("observe", "observe.observe", "tell what the queues hold and what was done in them"),
+        Entry("observe", "observe.observe", "summarize queue contents and activity"),
         Entry(
             "vacuum", "maintenance.vacuum", "give free space in the database file back to the disk"
         ),
         Entry("migrate", "maintenance.migrate", "bring the schema of the database up to date"),
         Entry("backup", "maintenance.backup", "write a verified snapshot of the database file"),
-        Entry("copy", "maintenance.copy", "move a stopped queue into another database"),
-        Entry("doctor", "maintenance.doctor", "check what must always hold in the database file"),
+        Entry("copy", "maintenance.copy", "copy a stopped queue into another database"),
+        Entry("doctor", "maintenance.doctor", "check the integrity of the database"),
         Entry("version", "", "print the version"),
         Entry("help", "", "print this text"),
     ),

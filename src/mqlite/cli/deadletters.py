@@ -28,7 +28,7 @@ CHUNK: Final = 1000
 
 _CHOSEN: Final = several(
     option("--seq", "numbers", metavar="n,n", help="only these sequence numbers"),
-    flag("--dry-run", help="only say how many it would be"),
+    flag("--dry-run", help="only count them"),
 )
 
 
@@ -70,7 +70,7 @@ def redrive(
 
 @store_command(
     "purge-dlq",
-    help="Delete dead letters, oldest first. Needs a bound, numbers, or --all to delete every one.",
+    help="Delete dead letters, oldest first. Needs --max, --older-than, --seq or --all.",
 )
 @positional("queue", "<queue>")
 @option("--max", "most", type=Integer(0), help="at most this many")
@@ -108,9 +108,7 @@ def purge_dlq(
     session.out.done(action="purge-dlq", purged=purged)
 
 
-@store_command(
-    "failures", help="Tell why deliveries of a message failed, the latest first: 100 at most."
-)
+@store_command("failures", help="List the latest 100 failed deliveries of a message, newest first.")
 @positional("queue", "<queue>")
 @positional("seq", "<seq>", type=SEQ)
 def failures(session: Session, queue: str, seq: int) -> None:

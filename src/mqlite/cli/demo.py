@@ -49,11 +49,10 @@ _CUSTOMERS: Final = ("ada", "ben", "chiara", "dmitri", "elif", "fatou", "goran",
 
 @store_command(
     "demo",
-    help="Fill an empty database, or the broker of --endpoint, with the queues of a small shop:"
-    " topics with filters, retries, dead letters, schedules, jobs and workflows, what is paused and"
-    " what is locked.",
+    help="Fill an empty database or broker with the sample queues, topics, schedules and jobs of"
+    " a small shop.",
 )
-@flag("--live", help="go on with a little traffic until Ctrl-C")
+@flag("--live", help="keep generating traffic until Ctrl-C")
 def demo(session: Session, live: bool | None) -> None:
     if session.target.endpoint or not _fill_with_a_past():
         with session.connect() as mq:

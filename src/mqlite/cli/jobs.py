@@ -30,22 +30,21 @@ _RANKS: Final = {"failed": -3, "running": -2, "canceled": -1, "completed": 1}
 
 @store_command(
     "jobs enqueue",
-    help="Send a message to a queue as a job, and print the id by which it is shown, waited for"
-    " and canceled; see send for the body.",
+    help="Enqueue a job and print its id. The body is given as for send.",
 )
 @positional("queue", "<queue>")
 @positional("words", "<body>...", nargs=-1, required=False)
-@option("--id", default="", help="its id, under which it is enqueued once (default: a UUID)")
+@option("--id", default="", help="job id; repeating it enqueues nothing (default: a UUID)")
 @option("--at", metavar="time", help="not before this RFC 3339 time, or duration from now")
 @option("--after", multiple=True, metavar="id", help="a job to be completed first; may be repeated")
-@option("--unique", default="", metavar="key", help="not while a job with this key is unfinished")
-@option("--debounce", type=DURATION, help="with --unique: run once, so long after the last one")
+@option("--unique", default="", metavar="key", help="skip if a job with this key is unfinished")
+@option("--debounce", type=DURATION, help="with --unique: run once, this long after the last")
 @option("--limit-key", default="", metavar="key", help="what --concurrency and --rate count by")
-@option("--concurrency", type=_BOUND, help="at most so many jobs of the key at a time")
-@option("--rate", type=_BOUND, help="at most so many attempts of the key during --per")
+@option("--concurrency", type=_BOUND, help="most jobs of the key running at once")
+@option("--rate", type=_BOUND, help="most attempts of the key in each --per")
 @option("--per", type=DURATION, help="the period of --rate (default: 1m)")
 @option("--ttl", type=DURATION, help="time to live, from when it is due and not blocked")
-@option("--retain", type=DURATION, help="keep it so long once it is finished (default: 1d)")
+@option("--retain", type=DURATION, help="keep the finished job this long (default: 1d)")
 @content_options
 def enqueue(
     session: Session, queue: str, words: tuple[str, ...], at: str | None, **given: Any
@@ -78,8 +77,7 @@ def _done(session: Session, action: str, job: Job) -> None:
 
 @store_command(
     "jobs list",
-    help="List jobs, newest first, with what they wait for or have failed with. Several conditions"
-    " must all hold.",
+    help="List the jobs that match all given flags, newest first.",
 )
 @option("--queue", default="", help="only of this queue")
 @option("--state", type=OneOf(*JOB_STATES), help=f"only this state: {', '.join(JOB_STATES)}")
@@ -122,8 +120,7 @@ def _standing(job: Job) -> dict[str, str]:
 
 @store_command(
     "jobs show",
-    help="Tell all that is known of a job: its state, progress, result or error, and its workflow"
-    " step by step.",
+    help="Show a job's state, progress, result or error, and workflow.",
 )
 @_ID
 def show(session: Session, job_id: str) -> None:
@@ -190,7 +187,7 @@ def _steps(workflow: list[Job], asked: Job) -> Iterator[str]:
     help="Wait for a job, and print its result as JSON. Fails if the job fails or is canceled.",
 )
 @_ID
-@option("--timeout", type=DURATION, help="fail after so long; the job goes on (default: never)")
+@option("--timeout", type=DURATION, help="stop waiting; the job continues (default: never)")
 def wait(session: Session, job_id: str, timeout: str | None) -> None:
     with session.connect() as mq:
         session.out.document(mq.wait_job(job_id, timeout=timeout))
@@ -198,8 +195,8 @@ def wait(session: Session, job_id: str, timeout: str | None) -> None:
 
 @store_command(
     "jobs cancel",
-    help="Cancel a job, also one that runs, and all that come after it. Fails if it has completed"
-    " or failed before.",
+    help="Cancel a job, even a running one, and its dependents. Fails if it has already"
+    " completed or failed.",
 )
 @_ID
 @option("--reason", default="", help="why; kept as its error")

@@ -107,7 +107,7 @@ def _show_created(out: Output, created: CreatedKey) -> None:
 
 
 @store_command("key list", help="List access keys, without their secrets.")
-@option("--after-id", default="", metavar="id", help="go on after this key")
+@option("--after-id", default="", metavar="id", help="continue after this key")
 @option(
     "--limit", type=Integer(1, MAX_KEY_PAGE), default=DEFAULT_KEY_PAGE, help="at most this many"
 )
@@ -136,7 +136,7 @@ def _line(key: AccessKey) -> str:
     )
 
 
-@store_command("key revoke", help="Let an access key in no more, for good.")
+@store_command("key revoke", help="Revoke an access key permanently.")
 @option("--id", "id_", required=True, metavar="id", help="its public id")
 def revoke(session: Session, id_: str) -> None:
     with session.connect() as mq:

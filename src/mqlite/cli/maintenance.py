@@ -42,7 +42,7 @@ def status(session: Session) -> None:
 
 @store_command(
     "vacuum",
-    help="Give free space in the database file back to the disk. Local only.",
+    help="Reclaim free space in the database of MQLITE_DB.",
 )
 @flag("--full", help="rewrite the whole file, which locks it meanwhile")
 def vacuum(session: Session, full: bool | None) -> None:
@@ -75,8 +75,8 @@ def vacuum(session: Session, full: bool | None) -> None:
 
 @store_command(
     "migrate",
-    help="Bring the schema of the database file up to date, and make one where there is none."
-    " Whatever opens a queue does so too; this does nothing else.",
+    help="Create or upgrade the schema in the database of MQLITE_DB. Opening a queue does the"
+    " same.",
 )
 @CONFIG
 def migrate(session: Session, config: str | None) -> None:
@@ -95,10 +95,10 @@ def migrate(session: Session, config: str | None) -> None:
 
 @store_command(
     "backup",
-    help="Write a verified snapshot of the database of MQLITE_DB to a new file, and its SHA-256"
-    " beside it. Other processes, a broker among them, may work on the database meanwhile.",
+    help="Write a verified snapshot of the file of MQLITE_DB, and its SHA-256 beside it. Safe"
+    " while a broker or other processes use the database.",
 )
-@flag("--verify", help="check a snapshot that was taken before, by its checksum and as a database")
+@flag("--verify", help="check an existing snapshot's checksum and integrity")
 @positional("file", "<file>")
 def backup(session: Session, file: str, verify: bool | None) -> None:
     if session.target.endpoint and not verify:
@@ -133,9 +133,9 @@ def backup(session: Session, file: str, verify: bool | None) -> None:
 
 @command(
     "copy",
-    help="Move a queue that nobody has open from one database into another, which is empty, and compare"
-    " them row by row. Both are files, or URLs of postgresql:// or libsql://; the first can also be a file of mqlite v0.3,"
-    " the program in Go. It stays as it is. What was broken off goes on when the same is said again.",
+    help="Copy a stopped queue into an empty database, and compare the two row by row. Each is a"
+    " file, or a postgresql:// or libsql:// URL; the source may be a file of mqlite v0.3"
+    " (Go). The source is not changed. Run it again to resume an interrupted copy.",
 )
 @positional("source", "<from>")
 @positional("target", "<to>")
@@ -156,10 +156,10 @@ def copy(source: str, target: str, output: str) -> None:
 
 @store_command(
     "doctor",
-    help="Check the database file: by SQLite's own checks, and for what must always hold in a"
-    " queue. Changes nothing unless told to. Local only: stop the broker first.",
+    help="Check the integrity of the database of MQLITE_DB and the queue's invariants. Without"
+    " --repair it only reads, and is safe while a broker runs.",
 )
-@flag("--repair", help="mend what can be mended without losing a message")
+@flag("--repair", help="fix what can be fixed without data loss; stop the broker first")
 def doctor(session: Session, repair: bool | None) -> None:
     if session.target.endpoint:
         raise CommandError(_LOCAL_ONLY.format("doctor"))

@@ -154,7 +154,7 @@ def schedule(session: Session, queue: str, words: tuple[str, ...], at: str, **gi
 @store_command("cancel", help="Delete a scheduled message that was never delivered.")
 @positional("queue", "<queue>")
 @positional("seq", "<seq>", type=SEQ)
-@flag("--force", help="in whatever state it is, also while somebody works on it")
+@flag("--force", help="in any state but dead-lettered, even locked")
 @option("--reason", default="", help="why, with --force; kept where the queue retains messages")
 def cancel(session: Session, queue: str, seq: int, force: bool | None, reason: str) -> None:
     if reason and not force:
@@ -166,7 +166,7 @@ def cancel(session: Session, queue: str, seq: int, force: bool | None, reason: s
 
 @store_command(
     "deliver-now",
-    help="Deliver scheduled messages before they are due, also those that wait for another try.",
+    help="Deliver scheduled messages or pending retries now.",
 )
 @positional("queue", "<queue>")
 @option("--seq", "numbers", required=True, metavar="n,n", help="their sequence numbers")
@@ -179,8 +179,8 @@ def deliver_now(session: Session, queue: str, numbers: str) -> None:
 
 @store_command(
     "peek",
-    help="Browse messages in ascending sequence, without locking them: what they are, why they are"
-    " not delivered now, and what failed. Several conditions must all hold.",
+    help="List the messages that match all given flags, without locking them. Shows what holds"
+    " each one back, and its last error.",
 )
 @positional("queue", "<queue>")
 @option("--state", type=OneOf(*STATES), help=f"only this state: {', '.join(STATES)}")
@@ -191,7 +191,7 @@ def deliver_now(session: Session, queue: str, numbers: str) -> None:
 @option("--group", default="", help="only of this group")
 @option("--subject", default="", help="only with this subject")
 @option("--prop", multiple=True, metavar="k=v,k=v", help="only with these properties")
-@option("--expr", default="", help="only what this filter lets through")
+@option("--expr", default="", help="only those that match this filter")
 def peek(session: Session, queue: str, newest: bool | None, **given: Any) -> None:
     wanted = {
         "state": given["state"],

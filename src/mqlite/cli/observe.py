@@ -19,9 +19,8 @@ _LONGEST: Final = 5
 
 @store_command(
     "observe",
-    help="Tell what the queues hold and what was done in them: a summary, or with --output json every"
-    " count and measurement. Look there at collection.state before the queues: one that is"
-    " unavailable has none, which is not zero messages.",
+    help="Summarize queue contents and activity; --output json prints every measurement. There,"
+    " queues is null if collection.state is unavailable.",
 )
 def observe(session: Session) -> None:
     with session.connect() as mq:

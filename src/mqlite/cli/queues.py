@@ -89,7 +89,7 @@ def _type(name: str, kind: Any) -> Any:
 
 @store_command(
     "create-queue",
-    help="Create a queue, or change the settings of one, which keeps those that are left out.",
+    help="Create a queue, or change the given settings of an existing one.",
 )
 @positional("name", "<name>")
 @option("--kind", type=OneOf(*get_args(QueueKind)), help="queue or subscription")
@@ -110,7 +110,7 @@ def create_queue(session: Session, name: str, kind: QueueKind | None, **given: A
     session.out.done(action="create-queue", queue=name)
 
 
-_DISCARD: Final = flag("--discard-messages", help="also if it holds messages, which are lost")
+_DISCARD: Final = flag("--discard-messages", help="delete its messages too")
 
 
 def _is_zero(value: str | int | None) -> bool:
@@ -133,7 +133,7 @@ def _given(config: QueueConfig) -> dict[str, Any]:
 
 @store_command("delete-queue", help="Delete a queue that holds no messages in any state.")
 @positional("name", "<name>")
-@option("--generation", help="delete only this incarnation, as 'list --output json' shows it")
+@option("--generation", help="only this generation (see 'list --output json')")
 @_DISCARD
 def delete_queue(
     session: Session, name: str, generation: str | None, discard_messages: bool | None
@@ -151,10 +151,10 @@ resume = doing("resume", MQ.resume_queue, _QUEUE, "Deliver from a paused queue a
 
 @store_command(
     "list",
-    help="List queues and the queues behind subscriptions: their messages by state, how many of them"
-    " have failed and will be tried again, and the age of the oldest that waits or is worked on.",
+    help="List queues and subscriptions with their message counts and the age of the oldest"
+    " active or locked message.",
 )
-@flag("--watch", help="renew it every two seconds until Ctrl-C")
+@flag("--watch", help="refresh the table every two seconds until Ctrl-C")
 def list_queues(session: Session, watch: bool | None) -> None:
     with session.connect() as mq:
         if session.out.json:
@@ -258,14 +258,14 @@ def _subscription_line(one: SubscriptionInfo) -> str:
 
 @store_command(
     "test-filter",
-    help="Try a filter: whether it can be used and, with a body or a flag that describes a"
-    " message, whether it would let that message through. Nothing is stored.",
+    help="Check a filter and, given a body or message flags, whether it matches that message."
+    " Nothing is stored.",
 )
 @positional("expr", "<expr>")
 @positional("body", "[body]", required=False)
 @description_options
 @option("--message-id", help="message id")
-@option("--delay", type=DURATION, help="the sample is scheduled for so much later")
+@option("--delay", type=DURATION, help="the message is scheduled this far ahead")
 def test_filter(session: Session, expr: str, **given: Any) -> None:
     sample = _sample(given)
     with session.connect_stateless() as mq:

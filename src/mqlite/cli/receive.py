@@ -32,13 +32,12 @@ from mqlite.requests.checks import json_text
 
 @store_command(
     "receive",
-    help="Receive messages and complete them once they are printed. A message is only"
-    " completed after its output was written; otherwise it stays locked and is delivered"
-    " again.",
+    help="Receive messages, print them, then complete them. A message that cannot be printed is"
+    " redelivered.",
 )
 @positional("queue", "<queue>")
 @option("--max", "most", type=Clamped(1, MAX_BATCH), default=1, help=f"1 to {MAX_BATCH}")
-@option("--wait", type=DURATION, default="0", help="wait this long for the first, to 20s")
+@option("--wait", type=DURATION, default="0", help="wait this long for a message, up to 20s")
 @flag("--no-ack", help="leave the messages locked and print their lock tokens")
 @flag("--delete", help="receive and delete: at most once, no lock")
 @option("--attempt-id", default="", help="a retry under the same id gets the same batch")
@@ -130,7 +129,7 @@ _lease: Final = several(
 """The positionals that name a locked message."""
 
 
-@store_command("complete", help="Done: remove a locked message.")
+@store_command("complete", help="Remove a locked message as processed.")
 @_lease
 @option("--result", default="null", metavar="json", help="the result of its job, if it is one")
 def complete(session: Session, queue: str, seq: int, lock_token: str, result: str) -> None:
@@ -160,9 +159,9 @@ renew = doing(
     " policy decides when.",
 )
 @_lease
-@option("--delay", type=DURATION, default="0", help="not before this long")
+@option("--delay", type=DURATION, default="0", help="redeliver after this long")
 @flag("--snooze", help="count no failure")
-@option("--error", default="", help="why; see failures")
+@option("--error", default="", help="error text, shown by 'mqlite failures'")
 def abandon(
     session: Session,
     queue: str,

@@ -42,11 +42,15 @@ _settings: Final = several(
     option("--cron", required=True, help="minute, hour, day of month, month, day of week"),
     _TIMEZONE,
     option(
-        "--misfire", type=OneOf(*get_args(MisfirePolicy)), help="missed runs (default: fire_once)"
+        "--misfire",
+        type=OneOf(*get_args(MisfirePolicy)),
+        help="missed runs: fire_once (default), within or skip",
     ),
     option("--misfire-grace", type=DURATION, help="how late a run may be, with --misfire within"),
     option(
-        "--overlap", type=OneOf(*get_args(OverlapPolicy)), help="overlapping runs (default: skip)"
+        "--overlap",
+        type=OneOf(*get_args(OverlapPolicy)),
+        help="overlapping runs: skip (default), allow or queue",
     ),
     content_options,
 )
@@ -86,7 +90,7 @@ def create(
 
 @store_command(
     "schedules update",
-    help="Replace all that a schedule does; what is left out has its default again.",
+    help="Replace a schedule's settings; omitted ones return to their defaults.",
 )
 @_NAME
 @_BODY
@@ -113,10 +117,10 @@ def update(
     )
 
 
-@store_command("schedules next", help="Tell when a cron expression is due next.")
+@store_command("schedules next", help="Show the next times of a cron expression.")
 @positional("cron", "<cron>")
 @_TIMEZONE
-@option("--limit", type=Integer(1, MAX_NEXT_RUNS), default=DEFAULT_NEXT_RUNS, help="so many times")
+@option("--limit", type=Integer(1, MAX_NEXT_RUNS), default=DEFAULT_NEXT_RUNS, help="how many times")
 def next_runs(session: Session, cron: str, timezone: str, limit: int) -> None:
     with session.connect_stateless() as mq:
         found = mq.next_runs(cron, timezone=timezone, limit=limit)
@@ -151,7 +155,7 @@ def delete(session: Session, name: str, queue: str) -> None:
     session.out.done(action="schedules-delete", schedule=name)
 
 
-@store_command("schedules pause", help="Let a schedule rest.")
+@store_command("schedules pause", help="Pause a schedule.")
 @_NAME
 @_QUEUE
 def pause(session: Session, name: str, queue: str) -> None:
@@ -162,7 +166,7 @@ def pause(session: Session, name: str, queue: str) -> None:
 
 @store_command(
     "schedules resume",
-    help="Let a paused schedule run again. What it has missed counts as after any downtime.",
+    help="Resume a paused schedule. Its misfire policy applies to the times it missed.",
 )
 @_NAME
 @_QUEUE
@@ -175,7 +179,7 @@ def resume(session: Session, name: str, queue: str) -> None:
 @store_command("schedules run", help="Run a schedule now; its times stay as they are.")
 @_NAME
 @_QUEUE
-@flag("--force", help="also while the run before is not finished")
+@flag("--force", help="even if the previous run is unfinished")
 def run(session: Session, name: str, queue: str, force: bool | None) -> None:
     with session.connect() as mq:
         made = mq.run_schedule(name, queue=queue, force=bool(force))
@@ -188,7 +192,7 @@ def run(session: Session, name: str, queue: str, force: bool | None) -> None:
     )
 
 
-@store_command("schedules runs", help="Show what became of the latest runs, newest first.")
+@store_command("schedules runs", help="List a schedule's latest runs, newest first.")
 @_NAME
 @_QUEUE
 @option("--limit", type=Integer(1, MAX_RUNS), default=20, help="at most this many")

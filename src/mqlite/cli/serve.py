@@ -49,14 +49,14 @@ class Auth(NamedTuple):
 @option(
     "--allowed-hosts",
     metavar="name,name",
-    help="without auth, names to be asked for by, beside addresses and localhost"
-    " (or MQLITE_ALLOWED_HOSTS)",
+    help="without auth, Host names to accept besides IP addresses and localhost (or"
+    " MQLITE_ALLOWED_HOSTS)",
 )
 @flag("--metrics", help="serve /metrics to monitors and administrators (or MQLITE_METRICS=on)")
 @option(
     "--diagnostic-log",
     metavar="path",
-    help="keep failures and recoveries in a file of their own (or MQLITE_DIAGNOSTIC_LOG)",
+    help="also log failures and recoveries to this file (or MQLITE_DIAGNOSTIC_LOG)",
 )
 def serve(
     config: str | None,

@@ -20,9 +20,7 @@ if TYPE_CHECKING:
     from mqlite.embedded.core import OpenOptions
 
 LOGGER: Final = logging.getLogger("mqlite.broker")
-CONFIG: Final = option(
-    "--config", metavar="path", help="a configuration file, as BlockQueue has it"
-)
+CONFIG: Final = option("--config", metavar="path", help="configuration file in BlockQueue's format")
 
 NO_EFFECT: Final = (
     "sqlite.busy_timeout",

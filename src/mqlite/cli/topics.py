@@ -53,7 +53,7 @@ def _topic_line(topic: TopicInfo) -> str:
 )
 @_TOPIC
 @positional("words", "<body>...", nargs=-1, required=False)
-@option("--key", default="", help="idempotency key: published again, it is the same message")
+@option("--key", default="", help="idempotency key: a repeat publishes nothing")
 @option("--at", metavar="time", help="RFC 3339 time, or a duration from now")
 @flag("--no-wait", help="do not wait until it is written; a crash can lose it")
 @content_options
@@ -80,7 +80,7 @@ def publish(
     session.out.done(topic=topic, id=published.message_id, at=at, **more)
 
 
-@store_command("message", help="Tell how far each subscription is with a published message.")
+@store_command("message", help="Show a published message's status in each subscription.")
 @_TOPIC
 @positional("message_id", "<id>")
 def message(session: Session, topic: str, message_id: str) -> None:
@@ -98,8 +98,7 @@ def message(session: Session, topic: str, message_id: str) -> None:
 
 @store_command(
     "cancel-message",
-    help="Cancel all deliveries of a published message that are not finished, whoever works on"
-    " them.",
+    help="Cancel all unfinished deliveries of a published message, even locked ones.",
 )
 @_TOPIC
 @positional("message_id", "<id>")

@@ -35,10 +35,10 @@ _FORM: Final = "%(asctime)s %(levelname)s %(message)s"
 @store_command("worker", help="Run the workers that a module declares until it is stopped.")
 @positional("app", "<module:name>")
 @option("--queue", "queues", multiple=True, metavar="queue", help="only this; may be repeated")
-@option("--concurrency", type=Integer(1, MAX_CONCURRENCY), help="handlers at once, of each queue")
-@option("--processes", type=Integer(1, 1000), help="how many processes work")
+@option("--concurrency", type=Integer(1, MAX_CONCURRENCY), help="concurrent handlers per queue")
+@option("--processes", type=Integer(1, 1000), help="number of worker processes")
 @option("--log-level", type=OneOf(*LEVELS), default="info", help=", ".join(LEVELS))
-@flag("--reload", help="start anew when a Python file changes; needs the reload extra")
+@flag("--reload", help="restart when a Python file changes; needs the reload extra")
 def worker(
     session: Session,
     app: str,
