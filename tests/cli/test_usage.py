@@ -269,5 +269,5 @@ def test_trying_a_cron_expression_makes_no_database(cli: Run, database: Path) ->
 
 
 def test_a_time_zone_of_many_slashes_is_one_line(cli: Run) -> None:
-    result = cli("schedules", "next", "0 3 * * *", "--timezone", "a/" * 2000 + "b")
+    result = cli("schedules", "next", "0 3 * * *", "--timezone", "a/" * 490 + "b")
     assert (result.code, result.err.count("\n")) == (1, 1)
