@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import re
 import subprocess
 import sys
@@ -129,3 +130,16 @@ def test_a_class_or_type_has_its_name_to_itself() -> None:
 _DEFINITION = re.compile(
     r"^ *(?:class |(?=[A-Z]\w*[a-z]\w*(?:: TypeAlias)? = ))(\w+)", re.MULTILINE
 )
+
+
+def test_every_error_can_cross_to_another_process() -> None:
+    """A `multiprocessing.Pool` waits for ever for one that it cannot unpickle."""
+    from mqlite.client.call import UnknownField
+
+    public = [getattr(mqlite, name) for name in mqlite.__all__]
+    kinds = {k for k in public if isinstance(k, type) and issubclass(k, mqlite.MqliteError)}
+    errors = [kind("why") for kind in kinds - {mqlite.Unavailable}]
+    errors += [mqlite.Unavailable("why", reason="storage", retry_after=1), UnknownField("why", "f")]
+    for error in errors:
+        copy = pickle.loads(pickle.dumps(error))
+        assert (type(copy), copy.args, vars(copy)) == (type(error), error.args, vars(error))

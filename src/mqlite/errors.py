@@ -6,7 +6,7 @@ one works with the other. `code` is the broker's error code, `status` its HTTP s
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 if TYPE_CHECKING:
     from mqlite.jobs import Job
@@ -17,6 +17,10 @@ class MqliteError(Exception):
 
     code: ClassVar[str] = "internal"
     status: ClassVar[int] = 500
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The default calls the class with `args`, and some need more than these.
+        return type(self).__new__, (type(self), *self.args), vars(self)
 
 
 class CallFailed(MqliteError):
