@@ -14,6 +14,8 @@ _PLAIN: Final = ("http", "https")
 _OURS: Final = {"mqlite": "http", "mqlites": "https"}
 _TLS: Final = ("tls=true", "tls=false")
 _TOKEN: Final = re.compile(r"mqk_\w+")  # given in the place of an endpoint
+_SECRETS: Final = re.compile(r"(?<=://)(?:[^?#]*[?#].*@.*|.*@)|[?#].*", re.DOTALL)
+"""What may be a credential or a query, where either holds the other's delimiters unescaped."""
 _HARMLESS: Final = re.compile(r"(?!mqk_)[A-Za-z_]{1,16}")
 _EXAMPLES: Final = "http://127.0.0.1:6754, https://mq.example.com or mqlite://token@host"
 
@@ -78,7 +80,7 @@ def holds_token(text: str) -> bool:
 
 
 def _split(text: str) -> SplitResult:
-    shown = _TOKEN.sub("(a token)", re.split("[?#]", without_credentials(text))[0])
+    shown = _TOKEN.sub("(a token)", _SECRETS.sub("", without_credentials(text)))
     if not (text.isascii() and text.isprintable()) or " " in text:
         raise InvalidArgument(f"invalid endpoint {shown!r}: expected a URL such as {_EXAMPLES}")
     try:

@@ -156,6 +156,8 @@ def test_taking_the_credentials_out(text: str, stripped: str) -> None:
     [
         "mqlite://a/secret@h",
         "mqlite://a?secret@h",
+        "mqlite://a:secret/b@h",
+        "mqlite://a:secret?b@h",
         "mqlite://a#secret@h",
         "secret@h",
         "mqlite:secret@h",
