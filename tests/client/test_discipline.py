@@ -220,3 +220,17 @@ def test_a_lost_lease_found_by_a_repeat_is_the_answer() -> None:
     with pytest.raises(MqliteError, match="gone") as caught:
         tried.go(Response(409, {}, b'{"code":"lock_lost","message":"gone"}'))
     assert caught.value.code == "lock_lost"
+
+
+@pytest.mark.parametrize(("call", "error"), [(complete, OutcomeUnknown), (stats, Unavailable)])
+def test_a_busy_broker_leaves_what_was_lost_before_unknown(
+    call: Any, error: type[Exception]
+) -> None:
+    busy = Response(503, {}, b'{"code":"unavailable","message":"busy"}')
+    tried = Exchange(call)
+    tried.again(LOST)
+    if call is complete:
+        tried.again(busy)
+    tried.clock.advance(10_000)
+    with pytest.raises(error):
+        tried.go(busy)

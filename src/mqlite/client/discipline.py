@@ -3,7 +3,7 @@
 - Sent again is only what provably did not reach the broker, and what may be repeated
   (`Safety`), each a bounded number of times within a bounded time.
 - An answer is an answer: also one that says nothing was done is handed to the caller, who
-  knows whether waiting makes sense.
+  knows whether waiting makes sense. Not so after an attempt that may have done it.
 - Where an answer was lost and cannot be asked for again, the error says so (OutcomeUnknown).
 """
 
@@ -81,12 +81,10 @@ def exchange(call: ClientCall[T], patience: Patience, clock: Clock, peer: object
         if isinstance(outcome, Moved):
             give_up, failures = clock.elapsed() + patience.connect_ms, 0
             continue
-        if isinstance(outcome, Response) and _cut_short(call, outcome):
-            outcome = Lost("the broker has stopped")
-        if isinstance(outcome, Response) and not from_a_gateway(outcome):
-            return _result(call, outcome, sent, repeated=lost is not None)
         if isinstance(outcome, Response):
-            outcome = Lost(f"a gateway answered HTTP status {outcome.status}")
+            if outcome.status == 200 or (still_open := _left_open(call, outcome, lost)) is None:
+                return _result(call, outcome, sent, repeated=lost is not None)
+            outcome = still_open
         if isinstance(outcome, Lost):
             if lost is None:
                 give_up, failures = clock.elapsed() + patience.repeat_ms, 0
@@ -98,12 +96,17 @@ def exchange(call: ClientCall[T], patience: Patience, clock: Clock, peer: object
             raise _given_up(call, lost, outcome, peer) if lost else closed
 
 
-def _cut_short(call: ClientCall[Any], answer: Response) -> bool:
-    """Whether a broker that stops has ended a wait for a job. That outlasts a restart as it does a crash."""
-    if answer.status == 200 or not (isinstance(call.request, GetJob) and call.wait_ms):
-        return False
-    problem = failure(call.method, answer)
-    return isinstance(problem, Unavailable) and problem.reason == "closing"
+def _left_open(call: ClientCall[Any], refusal: Response, lost: Lost | None) -> Lost | None:
+    """Why a refusal does not tell what has become of the call; None where it does."""
+    if from_a_gateway(refusal):
+        return Lost(f"a gateway answered HTTP status {refusal.status}")
+    problem = failure(call.method, refusal)
+    if not isinstance(problem, Unavailable):
+        return None
+    if isinstance(call.request, GetJob) and call.wait_ms and problem.reason == "closing":
+        return Lost("the broker has stopped")  # the wait outlasts a restart, as it does a crash
+    # "Nothing was done" is true of this attempt only.
+    return None if call.rpc.safety is Safety.READ else lost
 
 
 def _goes_on(call: ClientCall[Any], lost: Lost | None, failures: int, left_ms: int) -> bool:
