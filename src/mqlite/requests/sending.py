@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Unpack
+from typing import Any, Unpack
 
-from mqlite.durations import Duration, When, to_epoch_ms
+from mqlite.durations import Duration, When, to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.model import Body, Int64, OutMessage, SendFields
 from mqlite.requests import checks
@@ -60,10 +60,9 @@ def send(
     Answers its sequence number (of the last accepting subscription for a topic, 0
     when none accepted). `at` or a `delay` schedule it, `ttl` counts from when it is visible.
     Raises NotFound, GroupRequired, MessageTooLarge, DedupConflict."""
-    request = _send(queue, [checks.out_message(body, fields)], ttl)
-    if (when := checks.visible(at, delay)) is not None:
-        request = _schedule(request, when, (yield READ_CLOCK))
-    numbers: list[int] = yield request
+    request = Send(queue=queue, messages=[checks.out_message(body, fields)])
+    plain = at is None and delay is None and ttl is None
+    numbers: list[int] = (yield request) if plain else (yield from _timed(request, at, delay, ttl))
     return numbers[0]
 
 
@@ -85,15 +84,27 @@ def send_batch(
 
     A dedup conflict in a batch of two or more is 0 in its slot while the others are
     sent; any other failure sends nothing. Raises as `send`."""
-    request = _send(queue, checks.out_messages(messages), ttl)
-    if (when := checks.visible(at, delay)) is not None:
-        request = _schedule(request, when, (yield READ_CLOCK))
-    numbers: list[int] = yield request
+    request = Send(queue=queue, messages=checks.out_messages(messages))
+    plain = at is None and delay is None and ttl is None
+    numbers: list[int] = (yield request) if plain else (yield from _timed(request, at, delay, ttl))
     return numbers
 
 
-def _send(queue: str, messages: list[OutMessage], ttl: Duration | None) -> Send:
-    return Send(queue=queue, messages=messages, ttl_ms=checks.positive_ms(ttl, "ttl"))
+def _timed(
+    request: Send, at: When | None, delay: Duration | None, ttl: Duration | None
+) -> Asking[Any]:
+    request.ttl_ms = checks.positive_ms(ttl, "ttl")
+    when = checks.visible(at, delay)
+    if when is None or (delay is not None and not to_ms(delay, "delay")):
+        return (yield request)
+    scheduled = _schedule(request, when, (yield READ_CLOCK))
+    try:
+        return (yield scheduled)
+    except InvalidArgument:
+        if delay is None or (yield READ_CLOCK) < scheduled.scheduled_enqueue_time_ms:
+            raise
+    # The contract knows only points in time, and refuses one that has passed on the way.
+    return (yield request)
 
 
 def _schedule(request: Send, at: When, now: int) -> ScheduleMessage:
