@@ -31,7 +31,7 @@ _BEGINNING: Final = b'{"event":'
 """Of every record."""
 
 _ACCEPTED: Final = "give a new or empty file, or an earlier diagnostic log"
-_PARTS: Final = ("", "-wal", "-shm", "-journal", "-reserve", ".lock")
+_PARTS: Final = ("", "-wal", "-shm", "-journal", "-reserve", ".lock", ".owner", ".sock")
 """The files of a database, by what follows its name."""
 
 _LOGGER: Final = logging.getLogger("mqlite.diagnostics")

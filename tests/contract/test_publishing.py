@@ -5,9 +5,12 @@ from __future__ import annotations
 
 import itertools
 import logging
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
@@ -420,3 +423,20 @@ def test_a_canceled_message_is_told_though_nothing_of_it_is_kept(mq: MQ) -> None
     ]
     with pytest.raises(mqlite.NotFound):
         mq.get_message("t", published.message_id)
+
+
+def test_what_was_published_unwaited_is_written_as_it_was_though_nobody_closes(
+    tmp_path: Path,
+) -> None:
+    program = """if True:
+        import mqlite
+        mq = mqlite.open("mq.db")
+        mq.subscribe("t", "s")
+        reused = {}
+        for reused["n"] in map(str, range(500)):
+            mq.publish("t", properties=reused, wait=False)
+    """
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
+    with mqlite.open(tmp_path / "mq.db") as mq:
+        found = mq.peek("s", max_messages=1000)
+    assert [int(each.properties["n"]) for each in found] == [*range(500)]

@@ -290,3 +290,68 @@ def test_values_may_be_members_of_enumerations(mq: MQ) -> None:
         ("b", 1),
         ("k", 1),
     ]
+
+
+def test_text_as_the_body_of_a_struct_is_not_taken_for_base64(mq: MQ) -> None:
+    mq.subscribe("t", "q")
+    mq.send_batch("q", [OutMessage(body="abcd")])
+    mq.publish_batch("t", [mqlite.Publication(body="abcd")])
+    job = mqlite.job("q")
+    job.message.body = "abcd"
+    mq.enqueue_batch([job])
+    assert bodies(mq.receive("q", max_messages=3)) == [b"abcd"] * 3
+
+
+def test_a_message_keeps_the_properties_that_it_was_made_with(mq: MQ) -> None:
+    mq.create_queue("q")
+    reused, made = {}, []
+    for reused["n"] in "12":
+        made.append(mqlite.message(properties=reused))
+    mq.send_batch("q", made)
+    assert [each.properties["n"] for each in mq.peek("q")] == ["1", "2"]
+
+
+def test_subclasses_of_text_and_numbers_count_as_these(mq: MQ) -> None:
+    """As Django's SafeString and numpy's float64."""
+
+    class Text(str):
+        pass
+
+    class Whole(int):
+        pass
+
+    class Real(float):
+        def __repr__(self) -> str:
+            return "Real()"
+
+    q = Text("q")
+    mq.create_queue(q)
+    mq.send(q, json=[q, Real(2)], subject=q, properties={q: q}, priority=Whole(1), ttl=Real(1.5))
+    got = one(mq, q)
+    assert (got.json(), got.subject, got.properties) == (["q", 2], "q", {"q": "q"})
+    got.reject(q)
+    mq.create_schedule(q, queue=q, cron="0 0 * * *", subject=q, priority=Whole(1))
+
+
+def test_a_name_that_cannot_travel_is_refused_by_its_field(mq: MQ) -> None:
+    with pytest.raises(mqlite.InvalidArgument, match="queue must be text, got object"):
+        mq.stats(object())
+
+
+def test_a_delay_of_nothing_sends_now(mq: MQ) -> None:
+    mq.create_queue("q")
+    mq.send("q", b"a", delay=0)
+    mq.send_batch("q", [b"b"], delay="0s")
+    assert bodies(mq.receive("q", max_messages=3)) == [b"a", b"b"]
+
+
+def test_a_delay_that_ends_on_the_way_to_the_queue_sends_now() -> None:
+    class Hurried(mqlite.ManualClock):
+        def now(self) -> int:
+            self._now += 10
+            return self._now
+
+    with mqlite.open(":memory:", clock=Hurried()) as mq:
+        mq.create_queue("q")
+        mq.send("q", b"a", delay="5ms")
+        assert bodies(mq.receive("q", max_messages=2)) == [b"a"]

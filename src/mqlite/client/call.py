@@ -28,8 +28,6 @@ from mqlite.wire.contract import Rpc
 
 T = TypeVar("T")
 
-_encoder: Final = msgspec.json.Encoder()
-
 
 class ClientCall(Generic[T]):
     """A request, and what the contract says of it. One with a `wait_ms` is a long poll. `undo` is
@@ -67,18 +65,18 @@ class ClientCall(Generic[T]):
     def encoded(self, waited_ms: int) -> bytes:
         """The request's body; a repeated long poll waits for what is left of its time.
 
-        Raises InvalidArgument for text that is no Unicode, MessageTooLarge.
+        Raises InvalidArgument for a name that is no Unicode text, MessageTooLarge.
         """
         request: Any = self.request
         if self.wait_ms and waited_ms:
             left = max(self.wait_ms - waited_ms, 0)
             request = msgspec.structs.replace(request, wait_time_ms=left)
         try:
-            body = _encoder.encode(request)
-        except UnicodeEncodeError:
-            for field, value in msgspec.structs.asdict(request).items():
-                if isinstance(value, str):
-                    checks.text(value, field)
+            body = checks.encode_json(request)
+        except (TypeError, UnicodeEncodeError):
+            for field in msgspec.structs.fields(request):
+                if field.type is str:
+                    checks.text(getattr(request, field.name), field.name)
             raise
         if len(body) > MAX_REQUEST_BYTES:
             raise MessageTooLarge(f"the request is over {MAX_REQUEST_BYTES} bytes")

@@ -174,7 +174,7 @@ class BackgroundPublisher:
                     number += len(following.messages)
             self._write(batch)
             if following is not None:
-                if not self._finished:
+                if self.messages < _AT_ONCE and not self._finished:
                     time.sleep(_GATHER_S)
                 following = self._waiting.get()
 

@@ -30,10 +30,10 @@ from mqlite.model import (
     OutMessage,
     ReceiveMode,
     SendFields,
-    texts_of,
 )
 
 T = TypeVar("T")
+M = TypeVar("M", bound=OutMessage)
 
 _SENDABLE: Final = re.compile(r"[!-~]+")
 _IN_BATCH: Final = "mqlite.message(json=...)"
@@ -69,14 +69,15 @@ def out_message(body: Body, fields: SendFields) -> OutMessage:
 def out_messages(messages: Iterable[OutMessage | Body]) -> list[OutMessage]:
     if isinstance(messages, str | bytes | OutMessage) or not isinstance(messages, Iterable):
         raise InvalidArgument("messages must be a collection of messages")
-    made: list[OutMessage] = []
-    for message in messages:
-        if isinstance(message, OutMessage):
-            _bytes(message.body, _IN_BATCH)
-            made.append(_checked(message))
-        else:
-            made.append(OutMessage(body=_bytes(message, _IN_BATCH)))
-    return made
+    return [
+        copied(each) if isinstance(each, OutMessage) else OutMessage(body=_bytes(each, _IN_BATCH))
+        for each in messages
+    ]
+
+
+def copied(message: M) -> M:
+    """A checked copy, which the caller's later changes do not reach."""
+    return _checked(msgspec.structs.replace(message, body=_bytes(message.body, _IN_BATCH)))
 
 
 def leases(items: Iterable[Lease | Leased]) -> list[Lease]:
@@ -174,13 +175,15 @@ def integer(value: int, field: str, low: int, high: int) -> int:
         return value
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
         raise InvalidArgument(f"{field} must be an integer from {low} to {high}, got {value!r}")
-    return value
+    return int(value)
 
 
 def text(value: str, field: str) -> str:
     """Text that can be stored: any, but no lone surrogates."""
-    if not isinstance(value, str):
-        raise InvalidArgument(f"{field} must be text, got {type(value).__name__}")
+    if type(value) is not str:
+        if not isinstance(value, str):
+            raise InvalidArgument(f"{field} must be text, got {type(value).__name__}")
+        value = str.__str__(value)
     if not value.isascii():
         _encoded(value, field)
     return value
@@ -235,49 +238,52 @@ def json_text(value: str, field: str) -> Any:
 
 def _json(value: Any, field: str = "json") -> bytes:
     try:
-        return _ENCODER.encode(value)
+        return encode_json(value)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise InvalidArgument(f"{field} cannot be encoded: {error}") from None
 
 
-def _encodable(value: Any) -> msgspec.Raw:
-    """What msgspec does not know. By alias, as pydantic reads it."""
+def _encodable(value: Any) -> Any:
+    """What msgspec does not know: subclasses of builtin types, and pydantic's models, which are
+    written by alias, as pydantic reads them."""
+    if isinstance(value, str):
+        return str.__str__(value)  # `str()` of Django's SafeString is itself
+    if isinstance(value, int | float):
+        return value.real
     if hasattr(value, "__pydantic_serializer__"):
         return msgspec.Raw(value.model_dump_json(by_alias=True).encode())
     raise TypeError(f"{type(value).__name__} is no type that JSON can be made of")
 
 
-_ENCODER: Final = msgspec.json.Encoder(enc_hook=_encodable)
+encode_json: Final = msgspec.json.Encoder(enc_hook=_encodable).encode
 
 
 def _bytes(body: Body, otherwise: str = "json=") -> bytes:
-    if isinstance(body, bytes):
+    if type(body) is bytes:
         return body
     if isinstance(body, str):
         return _encoded(body, "body")
-    if isinstance(body, bytearray | memoryview):
+    if isinstance(body, bytes | bytearray | memoryview):
         return bytes(body)
     raise InvalidArgument(
         f"body must be bytes or text, got {type(body).__name__}; {otherwise} sends it as JSON"
     )
 
 
-def _checked(message: OutMessage) -> OutMessage:
-    texts = texts_of(message)
-    try:
-        "".join(texts).encode()
-    except (TypeError, UnicodeEncodeError):
-        for field, value in zip(MESSAGE_TEXTS, texts, strict=True):
-            text(value, field)
-    integer(message.priority, "priority", -MAX_PRIORITY, MAX_PRIORITY)
-    properties(message.properties)
+def _checked(message: M) -> M:
+    for field in MESSAGE_TEXTS:
+        value = getattr(message, field)
+        if type(value) is not str or not value.isascii():
+            setattr(message, field, text(value, field))
+    message.priority = integer(message.priority, "priority", -MAX_PRIORITY, MAX_PRIORITY)
+    message.properties = properties(message.properties)
     return message
 
 
 def properties(given: dict[str, str]) -> dict[str, str]:
     if not isinstance(given, dict):
         raise InvalidArgument(f"properties must be a dict, got {type(given).__name__}")
-    for key, value in given.items():
-        text(key, "a key of properties")
-        text(value, "a value of properties")
-    return given
+    return {
+        text(key, "a key of properties"): text(value, "a value of properties")
+        for key, value in given.items()
+    }

@@ -241,4 +241,4 @@ def _out_jobs(jobs: Iterable[OutJob], field: str) -> list[OutJob]:
     for each in made:
         if not isinstance(each, OutJob) or not each.id:
             raise InvalidArgument(f"{field} must be made by mqlite.job, got {type(each).__name__}")
-    return made
+    return [msgspec.structs.replace(each, message=checks.copied(each.message)) for each in made]

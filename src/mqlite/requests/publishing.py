@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from copy import copy
 from datetime import datetime
 from typing import Unpack
 
@@ -55,10 +54,11 @@ def publish(
     Published again under the same `idempotency_key`, until a day after its last delivery is done
     (or the `retain_completed` of the queues), it is a `duplicate`, and nobody gets it twice. `at`
     or a `delay` schedule it. Without `wait` it returns as soon as there is room for the message in memory, from
-    where it is written within 50 ms or so: a crash can lose it, `close()` cannot. Raises NotFound,
+    where it is written within 50 ms or so: a crash can lose it, `close()` or a normal exit cannot.
+    Raises NotFound,
     NoSubscription, MessageTooLarge, DedupConflict where the key is that of another message."""
     message = publication(body, idempotency_key=idempotency_key, at=at, delay=delay, **fields)
-    [published] = yield publish_batch(topic, [message], wait=wait)
+    [published] = yield Publish(topic=topic, messages=[message], wait=checks.flag(wait, "wait"))
     answer: Published = published
     return answer
 
@@ -76,10 +76,9 @@ def publish_batch(
 
 
 def _copied(message: Publication) -> Publication:
-    """What is published gets an id; the caller may want to publish his message again."""
-    checks.out_messages([message])
-    checks.text(message.idempotency_key, "idempotency_key")
-    return copy(message)
+    copy = checks.copied(message)
+    copy.idempotency_key = checks.text(message.idempotency_key, "idempotency_key")
+    return copy
 
 
 def _not_yours() -> InvalidArgument:

@@ -22,7 +22,7 @@ from mqlite.embedded.sending import Sender
 from mqlite.embedded.sharing import address
 from mqlite.embedded.sharing.forking import no_fork, not_inherited
 from mqlite.embedded.sharing.listening import LOOK_S, Announcement, refuse_other_kernel
-from mqlite.errors import Closed, DatabaseLocked
+from mqlite.errors import Closed, DatabaseLocked, MqliteError
 from mqlite.interrupts import InterruptibleEvent, Log, undisturbed
 from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.stores import on_server
@@ -159,6 +159,13 @@ class Opened:
             core.close()
         self._closed = True
 
+    def at_exit(self) -> None:
+        """The program ends without `close`: what was published without waiting is still written."""
+        if (core := vars(self).get("core")) is not None:
+            with suppress(MqliteError):
+                core.store.admit()
+                core.background.finish()
+
     def _stop_sharing(self) -> None:
         announcement, self._announcement = self._announcement, None
         if announcement is not None:
@@ -244,9 +251,10 @@ class Shared(Opened):
             self._thread.join(seconds)
 
     def at_exit(self) -> None:
-        """The program ends without `close`: its peers still get the answers that they wait for."""
+        """Peers, too, still get the answers that they wait for."""
         if vars(self).get("core") is not None:
             self._end_thread(_EXIT_S)
+        super().at_exit()
 
     def _find(self) -> tuple[Core | None, socket.socket | None]:
         """Own the file; or else a connection to who does."""
@@ -356,5 +364,4 @@ if hasattr(os, "register_at_fork"):
 @atexit.register
 def _at_exit() -> None:
     for opened in list(_all):
-        if isinstance(opened, Shared):
-            opened.at_exit()
+        opened.at_exit()
