@@ -362,8 +362,28 @@ def test_publications_of_one_round_succeed_and_fail_each_alone(mq: Embedded) -> 
 
     first, large = Publication(body=b"1", group_id="g"), Publication(body=bytes(2**24))
     answers = asyncio.run(publish(first, large, Publication(body=b"2", group_id="g")))
-    assert [type(answer) for answer in answers] == [Published, MessageTooLarge, Published]
+    [one], refused, [other] = answers
+    assert (type(one), type(refused), type(other)) == (Published, MessageTooLarge, Published)
     nowhere = Publication(body=b"3")
     asyncio.run(publish(nowhere, Publication(body=b"4", group_id="g")))
     mq.core.background.finish()
     assert sorted(message.body for message in mq.peek("a")) == [b"1", b"2", b"4", b"known"]
+
+
+def test_a_connection_that_has_the_broker_to_itself_gets_the_same_answers(queues: Api) -> None:
+    asked = [
+        GOOD,
+        {"queue": "grouped", "messages": [{}]},
+        {"queue": "once", "messages": [{"message_id": "m", "body": "Yg=="}]},
+        {"queue": "q", "messages": [{"priority": 5000}]},
+        {"queue": "t", "messages": [{}]},
+    ]
+
+    def answer(connection: socket.socket, request: dict[str, Any]) -> bytes:
+        connection.sendall(whole(request))
+        return without_what_differs(connection.recv(65536))
+
+    with connect(queues.url) as one, connect(queues.url) as other:
+        in_turns = [answer(each, request) for request in asked for each in (one, other)]
+        assert [answer(other, request) for request in asked] == in_turns[::2]
+    assert queues.ok("Stats", queue="q")["active"] == 4

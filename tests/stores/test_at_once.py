@@ -64,7 +64,9 @@ def log_copied(store: SqliteStore) -> Iterator[None]:
         (log_copied, where(), WRITER),
     ],
 )
+@pytest.mark.parametrize("alone", [False, True])
 def test_who_runs_an_operation(
+    alone: bool,
     store: SqliteStore,
     prepared: Callable[[SqliteStore], AbstractContextManager[None]],
     operation: Operation[str],
@@ -73,7 +75,12 @@ def test_who_runs_an_operation(
     async def scenario() -> str:
         await store.run_async(put(b"the log has begun"))
         with prepared(store):
-            return await store.run_async(operation)
+            if not alone:
+                return await store.run_async(operation)
+            told = asyncio.get_running_loop().create_future()
+            store.submit(operation, told, alone=True)
+            assert told.done() == (thread == HERE)
+            return await told
 
     assert asyncio.run(scenario()) == thread
 

@@ -97,6 +97,8 @@ class Broker:
         self._pages = console.pages() if ui else {}
         core.keep_past()
         self._draining = False
+        self.last_caller = 0
+        """The `id` of the connection whose request was the latest to be answered without a task."""
 
     @property
     def closed(self) -> bool:

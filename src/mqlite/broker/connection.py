@@ -36,7 +36,7 @@ class HttpConnection(Bounded):
     arrived: tuple[DirectHeader, RequestResponseCycle, bytearray] | None = None
     at_rest = False
     """Whether the last request had a header that is `known`, and nothing came behind it."""
-    between = alone = False
+    between = single = False
     """Whether a request may begin at what is read next, and whether one has, with no other."""
     delivery: asyncio.Future[bool] | None = None
     began = 0.0
@@ -64,11 +64,12 @@ class HttpConnection(Bounded):
                 body = known.body_of(data)
                 if body is not None:
                     cycle = self._take_up_directly(known, not self.config.broker.stopping)
-                    self._answer_directly(known, cycle, body)
+                    # Who asks twice in a row has the broker to itself, as a rule.
+                    self._answer_directly(known, cycle, body, known.broker.last_caller == id(self))
                     return
         self.at_rest = False
         unread = self.cycle is not None and self.cycle.more_body
-        self.between, self.alone = not (self.reading_header or unread), False
+        self.between, self.single = not (self.reading_header or unread), False
         try:
             self._read(data)
         except httptools.HttpParserError:
@@ -109,7 +110,7 @@ class HttpConnection(Bounded):
 
     def on_message_begin(self) -> None:
         super().on_message_begin()
-        self.alone, self.between = self.between, False
+        self.single, self.between = self.between, False
         self.reading_header = True
         self.header_bytes = 0
         self.began = self.loop.time()
@@ -120,12 +121,12 @@ class HttpConnection(Bounded):
             return  # it is read again, see _decline
         self.reading_header = False
         self.due = self.began + self.timeouts.request
-        alone = self.cycle is None or self.cycle.response_complete
+        idle = self.cycle is None or self.cycle.response_complete
         scope: Any = self.scope
         scope["method"] = self.parser.get_method().decode()
         scope["path"] = self.url.decode("latin-1")
         scope[RESPOND] = self._respond
-        if alone and not self.expect_100_continue:
+        if idle and not self.expect_100_continue:
             self.direct = DirectHeader.of(self.config.broker, scope)
         if self.direct is None:
             self._open_cycle()
@@ -203,16 +204,21 @@ class HttpConnection(Bounded):
     ) -> None:
         """Begin a request that is here as a whole, at the end of `data`."""
         self.arrived = None
-        if self.alone and cycle.keep_alive and header.learn(data, body):
+        if self.single and cycle.keep_alive and header.learn(data, body):
             self.known.appendleft(header)
             self.at_rest = True
         self._answer_directly(header, cycle, body)
 
     def _answer_directly(
-        self, header: DirectHeader, cycle: RequestResponseCycle, body: bytes | bytearray
+        self,
+        header: DirectHeader,
+        cycle: RequestResponseCycle,
+        body: bytes | bytearray,
+        alone: bool = False,
     ) -> None:
+        header.broker.last_caller = id(self)
         receive: Any = cycle.receive
-        DirectCall(header, receive, self._start_task).begin(body)
+        DirectCall(header, receive, self._start_task).begin(body, alone)
 
     def _stays_open(self) -> bool:
         """Whether the connection is kept after the answer."""

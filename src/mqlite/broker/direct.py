@@ -103,8 +103,9 @@ class DirectCall:
         self._start = start
         self._answered = False
 
-    def begin(self, body: bytes | bytearray) -> None:
+    def begin(self, body: bytes | bytearray, alone: bool) -> None:
         """Called once the connection has read what is there: some are answered at once."""
+        self._call.alone = alone
         try:
             rights = self._header.identify()
             if isinstance(rights, bytes):

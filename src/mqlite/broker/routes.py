@@ -78,7 +78,8 @@ class ServerCall(msgspec.Struct):
     credential allows, `key_id` whose token that is, if it is an access key's. `started` and
     `admitted` are by `perf_counter`, the latter 0 until the rights are known. `pending` is
     whether the budget counts the request, `held` the part of its bytes that it has taken.
-    `retain_completed_ms` is the setting of that name for subscribers that `/v1` makes.
+    `retain_completed_ms` is the setting of that name for subscribers that `/v1` makes. `alone`: no
+    other request is expected to share a commit with it.
     """
 
     core: Core
@@ -93,6 +94,7 @@ class ServerCall(msgspec.Struct):
     undo: Operation[int] | None = None
     notes: Notes = ()
     quiet: bool = False
+    alone: bool = False
     pending: bool = False
     held: int = 0
     rights: Rights = frozenset()

@@ -6,7 +6,6 @@ way in alike.
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -19,7 +18,6 @@ from mqlite.broker.routes import Contract, DirectRoute, HttpResponse, Route, Ser
 from mqlite.embedded.answering import peek
 from mqlite.embedded.sharing.serving import send_each
 from mqlite.embedded.watching import watch_async
-from mqlite.engine.catalog import Queue
 from mqlite.engine.receive import ClaimedMessages, receive_deferred, undo
 from mqlite.errors import Closed, MqliteError
 from mqlite.model import MessageData, MoveResult
@@ -136,21 +134,9 @@ def notes(request: Any) -> Notes:
     return ("queue", name)
 
 
-def _begin_send(call: ServerCall, request: Send, waiter: Waiter) -> bool:
-    """One message to a queue is sent without a task."""
-    core = call.core
-    known = core.store.names.known(request.queue)
-    if request.results or len(request.messages) != 1 or not isinstance(known, Queue):
-        return False
+def _begin(call: ServerCall, request: Request[Any], waiter: Waiter) -> bool:
     call.notes = notes(request)
-    core.gathering.add(asyncio.get_running_loop(), request, None, waiter)
-    return True
-
-
-def _begin_settling(call: ServerCall, request: Request[Any], waiter: Waiter) -> bool:
-    call.notes = notes(request)
-    call.core.submit(request, waiter)
-    return True
+    return call.core.submit(request, waiter, call.alone)
 
 
 def _begin_receiving(call: ServerCall, request: Receive, waiter: Waiter) -> bool:
@@ -159,15 +145,11 @@ def _begin_receiving(call: ServerCall, request: Receive, waiter: Waiter) -> bool
     if core.store.merges:  # what is claimed together is not known to be whose
         return False
     call.notes = notes(request)
-    core.receiving.submit(request, call.room.reserve, waiter)
+    core.receiving.submit(request, call.room.reserve, waiter, call.alone)
     return True
 
 
-def _sent(call: ServerCall, request: Send, seq: int) -> HttpResponse:
-    return HttpResponse(200, encode(answers.Sent([seq])))
-
-
-def _settled(rpc: Rpc, call: ServerCall, request: Request[Any], result: Any) -> HttpResponse:
+def _told(rpc: Rpc, call: ServerCall, request: Request[Any], result: Any) -> HttpResponse:
     return HttpResponse(200, encode(rpc.told(result)))
 
 
@@ -196,23 +178,13 @@ def _refusal(problem: MqliteError, path: str) -> HttpResponse:
 def _route(rpc: Rpc) -> Route:
     about: dict[str, Any] = {"takes_body": rpc.takes_fields, "settles": rpc.settles}
     read, answer = partial(_read, rpc), partial(_answer, rpc)
-    if rpc.request is Send:
-        return DirectRoute(
-            rpc.name, rpc.right, read, answer, **about, begin=_begin_send, told=_sent
-        )
     if rpc.request is Receive:
         return DirectRoute(
             rpc.name, rpc.right, read, answer, **about, begin=_begin_receiving, told=_received
         )
-    if rpc.settles:
+    if rpc.settles or rpc.request is Send:
         return DirectRoute(
-            rpc.name,
-            rpc.right,
-            read,
-            answer,
-            **about,
-            begin=_begin_settling,
-            told=partial(_settled, rpc),
+            rpc.name, rpc.right, read, answer, **about, begin=_begin, told=partial(_told, rpc)
         )
     return Route(rpc.name, rpc.right, read, answer, **about)
 

@@ -112,7 +112,7 @@ class BackgroundPublisher:
                     self._admit_round(topic, [each])
             return
         for (_, waiter), answer in zip(gathered, answers, strict=True):
-            waiter.set_result(answer)
+            waiter.set_result([answer])
 
     def admit(
         self,

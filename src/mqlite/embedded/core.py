@@ -32,6 +32,7 @@ from mqlite.model import MAX_MESSAGE_BYTES, Published
 from mqlite.requests import checks
 from mqlite.requests.asking import Request
 from mqlite.requests.publishing import Publish
+from mqlite.requests.sending import Send
 from mqlite.stores import open_store
 from mqlite.stores.plans import Stop, drive, drive_async
 from mqlite.stores.store import Store
@@ -148,9 +149,26 @@ class Core:
             return await self._send_async(request)
         return await self.drive_async(PLANS[kind](self, request), budget_ms)
 
-    def submit(self, request: Request[Any], waiter: Waiter) -> None:
-        """`do_async` for whoever needs no task to wait, and for a request that is one operation."""
-        self.store.submit(self._operations[type(request)](request), waiter)
+    def submit(self, request: Request[Any], waiter: Waiter, alone: bool) -> bool:
+        """`do_async` for a send or a settlement whose caller has no task; for `alone` see
+        `Store.submit`. False, with nothing done, where it takes a task: for other sends than those
+        of one message to a queue."""
+        store = self.store
+        if not isinstance(request, Send):
+            store.submit(self._operations[type(request)](request), waiter, alone=alone)
+        elif (
+            request.results
+            or len(request.messages) != 1
+            or not isinstance(store.names.known(request.queue), catalog.Queue)
+        ):
+            return False
+        elif alone:
+            operation = self.sender.operation(request, request.messages, None)
+            operation.brief = True
+            store.submit(operation, waiter, alone=True)
+        else:
+            self.gathering.add(asyncio.get_running_loop(), request, None, waiter)
+        return True
 
     def _abandoned(self, answer: Any) -> None:
         """It is committed, and nobody hears of it."""
@@ -160,7 +178,7 @@ class Core:
     def _send(self, request: Outgoing) -> Any:
         name = target_of(request)
         target = self.store.names.known(name) or self.store.run(catalog.look_up(name))
-        routes = self.sender.routes(request, target)
+        routes = self.sender.routes(request, target) if isinstance(target, catalog.Topic) else None
         if isinstance(request, Publish) and not request.wait:
             return self._publish_soon(request, target, routes)
         operation = self.sender.operation(request, request.messages, routes)
@@ -187,7 +205,7 @@ class Core:
         if isinstance(request, Publish) and not request.wait:
             return self._publish_soon(request, target, routes)
         if len(request.messages) == 1 and target is not None:
-            return SequenceNumbers([await self.gathering.send(request, routes)])
+            return SequenceNumbers(await self.gathering.send(request, routes))
         operation = self.sender.operation(request, request.messages, routes)
         try:
             return await self.store.run_async(operation)

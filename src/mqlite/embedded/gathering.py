@@ -106,7 +106,7 @@ class SendBatch:
                 self._wanted[index].waiter.set_exception(conflict)
         for single, answer in zip(self._wanted, sent, strict=True):
             if not single.waiter.done():
-                single.waiter.set_result(answer)
+                single.waiter.set_result([answer])
 
     def set_exception(self, error: BaseException, /) -> None:
         refused = isinstance(error, Contended) or (
@@ -170,7 +170,8 @@ class Gathering:
     def _begin(self, destination: BatchKey, batch: SendBatch) -> None:
         if self._batches.get(destination) is batch:
             del self._batches[destination]
-        batch.begin(alone=not self._batches)
+        if not batch.done():
+            batch.begin(alone=not self._batches)
 
     def merge(self, request: Outgoing, routes: Routes | None) -> Merge:
         """How a store makes one operation of single sends that threads make at the same moment."""

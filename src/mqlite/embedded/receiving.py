@@ -137,9 +137,9 @@ class Receiving:
                 raise
         return claimed
 
-    def submit(self, request: Receive, room: Room, waiter: Waiter) -> None:
+    def submit(self, request: Receive, room: Room, waiter: Waiter, alone: bool) -> None:
         """Claim what is there for a remote receiver who needs no task to wait for that."""
-        self.store.submit(self._claim(request, room, remote=True), waiter)
+        self.store.submit(self._claim(request, room, remote=True), waiter, alone=alone)
 
     async def claim_async(
         self, operation: Operation[ClaimedMessages], wait_ms: int, waits: Waits

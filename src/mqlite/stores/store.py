@@ -132,7 +132,7 @@ class Store(Transactional, Protocol):
 
     def submit(self, operation: Operation[Any], waiter: Waiter, *, alone: bool = False) -> None:
         """`run_async` for whoever needs no task to wait: it is told on the running event loop, perhaps
-        before this returns where the caller knows that nothing else comes in this round of the loop.
+        before this returns where it is `alone`: the caller expects nothing else in this round of the loop.
         Contended is told as a result, since nothing has failed."""
 
     async def seek_async(self, operation: Operation[T]) -> T:

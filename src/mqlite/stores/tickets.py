@@ -354,6 +354,8 @@ class Backlog:
         self.waited_s = 0.0
         """For how long, all of them together."""
         self._tickets: OrderedDict[Ticket, float] = OrderedDict()
+        self.waiting = self._tickets.keys()
+        """A live view, which is tested for emptiness without a call."""
         self._bytes = 0
         self._closed = False
         self._ended = False

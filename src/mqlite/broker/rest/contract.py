@@ -100,7 +100,7 @@ def _direct(route: Route, path: dict[str, str], query: str, target: str) -> Rout
         route.answer,
         route.method,
         begin=partial(_begin, path["topic"], query),
-        told=lambda call, request, published: messages.told(published, target).answer(),
+        told=lambda call, request, published: messages.told(published[0], target).answer(),
     )
 
 

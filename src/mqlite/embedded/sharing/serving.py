@@ -22,7 +22,6 @@ from mqlite.embedded.sharing.address import HALF, Owner
 from mqlite.embedded.sharing.forking import no_fork, not_inherited
 from mqlite.embedded.sharing.listening import LOOK_S
 from mqlite.embedded.watching import watch_async
-from mqlite.engine.catalog import Queue
 from mqlite.engine.receive import ClaimedMessages, receive_deferred
 from mqlite.engine.send import SequenceNumbers
 from mqlite.errors import Closed, DedupConflict, MqliteError, NotFound, Unavailable
@@ -56,6 +55,7 @@ class PeerServer:
         self.waits = Waits()
         self.ending = False
         self.connections: set[PeerConnection] = set()
+        self.last_caller: PeerConnection | None = None
         store = core.store
         assert isinstance(store, SqliteStore)
         self.knocked = store.expect
@@ -186,10 +186,11 @@ class PeerConnection(asyncio.Protocol):
         return data[missing:]
 
     def _take(self, content: bytes) -> None:
-        if self._server.ending:
+        server = self._server
+        if server.ending:
             return  # the peer has been told
         if not content:
-            self._server.knocked()
+            server.knocked()
             return
         self._asked = True
         path, _, body = content.partition(b" ")
@@ -199,26 +200,13 @@ class PeerConnection(asyncio.Protocol):
                 raise NotFound(f"{answers.NO_SUCH_PATH}: {path.decode(errors='replace')}")
             request = decode(rpc.requests, body) if rpc.takes_fields else rpc.request()
             self._rpc = rpc
-            if not self._begin(request):
+            # Who asks twice in a row has the owner to itself, as a rule.
+            alone, server.last_caller = server.last_caller is self, self
+            direct = rpc.settles or isinstance(request, Send)
+            if not (direct and server.core.submit(request, self, alone)):
                 self._task = asyncio.get_running_loop().create_task(self._perform(rpc, request))
         except Exception as problem:
             self.set_exception(problem)
-
-    def _begin(self, request: Request[Any]) -> bool:
-        """Whether it needs no task: so one message is sent to a queue, and so messages are settled."""
-        core = self._server.core
-        if self._rpc.settles:
-            core.submit(request, self)
-            return True
-        if (
-            isinstance(request, Send)
-            and not request.results
-            and len(request.messages) == 1
-            and isinstance(core.store.names.known(request.queue), Queue)
-        ):
-            core.gathering.add(asyncio.get_running_loop(), request, None, self)
-            return True
-        return False
 
     async def _perform(self, rpc: Rpc, request: Request[Any]) -> None:
         call = PeerCall(self._server)
@@ -238,9 +226,7 @@ class PeerConnection(asyncio.Protocol):
 
     def set_result(self, result: Any, /) -> None:
         """What was asked is done."""
-        sent = issubclass(self._rpc.request, Send)
-        told = answers.Sent([result]) if sent else self._rpc.told(result)
-        self._answer(frames.answer(200, encode(told)))
+        self._answer(frames.answer(200, encode(self._rpc.told(result))))
 
     def set_exception(self, error: BaseException, /) -> None:
         """What was asked has failed."""

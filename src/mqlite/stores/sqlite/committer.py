@@ -110,7 +110,8 @@ class Committer:
                 self.make_room(operation.size)
             self._reserve.admit(operation.size)
         try:
-            self.begin(deadline)
+            if monotonic() < self._foreign.near_until or not self._begun():
+                self.begin(deadline)
             result = self._runner.run(operation)
             self._commit(1 + operation.size // PROGRESS_BYTES)
             self.publish()
@@ -278,7 +279,6 @@ class Committer:
         raises to give up."""
         if not self._begun():
             self._keep_trying(go_on, about)
-        self.contended = False
         if look:
             try:
                 self._foreign.collect(self._runner.effects, self._names)
@@ -292,22 +292,6 @@ class Committer:
             self.settle()
         self._names_version = self._names.version
         self._open = True
-        return self._try_to_begin()
-
-    def _keep_trying(self, go_on: Callable[[A], None], about: A) -> None:
-        slice_end = monotonic() + SLICE_S
-        while True:
-            # SQLite's own busy handler backs off, and starves beside a busy writer.
-            time.sleep(RETRY_S)
-            self.on_retry()
-            if self._try_to_begin():
-                return
-            if monotonic() >= slice_end:
-                slice_end = monotonic() + SLICE_S
-                self.contended = True
-                go_on(about)
-
-    def _try_to_begin(self) -> bool:
         if self._presence.lost:
             self._presence.check()
         try:
@@ -315,8 +299,23 @@ class Committer:
         except sqlite3.OperationalError as error:
             if not is_busy(error):
                 raise
+            self._open = False
             return False
+        self.contended = False
         return True
+
+    def _keep_trying(self, go_on: Callable[[A], None], about: A) -> None:
+        slice_end = monotonic() + SLICE_S
+        while True:
+            # SQLite's own busy handler backs off, and starves beside a busy writer.
+            time.sleep(RETRY_S)
+            self.on_retry()
+            if self._begun():
+                return
+            if monotonic() >= slice_end:
+                slice_end = monotonic() + SLICE_S
+                self.contended = True
+                go_on(about)
 
     def _in_time(self, deadline: float) -> None:
         if monotonic() >= deadline:

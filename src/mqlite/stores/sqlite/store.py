@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
-from time import monotonic
+from time import monotonic, perf_counter
 from typing import Any, Final, TypeVar
 
 from mqlite import forks
@@ -32,7 +32,7 @@ from mqlite.stores.names import NameCache
 from mqlite.stores.plans import Stop, drive
 from mqlite.stores.sqlite import connection as connections, examination, ledger, probing
 from mqlite.stores.sqlite.callers import same_file
-from mqlite.stores.sqlite.committer import Committer
+from mqlite.stores.sqlite.committer import Committer, WouldWait
 from mqlite.stores.sqlite.failures import refuse
 from mqlite.stores.sqlite.foreign import ForeignCommits
 from mqlite.stores.sqlite.forking import ForkGuard
@@ -214,10 +214,17 @@ class SqliteStore:
     ) -> T:
         self.admit()
         deadline = monotonic() + timeout
-        with Measured(self._meter, operation):
-            if operation.reads and self._reader is not None:
-                return self._reader.run(operation, deadline)
-            return self._writer.run(operation, deadline, abandoned)
+        if operation.reads:
+            with Measured(self._meter, operation):
+                return (self._reader or self._writer).run(operation, deadline)
+        started = perf_counter()  # `Measured` would be a twentieth of a send
+        try:
+            result = self._writer.run(operation, deadline, abandoned)
+        except BaseException as error:
+            self._meter.failed("write", operation.name, started, error)
+            raise
+        self._meter.succeeded("write", started)
+        return result
 
     async def run_async(
         self,
@@ -234,8 +241,23 @@ class SqliteStore:
 
     def submit(self, operation: Operation[Any], waiter: Waiter, *, alone: bool = False) -> None:
         self.admit()
-        measured = MeasuredWaiter(self._meter, operation, waiter)
-        self._writer.submit(operation, monotonic() + WAIT_S, measured, alone=alone)
+        if not (alone and self._answered_at_once(operation, waiter)):
+            measured = MeasuredWaiter(self._meter, operation, waiter)
+            self._writer.submit(operation, monotonic() + WAIT_S, measured)
+
+    def _answered_at_once(self, operation: Operation[Any], waiter: Waiter) -> bool:
+        started = perf_counter()
+        try:
+            result = self._writer.run_at_once(operation)
+        except WouldWait:
+            return False
+        except BaseException as error:
+            self._meter.failed("write", operation.name, started, error)
+            waiter.set_exception(error)
+        else:
+            self._meter.succeeded("write", started)
+            waiter.set_result(result)
+        return True
 
     async def seek_async(self, operation: Operation[T]) -> T:
         self.admit()

@@ -81,7 +81,7 @@ class Writer:
     ) -> T:
         """The operation's result, committed; `abandoned` is called with one whose caller
         has gone. Raises what the operation raises."""
-        if not len(self._backlog):
+        if not self._backlog.waiting:
             # As `taken` does it, without its call.
             (free,) = map(self._turn.acquire, _AT_ONCE)
             if free:
@@ -108,14 +108,25 @@ class Writer:
         result: T = await self._tasks.wait(ticket)
         return result
 
-    def submit(
-        self, operation: Operation[Any], deadline: float, waiter: Waiter, *, alone: bool
-    ) -> None:
-        """`run_async` for whoever is told without a task. What is known to be `alone` need not wait
-        for the end of the round."""
+    def run_at_once(self, operation: Operation[T]) -> T:
+        """`run` on the thread of an event loop. Raises WouldWait, with nothing written, where that
+        would hold the loop up."""
+        if not self._can_run_at_once(operation):
+            raise WouldWait
+        began = monotonic()
+        (free,) = map(self._turn.acquire, _AT_ONCE)
+        if not free:
+            raise WouldWait
+        try:
+            result = self._committer.run_at_once(operation)
+        finally:
+            self._turn.release()
+        self._stalls.took(monotonic() - began)
+        return result
+
+    def submit(self, operation: Operation[Any], deadline: float, waiter: Waiter) -> None:
+        """`run_async` for whoever is told without a task."""
         ticket = AsyncTicket(operation, deadline, waiter=waiter)
-        if alone and self._can_run_at_once(operation) and self._run_at_once(ticket):
-            return
         self._enter(ticket)
         self._tasks.of(ticket.loop).watch(ticket)
 
@@ -133,7 +144,7 @@ class Writer:
         """A single operation is run here and now. Several are better off together, in one
         transaction of the writer's thread."""
         tickets, tasks.round = tasks.round, []
-        if len(tickets) == 1 and self._run_at_once(tickets[0]):
+        if len(tickets) == 1 and self._served_at_once(tickets[0]):
             return
         for ticket in tickets:
             if ticket.wanted:
@@ -143,23 +154,16 @@ class Writer:
                     ticket.error = error
                     ticket.settle()
 
-    def _run_at_once(self, ticket: AsyncTicket) -> bool:
+    def _served_at_once(self, ticket: AsyncTicket) -> bool:
         """Whether that could be done without a wait."""
         assert ticket.operation is not None
-        began = monotonic()
         if ticket.wanted:
-            (free,) = map(self._turn.acquire, _AT_ONCE)
-            if not free:
-                return False
             try:
-                ticket.result = self._committer.run_at_once(ticket.operation)
+                ticket.result = self.run_at_once(ticket.operation)
             except WouldWait:
                 return False
             except BaseException as error:
                 ticket.error = error
-            finally:
-                self._turn.release()
-            self._stalls.took(monotonic() - began)
             ticket.settle()
         return True
 
@@ -167,7 +171,7 @@ class Writer:
         return (
             operation.brief
             and operation.size <= _BRIEF_BYTES
-            and not (len(self._backlog) or self._turn.locked() or self._foreign.near)
+            and not (self._backlog.waiting or self._turn.locked() or self._foreign.near)
             and self._quick
             and not self._stalls.expected
         )
@@ -187,7 +191,7 @@ class Writer:
 
     def take(self, turn: Turn, deadline: float) -> None:
         """Wait for the turn. Interrupted, it may or may not be held."""
-        if len(self._backlog) or not turn.take_at_once():
+        if self._backlog.waiting or not turn.take_at_once():
             self._wait(SyncTicket(None, deadline, turn=turn))
 
     async def take_async(self, turn: Turn, deadline: float) -> None:
