@@ -11,7 +11,9 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
+
+import msgspec
 
 from mqlite.client.call import UnknownField
 from mqlite.errors import (
@@ -41,7 +43,7 @@ _REFUSED_FOR_ONE: Final = (
 """What may be due to one of the messages. Everything else would be said to each of them."""
 
 
-class LaneKey(NamedTuple):
+class LaneKey(msgspec.Struct, frozen=True):
     """What sends must have in common to be one request: their kind among it, `at` in epoch ms."""
 
     kind: type[Send]
@@ -50,7 +52,7 @@ class LaneKey(NamedTuple):
     ttl_ms: int
 
 
-class QueuedSend(NamedTuple):
+class QueuedSend(msgspec.Struct):
     """One send, its size on the wire, and who waits for its number."""
 
     message: OutMessage
@@ -65,6 +67,21 @@ class Lane:
         self.waiting: deque[QueuedSend] = deque()
         self.requests = 0
         self.scheduled = False
+
+    async def wait_a_round(self) -> None:
+        """No request begins meanwhile."""
+        self.scheduled = True
+        try:
+            await asyncio.sleep(0)
+        finally:
+            self.scheduled = False
+
+    async def carry(self, request: Awaitable[list[int]]) -> list[int]:
+        self.requests += 1
+        try:
+            return await request
+        finally:
+            self.requests -= 1
 
 
 class RequestGathering:
@@ -88,12 +105,22 @@ class RequestGathering:
         destination = LaneKey(
             type(request), request.queue, request.scheduled_enqueue_time_ms, request.ttl_ms
         )
-        single = QueuedSend(message, _size(message), loop.create_future())
         lane = self._lanes.get(destination)
-        if lane is None:
-            lane = self._lanes[destination] = Lane()
-        lane.waiting.append(single)
-        self._schedule(loop, destination, lane)
+        if lane is not None:
+            single = _queued(message, loop)
+            lane.waiting.append(single)
+            self._go_on(loop, destination, lane)
+            return [await single.future]
+        # The first waits a round for company. Without any, its request needs no task of its own.
+        lane = self._lanes[destination] = Lane()
+        try:
+            await lane.wait_a_round()
+            if not lane.waiting:
+                return await lane.carry(self._do(request))
+            single = _queued(message, loop)
+            lane.waiting.appendleft(single)
+        finally:
+            self._go_on(loop, destination, lane)
         return [await single.future]
 
     async def settle(self) -> None:
@@ -101,20 +128,23 @@ class RequestGathering:
         while self._tasks:
             await asyncio.wait(self._tasks)
 
-    def _schedule(self, loop: asyncio.AbstractEventLoop, destination: LaneKey, lane: Lane) -> None:
+    def _go_on(self, loop: asyncio.AbstractEventLoop, destination: LaneKey, lane: Lane) -> None:
         """Begin a request at the end of the loop's present round, so that everybody who sends
-        in it is there."""
-        if lane.scheduled or lane.requests >= MOST_REQUESTS or not lane.waiting:
+        in it is there; or forget a lane that is idle."""
+        if lane.scheduled or lane.requests >= MOST_REQUESTS:
             return
-        lane.scheduled = True
-        # Not in the context of whoever came first: that is nobody else's.
-        loop.call_soon(self._begin, loop, destination, lane, context=Context())
+        if lane.waiting:
+            lane.scheduled = True
+            # Not in the context of whoever came first: that is nobody else's.
+            loop.call_soon(self._begin, loop, destination, lane, context=Context())
+        elif not lane.requests:
+            del self._lanes[destination]
 
     def _begin(self, loop: asyncio.AbstractEventLoop, destination: LaneKey, lane: Lane) -> None:
         lane.scheduled = False
         singles = self._take(lane)
         if not singles:
-            self._forget_idle(destination, lane)
+            self._go_on(loop, destination, lane)
             return
         lane.requests += 1
         task = loop.create_task(self._send(destination, singles))
@@ -123,15 +153,10 @@ class RequestGathering:
         def done(task: asyncio.Task[None]) -> None:
             self._tasks.discard(task)
             lane.requests -= 1
-            self._forget_idle(destination, lane)
-            self._schedule(loop, destination, lane)
+            self._go_on(loop, destination, lane)
 
         task.add_done_callback(done)
-        self._schedule(loop, destination, lane)
-
-    def _forget_idle(self, destination: LaneKey, lane: Lane) -> None:
-        if not lane.waiting and not lane.requests:
-            self._lanes.pop(destination, None)
+        self._go_on(loop, destination, lane)
 
     def _take(self, lane: Lane) -> list[QueuedSend]:
         """The next request's sends, in the order they came, without those whose sender has
@@ -187,7 +212,7 @@ class RequestGathering:
     async def _request(
         self, destination: LaneKey, singles: Sequence[QueuedSend], *, results: bool
     ) -> list[Any]:
-        kind, queue, at, ttl_ms = destination
+        kind, queue, at, ttl_ms = msgspec.structs.astuple(destination)
         request = kind(
             queue=queue,
             messages=[single.message for single in singles],
@@ -206,6 +231,10 @@ def _tell(single: QueuedSend, outcome: Any) -> None:
         single.future.set_exception(outcome)
     else:
         single.future.set_result(outcome)
+
+
+def _queued(message: OutMessage, loop: asyncio.AbstractEventLoop) -> QueuedSend:
+    return QueuedSend(message, _size(message), loop.create_future())
 
 
 def _size(message: OutMessage) -> int:
