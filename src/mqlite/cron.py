@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass
 from datetime import MAXYEAR, UTC, date, datetime, time, tzinfo
 from typing import Final, NamedTuple
+
+import msgspec
 
 from mqlite.deferred import calendar, zoneinfo
 from mqlite.durations import from_epoch_ms
@@ -26,8 +27,7 @@ _HORIZON_YEARS: Final = 5
 _LEAP_YEAR: Final = 2000
 
 
-@dataclass(frozen=True, slots=True)
-class Cron:
+class Cron(msgspec.Struct, frozen=True):
     """The times at which a schedule is due. Made by `parse`; never changes."""
 
     minutes: tuple[int, ...]

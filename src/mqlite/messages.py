@@ -44,7 +44,8 @@ def _blocking(
     ask: Callable[Concatenate[str, int, str, P], Asked[T]],
 ) -> Callable[Concatenate[Message, P], T]:
     def method(message: Message, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return run(message._doer, ask(message.queue, *message.lease, *args, **kwargs))
+        asked = ask(message.queue, message.seq_number, message.lock_token, *args, **kwargs)
+        return run(message._doer, asked)
 
     return described(method, ask, _LEASE)
 
@@ -53,7 +54,8 @@ def _awaited(
     ask: Callable[Concatenate[str, int, str, P], Asked[T]],
 ) -> Callable[Concatenate[AsyncMessage, P], Awaitable[T]]:
     async def method(message: AsyncMessage, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return await run_async(message._doer, ask(message.queue, *message.lease, *args, **kwargs))
+        asked = ask(message.queue, message.seq_number, message.lock_token, *args, **kwargs)
+        return await run_async(message._doer, asked)
 
     return described(method, ask, _LEASE)
 
@@ -123,5 +125,5 @@ def hand_out(kind: Callable[..., M], queue: str, received: Received, mq: Any) ->
     astuple = msgspec.structs.astuple
     return [
         kind(*astuple(message), queue, deadline, mq)
-        for message, deadline in zip(*received, strict=True)
+        for message, deadline in zip(received.messages, received.deadlines, strict=True)
     ]

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from datetime import datetime
 from itertools import dropwhile
 from operator import attrgetter
-from typing import Annotated, Any, Final, Literal, NamedTuple, Protocol, TypedDict, get_type_hints
+from typing import Annotated, Any, Final, Literal, Protocol, TypedDict, get_type_hints
 
 import msgspec
 from msgspec.structs import fields
@@ -279,7 +279,7 @@ class Failure(msgspec.Struct, frozen=True):
         return from_epoch_ms(self.failed_at_ms)
 
 
-class Received(NamedTuple):
+class Received(msgspec.Struct, frozen=True):
     """Claimed messages, and until when the lease of each surely lasts, in seconds of the handle's
     clock; 0 where there is none."""
 

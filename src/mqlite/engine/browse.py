@@ -10,6 +10,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+from msgspec.structs import astuple
 
 from mqlite.engine import columns, filters, jobs
 from mqlite.engine.catalog import Queue, existing_queue, resolve_queue
@@ -238,7 +239,7 @@ def page(found: list[Row], limit: int, most_bytes: int = 0) -> tuple[list[int], 
 
 
 def _peeked(row: Row, queue: Queue, now: int, explained: bool) -> PeekedMessage:
-    message = columns.as_kind(PeekedMessage, row)
+    message = PeekedMessage(*astuple(columns.message(row)))
     if explained:
         phase, head, first, *failure = row[columns.WIDTH :]
         if phase in ("blocked", "limited"):

@@ -8,15 +8,13 @@ needs its column in a migration and nothing else in the engine.
 from __future__ import annotations
 
 from operator import attrgetter
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
 from mqlite.engine.content import BODY, PROPERTIES, Content, decode_properties
 from mqlite.engine.steps import Row
 from mqlite.model import MessageData, OutMessage
-
-M = TypeVar("M", bound=MessageData)
 
 _PLAIN: Final = tuple(
     name for name in OutMessage.__struct_fields__ if name not in ("group_id", "properties", "body")
@@ -97,11 +95,6 @@ _PROPERTIES: Final = MessageData.__struct_fields__.index("properties")
 
 def message(row: Row) -> MessageData:
     """The message in a row that begins with `CLAIMED` or `PEEKED`."""
-    return as_kind(MessageData, row)
-
-
-def as_kind(kind: type[M], row: Row) -> M:
-    """`message` with more fields, which have their defaults."""
-    found = kind(*row[:WIDTH])
+    found = MessageData(*row[:WIDTH])
     found.properties = decode_properties(row[_PROPERTIES])
     return found

@@ -127,7 +127,7 @@ class ClaimedMessages(list[MessageData]):
     def __init__(
         self, messages: Iterable[MessageData] = (), *, queue_id: int = 0, attempt_id: str = ""
     ) -> None:
-        super().__init__(messages)
+        self.extend(messages)
         self.queue_id = queue_id
         self.attempt_id = attempt_id
         self.taken: list[Taken] = []
@@ -174,7 +174,7 @@ def claim(
     """
     queue = yield from existing_queue(queue_name)
     now: int = yield NOW
-    claimed = ClaimedMessages(queue_id=queue.id, attempt_id=key_of(attempt_id))
+    claimed = ClaimedMessages(queue_id=queue.id, attempt_id=attempt_id and key_of(attempt_id))
     if mode == "peek_lock" or attempt_id:
         yield REPEATABLE  # leases nobody has heard of run out
     if attempt_id and (yield from attempts.replay(queue, claimed, mode, now)):
@@ -214,7 +214,9 @@ def _lock_one(
         if room is not None:
             room(len(claimed[0].body))
         yield Due(LOCK_DUE, until)
-        yield from _count(queue, claimed)
+        yield Event("delivered", queue.id)
+        if claimed[0].delivery_count > 1:
+            yield Event("redelivered", queue.id)
 
 
 def _lock_several(

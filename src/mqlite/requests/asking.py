@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Generator
+from functools import cache
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar
 
 import msgspec
@@ -137,18 +138,22 @@ M = TypeVar("M", bound=Callable[..., Any])
 def described(method: M, ask: Callable[..., Any], given: int = 0) -> M:
     """Make `help`, `inspect` and tracebacks speak of a method as of the function that it asks by;
     the method itself gives the first `given` arguments."""
-    signature = inspect.signature(ask, eval_str=False)
-    self = inspect.Parameter("self", inspect.Parameter.POSITIONAL_OR_KEYWORD)
-    parameters = [self, *list(signature.parameters.values())[given:]]
-    method.__signature__ = signature.replace(  # type: ignore[attr-defined]
-        parameters=parameters, return_annotation=_answer(signature.return_annotation)
-    )
+    method.__signature__ = _signature(ask, given)  # type: ignore[attr-defined]
     method.__module__ = ask.__module__
     method.__name__ = ask.__name__
     method.__qualname__ = ask.__qualname__
     method.__doc__ = ask.__doc__
-    method.__wrapped_request__ = ask  # type: ignore[attr-defined]
     return method
+
+
+@cache
+def _signature(ask: Callable[..., Any], given: int) -> inspect.Signature:
+    signature = inspect.signature(ask, eval_str=False)
+    self = inspect.Parameter("self", inspect.Parameter.POSITIONAL_OR_KEYWORD)
+    parameters = [self, *list(signature.parameters.values())[given:]]
+    return signature.replace(
+        parameters=parameters, return_annotation=_answer(signature.return_annotation)
+    )
 
 
 def _answer(annotation: Any) -> Any:

@@ -36,6 +36,7 @@ T = TypeVar("T")
 M = TypeVar("M", bound=OutMessage)
 
 _SENDABLE: Final = re.compile(r"[!-~]+")
+_PAIR: Final = tuple | list
 _IN_BATCH: Final = "mqlite.message(json=...)"
 
 
@@ -84,7 +85,7 @@ def leases(items: Iterable[Lease | Leased]) -> list[Lease]:
     found: list[Lease] = []
     for item in collection(items, "leases"):
         given = getattr(item, "lease", item)
-        if not isinstance(given, tuple | list) or len(given) != 2:
+        if not isinstance(given, _PAIR) or len(given) != 2:
             raise InvalidArgument(
                 f"leases[{len(found)}] must be a message or (seq_number, lock_token), got"
                 f" {type(given).__name__}"
@@ -100,6 +101,9 @@ def collection(values: Iterable[T], field: str) -> Iterable[T]:
 
 
 def lease(number: int, lock_token: str) -> Lease:
+    usual = type(number) is int and type(lock_token) is str and lock_token.isascii()
+    if usual and 0 <= number <= MAX_INT64:  # a batch has hundreds
+        return number, lock_token
     return seq_number(number), text(lock_token, "lock_token")
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Protocol
 
 from mqlite.engine.catalog import Queue, Topic
@@ -10,7 +11,7 @@ from mqlite.engine.catalog import Queue, Topic
 class Names(Protocol):
     """What a runner knows of names and ids without looking into the database."""
 
-    def known(self, name: str) -> Queue | Topic | None:
+    def known(self, name: str, /) -> Queue | Topic | None:
         """What `name` stands for; None where the database must be asked."""
 
     def known_queue(self, id_: int) -> Queue | None:
@@ -52,9 +53,7 @@ class NameCache:
         self.version = 0
         self._by_name: dict[str, Queue | Topic] = {}
         self._by_id: dict[int, Queue] = {}
-
-    def known(self, name: str) -> Queue | Topic | None:
-        return self._by_name.get(name)
+        self.known: Callable[[str], Queue | Topic | None] = self._by_name.get
 
     def known_queue(self, id_: int) -> Queue | None:
         return self._by_id.get(id_)
