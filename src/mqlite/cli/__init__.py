@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
@@ -199,6 +200,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         streams.discard_output()
     if failure is not None:
         code = _failed(str(failure), failure.detail)
+    if argv is None and sys.argv[1:2] != ["worker"]:
+        # The collections at exit take a tenth of a short command. Only a worker has objects of
+        # somebody else's, which may need them.
+        gc.freeze()
     return TERMINATED if sigterm.came else code
 
 
