@@ -10,6 +10,7 @@ import shlex
 import shutil
 import signal
 import sys
+import time
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 
 DEFAULT_ADDR: Final = ":6754"
 
+_LOOK_S: Final = 0.05
 _OFF: Final = ("off", "false", "0", "no")
 _ON: Final = ("on", "true", "1", "yes")
 
@@ -92,13 +94,22 @@ def serve(
             _stop_on_hang_up(stack)
             _keep_diagnostics(stack, diagnostic_log)
             mq = stack.enter_context(connect.embedded(**(connect.retention() | settings.options)))
-            if mq.remote:
-                raise CommandError(
-                    f"{mq.opened.location} is open in {mq.opened.owner}. A broker must have it first: stop"
-                    " that, start the broker, and then the other one again"
-                )
+            _take_over(mq)
             _run(mq, address, auth, options, settings.path)
         logging.getLogger("mqlite.broker").info("database closed")
+
+
+def _take_over(mq: Embedded) -> None:
+    """Wait until this process owns the file. Raises CommandError where another broker does."""
+    told = None
+    while mq.remote:
+        owner = mq.opened.owner
+        if owner is not None and owner.pid != told and mq.remote:
+            told, held = owner.pid, f"{mq.opened.location} is open in {owner}"
+            if owner.program == "mqlite serve":
+                raise CommandError(f"{held}; a file has one broker")
+            streams.note(f"{held}; waiting until it is free. Restart that process to hand it over")
+        time.sleep(_LOOK_S)
 
 
 def _run(mq: Embedded, address: str, auth: Auth, options: ServeOptions, configuration: str) -> None:

@@ -151,4 +151,6 @@ def _version(path: Path) -> tuple[int, int] | None:
 
 def _program() -> str:
     path = Path(sys.argv[0] if sys.argv else "")
-    return (path.parent.name if path.name == "__main__.py" else path.name) or "python"
+    name = (path.parent.name if path.name == "__main__.py" else path.name) or "python"
+    # The arguments of other programs may be secret.
+    return " ".join([name, *sys.argv[1:2]]) if name == "mqlite" else name
