@@ -7,6 +7,7 @@ import logging
 import os
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -455,3 +456,23 @@ def test_status_of_a_file(store: SqliteStore, path: Path) -> None:
     assert status.schema_version == "py1"
     assert status.ping_ms >= 0
     assert status.db_size_bytes > status.wal_size_bytes > 0
+
+
+def test_a_long_pass_does_not_hold_up_what_falls_due(path: Path) -> None:
+    long, served = threading.Event(), threading.Event()
+
+    def endless() -> Plan[None]:
+        long.set()
+        while True:
+            yield bodies()
+
+    def urgent() -> Plan[None]:
+        if long.is_set():
+            served.set()
+        yield from ()
+
+    with closing(SqliteStore(path)) as store:
+        store.maintain_with([Pass("urgent", 3_600_000, urgent, "lock"), Pass("long", 1, endless)])
+        assert long.wait(PATIENCE_S)
+        store.deadlines.note("lock", store.clock.now())
+        assert served.wait(PATIENCE_S)

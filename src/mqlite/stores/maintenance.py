@@ -17,10 +17,13 @@ from mqlite.stores.plans import Stop, drive
 
 _MIN_GAP_S: Final = 0.005
 """Between two runs of a pass: one that leaves due work behind must not spin."""
+_LONG_S: Final = 0.05
+_URGENT_MS: Final = 1000
+"""A pass that runs this often, like the checkpoint, cannot wait for the end of a long one."""
 
 
 class Maintenance:
-    """The passes of one store, each alone, in their order. A failing pass is reported, and
+    """The passes of one store, in their order. A failing pass is reported, and
     tried again at its cadence."""
 
     def __init__(
@@ -37,7 +40,7 @@ class Maintenance:
         self._deadlines = deadlines
         self._meter = meter
         self._stop = Stop(InterruptibleEvent())
-        self._alone = threading.Lock()
+        self._alone = threading.RLock()
         self._thread: threading.Thread | None = None
         self._ran: dict[str, float] = {}
         self._asked: set[str] = set()
@@ -71,10 +74,11 @@ class Maintenance:
         for each in self._passes:
             # What is due is unknown until a pass has looked: those look at once.
             self._ran[each.name] = float("-inf") if each.due else started
+        urgent = [each for each in self._passes if each.due or each.every_ms <= _URGENT_MS]
         while not self._stop.requested:
             for each in self._passes:
                 if self._wait_ms(each) <= 0:
-                    self._run(each)
+                    self._run(each, urgent)
             self._stop.event.clear()
             wait_ms = min((self._wait_ms(each) for each in self._passes), default=NEVER)
             if wait_ms > 0 and not self._stop.requested:
@@ -92,12 +96,23 @@ class Maintenance:
         gap = int((_MIN_GAP_S - since) * 1000)
         return min(cadence, max(earliest - self._clock.now(), gap))
 
-    def _run(self, each: Pass) -> None:
+    def _run(self, each: Pass, urgent: Sequence[Pass] = ()) -> None:
+        """Run a pass. If it takes long, the `urgent` ones that fall due run between its operations."""
         self._asked.discard(each.name)
+        others = [other for other in urgent if other is not each]
+        long_from = monotonic() + _LONG_S
+
+        def run_operation(operation: Operation[Any]) -> Any:
+            if monotonic() >= long_from:
+                for other in others:
+                    if self._wait_ms(other) <= 0 and not self._stop.requested:
+                        self._run(other, others)
+            return self._run_operation(operation)
+
         looking = nullcontext() if each.due is None else self._deadlines.looking(each.due)
         with self._alone, self._meter.run(each.name) as run:
             try:
                 with looking:
-                    drive(each.start(), run.watched(self._run_operation), self._clock, self._stop)
+                    drive(each.start(), run.watched(run_operation), self._clock, self._stop)
             finally:
                 self._ran[each.name] = monotonic()
