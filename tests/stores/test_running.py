@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 from typing import Any
 
 import pytest
 
 import insight
 from mqlite.engine.catalog import Queue
+from mqlite.engine.settle import Renewal
 from mqlite.engine.steps import (
     NOW,
     Changed,
@@ -23,7 +26,7 @@ from mqlite.engine.steps import (
     Statement,
     Steps,
 )
-from mqlite.errors import NotFound, Unavailable
+from mqlite.errors import LockLost, NotFound, Unavailable
 from mqlite.stores.sqlite import SqliteStore
 from patience import eventually
 
@@ -279,3 +282,30 @@ def test_a_big_operation_runs_alone(any_store: SqliteStore) -> None:
 def test_work_left_behind_runs_for_nobody(any_store: SqliteStore) -> None:
     any_store.post(put(b"left behind"))
     eventually(lambda: any_store.run(bodies()) == [b"left behind"])
+
+
+def test_a_lease_that_ends_during_the_commit_fails_nobody_else(store: SqliteStore) -> None:
+    def renew() -> Steps[Renewal]:
+        yield from ()
+        return Renewal(1, True, store.clock.now())
+
+    async def in_one_group() -> list[object]:
+        with held(store):
+            operations = (put(b"sent"), Operation("renew", renew))
+            tasks = [asyncio.create_task(store.run_async(each)) for each in operations]
+            await asyncio.sleep(0)
+        return await asyncio.gather(*tasks, return_exceptions=True)
+
+    sent, renewed = asyncio.run(in_one_group())
+    assert sent == [1]
+    assert isinstance(renewed, LockLost)
+
+
+def test_an_event_loop_that_has_ended_is_forgotten(store: SqliteStore) -> None:
+    async def call() -> weakref.ref[asyncio.AbstractEventLoop]:
+        await store.run_async(put(b"x"))
+        return weakref.ref(asyncio.get_running_loop())
+
+    first, _ = asyncio.run(call()), asyncio.run(call())
+    gc.collect()
+    assert first() is None

@@ -255,7 +255,7 @@ class Line:
                 return [(ticket, self._patient[ticket.settles])]
         elif not self._run_merged(tickets):
             apart = [ticket for ticket in tickets if ticket.wanted]
-            tickets = [ticket for ticket in tickets if not ticket.wanted]
+            tickets = [ticket for ticket in tickets if ticket not in apart]
         hand_out(tickets)
         return [(ticket, self._singles[ticket.settles]) for ticket in apart]
 

@@ -261,7 +261,7 @@ class WaitingTasks:
         self._drop = drop
         self._late = late
         self._waiting: dict[AsyncTicket, None] = {}
-        self._timer: asyncio.TimerHandle | None = None
+        self._ticking = False  # the timer's handle would keep an ended loop alive
         self.round: list[AsyncTicket] = []
         """Those that have come in the present round of the loop."""
 
@@ -269,8 +269,9 @@ class WaitingTasks:
         """See to its deadline, at which it is told `late()`, until it is settled."""
         self._waiting[ticket] = None
         ticket.watched = self._waiting
-        if self._timer is None:
-            self._timer = ticket.loop.call_later(_LOOK_S, self._tick, ticket.loop)
+        if not self._ticking:
+            ticket.loop.call_later(_LOOK_S, self._tick, ticket.loop)
+            self._ticking = True
 
     async def wait(self, ticket: AsyncTicket) -> Any:
         """The result of a task's ticket. Raises the operation's error, and `late()` at the
@@ -295,7 +296,9 @@ class WaitingTasks:
                     ticket.error = self._late()
                     ticket.settle()
         finally:
-            self._timer = loop.call_later(_LOOK_S, self._tick, loop) if self._waiting else None
+            self._ticking = bool(self._waiting)
+            if self._ticking:
+                loop.call_later(_LOOK_S, self._tick, loop)
 
 
 class LoopsTasks:

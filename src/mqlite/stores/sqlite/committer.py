@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 from mqlite.clock import Clock
 from mqlite.engine.steps import Operation
-from mqlite.errors import Unavailable
+from mqlite.errors import LockLost, Unavailable
 from mqlite.stores.effects import Publisher
 from mqlite.stores.names import NameCache
 from mqlite.stores.sqlite.connection import SLICE_S
@@ -168,7 +168,10 @@ class Committer:
             self.publish()
             for ticket in done:
                 if ticket.error is None:
-                    ticket.result = self.checked(ticket.result)
+                    try:
+                        ticket.result = self.checked(ticket.result)
+                    except LockLost as lost:
+                        ticket.error = lost
 
     def begin(self, deadline: float, *, look: bool = False) -> None:
         """Open a transaction that may write; with `look`, take over what other connections
