@@ -540,3 +540,27 @@ def test_a_probe_that_is_refused_is_no_unforeseen_failure(
         assert mq.status().ping_ms == -1
     assert "step=probe category=storage" in caplog.text
     assert "Traceback" not in caplog.text
+
+
+def test_a_copy_tells_what_the_server_does_not_accept(server: HranaServer, path: Path) -> None:
+    mqlite.open(path).close()
+    libsql.rows(server.url, "CREATE TABLE mqlite_queues (other TEXT)")
+    with pytest.raises(mqlite.Unavailable, match="mqlite_queues already exists"):
+        copy(path, server.url)
+
+
+def test_a_value_that_cannot_be_sent_keeps_nothing_of_a_failed_operation(
+    mq: mqlite.Embedded,
+) -> None:
+    with mq.transaction() as tx:
+        with pytest.raises(mqlite.NotFound):
+            tx.enqueue_batch([mqlite.job("q"), mqlite.job("missing", unique="key")])
+        with pytest.raises(mqlite.InvalidArgument):
+            tx.execute("SELECT ?", [object()])
+    assert mq.stats("q").total == 1
+
+
+def test_executemany_counts_all_its_rows(mq: mqlite.Embedded) -> None:
+    with mq.transaction() as tx:
+        tx.execute("CREATE TABLE own (n INTEGER)")
+        assert tx.executemany("INSERT INTO own VALUES (?)", [(1,), (2,)]).rowcount == 2

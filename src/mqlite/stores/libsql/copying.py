@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Final
 
 from mqlite.clock import SystemClock
 from mqlite.engine.steps import Row
-from mqlite.errors import InvalidArgument, SchemaMismatch
+from mqlite.errors import InvalidArgument, SchemaMismatch, Unavailable
 from mqlite.stores.libsql import schema
-from mqlite.stores.libsql.failures import LOST, reraise
+from mqlite.stores.libsql.failures import LOST, translated
 from mqlite.stores.libsql.hrana import Query, Server, Stream
 from mqlite.stores.libsql.location import LibsqlLocation, parse_location
 from mqlite.stores.sqlite.copying import SqliteSide
@@ -106,4 +106,6 @@ def _connected(database: str) -> Iterator[tuple[LibsqlLocation, Server]]:
         try:
             yield location, server
         except (sqlite3.Error, *LOST) as error:
-            reraise(error)
+            raise translated(error) or Unavailable(
+                f"{location} refuses a statement ({error})", reason="storage"
+            ) from error

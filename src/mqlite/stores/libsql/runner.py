@@ -15,6 +15,7 @@ from mqlite.engine import leases, receive, settle_batch
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.content import PORTION_BYTES
 from mqlite.engine.steps import Changed, Insert, Last, Many, Operation, Recorded, Row, Statement
+from mqlite.errors import InvalidArgument
 from mqlite.stores.driving import Driver, know_nothing
 from mqlite.stores.libsql.failures import LOST, Unheard, unknown
 from mqlite.stores.libsql.hrana import Query, QueryResult, Server, Stream
@@ -133,7 +134,12 @@ class LibsqlRunner(Driver):
 
     def ask(self, asked: Sequence[Query]) -> list[QueryResult]:
         """Run statements inside the transaction, and what waits before them."""
-        return self._ask(asked)
+        waiting = self._waiting
+        try:
+            return self._ask(asked)
+        except (InvalidArgument, TypeError, ValueError):  # of the caller's values: nothing was sent
+            self._waiting = waiting
+            raise
 
     def later(self, asked: Query) -> None:
         """Run a statement that cannot fail with the next."""

@@ -96,7 +96,9 @@ class LibsqlTransaction:
             answers = self._runner.ask([Query(sql, row) for row in rows])
         except BaseException as error:
             self._refuse(error)
-        return LibsqlCursor(answers[-1] if answers else QueryResult())
+        last = answers[-1] if answers else QueryResult()
+        last.affected_row_count = sum(each.affected_row_count for each in answers)
+        return LibsqlCursor(last)
 
     def commit(self) -> None:
         self._check()
