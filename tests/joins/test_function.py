@@ -176,6 +176,7 @@ def test_a_topic_without_filters(mq: mqlite.Embedded, connection: psycopg.Connec
         ("q", {"priority": 1001}, "priority"),
         ("q", {"properties": '{"a": 1}'}, "properties"),
         ("q", {"properties": "[]"}, "properties"),
+        ("q", {"properties": '{"a": ["b"]}'}, "properties"),
         ("q", {"at": "2020-01-01"}, "future"),
         ("q", {"ttl": "-1s"}, "ttl"),
         ("q", {"body": bytes(1024 * 1024 + 1)}, "1048577 bytes"),

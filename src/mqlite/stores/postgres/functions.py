@@ -101,7 +101,7 @@ BEGIN
             USING ERRCODE = 'program_limit_exceeded';
     ELSIF abs(priority) > {MAX_PRIORITY} THEN
         RAISE 'priority must be -{MAX_PRIORITY} to {MAX_PRIORITY}' USING ERRCODE = 'invalid_parameter_value';
-    ELSIF jsonb_typeof(properties) <> 'object' OR jsonb_path_exists(properties, '$.* ? (@.type() != "string")') THEN
+    ELSIF jsonb_typeof(properties) <> 'object' OR properties @? 'strict $.* ? (@.type() != "string")' THEN
         RAISE 'properties must be an object of texts' USING ERRCODE = 'invalid_parameter_value';
     ELSIF at IS NOT NULL AND due <= sent_at THEN
         RAISE 'at must be in the future' USING ERRCODE = 'invalid_parameter_value';
