@@ -93,3 +93,44 @@ def test_the_next_step_starts_in_the_transaction_that_settles(world: World, mq: 
         with own.transaction() as tx:
             tx.complete("q", *lease, result=1)
     assert one(mq, "q").inputs() == [1]
+
+
+def test_the_time_a_job_was_blocked_is_not_the_age_of_its_queue(world: World, mq: MQ) -> None:
+    def ages() -> set[int]:
+        return {each.oldest_message_age_ms for each in (mq.stats("q"), *mq.list_stats())}
+
+    _, second = mq.enqueue_batch(chain(job("q"), job("q")))
+    world.later(HOUR)
+    mq.enqueue("q", "has a higher number, and has waited longer")
+    world.later(5 * SECOND)
+    one(mq, "q").complete()
+    world.later(SECOND)
+    assert ages() == {6 * SECOND}
+    one(mq, "q").complete()
+    assert ages() == {SECOND}
+    assert mq.get_job(second).enqueued_at_ms == second.enqueued_at_ms
+
+
+def test_a_long_chain_is_canceled_and_the_one_beside_it_is_not(mq: MQ) -> None:
+    root = mq.enqueue("q")
+    doomed, spared = (
+        mq.enqueue_batch(chain(job("q", after=root), *(job("q") for _ in range(39)))) for _ in "12"
+    )
+    last = mq.enqueue("q", after=[doomed[-1], spared[-1]])
+    mq.cancel_job(doomed[0])
+    canceled = mq.list_jobs(state="canceled", limit=100)
+    assert {each.id for each in canceled} == {each.id for each in (*doomed, last)}
+    assert counts(mq, "q") == {"active": 1, "deferred": 40}
+
+
+def test_one_request_joins_workflows_and_stops_what_follows_a_canceled_job(mq: MQ) -> None:
+    a, b, gone = (mq.enqueue("q") for _ in "123")
+    mq.cancel_job(gone)
+    made = mq.enqueue_batch(
+        [
+            *chain([job("q", after=b), job("q", after=a)], job("q")),
+            *chain(job("q", after=gone), job("q"), job("q", after=gone)),
+        ]
+    )
+    assert [each.state for each in made] == ["blocked"] * 3 + ["canceled"] * 3
+    assert [len(mq.list_jobs(workflow=each)) for each in (a, b, gone)] == [5, 5, 4]

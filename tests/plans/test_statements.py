@@ -9,7 +9,18 @@ from typing import Any
 
 import pytest
 
-from mqlite.engine import deadletters, leases, queues, receive, send, settle, settle_batch
+from mqlite import chain, job
+from mqlite.engine import (
+    deadletters,
+    job_enqueueing,
+    job_tracking,
+    leases,
+    queues,
+    receive,
+    send,
+    settle,
+    settle_batch,
+)
 from mqlite.engine.steps import Insert, Last, Many, Operation, Recorded, Statement, Steps
 from mqlite.model import OutMessage
 from mqlite.stores.names import NameCache
@@ -94,6 +105,16 @@ def redriving(database: Database) -> Operation[Any]:
     return deadletters.redrive_chunk("q", "", ALL, 0, MANY)
 
 
+def chaining(database: Database) -> Operation[Any]:
+    steps = chain(*(job("q", id=str(n)) for n in range(MANY)))
+    return job_enqueueing.enqueue(steps, MAX_BYTES)
+
+
+def canceling_a_chain(database: Database) -> Operation[Any]:
+    database.run(chaining(database))
+    return job_tracking.cancel_job("0", "")
+
+
 CASES: dict[str, tuple[Callable[[Database], Operation[Any]], int]] = {
     "send": (sending(), 1),
     "send to groups": (sending(grouped=True), 2),
@@ -108,6 +129,8 @@ CASES: dict[str, tuple[Callable[[Database], Operation[Any]], int]] = {
     "renew": (lambda database: settle_batch.renew_batch("q", held(database)), 1),
     "sweep leases": (expiring, 4),
     "redrive groups": (redriving, 4),
+    "enqueue a chain": (chaining, 8),
+    "cancel a chain": (canceling_a_chain, 59),
 }
 
 

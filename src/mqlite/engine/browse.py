@@ -82,7 +82,14 @@ OLDEST: Final = {
      WHERE queue_id = ? AND {IN_STATE[place]} ORDER BY {SEQ[place]} LIMIT 1
     """
     for place in places(("active", "locked"))
+} | {
+    "next job": """
+    SELECT CASE WHEN job_id <> '' THEN enqueued_at END FROM mqlite_messages
+     WHERE queue_id = ? AND state = 'active' AND head = 1 ORDER BY priority DESC, sort_at, seq LIMIT 1
+    """
 }
+"""The candidates for the oldest message. A job that was blocked is younger than its number says, and
+must not hide those that are claimed before it."""
 COUNT_QUEUES: Final = (
     "SELECT count(*) FROM mqlite_queues WHERE deleted_at IS NULL AND kind = 'queue'"
 )
@@ -270,14 +277,13 @@ def _hold(message: PeekedMessage, queue: Queue, before: int | None, now: int) ->
 
 @operation(reads=True)
 def stats(queue_name: str) -> Steps[QueueStats]:
-    """Counts by state, and the age of the oldest active or locked message, which is the one
-    with the smallest sequence number. Raises NotFound."""
+    """Counts by state, and the age of the oldest active or locked message. Raises NotFound."""
     queue = yield from existing_queue(queue_name)
     now: int = yield NOW
     oldest_of = [Statement(sql, (queue.id,)) for sql in OLDEST.values()]
     [numbers], *found = yield (Statement(COUNT_ALL, (queue.id,)), *oldest_of)
     counts: dict[str, int] = dict(zip(STATES, numbers, strict=True))
-    oldest = [at for rows in found for (at,) in rows]
+    oldest = [at for rows in found for (at,) in rows if at is not None]
     age = max(now - min(oldest), 0) if oldest else 0
     return QueueStats(
         queue=queue_name, total=sum(counts.values()), oldest_message_age_ms=age, **counts

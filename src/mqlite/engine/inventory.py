@@ -6,8 +6,8 @@ from typing import Final
 
 import msgspec
 
-from mqlite.engine import activation, expiry, leases
-from mqlite.engine.lines import IN_STATE, count
+from mqlite.engine import activation, browse, expiry, leases
+from mqlite.engine.lines import count
 from mqlite.engine.steps import NOW, Row, Statement, Steps, operation
 from mqlite.model import STATES, QueueKind, QueueOverview
 
@@ -20,16 +20,16 @@ COUNT_LOCKED: Final = """
           FROM mqlite_messages WHERE state = 'locked' GROUP BY queue_id) AS l
       JOIN mqlite_messages AS m ON m.seq = l.first
 """
+_OLDEST_ACTIVE: Final = ", ".join(
+    f"({sql.replace('?', 'q.id')})" for place, sql in browse.OLDEST.items() if place != "locked"
+)
 COUNT_PAGE: Final = f"""
     SELECT q.id, q.name, q.kind, q.deleted_at, q.paused,
            (SELECT count(*) FROM mqlite_messages
              WHERE queue_id = q.id AND failure_count > 0 AND state <> 'dead_lettered'),
            {count("active", "q.id")}, {count("deferred", "q.id")},
            {count("scheduled", "q.id")}, {count("dead_lettered", "q.id")},
-           (SELECT enqueued_at FROM mqlite_messages
-             WHERE queue_id = q.id AND {IN_STATE["active"]} ORDER BY seq LIMIT 1),
-           (SELECT enqueued_at FROM mqlite_messages
-             WHERE queue_id = q.id AND {IN_STATE["aside"]} ORDER BY seq LIMIT 1)
+           {_OLDEST_ACTIVE}
       FROM mqlite_queues AS q WHERE q.id > ? ORDER BY q.id LIMIT ?
 """
 SELECT_TOPICS: Final = """

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import groupby
 from typing import Final, NamedTuple
@@ -13,7 +14,6 @@ from msgspec.structs import astuple, replace
 from mqlite.engine import content, job_limits, job_tracking, jobs, leaving, send
 from mqlite.engine.catalog import Queue, existing_queue
 from mqlite.engine.identity import new_message_id
-from mqlite.engine.lines import MessageRef
 from mqlite.engine.names import check_name, check_range
 from mqlite.engine.steps import (
     ACTIVATION_DUE,
@@ -46,8 +46,8 @@ _TIMES: Final = [name for name in OutJob.__struct_fields__ if name.endswith("_ms
 INSERT_JOB: Final = """
     INSERT INTO mqlite_jobs (
         seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key, concurrency,
-        rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms)
-    VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
+        rate, per_ms, workflow, step, waiting_for, followed, enqueued_at, retain_ms)
+    VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 """
 MARK: Final = """
     UPDATE mqlite_messages
@@ -88,12 +88,31 @@ WAIT_FOR_TIME: Final = (
 
 
 class _Position(NamedTuple):
-    """Where jobs stand among others. `stopped` says why they will never run."""
+    """Where a job stands among others."""
 
-    workflow: int = 0
-    step: int = 0
+    phase: str
+    workflow: int
+    step: int
     waiting_for: int = 0
-    stopped: str = ""
+
+
+class _Workflows:
+    """Workflows that become one, under the smallest of their numbers (a union-find)."""
+
+    def __init__(self) -> None:
+        self._joined_to: dict[int, int] = {}
+
+    def find(self, workflow: int) -> int:
+        path = []
+        while workflow in self._joined_to:
+            path.append(workflow)
+            workflow = self._joined_to[workflow]
+        self._joined_to.update(dict.fromkeys(path, workflow))
+        return workflow
+
+    def join(self, *workflows: int) -> None:
+        first, *others = sorted({*map(self.find, workflows)})
+        self._joined_to.update(dict.fromkeys(others, first))
 
 
 def enqueue(wanted: Sequence[OutJob], max_bytes: int) -> Operation[list[Job]]:
@@ -111,79 +130,120 @@ def _enqueue(wanted: Sequence[OutJob], max_bytes: int) -> Steps[list[Job]]:
     wanted = [job if job.id else replace(job, id=new_message_id(now)) for job in wanted]
     known = yield from job_tracking.find([job.id for job in wanted])
     stand_ins: dict[str, str] = {}
-    for _, group in groupby((job for job in wanted if job.id not in known), _likeness):
-        first, *_ = alike = [*group]
-        queue = yield from existing_queue(first.queue)
-        if first.unique and (holder := (yield from _stand_in(queue, first, now))):
-            stand_ins[first.id] = holder
-            yield Event("deduplicated", queue.id)
-        else:
-            yield from _insert(queue, alike, [stand_ins.get(id_, id_) for id_ in first.after], now)
+    new: list[OutJob] = []
+    for job in (job for job in wanted if job.id not in known):
+        if job.unique:
+            yield from _insert(new, now)  # one of them may have its key
+            new = []
+            queue = yield from existing_queue(job.queue)
+            if holder := (yield from _stand_in(queue, job, now)):
+                stand_ins[job.id] = holder
+                yield Event("deduplicated", queue.id)
+                continue
+        new.append(replace(job, after=[stand_ins.get(id_, id_) for id_ in job.after]))
+    yield from _insert(new, now)
     found = yield from job_tracking.find([stand_ins.get(job.id, job.id) for job in wanted])
     found |= {id_: replace(found[holder], duplicate=True) for id_, holder in stand_ins.items()}
     return [found.get(job.id) or known[job.id] for job in wanted]
 
 
-def _likeness(job: OutJob) -> object:
-    """Neighbours that have the same are written together."""
-    if job.unique:
-        return job.id
-    return job.queue, job.scheduled_at_ms, job.delay_ms, job.ttl_ms, job.after
-
-
-def _insert(queue: Queue, alike: Sequence[OutJob], after: Sequence[str], now: int) -> Steps[None]:
-    first, messages = alike[0], [job.message for job in alike]
-    send.check_groups(queue, messages)
-    if any(job.limit and queue.line_of(job.message.group_id) is not None for job in alike):
-        raise InvalidArgument(
-            "limit cannot be combined with a group_id or a strict_fifo queue, which have an order"
-            " of their own"
+def _insert(new: Sequence[OutJob], now: int) -> Steps[None]:
+    """Write jobs, with the same few statements however they depend on each other."""
+    if not new:
+        return
+    earlier = yield from _follow(new)
+    queues, seqs = yield from _insert_messages(new, now)
+    positions = yield from _positions(new, seqs, earlier)
+    followed = {id_ for job in new for id_ in job.after}
+    rows = []
+    by_readiness: dict[bool, list[int]] = defaultdict(list)
+    held: list[int] = []
+    for seq, job in zip(seqs, new, strict=True):
+        position = positions[job.id]
+        rows.append(
+            (
+                *(seq, job.id, queues[job.queue].id, job.queue),
+                *(job.message.subject[:_SUBJECT_CHARS], job.message.priority, job.unique),
+                *astuple(job.limit or Limit()),
+                *(position.workflow, position.step, position.waiting_for, int(job.id in followed)),
+                *(now, job.retain_ms or DEFAULT_RETAIN_MS),
+            )
         )
-    position = yield from _follow(after)
-    due = max(first.scheduled_at_ms, now + first.delay_ms + first.debounce_ms)
-    contents = yield from content.place(messages)
-    seqs = yield from send.insert(queue, messages, contents, send.Shape(now, due, first.ttl_ms))
-    rows = [
-        (
-            *(seq, job.id, queue.id, queue.name),
-            *(job.message.subject[:_SUBJECT_CHARS], job.message.priority, job.unique),
-            *astuple(job.limit or Limit()),
-            *(position.workflow or seq, position.step, position.waiting_for),
-            *(now, job.retain_ms or DEFAULT_RETAIN_MS),
-        )
-        for seq, job in zip(seqs, alike, strict=True)
-    ]
+        by_readiness[not position.waiting_for].append(seq)
+        if (position.waiting_for or job.limit) and _shape(job, now).visible_at == now:
+            held.append(seq)
     yield Many(INSERT_JOB, rows)
-    yield Many(MARK, [(int(not position.waiting_for), json.dumps(seqs))])
-    if after:
-        yield Many(INSERT_DEPENDENCY, [(j.id, *each) for j in alike for each in enumerate(after)])
-    if position.stopped:
-        found = yield Statement(jobs.SELECT_MESSAGES, (json.dumps(seqs),))
-        refs = [MessageRef(*row[1:]) for row in found]
-        yield from leaving.finish(queue, refs, "canceled", position.stopped)
-        yield Event("canceled", queue.id, len(refs))
-    elif due == now and (position.waiting_for or any(job.limit for job in alike)):
-        yield from jobs.fall_due(seqs)
+    yield Many(MARK, [(int(ready), json.dumps(some)) for ready, some in by_readiness.items()])
+    if followed:
+        yield Many(INSERT_DEPENDENCY, [(j.id, *each) for j in new for each in enumerate(j.after)])
+    yield from jobs.fall_due(held)
+    for id_, position in earlier.items():
+        if position.phase in ("failed", "canceled"):
+            canceled = yield from jobs.cancel_followers([id_], position.phase)
+            yield from leaving.remove_canceled(canceled)
 
 
-def _follow(after: Sequence[str]) -> Steps[_Position]:
-    """Make one workflow of these jobs, which others are about to come after. Raises NotFound."""
-    if not after:
-        return _Position()
-    rows = yield Statement(FOLLOW, (json.dumps(after),))
-    phases = {id_: phase for id_, phase, _, _ in rows}
-    if missing := [id_ for id_ in after if id_ not in phases]:
+def _shape(job: OutJob, now: int) -> send.Shape:
+    due = max(job.scheduled_at_ms, now + job.delay_ms + job.debounce_ms)
+    return send.Shape(now, due, job.ttl_ms)
+
+
+def _insert_messages(new: Sequence[OutJob], now: int) -> Steps[tuple[dict[str, Queue], list[int]]]:
+    """Write the messages of jobs, in order; answers their queues by name, and their numbers."""
+    queues: dict[str, Queue] = {}
+    seqs: list[int] = []
+    for (name, shape), neighbours in groupby(new, lambda job: (job.queue, _shape(job, now))):
+        queue = queues[name] = queues.get(name) or (yield from existing_queue(name))
+        alike = [*neighbours]
+        messages = [job.message for job in alike]
+        send.check_groups(queue, messages)
+        if any(job.limit and queue.line_of(job.message.group_id) is not None for job in alike):
+            raise InvalidArgument(
+                "limit cannot be combined with a group_id or a strict_fifo queue, which have an order"
+                " of their own"
+            )
+        contents = yield from content.place(messages)
+        seqs += yield from send.insert(queue, messages, contents, shape)
+    return queues, seqs
+
+
+def _follow(new: Sequence[OutJob]) -> Steps[dict[str, _Position]]:
+    """Mark the stored jobs that these come after, and answer them. Raises NotFound."""
+    own: set[str] = set()
+    ids: dict[str, None] = {}
+    for job in new:
+        ids.update((id_, None) for id_ in job.after if id_ not in own)
+        own.add(job.id)
+    rows = (yield Statement(FOLLOW, (json.dumps([*ids]),))) if ids else []
+    found = {id_: _Position(*position) for id_, *position in rows}
+    if missing := [id_ for id_ in ids if id_ not in found]:
         raise job_tracking.no_job(missing[0])
-    workflow, *others = sorted({workflow for _, _, workflow, _ in rows})
-    while others and (yield Statement(JOIN_WORKFLOW, (workflow, json.dumps(others)))):
-        pass  # a transaction that this has waited for may have added to them
-    lost = [id_ for id_ in after if phases[id_] in ("failed", "canceled")]
-    return _Position(
-        workflow,
-        step=1 + max(step for _, _, _, step in rows),
-        waiting_for=sum(phases[id_] != "completed" for id_ in after),
-        stopped=jobs.stopped_by(lost[0], phases[lost[0]]) if lost else "",
-    )
+    return {id_: found[id_] for id_ in ids}
+
+
+def _positions(
+    new: Sequence[OutJob], seqs: Sequence[int], earlier: Mapping[str, _Position]
+) -> Steps[dict[str, _Position]]:
+    """Where the new jobs stand. Makes one workflow of the `earlier` ones that they connect."""
+    positions, workflows = {**earlier}, _Workflows()
+    for seq, job in zip(seqs, new, strict=True):
+        step = waiting_for = 0
+        if before := [positions[id_] for id_ in job.after]:
+            workflows.join(seq, *(each.workflow for each in before))
+            step = 1 + max(each.step for each in before)
+            waiting_for = sum(each.phase != "completed" for each in before)
+        positions[job.id] = _Position("open", seq, step, waiting_for)
+    joined: dict[int, list[int]] = defaultdict(list)
+    for old in sorted({each.workflow for each in earlier.values()}):
+        if (workflow := workflows.find(old)) != old:
+            joined[workflow].append(old)
+    for workflow, others in joined.items():
+        while (yield Statement(JOIN_WORKFLOW, (workflow, json.dumps(others)))):
+            pass  # a transaction that this has waited for may have added to them
+    return {
+        id_: each._replace(workflow=workflows.find(each.workflow))
+        for id_, each in positions.items()
+    }
 
 
 def _stand_in(queue: Queue, job: OutJob, now: int) -> Steps[str]:

@@ -19,6 +19,8 @@ from mqlite.engine.steps import EXPIRY_DUE, NOW, Due, Many, Signal, Statement, S
 from mqlite.model import MAX_WAIT_MS
 
 CHUNK: Final = 500
+_DEEP: Final = 16
+"""A cancellation follows this many steps one by one; beyond, it is cheaper to read the workflow."""
 _KEPT_ON_MS: Final = 3600 * 1000
 
 Ending = Literal["completed", "failed", "canceled"]
@@ -60,15 +62,23 @@ SELECT_FOLLOWERS: Final = """
     SELECT j.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
      WHERE d.after_id IN (SELECT value FROM json_each(?)) AND j.waiting_for > 0
 """
+SELECT_WAITS_OF_WORKFLOW: Final = """
+    SELECT d.after_id, d.job_id FROM mqlite_jobs AS j
+     CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
+     WHERE j.workflow = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)
+       AND j.waiting_for > 0
+"""
 SELECT_MESSAGES: Final = f"SELECT queue_id, {REF} FROM mqlite_messages WHERE {_THESE} ORDER BY seq"
 COUNT_DOWN: Final = f"""
     UPDATE mqlite_jobs SET waiting_for = waiting_for - ? WHERE {_THESE}
     RETURNING seq, waiting_for, phase
 """
 BEGIN_LIFE: Final = f"""
-    UPDATE mqlite_messages SET expires_at = max(visible_at, ?) + ttl_ms
-     WHERE {_THESE} AND ttl_ms > 0 RETURNING expires_at
+    UPDATE mqlite_messages
+       SET enqueued_at = ?, expires_at = CASE WHEN ttl_ms > 0 THEN max(visible_at, ?) + ttl_ms ELSE 0 END
+     WHERE {_THESE} RETURNING expires_at
 """
+"""The age and the time to live of a message count from when its job is no longer blocked."""
 SELECT_OLD: Final = """
     SELECT job_id FROM mqlite_jobs WHERE forget_at > 0 AND forget_at <= ? ORDER BY forget_at LIMIT ?
 """
@@ -144,28 +154,40 @@ def end(seqs: Sequence[int], ending: Ending, error: str) -> Steps[dict[int, list
     if ending == "completed":
         yield from _unblock(followed)
     else:
-        canceled = yield from _cancel_followers(followed, ending)
+        canceled = yield from cancel_followers(followed, ending)
     # Last, as in an enqueue: others of the key wait from here on.
     yield from job_limits.vacate({job.seq: job.limit_key for job in ended})
     return canceled
 
 
-def _cancel_followers(causes: Sequence[str], ending: Ending) -> Steps[dict[int, list[MessageRef]]]:
+def cancel_followers(causes: Sequence[str], ending: str) -> Steps[dict[int, list[MessageRef]]]:
+    """Cancel all that waits for these jobs, which have failed or were canceled. Answers as `end`."""
+    how = "has failed" if ending == "failed" else "was canceled"
     canceled: dict[int, list[MessageRef]] = defaultdict(list)
     for cause in causes:
-        ids, why = [cause], stopped_by(cause, ending)
+        ids, why, depth = [cause], f"it comes after job {cause}, which {how}", 0
         while followers := (yield from _followers(ids)):
             for queue_id, ref in followers:
                 canceled[queue_id].append(ref)
             ended = yield from _record([ref.seq for _, ref in followers], "canceled", why)
             ids = [job.job_id for job in ended if job.followed]
+            depth += 1
+            if ids and depth == _DEEP:
+                ids = yield from _with_descendants(ids)
     return canceled
 
 
-def stopped_by(job_id: str, ending: str) -> str:
-    """The error of a job that will not run because of this one."""
-    how = "has failed" if ending == "failed" else "was canceled"
-    return f"it comes after job {job_id}, which {how}"
+def _with_descendants(ids: Sequence[str]) -> Steps[list[str]]:
+    """These jobs of one workflow, and all that wait for them, however indirectly. Turso has no recursive
+    queries."""
+    followers: dict[str, list[str]] = defaultdict(list)
+    for after_id, job_id in (yield Statement(SELECT_WAITS_OF_WORKFLOW, (ids[0],))):
+        followers[after_id].append(job_id)
+    found, pending = set(), [*ids]
+    while pending:
+        found.add(id_ := pending.pop())
+        pending += followers.pop(id_, ())
+    return [*found]
 
 
 def _record(seqs: Sequence[int], ending: Ending, error: str) -> Steps[list[_Ended]]:
@@ -202,8 +224,9 @@ def _unblock(completed: Sequence[str]) -> Steps[None]:
     if not phases:
         return
     now: int = yield NOW
-    if ends := (yield Statement(BEGIN_LIFE, (now, json.dumps([*phases])))):
-        yield Due(EXPIRY_DUE, min(ends)[0])
+    rows = yield Statement(BEGIN_LIFE, (now, now, json.dumps([*phases])))
+    if ends := [expires_at for (expires_at,) in rows if expires_at]:
+        yield Due(EXPIRY_DUE, min(ends))
     if free := (yield from fall_due([seq for seq in phases if phases[seq] == "blocked"])):
         yield from job_limits.let_in(free)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, Literal
 
 from mqlite.engine import content, finished, history, jobs, lines
@@ -50,9 +50,14 @@ def end_jobs(refs: Sequence[MessageRef], ending: jobs.Ending, error: str = "") -
     """End the jobs of messages that leave, and remove the messages of those that this cancels."""
     if seqs := [ref.seq for ref in refs if ref.job_id]:
         canceled = yield from jobs.end(seqs, ending, history.shortened(error))
-        for queue_id, followers in canceled.items():
-            yield from remove(queue_id, followers)
-            yield Event("canceled", queue_id, len(followers))
+        yield from remove_canceled(canceled)
+
+
+def remove_canceled(by_queue: Mapping[int, Sequence[MessageRef]]) -> Steps[None]:
+    """Delete the messages of jobs that were canceled because one before them did not complete."""
+    for queue_id, refs in by_queue.items():
+        yield from remove(queue_id, refs)
+        yield Event("canceled", queue_id, len(refs))
 
 
 def delete(refs: Sequence[MessageRef]) -> Many:
