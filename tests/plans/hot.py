@@ -103,6 +103,7 @@ HOT: Final[dict[str, list[str]]] = {
     "jobs.KEEP_UNTIL": [ROWID],
     "jobs.END": [ROWID],
     "jobs.SELECT_FOLLOWERS": ["mqlite_dependencies_after (after_id=?)", _JOB],
+    "jobs.SELECT_WAITS_OF_WORKFLOW": ["mqlite_jobs_workflow (workflow=?)", _JOB, "key (job_id=?)"],
     "jobs.SELECT_MESSAGES": [ROWID],
     "jobs.COUNT_DOWN": [ROWID],
     "jobs.BEGIN_LIFE": [ROWID],
@@ -245,6 +246,7 @@ HOT: Final[dict[str, list[str]]] = {
     "deadletters.REVIVE": [ROWID],
     "deadletters.COPY": [ROWID],
     "retention.FIRST_YOUNG": ["mqlite_messages_dead (queue_id=?)"],
+    "retention.LAST_DEAD_BEFORE": ["mqlite_messages_dead (queue_id=? AND seq<?)"],
     "retention.NTH_NEWEST_DEAD": ["mqlite_messages_dead (queue_id=?)"],
     "retention.FIRST_OVER_BYTES": ["mqlite_messages_dead (queue_id=?)"],
     "retention.SELECT_DEAD_UP_TO": ["mqlite_messages_dead (queue_id=? AND seq<?)"],
@@ -287,6 +289,7 @@ HOT: Final[dict[str, list[str]]] = {
     ],
     "browse.OLDEST[active]": _ACTIVE[:1],
     "browse.OLDEST[aside]": _ACTIVE[1:],
+    "browse.OLDEST[next job]": ["mqlite_messages_ready (queue_id=?)"],
     "browse.OLDEST[locked]": _ALL_LOCKED,
     "deliveries.SELECT_LISTED": [ROWID],
     "topics.COUNT_UNFINISHED": [

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import json
+import math
 import re
+import sys
 import traceback
+import weakref
 from contextlib import closing
 from contextvars import Context
 from http.client import HTTPConnection
@@ -18,7 +22,10 @@ import pytest
 import mqlite
 import postgres
 from contract.ways import together
-from mqlite.stores.postgres import statements
+from mqlite.clock import ManualClock
+from mqlite.engine import jobs
+from mqlite.requests.receiving import CancelReceive
+from mqlite.stores.postgres import statements, store
 from mqlite.stores.postgres.connections import connect, parse_location
 from mqlite.stores.postgres.runner import text_of
 from patience import eventually, start
@@ -214,3 +221,82 @@ def test_who_has_to_wait_for_a_second_lock_gives_up_the_first() -> None:
             eventually(lambda: second.done() or postgres.rows(url, waiting) != [(0,)])
         assert second.result() == mq.send("q", b"second", message_id="2")
         assert mq.stats("q").total == 2
+
+
+def test_a_receive_of_what_was_published_for_a_time_is_undone(clock: ManualClock) -> None:
+    with mqlite.open(postgres.fresh_schema(), clock=clock) as mq:
+        mq.subscribe("t", "q")
+        mq.publish("t", "x", delay="1s")
+        clock.advance(1000)
+        mq.maintain()
+        assert mq.receive("q", mode="receive_and_delete", attempt_id="unheard")
+        mq.do(CancelReceive(queue="q", receive_attempt_id="unheard"))
+        assert [each.text for each in mq.receive("q")] == ["x"]
+
+
+def test_a_connection_that_was_lost_is_forgotten(clock: ManualClock) -> None:
+    def lose() -> weakref.ref[Any]:
+        transaction = mq.core.store.begin()
+        connection = transaction.execute("SELECT 1").connection
+        connection.close()
+        transaction.rollback()
+        return weakref.ref(connection)
+
+    with mqlite.open(postgres.fresh_schema(), clock=clock) as mq:
+        lost = Context().run(lose)
+        mq.create_queue("q")
+        gc.collect()
+        assert lost() is None
+
+
+def test_who_waits_for_a_job_is_woken_without_a_notification() -> None:
+    url = postgres.fresh_schema()
+    with mqlite.open(url) as mq:
+        mq.create_queue("q")
+        with mq.core.store.waiters.join(jobs.end_of("job").channel) as place:
+            eventually(lambda: place.woken)
+
+
+def test_others_begin_transactions_while_a_call_is_admitted(clock: ManualClock) -> None:
+    with mqlite.open(f"{postgres.fresh_schema()}&connections=50", clock=clock) as mq:
+        others = [Context().run(mq.core.store.begin)]
+
+        def switch_threads(frame: object, event: str, argument: object) -> None:
+            if event == "call":
+                others.append(Context().run(mq.core.store.begin))
+
+        admit = mq.core.store.admit
+        sys.setprofile(switch_threads)
+        try:
+            admit()
+        finally:
+            sys.setprofile(None)
+            for other in others:
+                other.rollback()
+
+
+def test_a_plan_for_a_small_table_does_not_last(
+    clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def claim_scans() -> bool:
+        mq.receive("q")
+        with mq.transaction() as tx:
+            claim = "SELECT name FROM pg_prepared_statements WHERE statement ~ '^\\s*WITH fit'"
+            [(name,)] = tx.execute(claim).fetchall()
+            plan = tx.execute(f"EXPLAIN EXECUTE {name} (0, '', 1, 0)").fetchall()
+        return "Seq Scan on mqlite_messages" in str(plan)
+
+    url = postgres.fresh_schema()
+    with mqlite.open(f"{url}&connections=1", clock=clock) as mq:
+        monkeypatch.setattr(store, "REPLAN_S", math.inf)
+        mq.create_queue("q")
+        mq.send("q", "x")
+        postgres.rows(url, "ALTER TABLE mqlite_messages SET (autovacuum_enabled = off)")
+        postgres.rows(url, "ANALYZE mqlite_messages")
+        with mq.transaction() as tx:
+            tx.execute("SET plan_cache_mode = force_generic_plan")
+        for _ in range(6):  # from the fifth time on it is prepared
+            mq.receive("q")
+        mq.send_batch("q", ["x"] * 5000)
+        monkeypatch.setattr(store, "REPLAN_S", 1e-9)
+        assert not claim_scans()

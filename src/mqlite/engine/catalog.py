@@ -172,8 +172,9 @@ def backing_queue(topic: str, name: str) -> Steps[Queue]:
     found = yield from existing_topic(topic)
     for subscription in found.subscriptions:
         if subscription.name == name:
-            queue: Queue = yield QueueById(subscription.queue_id)
-            return queue
+            queue: Queue | None = yield QueueById(subscription.queue_id)
+            if queue is not None:  # on a server, a read does not keep it from being deleted
+                return queue
     raise NotFound(f"topic {topic!r} has no subscription {name!r}")
 
 

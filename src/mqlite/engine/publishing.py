@@ -233,8 +233,10 @@ def _store(
     contents = yield from _place(messages, deliveries, due)
     for queue, screened in admitted:
         seqs: dict[int, int] = {}
-        for at in dict.fromkeys(due[index] for index in screened.new):
-            same = [index for index in screened.new if due[index] == at]
+        by_time: dict[int, list[int]] = {}
+        for index in screened.new:
+            by_time.setdefault(due[index], []).append(index)
+        for at, same in by_time.items():
             shape = send.Shape(now, at, 0)
             keys = yield from send.insert(
                 queue,
@@ -275,7 +277,7 @@ def place_again(message: MessageData, terms: str) -> Steps[Content]:
     """Store the content of a message that was deleted too early, with its `TERMS`. Where another
     delivery of it is kept, they share it again."""
     key, digits, scheduled_at, conflicts = json.loads(terms)
-    fingerprint = bytes.fromhex(digits) or None
+    fingerprint = bytes.fromhex(digits) if digits else None
     known = yield Statement(SELECT_KNOWN, (message.message_id,))
     if known and known[0][1] == fingerprint:
         return known[0][0], "", b""

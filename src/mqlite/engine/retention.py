@@ -17,6 +17,11 @@ FIRST_YOUNG: Final = """
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND enqueued_at >= ? ORDER BY seq LIMIT 1
 """
+LAST_DEAD_BEFORE: Final = """
+    SELECT seq FROM mqlite_messages
+     WHERE queue_id = ? AND state = 'dead_lettered' AND seq < ? AND enqueued_at < ?
+     ORDER BY seq DESC LIMIT 1
+"""
 NTH_NEWEST_DEAD: Final = """
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' ORDER BY seq DESC LIMIT 1 OFFSET ?
@@ -76,8 +81,12 @@ def find_excess(queue: Queue, bounds: Bounds) -> Steps[int]:
     found = [0]
     if bounds.max_age_ms:
         now: int = yield NOW
-        rows = yield Statement(FIRST_YOUNG, (queue.id, now - bounds.max_age_ms))
-        found.append(rows[0][0] - 1 if rows else MAX_INT64)
+        cutoff = now - bounds.max_age_ms
+        young = yield Statement(FIRST_YOUNG, (queue.id, cutoff))
+        before = young[0][0] if young else MAX_INT64
+        # Not simply all below `before`: younger messages may die before the deletion runs.
+        rows = yield Statement(LAST_DEAD_BEFORE, (queue.id, before, cutoff))
+        found += [row[0] for row in rows]
     if bounds.max_count:
         rows = yield Statement(NTH_NEWEST_DEAD, (queue.id, bounds.max_count))
         found += [row[0] for row in rows]

@@ -96,6 +96,8 @@ def update(
     now: int = yield NOW
     due = _first_run(config, max_bytes, now)
     found = yield from find(which)
+    if not which.id:  # only a lookup by id locks the row on PostgreSQL
+        found = yield from find(Which(id=found.id))
     yield from _check_target(found.queue, config.message)
     if version is not None and version != found.version:
         raise VersionConflict(f"schedule {found.name!r} has version {found.version}, not {version}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -15,6 +16,8 @@ from mqlite.engine.steps import NOW, QueueById, Statement, Steps, operation
 from mqlite.errors import NotFound
 from mqlite.model import DeliveryStatus, MessageStatus
 
+_UNFINISHED: Final = (*WAITING, "locked")
+_order: Final = attrgetter("subscription", "seq_number")
 _STATUS: Final = "queue_id, seq, {state}, delivery_count, failure_count, visible_at, {rest}"
 _LIVE_STATUS: Final = _STATUS.format(state="state", rest=f"{DEAD_SINCE}, ''")
 _FINISHED_STATUS: Final = _STATUS.format(state="outcome", rest="finished_at, coalesce(reason, '')")
@@ -41,16 +44,23 @@ def cancel_message(topic: str, message_id: str, reason: str) -> Steps[list[Deliv
     """`cancel` every delivery that is not finished; answers all of them. Raises NotFound."""
     found = yield from existing_topic(topic)
     now: int = yield NOW
-    deliveries = yield from _deliveries(found, message_id)
-    for index, delivery in enumerate(deliveries):
-        if delivery.state in (*WAITING, "locked"):
-            queue: Queue = yield QueueById(int(delivery.generation))
-            rows = yield Statement(SELECT_LIVE_BY_SEQ, (delivery.seq_number, queue.id))
-            yield from cancel_live(queue, MessageRef(*rows[0][3:]), reason)
-            deliveries[index] = msgspec.structs.replace(
-                delivery, state="canceled", finished_at_ms=now, reason=history.shortened(reason)
-            )  # perhaps nothing is left of it to be read
-    return deliveries
+    canceled: dict[int, DeliveryStatus] = {}
+    for delivery in (yield from _deliveries(found, message_id)):
+        if delivery.state not in _UNFINISHED:
+            continue
+        queue: Queue = yield QueueById(int(delivery.generation))
+        # Only this locks the row: on PostgreSQL it may have been settled since it was listed.
+        rows = yield Statement(SELECT_LIVE_BY_SEQ, (delivery.seq_number, queue.id))
+        for seq, state, _, *ref in rows:
+            if state in _UNFINISHED:
+                yield from cancel_live(queue, MessageRef(*ref), reason)
+                canceled[seq] = msgspec.structs.replace(
+                    delivery, state="canceled", finished_at_ms=now, reason=history.shortened(reason)
+                )  # perhaps nothing is left of it to be read
+    kept = {each.seq_number: each for each in (yield from _deliveries(found, message_id))}
+    if not (kept or canceled):
+        raise _no_message(topic, message_id)
+    return sorted((kept | canceled).values(), key=_order)
 
 
 @operation(reads=True)
@@ -58,13 +68,26 @@ def get_message(topic: str, message_id: str) -> Steps[MessageStatus]:
     """What was published, and how far each delivery is. Raises NotFound."""
     found = yield from existing_topic(topic)
     deliveries = yield from _deliveries(found, message_id)
-    for sql in SELECT_SAID:
-        if rows := (yield Statement(sql, (deliveries[0].seq_number,))):
-            break
+    for delivery in deliveries:
+        if status := (yield from _status(delivery.seq_number, deliveries)):
+            return status
+    raise _no_message(topic, message_id)
+
+
+def _status(seq: int, deliveries: list[DeliveryStatus]) -> Steps[MessageStatus | None]:
+    """The message, read from one of its deliveries. None if that has just been removed: on a server
+    each statement has its own snapshot."""
+    live, finished = SELECT_SAID
+    rows = (yield Statement(live, (seq,))) or (yield Statement(finished, (seq,)))
+    if not rows:
+        return None
     published_at, payload_id, *said = rows[0]
     key, scheduled_at, conflicts = "", None, 0
     if payload_id is not None:
-        [(key, scheduled_at, conflicts)] = yield Statement(SELECT_PUBLICATION, (payload_id,))
+        rows = yield Statement(SELECT_PUBLICATION, (payload_id,))
+        if not rows:
+            return None
+        [(key, scheduled_at, conflicts)] = rows
     return MessageStatus(
         message=columns.said(tuple(said)),
         idempotency_key=key,
@@ -76,8 +99,7 @@ def get_message(topic: str, message_id: str) -> Steps[MessageStatus]:
 
 
 def _deliveries(topic: Topic, message_id: str) -> Steps[list[DeliveryStatus]]:
-    """All of the topic's subscriptions, ascending by their names. Raises NotFound where there is
-    none."""
+    """The live and retained deliveries of a message, by the names of their subscriptions."""
     names = {each.queue_id: each.name for each in topic.subscriptions}
     if number := number_of("message", message_id):
         rows = yield Statement(SELECT_DELIVERY, (number, number))
@@ -98,6 +120,8 @@ def _deliveries(topic: Topic, message_id: str) -> Steps[list[DeliveryStatus]]:
         for queue_id, seq, state, deliveries, failures, visible_at, finished_at, reason in rows
         if queue_id in names
     ]
-    if not found:
-        raise NotFound(f"topic {topic.name!r} has no message {message_id!r}")
-    return sorted(found, key=lambda each: (each.subscription, each.seq_number))
+    return sorted(found, key=_order)
+
+
+def _no_message(topic: str, message_id: str) -> NotFound:
+    return NotFound(f"topic {topic!r} has no message {message_id!r}")

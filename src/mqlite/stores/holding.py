@@ -25,6 +25,11 @@ def hold(transaction: Holdable) -> None:
     _held.set((*(held for held in _held.get() if held.open), transaction))
 
 
+def held_here() -> tuple[Holdable, ...]:
+    """The transactions of the calling context, of any store; some may have ended."""
+    return _held.get()
+
+
 def refuse_inside(transaction: Holdable | None) -> None:
     """Raises InTransaction where the calling context holds this transaction."""
     if transaction is not None and transaction.open and transaction in _held.get():

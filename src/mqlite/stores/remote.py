@@ -26,7 +26,7 @@ from mqlite.observation.recorder import Recorder
 from mqlite.observation.storage import Measured, MeasuredWaiter
 from mqlite.stores.deadlines import Deadlines
 from mqlite.stores.effects import Publisher
-from mqlite.stores.holding import Holdable, refuse_inside
+from mqlite.stores.holding import Holdable, held_here, refuse_inside
 from mqlite.stores.line import Line
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.names import Names
@@ -106,8 +106,9 @@ class RemoteStore(ABC, Generic[TransactionT]):
         self._refuse_inside()
 
     def _refuse_inside(self) -> None:
-        for transaction in tuple(self.transactions):
-            refuse_inside(transaction)
+        for transaction in held_here():  # not `transactions`, which other threads change meanwhile
+            if transaction in self.transactions:
+                refuse_inside(transaction)
 
     def check_present(self) -> None:
         """A server that is gone is told by whoever asks it."""

@@ -145,6 +145,8 @@ class PostgresRunner(Driver):
         synchronous: str = "NORMAL",
         earliest: Callable[[str], int] = know_nothing,
     ) -> None:
+        self.worked_s = 0.0
+        """For how long operations have run on the connection since its plans were discarded."""
         self._connection = connection
         self._cursor = connection.cursor()
         self._shared = shared
@@ -199,9 +201,12 @@ class PostgresRunner(Driver):
             self._names = NameCache()
 
     def finish(self) -> None:
-        """Before the commit: let others know that names have changed."""
+        """Before the commit: let others know that names have changed. Raises Outdated where somebody
+        else has changed any since the operation began, such as a name that it found free."""
         if self._changes:
             [(self._catalogue,)] = self.execute(NEXT_VERSION)
+            if self._single and self._catalogue != self._known.catalogue + 1:
+                raise Outdated
 
     def committed(self) -> None:
         """After the commit: nobody here is to believe what is not true any more."""

@@ -8,7 +8,6 @@ from contextlib import suppress
 from dataclasses import replace
 from time import monotonic, perf_counter
 from typing import Any, Final, TypeVar
-from weakref import WeakKeyDictionary
 
 import psycopg
 from psycopg.errors import LockNotAvailable
@@ -47,6 +46,10 @@ T = TypeVar("T")
 
 _SETTLING: Final = 2
 """Connections that only settlements use: work that is done must not wait behind sends."""
+REPLAN_S: Final = 1.0
+"""A connection plans its statements anew after this much work. The server keeps a plan for a nearly
+empty table until the next ANALYZE, however it has grown. Counting work rather than time, the slowest
+plans go soonest, and an idle connection pays nothing."""
 _LOOK_MS: Final = 1000
 _PATIENCE_S: Final = 0.05
 """For so long an operation waits for what somebody holds before it joins those who wait longer, who
@@ -82,7 +85,7 @@ class PostgresStore(RemoteStore[PostgresTransaction]):
             reraise(error)
         self.pool_of_work = ConnectionPool(self._connect, self.location.connections)
         self._pool_of_settling = ConnectionPool(self._connect, _SETTLING)
-        self._runners: WeakKeyDictionary[Connection, PostgresRunner] = WeakKeyDictionary()
+        self._runners: dict[Connection, PostgresRunner] = {}
         self._line = Line(self._run, self.location.connections, _SETTLING)
         self._wakeups = Wakeups(
             self.location.schema, self._connect, self._server_clock, self.waiters, self._logger
@@ -117,29 +120,29 @@ class PostgresStore(RemoteStore[PostgresTransaction]):
 
         return failures.patiently(run, deadline, self._meter.retried)
 
-    def _run_on(
-        self,
-        connection: Connection,
-        operation: Operation[T],
-        wait_s: float,
-        alone: bool = False,
-        locks: frozenset[str] = frozenset(),
-    ) -> T:
+    def _run_on(self, connection: Connection, operation: Operation[T], wait_s: float) -> T:
         runner = self.runner(connection)
-        runner.begin(operation, alone=alone, wait_s=wait_s, locks=locks)
-        try:
-            result = runner.run(operation)
-            runner.finish()
-        except (MustBeAlone, Outdated, LockedLate) as why:
-            connection.rollback()
-            alone = alone or isinstance(why, MustBeAlone)
-            locks = why.names if isinstance(why, LockedLate) else locks
-            return self._run_on(connection, operation, wait_s, alone, locks)
-        except BaseException:
-            runner.effects.clear()
-            with suppress(psycopg.Error):
+        if runner.worked_s >= REPLAN_S:
+            runner.worked_s = 0
+            connection.execute("DISCARD PLANS", prepare=False)
+        started, alone = monotonic(), False
+        locks: frozenset[str] = frozenset()
+        while True:
+            runner.begin(operation, alone=alone, wait_s=wait_s, locks=locks)
+            try:
+                result = runner.run(operation)
+                runner.finish()
+                break
+            except (MustBeAlone, Outdated, LockedLate) as why:
                 connection.rollback()
-            raise
+                alone = alone or isinstance(why, MustBeAlone)
+                locks = why.names if isinstance(why, LockedLate) else locks
+            except BaseException:
+                runner.effects.clear()
+                with suppress(psycopg.Error):
+                    connection.rollback()
+                raise
+        runner.worked_s += monotonic() - started
         with committing(connection, repeatable=runner.repeatable):
             connection.commit()
         runner.committed()
@@ -151,6 +154,9 @@ class PostgresStore(RemoteStore[PostgresTransaction]):
         """Who drives operations on this connection."""
         found = self._runners.get(connection)
         if found is None:
+            for other in self._runners.copy():
+                if other.closed:
+                    self._runners.pop(other, None)
             found = PostgresRunner(
                 connection,
                 self.clock,

@@ -34,11 +34,11 @@ _AT_MOST: Final = 500
 
 NOTIFY: Final = "SELECT pg_notify($1, $2)"
 SELECT_READY: Final = """
-    SELECT id, false FROM unnest($1::bigint[]) AS id WHERE EXISTS (
-        SELECT 1 FROM mqlite_messages AS m WHERE m.queue_id = id AND m.state = 'active' AND m.head = 1)
+    SELECT awaited, false FROM unnest($1::bigint[]) AS awaited WHERE EXISTS (
+        SELECT 1 FROM mqlite_messages WHERE queue_id = awaited AND state = 'active' AND head = 1)
     UNION ALL
-    SELECT id, true FROM unnest($1::bigint[]) AS id WHERE NOT EXISTS (
-        SELECT 1 FROM mqlite_queues AS q WHERE q.id = id AND q.deleted_at IS NULL)
+    SELECT awaited, true FROM unnest($1::bigint[]) AS awaited WHERE NOT EXISTS (
+        SELECT 1 FROM mqlite_queues WHERE id = awaited AND deleted_at IS NULL)
 """
 
 
@@ -78,6 +78,7 @@ class Wakeups:
         self._own = str(secrets.randbits(62) + 2**62)
         """Nobody's id: the word by which the listener knows its own process."""
         self._told_deaf = False
+        self._woke_all = monotonic()
         self._words: set[str] = set()
         self._something = threading.Event()
         self._stopped = threading.Event()
@@ -177,11 +178,15 @@ class Wakeups:
             )
 
     def _look(self, connection: Connection) -> None:
-        """Wake who waits beside a message: a notification may have been lost. And who waits on no
-        queue: it is deleted, or they wait for a `Signal`."""
+        """Make up for lost notifications: wake a receiver of each queue that has a message. And wake all
+        who wait for a `Signal` or on a deleted queue; only once a second, as each then asks itself."""
         if waiting := self._waiters.queues():
-            for id_, gone in connection.execute(self._select_ready, (waiting,)).fetchall():
-                self._wake(id_, everybody=gone)
+            rested = monotonic() - self._woke_all >= _LOOK_S
+            for id_, no_queue in connection.execute(self._select_ready, (waiting,)).fetchall():
+                if rested or not no_queue:
+                    self._wake(id_, everybody=no_queue)
+            if rested:
+                self._woke_all = monotonic()
 
     def _wake(self, queue_id: int, *, everybody: bool) -> None:
         if everybody:
