@@ -382,8 +382,7 @@ def test_a_failed_migration_leaves_nothing(monkeypatch: pytest.MonkeyPatch) -> N
     connection = sqlite3.connect(":memory:", isolation_level=None)
     with pytest.raises(sqlite3.OperationalError):
         ledger.migrate(connection, 0)
-    assert len(connection.execute(ledger.SELECT_APPLIED).fetchall()) == 1
-    assert "mqlite_half" not in ledger.schema(connection)
+    assert ledger.schema(connection) == {}
     connection.close()
 
 

@@ -17,7 +17,7 @@ from mqlite.engine.catalog import Queue
 from mqlite.engine.restoring import Taken
 from mqlite.engine.steps import Statement, Steps
 from mqlite.errors import InvalidArgument
-from mqlite.model import Lease, ReceiveMode
+from mqlite.model import Lease, MessageData, ReceiveMode
 
 if TYPE_CHECKING:
     from mqlite.engine.receive import ClaimedMessages
@@ -61,6 +61,19 @@ _encode: Final = msgspec.msgpack.encode
 _attempts: Final = msgspec.msgpack.Decoder(ReceiveAttempt)
 
 
+def _decode(mode: ReceiveMode, answer: bytes) -> ReceiveAttempt:
+    try:
+        return _attempts.decode(answer)
+    except msgspec.ValidationError:
+        # Up to migration 2 a record was a bare list, and the restart for an upgrade is just when
+        # receives are repeated.
+        if mode == "receive_and_delete":
+            messages = msgspec.msgpack.decode(answer, type=list[MessageData])
+            return ReceiveAttempt(b"", taken=[Taken(each, 0, 0, 0, 0) for each in messages])
+        claims = msgspec.msgpack.decode(answer)
+        return ReceiveAttempt(b"", locked=[(seq, token) for seq, token, *_ in claims])
+
+
 def replay(queue: Queue, claimed: ClaimedMessages, mode: ReceiveMode, now: int) -> Steps[bool]:
     """Answer the batch of an earlier receive under the same id; False if there was none.
 
@@ -75,7 +88,7 @@ def replay(queue: Queue, claimed: ClaimedMessages, mode: ReceiveMode, now: int) 
         raise InvalidArgument(
             f"attempt {claimed.attempt_id!r} was made in {recorded} mode, not in {mode}"
         )
-    attempt = _attempts.decode(answer)
+    attempt = _decode(recorded, answer)
     claimed.replayed = True
     if not attempt.repeated:
         attempt.repeated = True
@@ -106,7 +119,7 @@ def record(queue: Queue, claimed: ClaimedMessages, mode: ReceiveMode, now: int) 
 def find(queue: Queue, attempt_id: str, now: int) -> Steps[ReceiveAttempt | None]:
     """What was recorded under the id."""
     found = yield Statement(SELECT_ATTEMPT, (queue.id, attempt_id, now))
-    return _attempts.decode(found[0][1]) if found else None
+    return _decode(*found[0]) if found else None
 
 
 def forget(queue: Queue, attempt_id: str) -> Steps[None]:

@@ -82,7 +82,7 @@ def dial(database: Path) -> tuple[socket.socket, Owner]:
     """A connection to the owner, who has been greeted and not answered yet. Raises OSError."""
     owner = owner_of(database)
     if owner is None:
-        raise ConnectionRefusedError("no process has it open")
+        raise ConnectionRefusedError("no process has left its address beside the file")
     if owner.alone:
         raise ConnectionRefusedError("it has opened the file with share=False, or with a clock")
     if owner.port and owner.database != os.fsencode(database):  # copied with its directory

@@ -32,25 +32,27 @@ _SELECT_SCHEMA: Final = "SELECT name, sql FROM sqlite_master WHERE name LIKE 'mq
 
 
 def migrate(connection: sqlite3.Connection, now: int) -> tuple[Migration, ...]:
-    """Apply what is missing, each migration in a transaction of its own, and answer that. Raises
-    sqlite3.Error, the failed migration undone."""
+    """Apply what is missing, and answer that. All of it is one transaction, so that after a failure
+    the earlier version can still open the file. Raises sqlite3.Error."""
     have = 0
     if "mqlite_ledger" in schema(connection):
         have = len(connection.execute(SELECT_APPLIED).fetchall())
     missing = migrations()[have:]
-    for migration in missing:
+    if not missing:
+        return ()
+    try:
         # executescript commits what is open before it starts; what it opens stays open.
-        try:
-            connection.executescript(f"BEGIN IMMEDIATE; {BOOKS} {migration.script}")
-            connection.execute(
-                INSERT_APPLIED, (migration.version, migration.name, migration.checksum, now)
-            )
-            connection.execute(INSERT_VERSION, (SCHEMA_VERSION,))
-            connection.execute("COMMIT")
-        except BaseException:
-            if connection.in_transaction:
-                connection.execute("ROLLBACK")
-            raise
+        scripts = "\n".join(each.script for each in missing)
+        connection.executescript(f"BEGIN IMMEDIATE; {BOOKS} {scripts}")
+        connection.executemany(
+            INSERT_APPLIED, [(each.version, each.name, each.checksum, now) for each in missing]
+        )
+        connection.execute(INSERT_VERSION, (SCHEMA_VERSION,))
+        connection.execute("COMMIT")
+    except BaseException:
+        if connection.in_transaction:
+            connection.execute("ROLLBACK")
+        raise
     return missing
 
 

@@ -132,6 +132,13 @@ class SqliteStore:
         except sqlite3.Error as error:
             refuse(error, str(self.location))
             raise
+        if self.migrated and (had := self.migrated[0].version - 1):
+            self._logger.warning(
+                "%s was upgraded from migration %d to %d: earlier versions no longer open it",
+                self.location,
+                had,
+                self.migrated[-1].version,
+            )
         connections.end_waiting(connection)
         marks = {} if path is None else mark_in_use(path)
         for mark in marks.values():
