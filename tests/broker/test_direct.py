@@ -387,3 +387,9 @@ def test_a_connection_that_has_the_broker_to_itself_gets_the_same_answers(queues
         in_turns = [answer(each, request) for request in asked for each in (one, other)]
         assert [answer(other, request) for request in asked] == in_turns[::2]
     assert queues.ok("Stats", queue="q")["active"] == 4
+
+
+def test_a_long_pipeline_of_what_is_answered_at_once(api: Api) -> None:
+    refused = whole(GOOD, token="wrong")
+    answers = exchange(api.url, refused * 500 + whole(GOOD, CLOSE))
+    assert re.findall(rb"HTTP/1.1 (\d+)", answers) == [b"401"] * 500 + [b"200"]

@@ -165,3 +165,31 @@ def test_a_body_that_ends_early_publishes_nothing(rest: Rest) -> None:
         connection.sendall(head + b'{"message": "a"}')
     assert exchange(rest.api.url, head.replace(b"99", b"x")).startswith(b"HTTP/1.1 400 ")
     assert rest.get(BILLING)["unpublished_message"] == 0
+
+
+def publishing(target: bytes, *headers: bytes) -> bytes:
+    lines = (b"POST /v1/topics/%s HTTP/1.1" % target, b"Host: localhost", b"Content-Length: 2")
+    return b"\r\n".join((*lines, *headers, b"", b"{}"))
+
+
+@pytest.mark.parametrize(
+    ("before", "headers"),
+    [(publishing(b"orders/messages"), ()), (b"", (b"Expect: 100-continue",))],
+    ids=["pipelined", "expecting"],
+)
+@pytest.mark.parametrize(
+    ("target", "answered"),
+    [
+        (b"orders/messages?wait_for=commit", b'"persisted"'),
+        (b"%256Frders/messages", b'"topic_not_found"'),
+    ],
+)
+def test_a_publish_means_the_same_however_it_arrives(
+    url: str, before: bytes, headers: tuple[bytes, ...], target: bytes, answered: bytes
+) -> None:
+    assert answered in exchange(url, before + publishing(target, *headers, b"Connection: close"))
+
+
+def test_lists_in_lists_count_as_values(rest: Rest) -> None:
+    body = "[" + ",".join(["[" * 100 + "]" * 100] * 3000) + "]"
+    assert rest.api.request("POST", "/v1/topics/orders/messages/batch", body).status == 413

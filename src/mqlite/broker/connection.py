@@ -248,19 +248,11 @@ class HttpConnection(Bounded):
         self.waiting = True
 
     def _start(self) -> None:
-        """Start the request whose turn it is, if that has not happened."""
-        cycle = self.running
-        if cycle is None or not self.waiting:
-            return
-        self.waiting = False
-        header = None
-        if not (cycle.more_body or cycle.disconnected or len(cycle.body) > _SMALL_BODY):
-            scope: Any = cycle.scope
-            header = DirectHeader.of(self.config.broker, scope)
-        if header is None:
+        """Start the request whose turn it is, if that has not happened. Always in a task: answered
+        directly, each request of a pipeline would start the next one deeper in the stack."""
+        if self.waiting:
+            self.waiting = False
             self._start_task(self.app)
-        else:
-            self._answer_directly(header, cycle, cycle.body)
 
     def _start_task(self, app: Any) -> None:
         """Let an ASGI application answer the running request."""

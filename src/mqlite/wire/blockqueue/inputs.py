@@ -265,7 +265,8 @@ def _values(body: bytes | bytearray) -> int:
     texts = plain.count(b'"') // 2
     if texts > _MOST_VALUES:
         return texts
-    return sum(part.count(b",") for part in plain.split(b'"')[::2])
+    unquoted = b"".join(plain.split(b'"')[::2])
+    return sum(map(unquoted.count, (b",", b"[", b"{")))
 
 
 def _without_nulls(given: Any) -> Any:
