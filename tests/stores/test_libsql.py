@@ -564,3 +564,22 @@ def test_executemany_counts_all_its_rows(mq: mqlite.Embedded) -> None:
     with mq.transaction() as tx:
         tx.execute("CREATE TABLE own (n INTEGER)")
         assert tx.executemany("INSERT INTO own VALUES (?)", [(1,), (2,)]).rowcount == 2
+
+
+def test_large_deliveries_are_listed_in_several_answers(mq: mqlite.Embedded) -> None:
+    mq.subscribe("t", "s")
+    sent = mq.send_batch("s", [bytes(1_000_000)] * 9)
+    listing = deliveries.list_deliveries("t", "s", dead=False, before=100, limit=100)
+    listed, _ = mq.core.store.run(listing)
+    assert [each.message.seq_number for each in listed] == sent[::-1]
+
+
+def test_receivers_wake_for_a_send_whose_answer_was_lost(
+    server: HranaServer, mq: mqlite.Embedded
+) -> None:
+    mq.receive("q")
+    with mq.core.store.waiters.join(1) as place:
+        cut_commit(server)
+        with pytest.raises(mqlite.OutcomeUnknown):
+            mq.send("q", "unacknowledged")
+        assert place.woken

@@ -309,3 +309,19 @@ def test_an_event_loop_that_has_ended_is_forgotten(store: SqliteStore) -> None:
     first, _ = asyncio.run(call()), asyncio.run(call())
     gc.collect()
     assert first() is None
+
+
+def test_what_undoes_a_receive_runs_however_late_its_turn_comes(store: SqliteStore) -> None:
+    store.post(put(b"put back"), timeout=0)
+    assert store.run(bodies(reads=False)) == [b"put back"]
+
+
+def test_a_savepoint_does_not_let_a_send_into_the_reserve(store: SqliteStore) -> None:
+    transaction, send = store.begin(), put(b"x")
+    send.size = 2**62
+    try:
+        transaction.execute("SAVEPOINT own")
+        with pytest.raises(Unavailable, match="disk is full"):
+            transaction.run(send)
+    finally:
+        transaction.rollback()

@@ -22,7 +22,7 @@ from mqlite.engine import (
     settle,
 )
 from mqlite.engine.catalog import Queue, backing_queue, existing_queue
-from mqlite.engine.content import Room
+from mqlite.engine.content import Room, portions
 from mqlite.engine.identity import is_uuid, number_of, uuid_of
 from mqlite.engine.lines import REF, MessageRef
 from mqlite.engine.receive import ClaimedMessages
@@ -353,10 +353,13 @@ def list_deliveries(
     sizes: list[Row] = []
     for place in lines.places(("dead_lettered",) if dead else (*WAITING, "locked")):
         sizes += yield Statement(browse.SELECT_LATEST[place], (queue.id, before - 1, limit + 1))
-    seqs, total = browse.page(sorted(sizes, reverse=True), limit)
+    sizes.sort(reverse=True)
+    seqs, total = browse.page(sizes, limit)
     if room is not None:
         room(total)
-    rows = yield Statement(SELECT_LISTED, (json.dumps(seqs),))
+    rows: list[Row] = []
+    for portion in portions(sizes[: len(seqs)]):
+        rows += yield Statement(SELECT_LISTED, (json.dumps(portion),))
     listed = [Listed(columns.message(row), *row[columns.WIDTH :]) for row in rows]
     return listed, len(seqs) < len(sizes)
 

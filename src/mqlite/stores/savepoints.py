@@ -53,7 +53,7 @@ class Savepoints:
         """The operation; once there are savepoints, writing down what it has to tell."""
         if not self.seen:
             return operation
-        return Operation(operation.name, lambda: self._writing(operation.start()))
+        return Operation(operation.name, lambda: self._writing(operation.start()), operation.size)
 
     def _writing(self, steps: Steps[T]) -> Steps[T]:
         told: list[Effect] = []

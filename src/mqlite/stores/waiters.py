@@ -75,7 +75,7 @@ class Waiters:
             self._wake(queue_id, None)
 
     def wake(self) -> None:
-        """Wake everybody: no receive can succeed, and each is to be told."""
+        """Wake everybody, to look again."""
         with self._lock:
             for queue_id in list(self._sleeping):
                 self._wake(queue_id, None)

@@ -10,7 +10,7 @@ from typing import Any, Final, NoReturn, TypeVar
 
 from mqlite.clock import Clock, SystemClock
 from mqlite.engine.steps import Effect, Operation, Pass
-from mqlite.errors import InvalidArgument, Unsupported
+from mqlite.errors import InvalidArgument, OutcomeUnknown, Unsupported
 from mqlite.observation.schema import Pool
 from mqlite.stores.libsql import schema
 from mqlite.stores.libsql.failures import LOST, pause_after, reraise, translated
@@ -122,10 +122,12 @@ class LibsqlStore(RemoteStore[LibsqlTransaction]):
         try:
             result = runner.run(operation)
             runner.finish()
-        except BaseException:
+        except BaseException as error:
             if alone and self.names.version != version:
                 self.names.clear()
             runner.abort()
+            if isinstance(error, OutcomeUnknown) and operation.size:  # messages may have arrived
+                self.waiters.wake()
             raise
         self.tell(runner.take_effects())
         recheck = getattr(result, "recheck", None)

@@ -358,7 +358,8 @@ class Committer:
     def _run_ticket(self, ticket: Ticket, run: Callable[[Operation[Any]], Any]) -> None:
         if self._open and ticket.size and self._reserve.is_short(ticket.size):
             raise TransactionLost  # alone it may find room
-        if ticket.deadline <= monotonic():
+        # A plain ticket undoes a receive, and has no caller who could try again.
+        if ticket.deadline <= monotonic() and type(ticket) is not Ticket:
             ticket.error = Unavailable(
                 "the operation's time was over before it started", reason="overloaded"
             )
