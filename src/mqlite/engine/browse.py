@@ -32,11 +32,11 @@ if TYPE_CHECKING:
     from mqlite.expr.message import Filter
 
 MOST_EXAMINED: Final = 10_000
-"""So many messages does a search look at, about; then it says where to go on."""
+"""A search stops after about this many messages, and returns a cursor."""
 _CHUNK: Final = 1_000
 _CHUNK_BYTES: Final = 8 * 1024 * 1024
 _FILTER_S: Final = 0.2
-"""Of processor time, for the filter and a chunk."""
+"""The processor time that a filter may spend on one chunk."""
 _ERROR_CHARS: Final = 1_000
 
 SEQ: Final = dict.fromkeys(IN_STATE, "seq") | {"locked": "+seq"}
@@ -233,7 +233,7 @@ def look(
 
 
 def page(found: list[Row], limit: int, most_bytes: int = 0) -> tuple[list[int], int]:
-    """What fits into one answer, or into so many bytes of bodies, and how many these are."""
+    """The sequence numbers that fit into one answer, and the total size of their bodies."""
     most_bytes = most_bytes or RESPONSE_BODY_BYTES
     seqs: list[int] = []
     total = 0
@@ -258,7 +258,8 @@ def _peeked(row: Row, queue: Queue, now: int, explained: bool) -> PeekedMessage:
 
 
 def _hold(message: PeekedMessage, queue: Queue, before: int | None, now: int) -> Hold:
-    """What holds a message that stands behind another, or not."""
+    """Why a message is not being delivered. `before` is the head of its line, if that is another
+    message."""
     match message.state:
         case "scheduled":
             return Hold("scheduled", until_ms=message.visible_at_ms)

@@ -35,8 +35,8 @@ SELECT_SUBSCRIPTIONS_OF: Final = (
 
 
 def kept(row: str) -> str:
-    """SQL: whether the queue of a row is still there. What a deleted one held goes later, and until
-    then stands beside the rest."""
+    """SQL: whether a row's queue is not deleted. A deleted queue's rows stay until the janitor
+    removes them."""
     return f"""EXISTS (
         SELECT 1 FROM mqlite_queues AS q WHERE q.id = {row}.queue_id AND q.deleted_at IS NULL)"""
 
@@ -162,7 +162,7 @@ def existing_topic(name: str) -> Steps[Topic]:
 
 
 def no_topic(name: str, found: Queue | None) -> NotFound:
-    """With what there is of that name instead."""
+    """The error for a missing topic, with a hint if a queue has that name."""
     hint = f"; it is a {found.kind}: use send" if found else ""
     return NotFound(f"topic {name!r} does not exist{hint}")
 

@@ -19,7 +19,8 @@ INLINE_BYTES: Final = 1024
 times the time and seven times the log of 64 KiB apart, for every claim)."""
 
 PORTION_BYTES: Final = 5 * 1024 * 1024
-"""Of bodies that a statement answers with: some servers give up at 10 MB, in their own notation."""
+"""The most bytes of bodies that one statement reads: libSQL refuses answers over 10 MB, after
+base64."""
 
 BODY: Final = (
     "CASE WHEN payload_id IS NULL THEN body "

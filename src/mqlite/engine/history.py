@@ -59,7 +59,7 @@ def shortened(text: str) -> str:
 
 
 def record(failed: Sequence[tuple[MessageRef, int]], now: int, error: str) -> Steps[None]:
-    """Remember that a delivery, the message's so-manyth, of each has failed too."""
+    """Record a failure of each message, given with its delivery count."""
     yield Many(
         INSERT_FAILURE,
         [(ref.seq, ref.failure_count + 1, deliveries, now, error) for ref, deliveries in failed],
@@ -85,5 +85,5 @@ def forget(seqs: Sequence[int]) -> Steps[None]:
 
 
 def forget_all(refs: Sequence[MessageRef]) -> Steps[None]:
-    """`forget` for those that can have one."""
+    """`forget` for those of the messages that have ever failed."""
     yield from forget([ref.seq for ref in refs if ref.failed])

@@ -33,11 +33,12 @@ DELETE_ATTEMPT: Final = "DELETE FROM mqlite_attempts WHERE queue_id = ? AND atte
 SELECT_DELETED_QUEUE: Final = """
     SELECT id FROM mqlite_queues WHERE deleted_at IS NOT NULL ORDER BY id LIMIT 1
 """
+_UNLOCKED: Final = [found for place, found in IN_STATE.items() if place != "locked"]
+"""A deleted queue has no locked messages: see `queues.discard`."""
 SELECT_OF_QUEUE: Final = " UNION ALL ".join(
     f"""SELECT * FROM (SELECT {REF} FROM mqlite_messages
          WHERE queue_id = ? AND {found} LIMIT ?) AS of_state"""
-    for place, found in IN_STATE.items()
-    if place != "locked"  # none is: see `queues.discard`
+    for found in _UNLOCKED
 )
 DELETE_OF_QUEUE: Final = (
     """DELETE FROM mqlite_dedup WHERE queue_id = ? AND key IN (
@@ -88,8 +89,8 @@ def forget_attempts(limit: int = CHUNK) -> Steps[int]:
 
 
 def forget_receipts(*, all_of_them: bool = False) -> Plan[None]:
-    """Prune settlement receipts that have expired: only as long as there are some in each chunk, as
-    there mostly are; or also those behind many of old messages that were settled lately."""
+    """Prune expired settlement receipts. They are stored by sequence number, which is nearly the
+    order of expiry, so this stops at the first chunk without any, unless `all_of_them`."""
     after, removed = 0, 1
     while after is not None and (removed or all_of_them):
         after, removed = yield forget_receipts_of(after)
@@ -122,7 +123,8 @@ def clear_deleted_queue(limit: int = CHUNK) -> Steps[int]:
     if not found:
         return 0
     queue_id = found[0][0]
-    held = yield Statement(SELECT_OF_QUEUE, (queue_id, max(limit // 5, 1)) * 5)
+    share = max(limit // len(_UNLOCKED), 1)
+    held = yield Statement(SELECT_OF_QUEUE, (queue_id, share) * len(_UNLOCKED))
     if held:
         yield from leaving.discard([MessageRef(*row) for row in held])
         return len(held)

@@ -39,7 +39,7 @@ from mqlite.jobs import (
 )
 
 _LONGEST_MS: Final = 2**60
-"""Several of these can be added to a time."""
+"""Small enough that a sum of several times and durations fits into 64 bits."""
 _SUBJECT_CHARS: Final = 255
 _TIMES: Final = [name for name in OutJob.__struct_fields__ if name.endswith("_ms")]
 

@@ -56,8 +56,9 @@ IN_STATE: Final[dict[str, str]] = {
     "aside": "state = 'active' AND (head = 0 OR priority <> 0 OR sort_at <> 0)",
     **{state: f"state = '{state}'" for state in STATES if state != "active"},
 }
-"""How messages of a queue are found in the order of their numbers. Active ones are in two places, since most
-lie in that order where they are claimed; only the others, those `aside`, pay for another index."""
+"""The SQL conditions by which an index returns a queue's messages in sequence order. Active
+messages need two: most are in that order in the index for claims, and only the rest, `aside`, pay
+for another index."""
 TO_STRICT: Final = tuple(
     f"UPDATE mqlite_messages SET line = '', head = 0 WHERE queue_id = ? AND {found}"
     for place, found in IN_STATE.items()
@@ -136,8 +137,8 @@ def leave(queue_id: int, lines: Iterable[str | None]) -> Steps[None]:
 
 
 def listed(texts: Collection[str]) -> Iterable[list[str]]:
-    """The texts in lists that a statement can take as JSON: one with a NUL, which SQLite would cut
-    there, is alone."""
+    """Split texts into lists to pass as JSON. SQLite cuts a JSON string at a NUL, so such a text
+    gets a list of its own, which callers bind as a plain parameter."""
     if len(texts) > 1 and (cut := [text for text in texts if "\0" in text]):
         return [*([text] for text in cut), [text for text in texts if "\0" not in text]]
     return [[*texts]] if texts else []

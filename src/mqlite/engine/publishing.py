@@ -53,7 +53,8 @@ TERMS: Final = """
                    p.idempotency_key, hex(p.fingerprint), p.scheduled_at, p.conflicts) AS TEXT)
           FROM mqlite_payloads AS p WHERE p.id = payload_id AND p.scheduled_at IS NOT NULL), '')
 """
-"""What else the payload of a message says, if it does; see `place_again`."""
+"""SQL: the key, fingerprint, time and conflicts of a publication as a JSON array, or '';
+`place_again` reads it."""
 _terms: Final = attrgetter("idempotency_key", "delay_ms", "scheduled_at_ms")
 _NO_TERMS: Final = _terms(Publication())
 _encoder: Final = msgspec.json.Encoder(order="deterministic")

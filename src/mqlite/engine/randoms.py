@@ -1,7 +1,7 @@
 """Random texts, many drawn at a time.
 
-`urandom` lets other threads run, and a busy writer does for longer than all else takes that a publish
-or a claim needs.
+`urandom` releases the GIL, and beside a busy writer thread it takes longer to get that back than all
+the rest of a publish or a claim.
 """
 
 from __future__ import annotations

@@ -45,10 +45,11 @@ PUNCTUAL_MS: Final = 60_000
 MINUTE_MS: Final = 60_000
 MOST_QUEUED: Final = 100
 _LOOK_AGAIN_MS: Final = 1000
-"""Nobody tells when the message of a run is finished: that would be paid for by every message."""
+"""How often queued runs are polled: to signal the end of the run before would cost every
+message."""
 
 _TRY_AGAIN_MS: Final = 3_600_000
-"""With a schedule whose times cannot be told."""
+"""The delay before retrying a schedule whose time zone this machine does not know."""
 
 _PERMANENT: Final = (
     DedupConflict,

@@ -22,7 +22,7 @@ Stage = Literal["compile", "evaluate"]
 
 
 class _Step(msgspec.Struct, frozen=True, gc=False):
-    """Made in a quarter of the time of a tuple with names, and there are five in a send."""
+    """A struct: four times as quick to create as a named tuple, and a send creates five."""
 
 
 class _Effect(_Step, frozen=True, tag=True, array_like=True):
@@ -72,6 +72,11 @@ class Insert(_Step, frozen=True):
     into: str
     values: str
     rows: Sequence[Sequence[Any]]
+
+
+def key_column(into: str) -> str:
+    """The key of the table that an `Insert` writes to."""
+    return "seq" if "INTO mqlite_messages" in into else "id"
 
 
 class Now(_Step, frozen=True):
@@ -126,7 +131,8 @@ class Gone(_Effect, frozen=True):
 
 
 class HeldBack(_Effect, frozen=True):
-    """The queue, or its topic, is paused: who does not want to wait for its end is to see that."""
+    """The queue or its topic was paused. Its waiting receivers are woken, since those of `/v1`
+    return at once from a paused queue."""
 
     queue_id: int
 
@@ -138,8 +144,8 @@ class Signal(_Effect, frozen=True):
 
     @classmethod
     def of(cls, name: str) -> Signal:
-        """Channels are waited on as queues are, by numbers that no queue has. Where two names have
-        the same, somebody looks in vain."""
+        """The signal for a name. Channels share the waiters of queues, with numbers above any queue
+        id. A hash collision only causes a spurious wake-up."""
         return cls(2**32 + crc32(name.encode()))
 
 
@@ -217,12 +223,14 @@ class Merge(_Step, frozen=True):
 class Operation(msgspec.Struct, Generic[T], eq=False):
     """A bounded transaction, ready to be run by any store, more than once if need be.
 
-    `size` is its weight in bytes for admission. `settles` marks what may use the part of
-    the pending budget that sends cannot fill. `reads` marks one that writes nothing, `once` a
-    settlement of which a repeat would do more, or be told of a lost lease. `merge` is
-    for stores in which an operation costs more than what it does. `several` marks what was made of
-    several callers' requests: a store may raise Contended rather than let all of them wait for what
-    one of them needs. `brief` marks what touches a few rows: the thread of an event loop may run it.
+    - `size`: its weight in bytes, for admission. Only operations that add messages have one.
+    - `settles`: it may use the part of the pending budget that sends cannot fill.
+    - `reads`: it writes nothing.
+    - `once`: a settlement that is not idempotent, so it is not retried after a lost answer.
+    - `merge`: how remote stores combine it with others of its kind.
+    - `several`: it serves several callers. A store may raise Contended instead of making all of
+      them wait for a lock that one of them needs.
+    - `brief`: it touches a few rows, so the thread of an event loop may run it.
     """
 
     name: str

@@ -178,7 +178,7 @@ def configure(topic: str, name: str, settings: Mapping[str, Any]) -> Steps[None]
 
 
 def _add_subscribers(topic: str, subscribers: Mapping[str, QueueConfig]) -> Steps[None]:
-    """Their queues have names of which the topic's is a part: it is theirs alone."""
+    """Add subscriptions whose backing queues are named `<topic>/<name>`."""
     now: int = yield NOW
     for name, config in subscribers.items():
         queue_name = f"{topic}/{name}"

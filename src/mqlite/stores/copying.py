@@ -25,7 +25,7 @@ Rows = Generator[Row, None, None]
 Tell = Callable[[str], object]
 
 _PASSING: Final = "mqlite_effects"
-"""What one process has to tell another. Who opens the copy reads everything anew."""
+"""Not copied: pending wake-ups mean nothing in a database that is opened anew."""
 _CHUNK_ROWS: Final = 5_000
 _CHUNK_BYTES: Final = 8 * 1024 * 1024
 _TELL_EVERY: Final = 1_000
@@ -54,7 +54,7 @@ class CopiedTable(NamedTuple):
         return tuple(row[place] for place in self.key)
 
     def said(self, row: Row) -> str:
-        """Which row it is, for people; digests are nothing for them."""
+        """Names a row in an error, by the parts of its key that are not binary."""
         key = zip(self.key_names, self.key_of(row), strict=True)
         shown = (f"{name} {value!r}" for name, value in key if not isinstance(value, bytes))
         return ", ".join([self.name, *shown])

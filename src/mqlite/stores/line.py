@@ -23,10 +23,11 @@ from mqlite.stores.store import Contended
 from mqlite.stores.tickets import Admission, Ticket, hand_out
 
 MERGED: Final = 128
-"""So many become one operation."""
+"""The most operations that are merged into one."""
 MERGED_BYTES: Final = 1024 * 1024
 _MERGED_AT_ONCE: Final = 2
-"""Of a kind: one commits while the next is made. Were there more, each would be smaller."""
+"""Batches of one kind in flight: one commits while the next is built. More would make each
+smaller."""
 
 RunOperation = Callable[[Operation[Any], float, bool], Any]
 """Runs an operation until a deadline (monotonic seconds). Raises Contended where it would have to
@@ -216,13 +217,13 @@ class Line:
         return None
 
     def _forget(self, lane: _Lane) -> None:
-        """One of merged operations, if nobody is in it."""
+        """Drop the lane of a merge key once nothing of it is in flight."""
         if lane.key is not None and lane.free == _MERGED_AT_ONCE:
             self._merging.pop(lane.key, None)
 
     def _wait_for_more(self, lane: _Lane, tickets: list[Ticket]) -> None:
-        """Who was answered together comes back together, but one by one: where that is soon, beside what
-        the operation takes, all of them travel with the first."""
+        """Wait briefly if this batch is smaller than the last: callers that were answered together
+        tend to come back together, a moment apart."""
         if len(tickets) < lane.latest and (pause := self._pause()) > 0:
             time.sleep(pause)
             with self._lock:
@@ -230,7 +231,7 @@ class Line:
         lane.latest = len(tickets)
 
     def _take_from(self, lane: _Lane, taken: list[Ticket]) -> list[Ticket]:
-        """With what is taken already."""
+        """Move waiting tickets to `taken`, up to the size of a batch, and return it."""
         room = MERGED_BYTES - sum(ticket.size for ticket in taken)
         while lane.waiting and len(taken) < lane.together:
             ticket = next(iter(lane.waiting))
@@ -244,8 +245,8 @@ class Line:
         return taken
 
     def _serve(self, lane: _Lane, tickets: list[Ticket]) -> list[tuple[Ticket, _Lane]]:
-        """Run them, and tell their callers; those that are to run alone are answered, each with where
-        it is to wait."""
+        """Run the tickets and answer their callers. Returns those that must run again, each with
+        its new lane."""
         apart: Sequence[Ticket] = ()
         if len(tickets) == 1:
             [ticket] = tickets
@@ -275,7 +276,7 @@ class Line:
             ticket.error = error
 
     def _run_merged(self, tickets: Sequence[Ticket]) -> bool:
-        """Whether it is known what becomes of each."""
+        """Run the tickets as one operation. False if that failed, and each has to run alone."""
         merges = [ticket.operation.merge for ticket in tickets if ticket.operation]
         merge = merges[0]
         assert merge is not None

@@ -53,7 +53,7 @@ class MustBeAlone(Exception):
 
 
 class Unacknowledged(OutcomeUnknown):
-    """The same, of what can be done again without harm."""
+    """The answer to a commit was lost, and the operation is safe to retry."""
 
 
 class RemoteStore(ABC, Generic[TransactionT]):
@@ -91,7 +91,7 @@ class RemoteStore(ABC, Generic[TransactionT]):
         self._closed = False
         self._tasks = LoopsTasks(lambda ticket: self._line_of(ticket).drop(ticket), too_late)
         self.transactions: WeakSet[Holdable] = WeakSet()
-        """An interrupt may have kept one from its caller."""
+        """The open ones. Weak, since an interrupt may keep one from ever reaching its caller."""
         self._maintenance = self._maintained_by(())
 
     def _line_of(self, ticket: Ticket) -> Line:
@@ -177,10 +177,11 @@ class RemoteStore(ABC, Generic[TransactionT]):
         transaction.transaction.belongs_to_context()
         return transaction
 
-    def _publish(self, effects: Sequence[Effect]) -> None:
-        """Tell what is committed, in this process."""
-        with self._publishing:  # several threads commit
-            self._publisher.publish(effects)
+    def tell(self, effects: Sequence[Effect]) -> None:
+        """Publish committed effects in this process."""
+        if effects:
+            with self._publishing:  # several threads commit
+                self._publisher.publish(effects)
 
     @abstractmethod
     def _begin(self) -> TransactionT:
@@ -255,9 +256,9 @@ def patiently(
     retried: Callable[[], None],
     pause_after: Callable[[Exception], float | None],
 ) -> T:
-    """What `work` answers; again until the deadline (monotonic seconds) after an error for which there
-    is a pause (seconds), which says that nothing was written, or that it may be done again. Raises
-    all others, and Unacknowledged where the database has failed since one that may have been."""
+    """Call `work`, and retry until the deadline (monotonic seconds) after each error for which
+    `pause_after` returns a pause. If an attempt may have committed and the later ones fail, raises
+    Unacknowledged: their error would claim that nothing was written."""
     doubt: Unacknowledged | None = None
     while True:
         try:

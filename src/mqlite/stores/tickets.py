@@ -134,7 +134,7 @@ class Ticket:
         """The outcome is known. Nobody waits for a plain ticket's."""
 
     def forsaken(self) -> None:
-        """Nobody takes the result. To be told so twice is to be told once."""
+        """The caller is gone: pass a committed result to `abandoned`. Idempotent."""
         abandoned, self.abandoned = self.abandoned, None
         if abandoned is not None and self.error is None:
             abandoned(self.result)
@@ -205,7 +205,7 @@ class AsyncTicket(Ticket):
         self.loop = asyncio.get_running_loop()
         self.waiter: Any = waiter or self.loop.create_future()
         self.watched: dict[AsyncTicket, None] = {}
-        """Where it stands until it is settled."""
+        """The tickets of its `WaitingTasks`, from which it removes itself when it is settled."""
 
     @property
     def wanted(self) -> bool:

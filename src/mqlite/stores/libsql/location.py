@@ -12,7 +12,6 @@ from urllib.parse import urlsplit
 from mqlite.errors import InvalidArgument
 from mqlite.requests.checks import bearer_token
 
-SCHEMES: Final = ("libsql", "https", "http")
 TOKEN: Final = "MQLITE_DB_AUTH_TOKEN"
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import sqlite3
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -14,7 +13,17 @@ from mqlite.clock import Clock
 from mqlite.engine import leases, receive, settle_batch
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.content import PORTION_BYTES
-from mqlite.engine.steps import Changed, Insert, Last, Many, Operation, Recorded, Row, Statement
+from mqlite.engine.steps import (
+    Changed,
+    Insert,
+    Last,
+    Many,
+    Operation,
+    Recorded,
+    Row,
+    Statement,
+    key_column,
+)
 from mqlite.errors import InvalidArgument
 from mqlite.stores.driving import Driver, know_nothing
 from mqlite.stores.libsql.failures import LOST, Unheard, unknown
@@ -24,7 +33,6 @@ from mqlite.stores.remote import MustBeAlone
 
 _ROWS: Final = 500
 """In one INSERT: a statement takes 32,766 parameters."""
-_INTO: Final = re.compile(r"INSERT INTO (\w+)")
 _BEGIN: Final = Query("BEGIN IMMEDIATE", rows=False)
 _READ: Final = Query("BEGIN", rows=False)
 _COMMIT: Final = Query("COMMIT", rows=False)
@@ -57,7 +65,8 @@ def _query(step: Statement) -> Query:
 
 
 class WritersNames:
-    """What the writers know, for who reads: what is read beside them may be outdated at once."""
+    """A read-only view of the writers' cache. Readers must not add to it: what they read may
+    already be outdated."""
 
     def __init__(self, names: Names) -> None:
         self._names = names
@@ -146,7 +155,8 @@ class LibsqlRunner(Driver):
         self._waiting.append(asked)
 
     def settle(self, asked: Query) -> None:
-        """`later`, but now where others wait, which can fail."""
+        """Like `later`, but if statements are waiting, send all now, so that their errors are
+        raised here."""
         if self._waiting:
             self._ask([asked])
         else:
@@ -228,6 +238,4 @@ def _keys(answers: Sequence[QueryResult]) -> list[int]:
 
 @cache
 def _insert_of(into: str, values: str, rows: int) -> str:
-    found = _INTO.search(into)
-    key = "seq" if found is not None and found[1] == "mqlite_messages" else "id"
-    return f"{into}{', '.join([values] * rows)} RETURNING {key}"
+    return f"{into}{', '.join([values] * rows)} RETURNING {key_column(into)}"

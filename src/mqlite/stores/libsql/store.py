@@ -9,7 +9,7 @@ from time import monotonic, perf_counter
 from typing import Any, Final, NoReturn, TypeVar
 
 from mqlite.clock import Clock, SystemClock
-from mqlite.engine.steps import Effect, Operation, Pass
+from mqlite.engine.steps import Operation, Pass
 from mqlite.errors import InvalidArgument, OutcomeUnknown, Unsupported
 from mqlite.observation.schema import Pool
 from mqlite.stores.libsql import schema
@@ -33,7 +33,7 @@ _SETTLING: Final = 2
 """So many more writers only settle: work that is done must not wait behind sends."""
 _READERS: Final = 4
 _SHARE: Final = 0.1
-"""Of a round trip, which is spent on waiting for others to share it."""
+"""The fraction of a round trip that a batch waits for more operations."""
 _PAUSE_S: Final = 0.005
 _LOOK_MS: Final = 60_000
 """Between two looks for what may have fallen due unnoticed."""
@@ -132,11 +132,6 @@ class LibsqlStore(RemoteStore[LibsqlTransaction]):
         self.tell(runner.take_effects())
         recheck = getattr(result, "recheck", None)
         return result if recheck is None else recheck(self.clock.now())
-
-    def tell(self, effects: Sequence[Effect]) -> None:
-        """Tell what is committed."""
-        if effects:
-            self._publish(effects)
 
     def _begin(self) -> LibsqlTransaction:
         deadline = monotonic() + WAIT_S

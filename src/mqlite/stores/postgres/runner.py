@@ -13,7 +13,17 @@ from psycopg.pq import TransactionStatus
 
 from mqlite.clock import Clock
 from mqlite.engine.catalog import Queue, Topic
-from mqlite.engine.steps import Changed, Insert, Last, Many, Operation, Recorded, Row, Statement
+from mqlite.engine.steps import (
+    Changed,
+    Insert,
+    Last,
+    Many,
+    Operation,
+    Recorded,
+    Row,
+    Statement,
+    key_column,
+)
 from mqlite.errors import MqliteError
 from mqlite.stores.driving import Driver, know_nothing
 from mqlite.stores.names import NameCache
@@ -26,7 +36,6 @@ T = TypeVar("T")
 
 _ROWS: Final = 4096
 _TABLE: Final = re.compile(r"(?<![\w\".])(mqlite_\w+)")
-_INTO: Final = re.compile(r"INSERT INTO (\w+)")
 
 SELECT_VERSION: Final = "SELECT version FROM mqlite_catalogue"
 SHARE_NAMES: Final = f"{SELECT_VERSION} FOR KEY SHARE"
@@ -164,9 +173,9 @@ class PostgresRunner(Driver):
         wait_s: float = 0,
         locks: frozenset[str] = frozenset(),
     ) -> None:
-        """What comes next is another transaction: that of one operation, or the caller's. It may be
-        the only one that uses names. Each of its statements waits so long for what others hold, or
-        without end. It begins with these `locks`."""
+        """Reset for a new transaction: that of one `operation`, or without one a caller's. `alone`
+        locks the catalogue exclusively, `wait_s` is the lock timeout (0: none), and `locks` are
+        advisory locks to take first."""
         self.effects.clear()
         self._names = self._known = self._shared.latest
         self._relied = self._changes = self._heard = False
@@ -299,8 +308,9 @@ class PostgresRunner(Driver):
         return self._fetch(text.sql, step.params)
 
     def _prepare_for(self, sql: str, text: Text) -> None:
-        """One job leads to others in no order that all could keep. So among jobs an operation waits long
-        only for a key, and before that once for followers; else it rather begins again."""
+        """Set the lock timeout for a statement. Rows of jobs have no global lock order, so an
+        operation waits in full only for its first followers and for a limit's key. For other rows
+        it waits briefly and is then retried, which breaks deadlocks early."""
         if text.of_jobs and self._single and not (self._reads or self._among_jobs):
             self._among_jobs = True
             self.execute(BY_INDEX)
@@ -411,8 +421,6 @@ def insert_of(
 ) -> str:
     """An INSERT that answers the keys of its rows; none where `same`, which is asked first, answers
     nothing."""
-    found = _INTO.search(into)
-    key = "seq" if found is not None and found[1] == "mqlite_messages" else "id"
     source = f"({same} LIMIT 1 FOR KEY SHARE) AS same" if same else ""
     text = columns.insert(into, values, shape, source, bool(same))
-    return qualified(schema, f"{text} RETURNING {key}")
+    return qualified(schema, f"{text} RETURNING {key_column(into)}")

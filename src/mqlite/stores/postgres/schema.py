@@ -1,4 +1,4 @@
-"""The schema in a PostgreSQL database: the engine's migrations, translated."""
+"""The schema in a PostgreSQL database: the engine's migrations, translated, and vacuuming."""
 
 from __future__ import annotations
 
@@ -33,6 +33,28 @@ _SELECT_TABLES: Final = """
     SELECT tablename::text FROM pg_tables
      WHERE schemaname = $1 AND starts_with(tablename, 'mqlite_') ORDER BY 1
 """
+_MANY: Final = 10_000
+"""Fewer dead rows nobody notices."""
+
+_SELECT_OLDEST: Final = """
+    SELECT who, extract(epoch FROM clock_timestamp() - began)::bigint, n_dead_tup
+      FROM pg_stat_all_tables AS messages, (
+        SELECT greatest(age(backend_xmin), age(backend_xid)) AS missed, xact_start AS began,
+               format('process %s (user %s, %s)', pid, usename, application_name) AS who
+          FROM pg_stat_activity
+         WHERE (datname IS NULL OR datname = current_database())
+           AND backend_type <> 'autovacuum worker' AND pid <> pg_backend_pid()
+        UNION ALL
+        SELECT age(transaction), prepared, format('the prepared transaction %s', gid)
+          FROM pg_prepared_xacts WHERE database = current_database()
+        UNION ALL
+        SELECT greatest(age(xmin), age(catalog_xmin)), NULL, format('the replication slot %s', slot_name)
+          FROM pg_replication_slots) AS open
+     WHERE relid = 'mqlite_messages'::regclass AND n_dead_tup > $1 AND missed > 0
+       AND greatest(last_vacuum, last_autovacuum) > coalesce(began, '-infinity')
+     ORDER BY missed DESC LIMIT 1
+"""
+"""What a vacuum has left behind since the transaction began is there because of it."""
 
 
 def migrate(
@@ -102,3 +124,18 @@ def vacuum(location: PostgresLocation, *, full: bool) -> None:
         connection.execute(f"VACUUM ({'FULL, ' if full else ''}ANALYZE) {names}")
     if refusals:
         raise InsufficientPrivilege(refusals[0])
+
+
+def vacuum_warnings(connection: Connection, location: PostgresLocation) -> list[str]:
+    """Names the oldest open transaction if it keeps vacuum from removing many dead rows, which
+    every claim has to pass over. Without the role `pg_read_all_stats` only our own are seen."""
+    found = connection.execute(qualified(location.schema, _SELECT_OLDEST), (_MANY,)).fetchall()
+    return [
+        f"{who}{_opened(seconds)} keeps the server from removing {rows} rows of messages that are"
+        " gone: claims become slower until it ends"
+        for who, seconds, rows in found
+    ]
+
+
+def _opened(seconds: int | None) -> str:
+    return "" if seconds is None else f", open for {seconds // 60} min {seconds % 60} s,"

@@ -57,7 +57,8 @@ _MORE: Final = """
          ORDER BY priority DESC, sort_at, seq LIMIT {limit} + 1) AS ready)
     > (SELECT count(*) FROM fit)
 """
-"""Said of how it was before. The order has no meaning but that the index is used."""
+"""Whether more were ready than this statement takes. The ORDER BY only makes the planner use the
+index."""
 _FIT: Final = """
     fit AS MATERIALIZED (
         SELECT place FROM (
@@ -101,8 +102,8 @@ PROMOTE: Final = """
            FOR UPDATE NOWAIT)
     RETURNING state
 """
-"""Whoever holds a message may wait for its line, which is ours. If it is the head, and leaves, its
-successor is found when that line is free."""
+"""NOWAIT: we hold the line's lock, which whoever holds the message may be waiting for. If that
+message is the head and leaves, its holder promotes the successor after us."""
 SELECT_SEVERAL_TAKEN: Final = """
     SELECT place.name FROM jsonb_array_elements_text($1::text::jsonb) AS place (name)
      CROSS JOIN LATERAL (
@@ -129,7 +130,7 @@ DEMOTE: Final = """
              WHERE before.queue_id = $1 AND before.line = $2 AND before.seq < m.seq)
            FOR UPDATE NOWAIT)
 """
-"""Whoever holds the head may wait for the line, which is ours."""
+"""NOWAIT: we hold the line's lock, which whoever holds the head may be waiting for."""
 
 
 COMPLETE: Final = f"""
@@ -180,7 +181,7 @@ PASSING: Final = SWEEPS | {
     finished.SELECT_OF_QUEUE,
     jobs.SELECT_OLD,
 }
-"""What leaves alone the rows that somebody works on."""
+"""These get FOR UPDATE SKIP LOCKED."""
 WAITING: Final = frozenset(
     {
         receive.SELECT_DEFERRED,
@@ -198,11 +199,11 @@ WAITING: Final = frozenset(
         job_tracking.SELECT_UNFINISHED,
     }
 )
-"""What waits for them, and locks the rows it reads."""
+"""These get FOR UPDATE."""
 FOLLOWERS: Final = jobs.SELECT_MESSAGES
 """Locks messages in the order of their numbers. All jobs of a group come to wait here."""
 UNFLUSHED: Final = "set_config('synchronous_commit', 'off', true) = 'off'"
-"""True of a row that is written; then the commit does not wait for the disk."""
+"""An always true condition whose side effect is that the commit does not wait for the disk."""
 LEASING: Final = frozenset(
     {
         receive.CLAIM_ONE,
@@ -268,4 +269,5 @@ LOCKS: Final[dict[str, Lock]] = {
 }
 
 ALONE: Final = frozenset({queues.MARK_DELETED, *lines.TO_STRICT, *lines.FROM_STRICT})
-"""Before these, everybody who works by what names stood for is let finish."""
+"""These need the catalogue locked exclusively: they wait for all transactions that rely on
+names."""

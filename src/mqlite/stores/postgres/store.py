@@ -18,7 +18,7 @@ from mqlite.errors import Unavailable
 from mqlite.observation.schema import Pool
 from mqlite.stores.line import Line
 from mqlite.stores.maintenance import Maintenance
-from mqlite.stores.postgres import blocking, failures, joined, schema
+from mqlite.stores.postgres import failures, joined, schema
 from mqlite.stores.postgres.clock import DatabaseClock
 from mqlite.stores.postgres.connections import (
     Connection,
@@ -170,9 +170,8 @@ class PostgresStore(RemoteStore[PostgresTransaction]):
 
     def tell(self, effects: Sequence[Effect]) -> None:
         """Tell what is committed, here and to the others."""
-        if effects:
-            self._publish(effects)
-            self._wakeups.tell(effects)
+        super().tell(effects)
+        self._wakeups.tell(effects)
 
     def _begin(self) -> PostgresTransaction:
         deadline = monotonic() + WAIT_S
@@ -210,7 +209,7 @@ class PostgresStore(RemoteStore[PostgresTransaction]):
 
     def _warnings(self) -> list[str]:
         with suppress(psycopg.Error, Unavailable), self.pool_of_work.connection(1) as connection:
-            return blocking.warnings(connection, self.location.schema)
+            return schema.vacuum_warnings(connection, self.location)
         return []
 
     def probe(self) -> Probe:

@@ -50,7 +50,8 @@ _STATE: Final = re.compile(r"AND ((?:\w+\.)?(?:state|phase)) = '")
 _LEASES: Final = """(
     SELECT value FROM jsonb_array_elements(?::text::jsonb) AS value
      WHERE jsonb_array_length(value) = 2) AS lease"""
-"""True of each, so that the server expects few, and seeks each instead of reading all messages."""
+"""The condition is always true. It lowers the row estimate, so that the planner seeks each message
+instead of scanning them all."""
 _FORMS: Final = (
     (r"\bjson_each\(\?\) AS lease", _LEASES),
     (r"json_extract\((\w+\.value), '\$\[0\]'\)", r"(\1 ->> 0)::bigint"),

@@ -30,7 +30,8 @@ _PROBE_S: Final = 1.0
 _AGAIN_S: Final = 1.0
 _CONNECT_S: Final = 10.0
 _AT_MOST: Final = 500
-"""More would not fit; those who are not named look within a second."""
+"""Ids in one notification, whose payload is limited to 8,000 bytes. The rest are found by the next
+look."""
 
 NOTIFY: Final = "SELECT pg_notify($1, $2)"
 SELECT_READY: Final = """

@@ -61,7 +61,7 @@ class SqliteBeside:
         self._latest: Callable[[], TransactionBeside | None] = lambda: None
         """No other can be open: each has the lock of the file."""
         self._idle: list[_Connection] = []
-        """To prepare one takes longer than a transaction."""
+        """Kept for reuse: opening a connection takes longer than a transaction."""
 
     def refuse_inside(self) -> None:
         """Raises InTransaction where the calling context has one of these transactions open."""

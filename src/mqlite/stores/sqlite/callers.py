@@ -225,7 +225,7 @@ class Known:
         self.prepared = False
 
     def __call__(self) -> None:
-        """As an SQL function, of no use."""
+        """Callable only so that it can be registered with a connection: see `remember`."""
 
 
 _known: WeakValueDictionary[int, Known] = WeakValueDictionary()

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import struct
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
+from io import FileIO
 from pathlib import Path
 from time import monotonic
 from typing import Final
@@ -14,7 +16,6 @@ from typing import Final
 from mqlite.engine.steps import Pause, Plan
 from mqlite.errors import Unavailable
 from mqlite.interrupts import pass_over
-from mqlite.stores.sqlite import log
 from mqlite.stores.sqlite.committer import Committer
 from mqlite.stores.sqlite.connection import pragma
 from mqlite.stores.sqlite.failures import refuse
@@ -34,6 +35,13 @@ _RETRY_S: Final = 1.0
 READERS_S: Final = 0.05
 """For so long a checkpoint, and with it all writers, waits for each of our own readers. Where one read
 always follows the other, there is hardly a moment without a snapshot, and the log would only grow."""
+
+# The format of the log: https://sqlite.org/fileformat2.html#walformat. It is safe to open and close
+# that file, unlike the database: SQLite holds no locks on it.
+_HEADER: Final = struct.Struct(">8xI4x8s8x")
+"""The size of a page, and the salt, which changes whenever the log begins anew."""
+_FRAME_HEADER: Final = struct.Struct(">8x8s8x")
+"""The salt under which the frame was written."""
 
 
 class Housekeeper:
@@ -74,7 +82,7 @@ class Housekeeper:
     def pressing(self) -> bool:
         """Whether the log is so large that a checkpoint should not wait. Where a foreign
         snapshot pins it, trying again at once would only hold up the writer."""
-        return self._rested() and log.has_reached(self._log, CHECKPOINT_BYTES)
+        return self._rested() and _has_reached(self._log, CHECKPOINT_BYTES)
 
     def _rested(self) -> bool:
         return self._complete or monotonic() - self._tried >= _RETRY_S
@@ -84,7 +92,7 @@ class Housekeeper:
         Raises Unavailable."""
         self._committer.flushing = True
         try:
-            log.flush(self._log)
+            _flush(self._log)
         finally:
             self._committer.flushing = False
         with self._exclusive(monotonic() + WAIT_S):
@@ -254,3 +262,28 @@ class Housekeeper:
                 raise
             free: int = pragma(self._connection, "freelist_count")
             return free
+
+
+def _has_reached(log: Path, size: int) -> bool:
+    """Whether about so many bytes were written to the log since it last began anew. The size of its
+    file does not tell: SQLite writes over what is there."""
+    try:
+        (file,) = map(FileIO, (log,))  # no interrupt comes before the `with`: see `taken`
+        with file:
+            page_size, salt = _HEADER.unpack(file.read(_HEADER.size))
+            file.seek(size - size % (_FRAME_HEADER.size + page_size), os.SEEK_CUR)
+            return _FRAME_HEADER.unpack(file.read(_FRAME_HEADER.size)) == (salt,)
+    except struct.error:  # the file is shorter
+        return False
+    except OSError as error:
+        pass_over(error)
+        return not isinstance(error, FileNotFoundError)  # it must not grow unseen
+
+
+def _flush(log: Path) -> None:
+    """Have the log on the disk, as a checkpoint must, before anybody waits for that. What has come
+    since, or cannot be flushed this way, is left to the checkpoint."""
+    sync = getattr(os, "fdatasync", os.fsync)
+    with suppress(OSError), FileIO(log) as file:
+        sync(file.fileno())
+        sync(file.fileno())  # what was written meanwhile, which is far less

@@ -26,7 +26,7 @@ RESERVE_BYTES: Final = 16 * 1024 * 1024
 _SHARE: Final = 8
 """Of a small disk only this part is kept."""
 _SPARE_BYTES: Final = 256 * 1024
-"""Not held. To take the last block fails."""
+"""Left free, since allocating a disk's last block fails."""
 _LARGE_BYTES: Final = 1024 * 1024
 
 
@@ -54,9 +54,8 @@ class Reserve:
         self.watch(0)
 
     def is_short(self, size: int) -> bool:
-        """Whether it takes another look to know that there is room for a send of so many bytes: by
-        what `watch` has found and `admit` has let in since, there is none. It takes its room twice,
-        in the log and in the file."""
+        """Whether the estimate of free room is too small for a send of `size` bytes, so that the
+        disk must be asked again. A send needs its size twice: in the log and in the file."""
         return not self.in_use and 2 * size > self._room
 
     def admit(self, size: int) -> None:

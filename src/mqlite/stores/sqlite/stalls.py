@@ -8,7 +8,7 @@ from typing import Final
 _SLOW_S: Final = 0.002
 _SLOW_IN_A_ROW: Final = 3
 _REST: Final = 200
-"""For so many times as long as a stall lasted no other is risked."""
+"""After a stall, event loops stay off the database for this many times its length."""
 
 
 class Stalls:
