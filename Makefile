@@ -12,7 +12,7 @@ LOWEST := $(VENV)/lowest
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help serve test test-libsql test-lowest check format bench fuzz chaos docs dist clean
+.PHONY: help serve test test-libsql test-lowest check format bench fuzz chaos soak docs dist clean
 
 help:
 	@echo 'make serve        run a broker on $(ADDR) with its database in $(DATA)/'
@@ -24,6 +24,7 @@ help:
 	@echo 'make bench        run the benchmarks'
 	@echo 'make fuzz         throw a million mutated filters at the filter language'
 	@echo 'make chaos        kill brokers and programs on one PostgreSQL database for five minutes'
+	@echo 'make soak         keep a broker under load for an hour: nothing may be lost, or grow'
 	@echo 'make docs         build the documentation into site/'
 	@echo 'make dist         build the wheel and the source archive into dist/'
 
@@ -62,6 +63,9 @@ fuzz: $(READY)
 
 chaos: $(READY)
 	PYTHONPATH=tests $(BIN)/python -m chaos.storm --seconds 300
+
+soak: $(READY)
+	PYTHONPATH=tests $(BIN)/python -m chaos.soak
 
 docs: $(VENV)/docs
 	$(BIN)/python tools/check_docs.py
