@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import mqlite
+import postgres
 from contract.looks import NOBODY, one
 from contract.ways import World
 from mqlite import OutMessage
@@ -147,6 +148,34 @@ def test_deleted_queues_are_remembered_up_to_a_bound(mq: mqlite.Embedded) -> Non
     found = mq.observe()
     assert events(found, "q0") == {}
     assert events(found, f"q{MAX_GONE}") == {"enqueued": 1, "delivered": 1, "receive_deleted": 1}
+
+
+def test_queues_that_another_process_deletes_are_forgotten_too(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("mqlite.observation.effects.MAX_GONE", 2)
+    url = postgres.fresh_schema()
+    with mqlite.open(url) as mq, mqlite.open(url) as other:
+        shown = []
+        for name in "abc":
+            other.create_queue(name)
+            mq.send(name, b"")
+            mq.observe()
+            other.delete_queue(name, discard_messages=True)
+            shown.append(events(mq.observe(), "a"))
+    assert shown == [{"enqueued": 1}, {"enqueued": 1}, {}]
+
+
+def test_the_history_misses_nothing_when_deleted_queues_are_forgotten(
+    reopen: Callable[..., mqlite.Embedded], clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("mqlite.observation.effects.MAX_GONE", 2)
+    mq = reopen()
+    for name in "abc":
+        mq.create_queue(name)
+        _used_and_deleted(mq, name)
+        clock.advance(60_000)
+        assert mq.history().enqueued[-1] == 1
 
 
 def _used_and_deleted(mq: mqlite.Embedded, queue: str) -> None:

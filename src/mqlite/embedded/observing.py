@@ -98,6 +98,8 @@ class Observer:
         started = perf_counter()
         found: Inventory | None = None
         code = ""
+        effects = self._store.recorder.effects
+        used = effects.queues()  # before the look, which misses what is created meanwhile
         try:
             found = self._store.run(inventory.count_messages())
         except _NOT_NOW:
@@ -107,6 +109,9 @@ class Observer:
         else:
             self._last_success = found.at
             self._live = {queue.id: queue.name for queue in found.queues}
+            # On PostgreSQL nothing else tells of the queues that other processes delete.
+            for queue_id in sorted(used.difference(queue.id for queue in found.queues)):
+                effects.gone(queue_id)
         return found, CollectionStatus(
             state="unavailable" if found is None else "available",
             last_success_at_ms=self._last_success,

@@ -102,7 +102,7 @@ class _Series:
         sample = dict.fromkeys(self._columns, _UNKNOWN) | {"write_us": write_us}
         for name, summed in _EVENTS.items():
             total = sum(each[event] for each in events for event in summed)
-            # Deleted queues are forgotten at last, and what was counted in them.
+            # A queue that is deleted has no counts of its own any more.
             sample[name] = max(total - self._counted[name], 0)
             self._counted[name] = total
         if queues is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import Counter
 from collections.abc import Callable, Mapping
 from itertools import islice
 from typing import Final, Protocol
@@ -47,6 +48,8 @@ class EffectMeter:
         self._live: Mapping[int, str] = {}
         """The live queues of the latest look."""
         self._gone: dict[str, _Cell] = {}
+        self._of_all_gone: Counter[str] = Counter()
+        """Also of those whose names are forgotten."""
         self._most = MAX_GONE
         """With more than so many, some are forgotten."""
         self._left: dict[int, str] = {}
@@ -60,10 +63,11 @@ class EffectMeter:
         except KeyError:
             self._count_first(effect)
 
-    def gone(self, queue_id: int, name: str) -> None:
-        """The queue is deleted; what happened in it stays counted, under its name."""
+    def gone(self, queue_id: int, name: str = "") -> None:
+        """The queue is deleted; what happened in it stays counted, under its name if that is
+        given or known."""
         with self._moving:
-            self._names.pop(queue_id, None)
+            name = self._names.pop(queue_id, name) or self._left.get(queue_id, "")
             self._unnamed.discard(queue_id)
             self._left[queue_id] = name
             if len(self._left) > MAX_GONE:
@@ -96,12 +100,12 @@ class EffectMeter:
     def by_queue(self) -> dict[int, Mapping[str, int]]:
         """The counts by the ids of queues, those of deleted ones together under 0."""
         with self._moving:
-            cells, gone = self._cells.copy(), self._gone.copy()
-        lost = dict.fromkeys(EVENTS, 0)
-        for cell in gone.values():
-            for event, number in cell.items():
-                lost[event] += number
-        return {0: lost, **cells}
+            return {0: self._of_all_gone.copy(), **self._cells}
+
+    def queues(self) -> set[int]:
+        """The ids of those that have counts, and are not known to be deleted."""
+        with self._moving:
+            return set(self._cells)
 
     def filter_failures(self) -> list[FilterFailures]:
         """Messages that filters kept from their subscriptions by failing."""
@@ -134,6 +138,9 @@ class EffectMeter:
     def _keep(self, name: str, cell: _Cell) -> None:
         """Add to the counts of deleted queues; the oldest are forgotten, but not those that a
         queue made again goes on from."""
+        self._of_all_gone.update(cell)
+        if not name:
+            return
         kept = self._gone.pop(name, dict.fromkeys(EVENTS, 0))
         self._gone[name] = {event: kept[event] + number for event, number in cell.items()}
         if len(self._gone) > self._most:
