@@ -211,7 +211,8 @@ def test_what_is_refused_names_its_field_and_leaves_nothing(mq: MQ) -> None:
     message, good = one(mq, "q"), mqlite.job("q")
     deep = msgspec.json.decode("[" * 101 + "]" * 101)
     refusals: dict[str, Callable[[], object]] = {
-        "debounce needs unique": lambda: mq.enqueue("q", debounce="1s"),
+        "^body is 1048577 bytes": lambda: mq.enqueue("q", bytes(2**20 + 1)),
+        "^debounce needs unique": lambda: mq.enqueue("q", debounce="1s"),
         "debounce cannot be": lambda: mq.enqueue("q", unique="u", debounce="1s", delay="1s"),
         r"jobs\[1\].id .* twice": lambda: mq.enqueue_batch([good, good]),
         "id must not contain": lambda: mq.enqueue("q", id="a\0"),
@@ -256,3 +257,23 @@ def test_an_id_is_not_free_while_workers_take_it_for_canceled(world: World, mq: 
     assert mq.enqueue("q", id="same").state == "canceled"
     world.later(MINUTE)
     assert mq.enqueue("q", id="same").state == "queued"
+
+
+def test_a_released_job_has_no_progress(mq: MQ) -> None:
+    mq.enqueue_batch(mqlite.job("q") for _ in range(3))
+    first, *others = mq.receive("q", max_messages=3)
+    for message in (first, *others):
+        message.report_progress(0.5, "half")
+    first.release()
+    mq.release_batch("q", others)
+    assert {(job.state, job.progress, job.note) for job in mq.list_jobs()} == {("queued", 0, "")}
+
+
+def test_jobs_are_listed_for_a_queue_that_exists_or_has_left_some(mq: MQ) -> None:
+    with pytest.raises(mqlite.NotFound, match="queue 'none' does not exist"):
+        mq.list_jobs("none")
+    assert mq.list_jobs("q") == []
+    job = mq.cancel_job(mq.enqueue("q"))
+    mq.delete_queue("q")
+    assert [each.id for each in mq.list_jobs("q")] == [job.id]
+    assert mq.list_jobs("q", before_seq=job.seq_number) == []

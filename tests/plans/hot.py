@@ -96,6 +96,7 @@ HOT: Final[dict[str, list[str]]] = {
     "job_tracking.REPORT": [ROWID],
     "jobs.DECIDE": [ROWID],
     "jobs.SET_ASIDE": [ROWID],
+    "jobs.CLEAR_PROGRESS": [ROWID],
     "jobs.RETRY": [ROWID],
     "jobs.REOPEN": [_JOB],
     "jobs.KEEP_RESULT": [ROWID],

@@ -281,7 +281,8 @@ def _check_all(wanted: Sequence[OutJob], max_bytes: int) -> None:
             f"after names {number} jobs in one request, the limit is {MAX_DEPENDENCIES}; put a"
             " single job between two large groups"
         )
-    send.check_messages([job.message for job in wanted], max_bytes)
+    place = "jobs[{}]." if len(wanted) > 1 else ""
+    send.check_messages([job.message for job in wanted], max_bytes, place)
     ids: set[str] = set()
     for index, job in enumerate(wanted):
         try:
@@ -289,7 +290,7 @@ def _check_all(wanted: Sequence[OutJob], max_bytes: int) -> None:
             if job.id and job.id in ids:
                 raise InvalidArgument(f"id {job.id!r} is given twice")
         except InvalidArgument as error:
-            raise InvalidArgument(f"jobs[{index}].{error}") from None
+            raise InvalidArgument(f"{place.format(index)}{error}") from None
         ids.add(job.id)
 
 

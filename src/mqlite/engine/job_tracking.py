@@ -105,7 +105,8 @@ def get_job(job_id: str) -> Steps[Job]:
 
 @operation(reads=True)
 def list_jobs(queue: str, state: str, workflow: str, before: int, limit: int) -> Steps[list[Job]]:
-    """A page of jobs, newest first; what is empty lets all through. Raises InvalidArgument."""
+    """A page of jobs, newest first; what is empty lets all through. Raises InvalidArgument, and
+    NotFound for a queue that neither exists nor has left jobs behind."""
     narrowest: tuple[str, Any] = "number", 0
     if queue:
         check_name(queue, "queue")
@@ -119,6 +120,10 @@ def list_jobs(queue: str, state: str, workflow: str, before: int, limit: int) ->
     by, value = narrowest
     limit = min(limit, MAX_LISTED) if limit > 0 else DEFAULT_LISTED
     rows = yield Statement(SELECT_PAGE[by], (value, before or MAX_INT64, queue, state, limit))
+    if queue and not rows:
+        newest = yield Statement(SELECT_PAGE["queue"], (queue, MAX_INT64, queue, "", 1))
+        if not newest:
+            yield from existing_queue(queue)
     return [*map(_job, rows)]
 
 

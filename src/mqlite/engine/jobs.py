@@ -40,6 +40,7 @@ SET_ASIDE: Final = f"UPDATE mqlite_messages SET state = 'deferred' WHERE {_THESE
 RETRY: Final = f"""
     UPDATE mqlite_jobs SET progress = 0, note = '', error = ? WHERE {_THESE} RETURNING seq, limit_key
 """
+CLEAR_PROGRESS: Final = f"UPDATE mqlite_jobs SET progress = 0, note = '' WHERE {_THESE}"
 REOPEN: Final = """
     UPDATE mqlite_jobs
        SET seq = ?, queue_id = ?, queue_name = ?, finished_at = 0, forget_at = 0, progress = 0,

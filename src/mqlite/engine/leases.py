@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final, Literal
 
-from mqlite.engine import failing, history, leaving, lines
+from mqlite.engine import failing, history, jobs, leaving, lines
 from mqlite.engine.catalog import Queue
 from mqlite.engine.randoms import Randoms
 from mqlite.engine.steps import (
@@ -17,6 +17,7 @@ from mqlite.engine.steps import (
     REPEATABLE,
     Due,
     Event,
+    Many,
     QueueById,
     Ready,
     Row,
@@ -51,7 +52,7 @@ RELEASE: Final = """
        SET state = ?, lock_token = NULL, locked_until = 0,
            delivery_count = max(delivery_count - 1, 0)
      WHERE seq = ? AND lock_token = ? AND queue_id = ? AND state = 'locked' AND locked_until > ?
-    RETURNING head
+    RETURNING head, seq, job_id
 """
 RELEASE_SEVERAL: Final = """
     UPDATE mqlite_messages AS m
@@ -61,7 +62,7 @@ RELEASE_SEVERAL: Final = """
      WHERE m.seq = json_extract(lease.value, '$[0]')
        AND m.lock_token = json_extract(lease.value, '$[1]')
        AND m.queue_id = ? AND m.state = 'locked' AND m.locked_until > ?
-    RETURNING head
+    RETURNING head, seq, job_id
 """
 
 
@@ -121,7 +122,9 @@ def release(
         released = yield Statement(RELEASE_SEVERAL, (state, json.dumps(held), queue.id, now))
     if released:
         yield Event("released", queue.id, len(released))
-    ready = sum([head for (head,) in released])
+    if of_jobs := [seq for _, seq, job_id in released if job_id]:
+        yield Many(jobs.CLEAR_PROGRESS, [(json.dumps(of_jobs),)])
+    ready = sum([head for head, _, _ in released])
     if ready and state == "active":
         yield Ready(queue.id, ready)
     return len(released)

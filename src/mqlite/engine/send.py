@@ -153,18 +153,20 @@ def _send_to_topic(
     return (yield from _store(admitted, messages, shape))
 
 
-def check_messages(messages: Sequence[OutMessage], max_bytes: int) -> None:
-    """Raises InvalidArgument and MessageTooLarge, naming the message by its index."""
+def check_messages(
+    messages: Sequence[OutMessage], max_bytes: int, place: str = "messages[{}]."
+) -> None:
+    """Raises InvalidArgument and MessageTooLarge, naming the message by its index in `place`."""
     if len(messages) > MAX_SEND:
         raise MessageTooLarge(f"{len(messages)} messages in one send, the limit is {MAX_SEND}")
     for index, message in enumerate(messages):
         if len(message.body) > max_bytes:
             raise MessageTooLarge(
-                f"messages[{index}].body is {len(message.body)} bytes, the limit is {max_bytes} bytes"
+                f"{place.format(index)}body is {len(message.body)} bytes, the limit is {max_bytes} bytes"
             )
         if not -MAX_PRIORITY <= message.priority <= MAX_PRIORITY:
             raise InvalidArgument(
-                f"messages[{index}].priority must be {-MAX_PRIORITY} to {MAX_PRIORITY}"
+                f"{place.format(index)}priority must be {-MAX_PRIORITY} to {MAX_PRIORITY}"
             )
 
 

@@ -195,7 +195,7 @@ def list_jobs(
 ) -> Request[list[Job]]:
     """Jobs, newest first, without their results: all, or those of a queue, in a state, or in the
     `workflow` of a job, which is all that hang together with it by `after`. The next page is that
-    `before_seq` the `seq_number` of the last one."""
+    `before_seq` the `seq_number` of the last one. Raises NotFound for an unknown queue."""
     return ListJobs(
         queue=checks.text(queue, "queue"),
         state=checks.text(state or "", "state"),
