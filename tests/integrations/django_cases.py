@@ -191,6 +191,12 @@ class Cases(SimpleTestCase):
             with pytest.raises(mqlite.NotFound, match=r"manage\.py migrate"):
                 task.enqueue()
 
+    def test_missing_tables_ask_for_migrate(self) -> None:
+        if connection.vendor == "postgresql":  # only there can a second backend lack them
+            backend = MqliteBackend("other", {"OPTIONS": {"SCHEMA": "unmigrated"}})
+            with pytest.raises(mqlite.SchemaMismatch, match=r"manage\.py migrate"):
+                backend.get_result("any")
+
     def test_a_task_outlives_two_workers(self) -> None:
         for lost, status in ((2, "SUCCESSFUL"), (3, "FAILED")):
             result = note.enqueue()
@@ -236,6 +242,9 @@ class Cases(SimpleTestCase):
             ({"OPTIONS": {"ATTEMPTS": 0}}, ">= 1.*ATTEMPTS"),
             ({"OPTIONS": {"ATTEMPTS": 2, "QUEUE": {"max_delivery_count": 1}}}, "at least ATT"),
             ({"OPTIONS": {"DATABASE": "none"}}, "PostgreSQL or a SQLite file"),
+            ({"OPTIONS": {"RETAIN": "1 week"}}, "OPTIONS.*RETAIN"),
+            ({"OPTIONS": {"QUEUE": {"retries": 1}}}, "OPTIONS.*'retries'"),
+            ({"OPTIONS": {"WORKER": {"threads": 1}}}, "OPTIONS.*'threads'"),
             ({"QUEUES": []}, "must name the queues"),
         ):
             with pytest.raises(ImproperlyConfigured, match=said):

@@ -7,7 +7,8 @@ import logging
 import os
 import socket
 from collections.abc import Iterator
-from typing import Annotated, Any, Final
+from contextlib import ExitStack
+from typing import Annotated, Any, Final, cast
 
 import msgspec
 from django.apps import apps
@@ -27,7 +28,9 @@ from mqlite.integrations.django.compat import (
 )
 from mqlite.integrations.django.results import TaskAttempt, TaskCall, TaskRecord
 from mqlite.jobs import JobState
-from mqlite.requests.checks import result as encode_result
+from mqlite.receiver.options import ReceiverOptions, read_options
+from mqlite.requests.checks import positive_ms, result as encode_result
+from mqlite.requests.queues import create_queue
 
 _APP: Final = "mqlite.integrations.django"
 _SPARE_DELIVERIES: Final = 2
@@ -62,6 +65,12 @@ class MqliteBackend(BaseTaskBackend):
         except msgspec.ValidationError as error:
             known = ", ".join(BackendOptions.__struct_fields__).upper()
             raise ImproperlyConfigured(f"OPTIONS of {where}: {error}; known are {known}") from None
+        try:
+            positive_ms(self.config.retain, "RETAIN")
+            create_queue(alias, **self.config.queue)  # only makes the request, which checks them
+            read_options(alias, cast(ReceiverOptions, self.config.worker))
+        except mqlite.InvalidArgument as error:
+            raise ImproperlyConfigured(f"OPTIONS of {where}: {error}") from None
         if not self.queues:
             raise ImproperlyConfigured(f"QUEUES of {where} must name the queues to create")
         if self.config.queue.get("max_delivery_count", self.config.attempts) < self.config.attempts:
@@ -79,7 +88,7 @@ class MqliteBackend(BaseTaskBackend):
         due = task.run_after
         call = TaskCall(_as_json(args), _as_json(kwargs), int(task.priority), due)
         with (
-            database.advising_migrate(),
+            database.advising_migrate(mqlite.NotFound, mqlite.SchemaMismatch),
             database.in_transaction(self.config.database) as connection,
         ):
             outbox: mqlite.Outbox = mqlite.outbox(connection, schema=self.config.schema)
@@ -112,14 +121,13 @@ class MqliteBackend(BaseTaskBackend):
             "claim_order": "due_time",
         }
         options: Any = {"prefetch": 0}  # short and long tasks share a queue
-        mq = mqlite.open(database.location(config.database, config.schema))
-        try:
+        with database.advising_commit(config.database), ExitStack() as on_failure:
+            mq = mqlite.open(database.location(config.database, config.schema))
+            on_failure.callback(mq.close)
             for queue in sorted(self.queues):
                 mq.create_queue(queue, **settings | config.queue)
                 mq.worker(queue, **options | config.worker)(self.run_task)
-        except BaseException:
-            mq.close()
-            raise
+            on_failure.pop_all()
         return mq
 
     def run_task(self, message: mqlite.Delivery) -> None:

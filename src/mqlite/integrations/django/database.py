@@ -15,7 +15,7 @@ from mqlite.clock import SystemClock
 from mqlite.engine import browse, history, job_tracking
 from mqlite.engine.names import check_name
 from mqlite.engine.steps import Steps, operation
-from mqlite.errors import InvalidArgument, NotFound, SchemaMismatch
+from mqlite.errors import InvalidArgument, MqliteError, NotFound, SchemaMismatch, Unavailable
 from mqlite.integers import MAX_INT64
 from mqlite.jobs import Job
 from mqlite.model import MessageData
@@ -34,7 +34,7 @@ def _connection(alias: str) -> Any:
     if alias not in connections or not is_supported(connections[alias]):
         raise ImproperlyConfigured(
             f"mqlite keeps tasks in DATABASES[{alias!r}], which must be PostgreSQL or a SQLite file;"
-            " for tests on SQLite, give it a TEST NAME"
+            " for tests on SQLite, give it a TEST NAME: 'TEST': {'NAME': 'test.db'}"
         )
     return connections[alias]
 
@@ -65,12 +65,24 @@ def in_transaction(alias: str) -> Generator[Any]:
 
 
 @contextmanager
-def advising_migrate() -> Generator[None]:
-    """Where tables or a queue are missing, mqlite's own advice knows nothing of Django."""
+def advising_migrate(*kinds: type[MqliteError]) -> Generator[None]:
+    """Where tables or a queue are missing, as these errors say, mqlite's own advice knows nothing of
+    Django."""
     try:
         yield
-    except (NotFound, SchemaMismatch) as error:
+    except kinds as error:
         error.add_note("With Django, `manage.py migrate` creates mqlite's tables and the QUEUES.")
+        raise
+
+
+@contextmanager
+def advising_commit(alias: str) -> Generator[None]:
+    """On SQLite the queue's own connection waits in vain for the caller's transaction."""
+    try:
+        yield
+    except Unavailable as error:
+        if connections[alias].in_atomic_block:
+            error.add_note("Call open() outside of atomic(); in tests, use a TransactionTestCase.")
         raise
 
 
@@ -81,7 +93,7 @@ def read_job(alias: str, schema: str, job_id: str) -> StoredJob:
         check_name(job_id, "id")
     except InvalidArgument as error:
         raise NotFound(str(error)) from None
-    with in_transaction(alias) as connection:
+    with advising_migrate(SchemaMismatch), in_transaction(alias) as connection:
         joined = stores.join(connection, SystemClock(), schema, knock=lambda file: None)
         assert not isinstance(joined, AsyncJoinedTransaction)
         return joined.run(_read_job(job_id))

@@ -1,8 +1,11 @@
 """For `mqlite worker mqlite.integrations.django.workers:ALIAS`: the queue of a backend in TASKS,
 with its workers. Sets Django up, as each process of that command begins from nothing."""
 
+import logging
+
 import django
 from django.apps import apps
+from django.conf import settings
 
 import mqlite
 from mqlite.cli.streams import CommandError
@@ -19,4 +22,12 @@ def __getattr__(alias: str) -> mqlite.Embedded:
     if alias not in ours:
         known = ", ".join(ours) or "none"
         raise CommandError(f"TASKS has no backend of mqlite called {alias!r}; it has: {known}")
+    _log_once()
     return ours[alias].open()
+
+
+def _log_once() -> None:
+    """Under DEBUG Django's default handler prints what the worker's own prints, too."""
+    if not settings.LOGGING:
+        logger = logging.getLogger("django")
+        logger.handlers = [each for each in logger.handlers if each.name != "console"]
