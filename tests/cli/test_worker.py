@@ -170,7 +170,8 @@ def test_flags_choose_what_is_worked_on_and_what_is_told(
     log = "".join(told) + err
     assert out == "jobs: released=2\n"
     assert "INFO working on jobs: job, 2 at once" in log
-    assert "others" not in log
+    assert "INFO the database is " in log
+    assert "working on others" not in log
     assert "INFO started message 1 of 'jobs'" in log
     assert "INFO stopping: waiting for 2 running handlers; a second signal hands" in log
     assert "INFO handing back the messages of 2 running handlers" in log

@@ -19,7 +19,7 @@ import msgspec
 import mqlite
 from mqlite.cli import FAILED, OK, streams
 from mqlite.cli.command import Integer, OneOf, flag, option, positional, store_command
-from mqlite.cli.connect import Session, tell_owner
+from mqlite.cli.connect import Session
 from mqlite.cli.processes import Tally, obey, report, supervise, supervised
 from mqlite.cli.streams import CommandError
 from mqlite.queue import MQ, AsyncMQ
@@ -138,15 +138,21 @@ def _run_opened(session: Session, workers: Workers) -> bool:
     """Over the database or the broker of the environment and the flags."""
     if not workers.needs_loop:
         with session.connect() as mq:
-            tell_owner(mq)
+            _log_database(mq)
             return workers.run(mq)
 
     async def main() -> bool:
         async with await session.connect_async() as mq:
-            tell_owner(mq)
+            _log_database(mq)
             return await workers.run_async(mq, handle_signals=True)
 
     return asyncio.run(main())
+
+
+def _log_database(mq: MQ | AsyncMQ) -> None:
+    """A worker whose MQLITE_DB was forgotten looks at another database than its senders."""
+    if opened := getattr(mq, "opened", None):
+        logging.getLogger(__name__).info("the database is %s", opened.location)
 
 
 def _run_own(mq: MQ | AsyncMQ) -> bool:

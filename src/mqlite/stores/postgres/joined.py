@@ -143,7 +143,8 @@ class PostgresJoined:
         """Raise what the error means to somebody whose transaction is joined."""
         if isinstance(error, errors.UndefinedTable | errors.InvalidSchemaName):
             raise SchemaMismatch(
-                f"the schema {self._schema!r} of this database holds no queue; create it with"
+                f"the schema {self._schema!r} of this database holds no queue; give mqlite.outbox"
+                " the schema= of the queue's URL, or create one here with"
                 f" mqlite.open('postgresql://...?schema={self._schema}')"
             ) from error
         if isinstance(error, IN_THE_WAY):
