@@ -193,3 +193,15 @@ def test_a_batch_is_handed_back_whole(hurry: bool) -> None:
         receiver = mq.receiver("q", batch=3)
         assert receiver.run(handle) is not hurry
         assert [m.delivery_count for m in mq.peek("q")] == [0] * (5 if hurry else 2)
+
+
+@pytest.mark.parametrize("way", ["sync", "async"])
+def test_a_run_that_fails_while_a_batch_fills_waits_for_no_handler(world: World) -> None:
+    """The clock stands still, so the drain's time never ends."""
+    world.mq.create_queue("q")
+    world.mq.send("q", "first")
+    driven = Driven(world, lambda messages: asyncio.sleep(0), batch=10, batch_wait="10s")
+    eventually(lambda: world.mq.stats("q").locked == 1)
+    world.mq.delete_queue("q", discard_messages=True)
+    with pytest.raises(mqlite.NotFound):
+        driven.result()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 
 import msgspec
@@ -9,9 +10,10 @@ import pytest
 
 import mqlite
 from contract.ways import World, together
-from mqlite import CallFailed
+from mqlite import CallFailed, hooks
 from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.receiver.replies import PREFIX
+from mqlite.requests.receiving import Peek
 from mqlite.testing import drain
 from patience import PATIENCE_S, eventually, start
 from receiver.driving import Driven, Gate, call
@@ -138,3 +140,48 @@ def test_others_than_callers_get_answers_that_say_something(world: World) -> Non
     drain(mq, "q", lambda message: None if message.text == "silent" else 1)
     [answer] = mq.peek("answers")
     assert (answer.text, answer.correlation_id) == ("1", "loud")
+
+
+@pytest.mark.parametrize("settlement", ["reject", "abandon"])
+def test_a_caller_hears_of_a_dead_letter_that_the_handler_makes_itself(
+    world: World, settlement: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def handle(message: Any) -> None:
+        await call(getattr(message, settlement))
+
+    caplog.set_level("INFO", "mqlite.receiver")
+    Driven(world, handle)
+    with pytest.raises(CallFailed, match=r"AppRequested|too often"):
+        start(world.mq.call, "q", "text").result(PATIENCE_S)
+    assert any(line.startswith(f"{settlement}ed message") for line in caplog.messages)
+
+
+@pytest.mark.parametrize("way", ["sync"])
+@pytest.mark.parametrize("handle", [lambda message: 1 / 0, lambda message: message.reject()])
+def test_a_drain_tells_the_caller_of_a_dead_letter(world: World, handle: Any) -> None:
+    mq: Any = world.mq
+    answer = start(mq.call, "q", "text")
+    eventually(lambda: mq.stats("q").active == 1)
+    drain(mq, "q", handle)
+    with pytest.raises(CallFailed, match=r"ZeroDivisionError|AppRequested"):
+        answer.result(PATIENCE_S)
+
+
+@pytest.mark.parametrize("way", ["sync"])
+def test_a_call_goes_on_when_the_inbox_of_another_is_deleted_as_it_looks(world: World) -> None:
+    class OtherCaller:
+        def requesting(self, call: hooks.Requesting) -> nullcontext[None]:
+            if isinstance(call.request, Peek):
+                world.mq.delete_queue(f"{PREFIX}other")
+            return nullcontext()
+
+        def handling(self, call: hooks.Handling) -> nullcontext[None]:
+            return nullcontext()
+
+    world.mq.create_queue(f"{PREFIX}other")
+    Driven(world, shrink)
+    hooks.install(OtherCaller())
+    try:
+        assert world.mq.call("q", json=10) == {"width": 5}
+    finally:
+        hooks.uninstall(OtherCaller)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from datetime import datetime, tzinfo
 from typing import Any
 
 import msgspec
@@ -92,3 +93,18 @@ def test_a_result_that_cannot_be_kept_fails_the_job_without_another_attempt(answ
         assert testing.drain(mq, "q", lambda _: answer) == mqlite.Counts(completed=1, rejected=1)
         with pytest.raises(mqlite.JobFailed, match="InvalidResult: result"):
             mq.wait_job(job)
+
+
+@pytest.mark.parametrize("way", ["sync", "async"])
+def test_an_answer_whose_own_code_raises_as_it_is_encoded_stops_no_worker(world: World) -> None:
+    class Unfinished(tzinfo):
+        """Its methods raise NotImplementedError."""
+
+    async def handle(message: Any) -> datetime:
+        return datetime(2030, 1, 1, tzinfo=Unfinished())
+
+    world.mq.create_queue("q", max_delivery_count=1)
+    world.mq.enqueue("q")
+    world.mq.send("q", reply_to="answers")
+    driven = Driven(world, handle)
+    eventually(lambda: driven.counts == mqlite.Counts(rejected=1, abandoned=1))

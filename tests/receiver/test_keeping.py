@@ -201,6 +201,14 @@ def test_a_broker_without_batches_is_asked_one_by_one_for_good(
     assert [record.levelno for record in caplog.records] == [logging.WARNING]
 
 
+def test_a_renewal_by_hand_at_such_a_broker_is_no_settlement(queue: Queue) -> None:
+    queue.failure = Unsupported("no such path")
+    with queue.keeping(queue.messages()) as [message]:
+        message.renew()
+        message.renew()
+    assert queue.singles == [1, 1]
+
+
 def test_an_inferred_deadline_is_measured_before_the_call(queue: Queue) -> None:
     queue.failure, queue.takes_ms = Unsupported("no such path"), 2_000
     with queue.keeping(queue.messages(lease_ms=9_000)) as [message]:

@@ -210,3 +210,18 @@ def test_a_handler_that_wants_to_exit_abandons_its_message(
         asyncio.run(drain_async(async_mq, "q", handle_async))
     [message] = mq.peek("q")
     assert (message.state, message.failure_count) == ("active", 2)
+
+
+def test_the_wrong_kind_of_handle_is_told_the_right_function(mq: Any, async_mq: Any) -> None:
+    workers = Workers()
+    workers.worker("q")(print)
+    for advice, mistake in {
+        "await run_async": lambda: workers.run(async_mq),
+        "await work_async": lambda: work(async_mq, workers),
+        "await drain_async": lambda: drain(async_mq, "q", print),
+        "call run,": lambda: asyncio.run(workers.run_async(mq)),
+        "call work,": lambda: asyncio.run(work_async(mq, workers)),
+        "call drain,": lambda: asyncio.run(drain_async(mq, "q", print)),
+    }.items():
+        with pytest.raises(InvalidArgument, match=advice):
+            mistake()

@@ -241,3 +241,23 @@ def test_the_callers_context_is_the_handlers(world: World) -> None:
     world.mq.send_batch("q", ["one", "two"])
     asyncio.run(main())
     assert seen == ["acme", "acme"]
+
+
+def test_an_on_error_that_nobody_would_await_is_refused() -> None:
+    async def on_error(error: BaseException, message: Any) -> None: ...
+
+    with pytest.raises(InvalidArgument, match="on_error must be a plain function"):
+        Workers().worker("q", on_error=on_error)
+
+
+def test_a_forgotten_type_is_logged_where_it_is_declared(caplog: pytest.LogCaptureFixture) -> None:
+    def divide(fraction: Fraction) -> None: ...
+
+    Workers().worker("q")(divide)
+    assert "give type=Fraction" in caplog.text
+    caplog.clear()
+    Workers().worker("q", type=Fraction)(divide)
+    for fitting in (mqlite.Message, mqlite.AsyncDelivery, Any, object, "NotImported"):
+        divide.__annotations__["fraction"] = fitting
+        Workers().worker("q")(divide)
+    assert "give type=" not in caplog.text

@@ -164,8 +164,8 @@ class Inbox:
     def _begin(self, mq: MQ) -> str:
         others = [each for each in mq.list_queues() if each.name.startswith(PREFIX)]
         for other in random.sample(others, min(len(others), _LOOKED_AT)):
-            if not mq.peek(other.name, max_messages=1):
-                with suppress(MqliteError):  # it may be in use, or gone, by now
+            with suppress(MqliteError):  # it may be in use, or gone, by now
+                if not mq.peek(other.name, max_messages=1):
                     mq.delete_queue(other.name, generation=other.generation)
         queue = _made(mq)
         self._gone.clear()

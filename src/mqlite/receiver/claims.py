@@ -14,9 +14,9 @@ from mqlite.clock import Clock
 from mqlite.errors import LockLost
 from mqlite.messages import AsyncMessage, BaseMessage, Message
 from mqlite.model import OutMessage, RenewResult
-from mqlite.receiver.outcomes import COMPLETE, Complete, Outcome, outcome_of
+from mqlite.receiver.outcomes import COMPLETE, Complete, Outcome, Reject, outcome_of
 from mqlite.requests.asking import AsyncDoer, Doer, Request
-from mqlite.requests.settling import RenewBatch, Settlement
+from mqlite.requests.settling import Renew, RenewBatch, Settlement
 
 if TYPE_CHECKING:
     from mqlite.queue import MQ, AsyncMQ
@@ -46,6 +46,8 @@ class Claim:
     state = ClaimState.HELD
     forfeited = False
     canceled = False
+    dead = False
+    """Its handler has settled it, and that has made it a dead letter."""
     outcome: Outcome = COMPLETE
     reply: OutMessage | None = None
     result: msgspec.Raw | None = None
@@ -274,20 +276,29 @@ class _AsyncGuarded:
 @contextmanager
 def _guarding(claim: Claim, request: Request[T]) -> Generator[Callable[[T], T]]:
     """Yields what is told the answer. Raises LockLost."""
-    if isinstance(request, Settlement):
-        with claim.settling(outcome_of(request)):
-            yield lambda answer: answer
+    if isinstance(request, Settlement) and not isinstance(request, Renew):
+        outcome = outcome_of(request)
+
+        def settled(dead: T) -> T:
+            claim.dead = bool(dead) or isinstance(outcome, Reject)
+            return dead
+
+        with claim.settling(outcome):
+            yield settled
         return
     claim.check()
     asked = claim.now()
 
-    def heard(renewed: T) -> T:
-        for result in cast(list[RenewResult], renewed):
-            if result.ok:
-                claim.renewed(asked, result)
-        return renewed
+    def heard(answer: T) -> T:
+        if isinstance(request, Renew):
+            claim.renewed(asked, RenewResult(request.seq_number, True))
+        elif isinstance(request, RenewBatch):
+            for result in cast(list[RenewResult], answer):
+                if result.ok:
+                    claim.renewed(asked, result)
+        return answer
 
-    yield heard if isinstance(request, RenewBatch) else lambda answer: answer
+    yield heard
 
 
 def give(

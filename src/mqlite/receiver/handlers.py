@@ -14,7 +14,6 @@ from traceback import format_exception_only
 from typing import Any
 
 from mqlite.durations import to_ms
-from mqlite.errors import InvalidArgument, MessageTooLarge
 from mqlite.messages import BaseMessage
 from mqlite.model import MAX_ERROR_BYTES
 from mqlite.receiver.claims import Batch, Claim
@@ -306,12 +305,12 @@ class Judge:
         if claim.message.job_id and isinstance(decided, Complete):
             try:
                 claim.result = checks.result(decided.answer)
-            except (InvalidArgument, MessageTooLarge) as error:
+            except Exception as error:  # of any kind: encoding runs the answer's own code
                 decided = Reject("InvalidResult", str(error))  # another attempt would end alike
         if claim.message.reply_to and isinstance(decided, Complete) and claim.completes:
             try:
                 claim.reply = reply_of(claim.message, decided)
-            except InvalidArgument as error:
+            except Exception as error:
                 decided = error
         if isinstance(decided, InvalidPayload):
             self._reporter.hand_on(decided, claim.message)  # the log has it as a dead letter

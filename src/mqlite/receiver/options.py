@@ -11,6 +11,7 @@ from mqlite.durations import Duration, to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.messages import BaseMessage
 from mqlite.model import MAX_BATCH
+from mqlite.receiver.payloads import is_async
 from mqlite.receiver.reports import OnError
 from mqlite.requests import checks
 
@@ -82,6 +83,8 @@ def read_options(queue: str, options: ReceiverOptions) -> ReceiverSettings:
     on_error = options.get("on_error")
     if on_error is not None and not callable(on_error):
         raise InvalidArgument(f"on_error must be callable, got {on_error!r}")
+    if on_error is not None and is_async(on_error):
+        raise InvalidArgument("on_error must be a plain function: it is called in a thread")
     return ReceiverSettings(
         queue=checks.text(queue, "queue"),
         type=options.get("type"),

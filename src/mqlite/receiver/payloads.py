@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, get_type_hints
 
 import msgspec
 
@@ -98,6 +98,17 @@ def _decided(number: int, refused: Mapping[int, Decided], answer: Any) -> list[D
     for place, why in refused.items():
         decided.insert(place, why)
     return decided
+
+
+def annotated_payload(handler: Handler) -> type | None:
+    """The class that its first parameter is annotated with, if that is clearly no message."""
+    try:
+        kind = get_type_hints(handler)[next(iter(inspect.signature(handler).parameters))]
+    except Exception:  # annotations are any expression, or missing
+        return None
+    if not isinstance(kind, type) or kind in (Any, list, *BaseMessage.__mro__):
+        return None
+    return None if issubclass(kind, BaseMessage) else kind
 
 
 def taking_message(handler: Handler) -> Handler:

@@ -24,6 +24,18 @@ if TYPE_CHECKING:
     from mqlite.queue import MQ, AsyncMQ, Handle
 
 
+def check_sync(mq: object, *, instead: str) -> None:
+    """Raises InvalidArgument for an async handle, naming the function that takes one."""
+    if hasattr(mq, "__aenter__"):
+        raise InvalidArgument(f"mq is async: await {instead}")
+
+
+def check_async(mq: object, *, instead: str) -> None:
+    """Raises InvalidArgument for a sync handle, naming the function that takes one."""
+    if not hasattr(mq, "__aenter__"):
+        raise InvalidArgument(f"mq is not async: call {instead}, or give an async handle")
+
+
 class _Receiver:
     """What sync and async receivers share. One runs once."""
 
@@ -114,8 +126,9 @@ class Receiver(_Receiver):
         mq = self._mq
         source = Source(mq, mq.blocking(), mq.clock, mq.remote)
         run = Run(source, self._settings, self._reporter, partial(give, Delivery, mq))
+        executor = self._in_threads(run, handler)
         self._begin(run)
-        run.start(self._in_threads(run, handler), finished)
+        run.start(executor, finished)
         return run
 
 

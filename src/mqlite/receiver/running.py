@@ -175,7 +175,8 @@ class Run:
         if batch.began is not None and log.isEnabledFor(logging.INFO):
             took = self._clock.elapsed() - batch.began
             for claim, outcome in outcomes:
-                how = "canceled" if claim.canceled else outcome.counted_as
+                final = claim.outcome if claim.settled else outcome
+                how = "canceled" if claim.canceled else final.counted_as
                 self._reporter.ended(claim.message, how, took)
         for each in decided:
             if not isinstance(each, Exception | asyncio.CancelledError):
@@ -191,6 +192,8 @@ class Run:
                 left.append(claim)
             elif claim.settled and claim.reply is not None:
                 left.append(claim)  # for the reply; to complete it once more does nothing
+            elif claim.settled and claim.dead and claim.message.reply_to:
+                left.append(claim)  # for telling the caller
             elif claim.settled:
                 self._reporter.add(claim.outcome.counted_as)
                 self._inflight.settled([claim])
@@ -202,11 +205,12 @@ class Run:
 
     def _lost(self, claims: Sequence[Claim], how: str) -> None:
         """First tell all their handlers: whoever else is told may take long."""
+        messages = {claim: claim.message for claim in claims}  # one that is told soon lets go
         lost = [claim for claim in claims if claim.lose()]
         self._reporter.add("lost", len(lost))
         for claim in lost:
             self._reporter.tell_of_message(
-                "lease lost", LockLost(f"the lease on {claim} {how}"), claim.message
+                "lease lost", LockLost(f"the lease on {claim} {how}"), messages[claim]
             )
 
     def _conduct(self) -> None:
@@ -253,7 +257,12 @@ class Run:
         if batches and not self._stopping:
             self._look_after([claim for batch in batches for claim in batch.claims])
         if self._settings.batch and batches:
-            self._fill(batches[0])
+            try:
+                self._fill(batches[0])
+            except BaseException as error:
+                self.fail(error)
+                self._hand_back(batches)  # or the drain waits for a handler that never began
+                raise
         if batches and not self._stopping:
             self._executor.start(batches)
             if self._inflight.ahead > 0:

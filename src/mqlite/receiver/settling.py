@@ -134,7 +134,9 @@ class Settler:
 
     def _settle_one(self, claim: Claim) -> None:
         try:
-            dead = settle(self._mq, claim.queue, claim.lease, claim.outcome, claim.result)
+            dead = claim.dead or settle(
+                self._mq, claim.queue, claim.lease, claim.outcome, claim.result
+            )
         except LockLost as error:
             self._lost(claim, error)
         except Exception as error:

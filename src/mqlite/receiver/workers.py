@@ -26,9 +26,9 @@ from mqlite.jobs import Job, OutJob
 from mqlite.model import MessageFields, ScheduleSettings
 from mqlite.receiver.options import ReceiverOptions, RunOptions, read_options
 from mqlite.receiver.outcomes import H, Handler
-from mqlite.receiver.payloads import is_async, preparing_for, taking_message
-from mqlite.receiver.receivers import AsyncReceiver, Receiver
-from mqlite.receiver.reports import Counts
+from mqlite.receiver.payloads import annotated_payload, is_async, preparing_for, taking_message
+from mqlite.receiver.receivers import AsyncReceiver, Receiver, check_async, check_sync
+from mqlite.receiver.reports import Counts, log
 from mqlite.receiver.running import Begin, run_together, run_together_async
 from mqlite.receiver.schedules import PREFIX, establish
 from mqlite.requests import asking, jobs, sending
@@ -234,6 +234,9 @@ class Workers:
             preparing_for(handler, options.get("type"), options.get("batch", 0))
             if queue in self._workers:
                 raise InvalidArgument(f"queue {queue!r} has a worker already")
+            if options.get("type") is None and (kind := annotated_payload(handler)):
+                text = "the handler of %r gets a message; for its decoded body give type=%s"
+                log.warning(text, queue, kind.__name__)
             worker: Worker[Any, ..., Any] = Worker(handler)
             update_wrapper(worker, handler)
             worker.queue, worker.options = queue, options
@@ -297,6 +300,7 @@ class Workers:
     def run(self, mq: MQ, *, handle_signals: bool = True) -> bool:
         """Run all handlers over a sync queue until they are stopped or one fails; see
         `Receiver.run`."""
+        check_sync(mq, instead="run_async")
         begins = self._begins(mq)
         asking.run(mq, self.establish(mq))
         return run_together(begins, handle_signals=handle_signals)
@@ -304,6 +308,7 @@ class Workers:
     async def run_async(self, mq: AsyncMQ, *, handle_signals: bool = False) -> bool:
         """Run all handlers over an async queue until they are stopped or one fails; see
         `AsyncReceiver.run`."""
+        check_async(mq, instead="run")
         begins = self._begins(mq)
         await asking.run_async(mq, self.establish(mq))
         return await run_together_async(begins, handle_signals=handle_signals)

@@ -21,7 +21,8 @@ from mqlite.receiver.handlers import Judge
 from mqlite.receiver.options import ReceiverOptions, read_options
 from mqlite.receiver.outcomes import Decided, Handler, Outcome, settle
 from mqlite.receiver.payloads import is_async, preparing_for
-from mqlite.receiver.replies import send_replies
+from mqlite.receiver.receivers import check_async, check_sync
+from mqlite.receiver.replies import failure_of, send_replies
 from mqlite.receiver.reports import Counts, Reporter
 from mqlite.receiver.workers import Workers
 from mqlite.requests.asking import run, run_async
@@ -44,8 +45,8 @@ def open_memory() -> Embedded:
 
 
 def open_file(path: str | os.PathLike[str]) -> Embedded:
-    """A queue in a file, for what sends by `mqlite.outbox`: that goes by the system's time. So time does
-    not stand still here; `later` moves it ahead."""
+    """A queue in a file or at a PostgreSQL URL, for what sends by `mqlite.outbox`: that goes by the
+    system's time. So time does not stand still here; `later` moves it ahead."""
     return open_queue(path, clock=_Ahead())
 
 
@@ -86,6 +87,7 @@ def drain(mq: Embedded, queue: str, handler: Handler, **options: Unpack[Receiver
 
     A message that is due again at once comes again, until it is dead-lettered.
     """
+    check_sync(mq, instead="drain_async")
     inline = _Inline(mq, queue, _plain(handler), options)
     while inline.run():
         pass
@@ -96,6 +98,7 @@ async def drain_async(
     mq: AsyncEmbedded, queue: str, handler: Handler, **options: Unpack[ReceiverOptions]
 ) -> Counts:
     """`drain` for coroutine functions, and plain ones."""
+    check_async(mq, instead="drain")
     with mq.blocking() as calls:
         inline = _AsyncInline(mq, calls, queue, handler, options)
         while await inline.run_async():
@@ -107,6 +110,7 @@ def work(mq: Embedded, workers: Workers | None = None) -> dict[str, Counts]:
     """`drain` for all workers, those declared with `mq.worker` or the ones given, until nothing
     is due in any of their queues: also what they send each other. Creates the schedules of those
     declared with `cron`. Answers by queue. Raises InvalidArgument where there are none."""
+    check_sync(mq, instead="work_async")
     workers = workers or mq.workers
     declared = workers.declared()
     run(mq, workers.establish(mq))
@@ -118,6 +122,7 @@ def work(mq: Embedded, workers: Workers | None = None) -> dict[str, Counts]:
 
 async def work_async(mq: AsyncEmbedded, workers: Workers | None = None) -> dict[str, Counts]:
     """`work` for coroutine functions, and plain ones."""
+    check_async(mq, instead="work")
     workers = workers or mq.workers
     declared = workers.declared()
     await run_async(mq, workers.establish(mq))
@@ -185,18 +190,25 @@ class _Inline:
     def _settle(self, claim: Claim, outcome: Outcome) -> None:
         send_replies(self._calls, [claim])
         if claim.settled:
-            self._reporter.add(claim.outcome.counted_as)
+            self._settled(claim, claim.outcome, dead=claim.dead)
             return
         try:
             if not claim.hold():
                 raise LockLost(f"the lease on {claim} ran out")
-            settle(self._calls, claim.queue, claim.lease, outcome, claim.result)
+            dead = settle(self._calls, claim.queue, claim.lease, outcome, claim.result)
         except LockLost as error:
             self._reporter.add("lost")
             self._reporter.tell_of_message("lease lost", error, claim.message)
         else:
             claim.become(ClaimState.SETTLED)
-            self._reporter.add(outcome.counted_as)
+            self._settled(claim, outcome, dead=dead)
+
+    def _settled(self, claim: Claim, outcome: Outcome, *, dead: bool) -> None:
+        self._reporter.add(outcome.counted_as)
+        if dead:
+            self._reporter.dead_lettered(claim.message, outcome.why)
+            claim.reply = failure_of(claim.message, outcome.why)
+            send_replies(self._calls, [claim])
 
 
 class _AsyncInline(_Inline):
