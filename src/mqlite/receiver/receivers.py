@@ -18,7 +18,8 @@ from mqlite.receiver.outcomes import Handler
 from mqlite.receiver.payloads import is_async, preparing_for
 from mqlite.receiver.polling import Source
 from mqlite.receiver.reports import Counts, Reporter
-from mqlite.receiver.running import HARD_STOP_MS, Run, run_together, run_together_async
+from mqlite.receiver.running import HARD_STOP_MS, Run
+from mqlite.receiver.stopping import run_together, run_together_async
 
 if TYPE_CHECKING:
     from mqlite.queue import MQ, AsyncMQ, Handle

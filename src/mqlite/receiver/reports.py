@@ -15,6 +15,8 @@ from mqlite.quoting import in_one_line
 
 OnError = Callable[[BaseException, BaseMessage | None], object]
 
+HANDLER_FAILED: Final = "handler failed"
+
 log: Final = logging.getLogger("mqlite.receiver")
 
 
@@ -107,6 +109,3 @@ class Reporter:
     def counts(self) -> Counts:
         with self._counting:
             return Counts(**self._counts)
-
-
-HANDLER_FAILED: Final = "handler failed"

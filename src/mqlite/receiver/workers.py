@@ -29,8 +29,8 @@ from mqlite.receiver.outcomes import H, Handler
 from mqlite.receiver.payloads import annotated_payload, is_async, preparing_for, taking_message
 from mqlite.receiver.receivers import AsyncReceiver, Receiver, check_async, check_sync
 from mqlite.receiver.reports import Counts, log
-from mqlite.receiver.running import Begin, run_together, run_together_async
 from mqlite.receiver.schedules import PREFIX, establish
+from mqlite.receiver.stopping import Begin, run_together, run_together_async
 from mqlite.requests import asking, jobs, sending
 from mqlite.requests.jobs import JobOptions, JobRef
 from mqlite.requests.schedules import CreateSchedule, schedule_config
