@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import json
 
 import pytest
+from uvicorn.protocols.http.httptools_impl import RequestResponseCycle
 
 from broker.support import TOKEN, Api, connect, exchange, path_of, post_bytes, read_all
 from mqlite.broker import budget
@@ -80,6 +82,37 @@ def test_pipelined_requests_are_answered_in_order(api: Api) -> None:
     assert answer.count(b"HTTP/1.1 200 OK") == 51
     subjects = [m["subject"] for m in api.receive("q", max_messages=256)]
     assert subjects == [str(number) for number in range(50)]
+
+
+def test_a_long_pipeline_of_requests_that_are_refused_at_once(api: Api) -> None:
+    answer = exchange(api.url, post_bytes("Send", b"{") * 300 + LAST_STATS)
+    assert answer.count(b"HTTP/1.1 400") == 300
+    assert answer.count(b"HTTP/1.1 200") == 1
+
+
+def test_pipelined_requests_are_read_no_faster_than_they_are_answered(api: Api) -> None:
+    """Parsed, a request takes sixty times its size, and to send one takes no token."""
+
+    def parsed() -> int:
+        return sum(type(each) is RequestResponseCycle for each in gc.get_objects())
+
+    before = parsed()
+    health = b"GET /healthz HTTP/1.1\r\n\r\n"
+    poll = post_bytes("Receive", b'{"queue":"q","wait_time_ms":20000}')
+    with connect(api.url) as connection:
+        connection.sendall(health + poll + health * 2000 + LAST_STATS)
+        answer = connection.recv(1)
+        waiting = parsed() - before
+        api.send("q", b"hi")
+        answer += read_all(connection)
+    assert waiting < 1000
+    assert answer.count(b"HTTP/1.1 200") == 2003
+
+
+def test_a_request_that_offers_an_upgrade_can_be_the_last(api: Api) -> None:
+    sent = post_bytes("Stats", b'{"queue":"q"}', "Connection: close, upgrade", "Upgrade: h2c")
+    status, headers, _ = parse(exchange(api.url, sent))
+    assert (status, headers["connection"]) == (200, "close")
 
 
 def test_chunked_requests(api: Api) -> None:

@@ -11,6 +11,7 @@ import logging
 from typing import Any, Final
 
 from uvicorn.config import Config
+from uvicorn.protocols.http.flow_control import FlowControl
 from uvicorn.protocols.http.httptools_impl import (
     STATUS_LINE,
     HttpToolsProtocol,
@@ -43,6 +44,27 @@ class BrokerConfig(Config):
             self._defaults = state.default_headers
             self._default_lines = b"".join(b"%s: %s\r\n" % each for each in self._defaults)
         return self._default_lines
+
+
+class Backpressure(FlowControl):
+    """Reads no more while something is `unparsed`: uvicorn reads on whenever a request asks for
+    its body, however many wait behind it."""
+
+    unparsed = b""
+
+    def hold(self, data: bytes) -> None:
+        self.unparsed += data
+        self.pause_reading()
+
+    def release(self) -> bytes:
+        """What was held, which the caller parses now."""
+        data, self.unparsed = self.unparsed, b""
+        self.resume_reading()
+        return data
+
+    def resume_reading(self) -> None:
+        if self.read_paused and not self.unparsed:
+            super().resume_reading()
 
 
 class Bounded(HttpToolsProtocol):

@@ -17,19 +17,21 @@ import httptools
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, RequestResponseCycle
 
 from mqlite.broker.asgi import BODY, RESPOND, Header
-from mqlite.broker.bounded import Bounded, abandon
+from mqlite.broker.bounded import Backpressure, Bounded, abandon
 from mqlite.broker.direct import DirectCall, DirectHeader
 
 MAX_HEADER_BYTES: Final = 1024 * 1024
-_PIPELINE: Final = 8
+_PIPELINE: Final = 8  # with so many requests waiting, no more are parsed
+_PARSED_AT_ONCE: Final = 16 * 1024  # the parser cannot be stopped within what it is given
 _KNOWN_HEADERS: Final = 4  # a worker receives, settles, renews and sends
 _SMALL_BODY: Final = 64 * 1024  # above it uvicorn has paused reading, which receiving resumes
-_UPGRADE: Final = (b"upgrade", b"connection", b"http2-settings")
+_UPGRADE: Final = (b"upgrade", b"http2-settings")
 
 
 class HttpConnection(Bounded):
     """Belongs to the event loop; the server calls `check` every `Timeouts.sweep`."""
 
+    flow: Backpressure
     waiting = False
     direct: DirectHeader | None = None
     direct_cycle: RequestResponseCycle | None = None
@@ -44,6 +46,7 @@ class HttpConnection(Bounded):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
+        self.flow = Backpressure(transport)
         self.direct_body = bytearray()
         self.known: deque[DirectHeader] = deque(maxlen=_KNOWN_HEADERS)
         # So writing is paused for as long as the system has not taken all of an answer.
@@ -84,15 +87,17 @@ class HttpConnection(Bounded):
             self.refuse(431, f"a header or trailer is larger than {MAX_HEADER_BYTES} bytes")
 
     def _read(self, data: bytes) -> None:
-        rest: bytes | memoryview = data
-        while rest and not self.deaf:
+        at = 0
+        while at < len(data) and not self.deaf:
+            if len(self.pipeline) >= _PIPELINE:
+                self.flow.hold(data[at:])
+                return
             try:
-                self.parser.feed_data(rest)
+                self.parser.feed_data(data[at : at + _PARSED_AT_ONCE])
+                at += _PARSED_AT_ONCE
             except httptools.HttpParserUpgrade as offer:
                 self._decline()
-                rest = memoryview(rest)[offer.args[0] :]
-            else:
-                return
+                at += offer.args[0]
 
     def _decline(self) -> None:
         """Read the header of a request that offers an upgrade again, without the offer: the
@@ -147,11 +152,7 @@ class HttpConnection(Bounded):
             self._take_up(cycle)
             return
         self.pipeline.appendleft((cycle, self.app))
-        if len(self.pipeline) < _PIPELINE:
-            # While reading is paused nobody notices that the client has gone.
-            self.flow.resume_reading()
-        else:
-            self.flow.pause_reading()
+        self.flow.resume_reading()  # while it is paused nobody notices that the client has gone
 
     def _open_cycle_after_all(self) -> None:
         """Open the cycle of a request that was thought to be answered directly."""
@@ -271,10 +272,18 @@ class HttpConnection(Bounded):
         self.flow.resume_reading()
         if self.pipeline:
             self._take_up(self.pipeline.pop()[0])
-            self._start()
+            # Not from here: it may be answered at once, and the next one, until the stack is full.
+            self.loop.call_soon(self._go_on_with_pipeline)
         elif not self.due:  # else the next request is being read already
             self.due = self.loop.time() + self.timeouts.idle
         self.finish_refusal()
+
+    def _go_on_with_pipeline(self) -> None:
+        if self.transport.is_closing():
+            return
+        if self.flow.unparsed and len(self.pipeline) < _PIPELINE:
+            self.data_received(self.flow.release())
+        self._start()
 
     def _whole_body(self) -> bytes | None:
         """`Whole` for the running request: spares it the wait for an event that is set."""
