@@ -18,6 +18,9 @@ from mqlite.testing import drain
 from patience import PATIENCE_S, eventually, start
 from receiver.driving import Driven, Gate, call
 
+OF_THE_DEAD = PREFIX + "dead" * 4
+OF_OTHERS = PREFIX + "0123" * 4
+
 
 class Picture(msgspec.Struct):
     width: int
@@ -78,13 +81,13 @@ def test_nobody_begins_to_work_for_who_waits_no_longer(world: World) -> None:
 
 
 def test_the_queue_of_the_answers_goes_when_nobody_calls(world: World) -> None:
-    world.mq.create_queue(f"{PREFIX}of-the-dead")
-    world.mq.create_queue(f"{PREFIX}of-others")
-    world.mq.send(f"{PREFIX}of-others")
+    world.mq.create_queue(OF_THE_DEAD)
+    world.mq.create_queue(OF_OTHERS)
+    world.mq.send(OF_OTHERS)
     Driven(world, shrink)
     world.mq.call("q", json=1)
-    [ours] = set(inboxes(world)) - {f"{PREFIX}of-others"}
-    assert f"{PREFIX}of-the-dead" not in inboxes(world)
+    [ours] = set(inboxes(world)) - {OF_OTHERS}
+    assert OF_THE_DEAD not in inboxes(world)
 
     for _ in range(2):
         eventually(lambda: world.mq.stats(ours).scheduled == 1)
@@ -172,16 +175,24 @@ def test_a_call_goes_on_when_the_inbox_of_another_is_deleted_as_it_looks(world: 
     class OtherCaller:
         def requesting(self, call: hooks.Requesting) -> nullcontext[None]:
             if isinstance(call.request, Peek):
-                world.mq.delete_queue(f"{PREFIX}other")
+                world.mq.delete_queue(OF_OTHERS)
             return nullcontext()
 
         def handling(self, call: hooks.Handling) -> nullcontext[None]:
             return nullcontext()
 
-    world.mq.create_queue(f"{PREFIX}other")
+    world.mq.create_queue(OF_OTHERS)
     Driven(world, shrink)
     hooks.install(OtherCaller())
     try:
         assert world.mq.call("q", json=10) == {"width": 5}
     finally:
         hooks.uninstall(OtherCaller)
+
+
+@pytest.mark.parametrize("way", ["sync"])
+def test_a_queue_of_the_program_is_not_taken_for_one_that_was_left(world: World) -> None:
+    world.mq.create_queue("replies.orders")
+    Driven(world, shrink)
+    world.mq.call("q", json=1)
+    assert "replies.orders" in inboxes(world)

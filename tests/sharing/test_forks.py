@@ -216,3 +216,19 @@ def test_a_fork_while_the_owner_prepares_for_its_first_peer(path: Path) -> None:
     """As gunicorn's second worker is forked when the first one knocks."""
     command = [sys.executable, "-c", WHILE_IMPORTING, str(path)]
     subprocess.run(command, check=True, timeout=PATIENCE_S)
+
+
+@forks
+def test_the_child_of_a_caller_gets_its_own_answers(path: Path) -> None:
+    def call() -> None:
+        assert mq.call("q", timeout=PATIENCE_S) == 42
+
+    with mqlite.open(path) as mq:
+        mq.create_queue("q")
+        receiver = mq.receiver("q")
+        running = start(receiver.run, lambda _: 42)
+        call()
+        in_child(call)
+        call()
+        receiver.stop()
+        running.result(PATIENCE_S)

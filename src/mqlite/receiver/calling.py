@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
+import re
 import secrets
 import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
 
 from mqlite.clock import Clock
 from mqlite.decoders import decoder
@@ -27,6 +30,8 @@ from mqlite.receiver.waiting import wait_until
 if TYPE_CHECKING:
     from mqlite.queue import MQ, AsyncMQ
 
+_INBOX: Final = re.compile(re.escape(PREFIX) + "[0-9a-f]{16}")
+"""A queue of any other name is the program's own."""
 _TICK: Final = 60
 _KEPT: Final = "1h"
 """For so long its owner may be asleep, or cut off, before a queue counts as left behind."""
@@ -122,6 +127,11 @@ class Inbox:
 
     def __init__(self, mq: MQ | AsyncMQ) -> None:
         self._handle = mq
+        self.reset()
+        _inboxes.add(self)
+
+    def reset(self) -> None:
+        """Have no queue yet. So a forked child begins: the parent would take its answers."""
         self._receiver: Receiver | AsyncReceiver | None = None
         self._calls: dict[str, Question] = {}
         self._queue = ""
@@ -162,7 +172,7 @@ class Inbox:
             self._gone.wait(1)
 
     def _begin(self, mq: MQ) -> str:
-        others = [each for each in mq.list_queues() if each.name.startswith(PREFIX)]
+        others = [each for each in mq.list_queues() if _INBOX.fullmatch(each.name)]
         for other in random.sample(others, min(len(others), _LOOKED_AT)):
             with suppress(MqliteError):  # it may be in use, or gone, by now
                 if not mq.peek(other.name, max_messages=1):
@@ -221,3 +231,15 @@ def _made(mq: MQ) -> str:
         with suppress(NotFound):  # while it was empty somebody took it for left behind
             mq.send(queue, delay=_TICK)
             return queue
+
+
+_inboxes: Final[WeakSet[Inbox]] = WeakSet()
+
+
+def _reset_all() -> None:
+    for inbox in _inboxes:
+        inbox.reset()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_reset_all)
