@@ -190,3 +190,10 @@ def test_what_is_finished_is_not_canceled(mq: MQ) -> None:
         mq.cancel("q", 999, force=True)
     with pytest.raises(mqlite.InvalidArgument, match="force"):
         mq.cancel("q", canceled, reason="recalled")
+
+
+def test_a_rejection_may_quote_a_body_with_nul(mq: MQ, queue: str) -> None:
+    one(mq, queue).reject("bad\0", "no order: \0")
+    [letter] = mq.peek(queue)
+    assert letter.dead_letter_reason == "bad\ufffd"
+    assert letter.dead_letter_description == "no order: \ufffd"

@@ -48,10 +48,15 @@ def failures(queue_name: str, seq: int) -> Steps[list[Failure]]:
     return (yield from read(seq, MAX_INT64, KEPT))
 
 
+def storable(text: str) -> str:
+    """Without NUL, which PostgreSQL cannot store."""
+    return text.replace("\0", "\ufffd")
+
+
 def shortened(text: str) -> str:
-    """A text from outside as it is kept: without NUL, which PostgreSQL cannot store, and at most 16 KiB
-    of UTF-8, cut between characters, and saying so."""
-    text = text.replace("\0", "\ufffd")
+    """A text from outside as it is kept: `storable`, and at most 16 KiB of UTF-8, cut between
+    characters, and saying so."""
+    text = storable(text)
     if len(text) * 4 <= MAX_ERROR_BYTES or len(text.encode()) <= MAX_ERROR_BYTES:
         return text
     room = MAX_ERROR_BYTES - len(_CUT.encode())

@@ -126,6 +126,7 @@ def reject(
     row = yield from _held(queue, seq, token, now, request)
     if row is None:
         return
+    reason, description = history.storable(reason), history.storable(description)
     yield from leaving.dead_letter(
         queue.id, [lines.ref(row)], reason, description=description or None
     )
