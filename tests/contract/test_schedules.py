@@ -423,3 +423,11 @@ def test_a_clock_that_was_wrong_for_a_while_silences_no_schedule(world: World, m
     for messages in (1, 2, 3):  # the first of these times has had its run
         world.later(HOUR)
         assert mq.stats("reports").active == messages
+
+
+def test_one_that_was_made_while_the_clock_was_ahead_comes_back(world: World, mq: MQ) -> None:
+    world.clock.advance(1000 * HOUR)
+    mq.create_schedule("job", queue="reports", cron=HOURLY)
+    world.later(-1000 * HOUR)
+    world.later(HOUR)
+    assert statuses(mq) == ["running"]

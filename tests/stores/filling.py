@@ -92,6 +92,7 @@ def all_but_sends_goes_on() -> None:
     clock = mqlite.ManualClock()
     with mqlite.open(PATH, clock=clock) as mq:
         mq.create_queue("other")
+        mq.create_schedule("large", queue="other", cron="* * * * *", body=bytes(1_000_000))
         sent = full(mq)
         messages = mq.receive("q", max_messages=200)
         for message in messages[:50]:
@@ -103,6 +104,7 @@ def all_but_sends_goes_on() -> None:
         mq.maintain()
         stats = mq.stats("q")
         assert (stats.locked, stats.dead_lettered) == (0, 50)
+        assert mq.stats("other").total == 0  # the run of a schedule is a send
         [message] = mq.receive("q")
         with mq.transaction() as tx:
             tx.complete("q", message.seq_number, message.lock_token)

@@ -21,6 +21,7 @@ from mqlite.engine.steps import (
     NOW,
     RUN_DUE,
     Due,
+    Operation,
     Plan,
     Resolve,
     Row,
@@ -120,11 +121,11 @@ COMPLETE: Final = f"""
      WHERE id IN (SELECT value FROM json_each(?)) AND NOT {_LIVE}
 """
 SELECT_AHEAD: Final = """
-    SELECT id FROM mqlite_schedules AS s WHERE next_run_at > 0 AND ? < (
+    SELECT id FROM mqlite_schedules AS s WHERE next_run_at > 0 AND (?1 < updated_at OR ?1 < (
         SELECT started_at FROM mqlite_runs AS r
-         WHERE r.schedule_id = s.id ORDER BY scheduled_for DESC LIMIT 1)
+         WHERE r.schedule_id = s.id ORDER BY scheduled_for DESC LIMIT 1))
 """
-"""Those whose latest run began later than it is: the clock has been set back since."""
+"""Those that were changed, or have last run, later than it is: the clock was set back since."""
 FORGET: Final = """
     DELETE FROM mqlite_runs WHERE id IN (
         SELECT id FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= ? LIMIT ?)
@@ -138,7 +139,7 @@ def run_due() -> Plan[None]:
         schedule, at = found
         try:
             routes = yield from _routes(schedule)
-            yield run(schedule.id, at, routes)
+            yield _weighed(run(schedule.id, at, routes), schedule)
         except _PERMANENT as refusal:
             yield fail(schedule.id, at, str(refusal))
 
@@ -150,11 +151,16 @@ def run_now(which: Which, *, force: bool = False) -> Plan[ScheduleRun]:
     schedule = yield schedules.get(which)
     routes = yield from _routes(schedule)
     try:
-        started: ScheduleRun = yield run_extra(schedule.id, force, routes)
+        started: ScheduleRun = yield _weighed(run_extra(schedule.id, force, routes), schedule)
         return started
     except _PERMANENT as refusal:
         yield fail_extra(schedule.id, str(refusal))
         raise
+
+
+def _weighed(sending: Operation[Any], schedule: Schedule) -> Operation[Any]:
+    """A run is a send: on a full disk it must not take the room that is kept for consumers."""
+    return msgspec.structs.replace(sending, size=send.weight([schedule.message]))
 
 
 def _routes(schedule: Schedule) -> Plan[Routes | None]:
