@@ -510,11 +510,37 @@ def test_what_is_too_much_for_one_answer_comes_in_several(
     assert len(got) == 13
     again = mq.receive_deferred("q", [message.seq_number for message in got])
     assert [message.body for message in again] == [message.body for message in got]
-    with mqlite.open(server.url, clock=mq.clock, max_message_bytes=10_000_000) as other:
-        other.create_queue("large")
-        other.send("large", b"x" * 8_000_000)
-        with pytest.raises(mqlite.Unavailable, match="so much at once"):
-            other.receive("large")
+
+
+@pytest.mark.parametrize("mode", ["peek_lock", "receive_and_delete"])
+def test_large_properties_do_not_stop_a_queue(mq: mqlite.Embedded, mode: Any) -> None:
+    mq.send_batch("q", [mqlite.message(properties={"p": "x" * 1_000_000})] * 11)
+    got = []
+    while found := mq.receive("q", max_messages=20, mode=mode):
+        got += found
+    assert [(each.seq_number, each.delivery_count) for each in got] == [
+        (seq, 1) for seq in range(1, 13)
+    ]
+
+
+def test_a_message_that_could_never_be_received_is_refused(server: HranaServer) -> None:
+    escaped = "\x01" * 2_000_000
+    large: list[Any] = [
+        {"body": b"x" * 8_000_000},
+        {"subject": escaped},
+        {"properties": {"p": escaped}},
+    ]
+    with mqlite.open(server.url, clock=ManualClock(), max_message_bytes=10_000_000) as mq:
+        mq.subscribe("t", "s")
+        mq.create_queue("q")
+        for fields in large:
+            with pytest.raises(mqlite.MessageTooLarge, match="libSQL"):
+                mq.send("q", **fields)
+            with pytest.raises(mqlite.MessageTooLarge, match="libSQL"):
+                mq.publish("t", idempotency_key="key", **fields)
+            with mq.transaction() as tx, pytest.raises(mqlite.MessageTooLarge, match="libSQL"):
+                tx.enqueue("q", **fields)
+        assert mq.stats("q").total == mq.stats("s").total == 0
 
 
 @pytest.mark.parametrize("started", [libsql.sqlite_server, libsql.turso_server])

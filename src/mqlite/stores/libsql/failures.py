@@ -72,6 +72,11 @@ def pause_after(error: Exception) -> float | None:
     return None
 
 
+def too_much(error: BaseException) -> bool:
+    """Whether a statement has failed as its answer would be too large."""
+    return getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_TOOBIG
+
+
 def reraise(error: BaseException) -> NoReturn:
     """Raise what a caller is told: the error itself where it is not the database's."""
     found = translated(error)
@@ -83,7 +88,7 @@ def reraise(error: BaseException) -> NoReturn:
 def translated(error: BaseException) -> MqliteError | None:
     """What a caller is told of a failure of the database; None for any other."""
     if isinstance(error, sqlite3.Error):
-        if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_TOOBIG:
+        if too_much(error):
             return Unavailable(
                 f"the database server does not answer with so much at once ({error})",
                 reason="storage",

@@ -9,6 +9,8 @@ from functools import cache
 from itertools import chain
 from typing import Any, Final
 
+import msgspec
+
 from mqlite.clock import Clock
 from mqlite.engine import leases, receive, settle_batch
 from mqlite.engine.catalog import Queue, Topic
@@ -24,7 +26,7 @@ from mqlite.engine.steps import (
     Statement,
     key_column,
 )
-from mqlite.errors import InvalidArgument
+from mqlite.errors import InvalidArgument, MessageTooLarge
 from mqlite.stores.driving import Driver, know_nothing
 from mqlite.stores.libsql.failures import LOST, Unheard, unknown
 from mqlite.stores.libsql.hrana import Query, QueryResult, Server, Stream
@@ -54,14 +56,9 @@ _OWN: Final = {
 }
 """Turso would look through all messages for each lease."""
 _BUDGETED: Final = frozenset({receive.CLAIM, receive.MEASURE, receive.TAKE})
-"""Their last parameter is how many bytes of bodies may be answered."""
-
-
-def _query(step: Statement) -> Query:
-    """A statement, which asks for no more than the server answers at once."""
-    if step.sql in _BUDGETED:
-        return Query(step.sql, (*step.params[:-1], min(step.params[-1], PORTION_BYTES)))
-    return Query(_OWN.get(step.sql, step.sql), step.params)
+"""Their last parameters are how many messages, and how many bytes of bodies, may be answered."""
+_TEXT_BYTES: Final = 1024 * 1024
+"""Of a row, as JSON. Those of a message and of its payload fit into one answer, with the body."""
 
 
 class WritersNames:
@@ -101,7 +98,12 @@ class LibsqlRunner(Driver):
         *,
         operation: Operation[Any] | None = None,
         alone: bool = False,
+        most: int = 0,
     ) -> None:
+        """One statement claims no more messages than `most`, where that is given."""
+        self._most = most
+        self.claimed = 0
+        """How many the latest one has asked for."""
         self._reads = operation is not None and operation.reads
         super().__init__(clock, WritersNames(names) if self._reads else names, earliest)
         self.repeatable = operation is not None and operation.repeatable
@@ -190,12 +192,20 @@ class LibsqlRunner(Driver):
             raise unknown(error, repeatable=self.repeatable) from None
         return answers[len(before) : -1]
 
+    def _query(self, step: Statement) -> Query:
+        """A statement, which asks for no more than the server answers at once."""
+        if step.sql in _BUDGETED:
+            *which, number, size = step.params
+            self.claimed = min(number, self._most or number)
+            return Query(step.sql, (*which, self.claimed, min(size, PORTION_BYTES)))
+        return Query(_OWN.get(step.sql, step.sql), step.params)
+
     def _statement(self, step: Statement) -> list[Row]:
-        [answer] = self._ask([_query(step)])
+        [answer] = self._ask([self._query(step)])
         return answer.rows()
 
     def _statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
-        return [answer.rows() for answer in self._ask([*map(_query, step)])]
+        return [answer.rows() for answer in self._ask([*map(self._query, step)])]
 
     def _many(self, step: Many) -> None:
         self._waiting += [Query(step.sql, row, rows=False) for row in step.rows]
@@ -214,7 +224,7 @@ class LibsqlRunner(Driver):
             return super()._last(step)
         if isinstance(last, Insert):
             return _keys(self._ask(_inserts(last), commit=True))
-        [answer] = self._ask([_query(last)], commit=True)
+        [answer] = self._ask([self._query(last)], commit=True)
         return answer.rows()
 
     def _changed(self, step: Changed) -> None:
@@ -223,7 +233,22 @@ class LibsqlRunner(Driver):
         super()._changed(step)
 
 
+def _check_size(row: Row) -> None:
+    """Raises MessageTooLarge for what the server would take and never answer with: it would stand
+    at the head of its queue for ever."""
+    texts = len(msgspec.json.encode([each for each in row if isinstance(each, str)]))
+    if texts > _TEXT_BYTES or any(
+        isinstance(each, bytes) and len(each) > PORTION_BYTES for each in row
+    ):
+        raise MessageTooLarge(
+            f"on libSQL the limit is {PORTION_BYTES} bytes for a body, and {_TEXT_BYTES} bytes each"
+            " for the properties and for the other texts of a message"
+        )
+
+
 def _inserts(step: Insert) -> list[Query]:
+    for row in step.rows:
+        _check_size(row)
     parts = [step.rows[at : at + _ROWS] for at in range(0, len(step.rows), _ROWS)]
     return [
         Query(_insert_of(step.into, step.values, len(rows)), [*chain.from_iterable(rows)])

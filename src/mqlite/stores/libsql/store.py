@@ -13,7 +13,7 @@ from mqlite.engine.steps import Operation, Pass
 from mqlite.errors import InvalidArgument, OutcomeUnknown, Unsupported
 from mqlite.observation.schema import Pool
 from mqlite.stores.libsql import schema
-from mqlite.stores.libsql.failures import LOST, pause_after, reraise, translated
+from mqlite.stores.libsql.failures import LOST, pause_after, reraise, too_much, translated
 from mqlite.stores.libsql.gate import Gate
 from mqlite.stores.libsql.hrana import Query, Server, Stream
 from mqlite.stores.libsql.location import LibsqlLocation, parse_location
@@ -108,7 +108,9 @@ class LibsqlStore(RemoteStore[LibsqlTransaction]):
         except Exception as error:
             reraise(error)
 
-    def _run_once(self, operation: Operation[T], deadline: float, *, alone: bool = False) -> T:
+    def _run_once(
+        self, operation: Operation[T], deadline: float, *, alone: bool = False, most: int = 0
+    ) -> T:
         runner = LibsqlRunner(
             self.server,
             self.clock,
@@ -117,6 +119,7 @@ class LibsqlStore(RemoteStore[LibsqlTransaction]):
             self._deadlines.earliest,
             operation=operation,
             alone=alone,
+            most=most,
         )
         version = self.names.version
         try:
@@ -128,6 +131,8 @@ class LibsqlStore(RemoteStore[LibsqlTransaction]):
             runner.abort()
             if isinstance(error, OutcomeUnknown) and operation.size:  # messages may have arrived
                 self.waiters.wake()
+            if too_much(error) and runner.claimed > 1:  # only bodies are measured beforehand
+                return self._run_once(operation, deadline, alone=alone, most=runner.claimed // 2)
             raise
         self.tell(runner.take_effects())
         recheck = getattr(result, "recheck", None)
