@@ -278,3 +278,11 @@ def test_publications_of_threads_that_were_merged_are_not_repeated(mq: Any, wire
         published.result()
     assert wire.cut is None
     assert mq.stats("s").total == 33
+
+
+@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="the system has no such limit")
+def test_the_system_gives_up_on_a_server_that_acknowledges_nothing(mq: Any) -> None:
+    with mq.transaction() as tx:
+        connection = tx.execute("SELECT 1").connection
+        with socket.socket(fileno=os.dup(connection.fileno())) as used:
+            assert used.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 60_000

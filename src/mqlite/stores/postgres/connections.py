@@ -30,8 +30,14 @@ CONNECTIONS: Final = 8
 _OWN: Final = ("schema", "connections")
 _URL: Final = re.compile(r"(\w+://(?:[^/@]*@)?)([^?]*)\??(.*)", re.DOTALL)
 _SCHEMA: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")
-_KEEPALIVES: Final = {"keepalives_idle": 30, "keepalives_interval": 10, "keepalives_count": 3}
-"""A machine that vanishes says nothing; the system would wait for it for two hours."""
+_KEEPALIVES: Final = {
+    "keepalives_idle": 30,
+    "keepalives_interval": 10,
+    "keepalives_count": 3,
+    "tcp_user_timeout": 60_000,
+}
+"""A machine that vanishes says nothing; the system would wait for it for two hours, and for a
+quarter of one where it was sent something: then it sends no keepalives."""
 
 Connection = psycopg.Connection[Row]
 
