@@ -21,6 +21,7 @@ When = datetime | Duration
 MAX_MS: Final = MAX_INT64
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_FIRST_MS: Final = (datetime.min.replace(tzinfo=UTC) - _EPOCH) // timedelta(milliseconds=1)
 _LAST_MS: Final = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // timedelta(milliseconds=1)
 _RFC3339: Final = re.compile(
     r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d([.]\d{1,99})?(Z|[+-]\d\d:\d\d)", re.ASCII
@@ -104,8 +105,8 @@ def from_epoch_ms(ms: int) -> datetime:
 @lru_cache(maxsize=1024)
 def rfc3339(ms: int) -> str:
     """Epoch milliseconds in UTC as RFC 3339 has it, without a fraction that says nothing; the last
-    time of the year 9999 stands for all after it."""
-    seconds, rest = divmod(min(ms, _LAST_MS), 1000)
+    time of the year 9999 stands for all after it, the first of the year 1 for all before."""
+    seconds, rest = divmod(min(max(ms, _FIRST_MS), _LAST_MS), 1000)
     text = _second(seconds)
     return f"{text}.{rest:03d}".rstrip("0") + "Z" if rest else text + "Z"
 

@@ -13,6 +13,7 @@ from mqlite.embedded import Embedded
 from mqlite.engine.identity import is_uuid
 from mqlite.errors import LockLost, NotFound
 from mqlite.queue import MQ
+from mqlite.requests.publishing import Publish
 
 from .conftest import STORES
 from .support import Rest, subscriber_path, topic_path
@@ -223,3 +224,10 @@ def test_what_a_deleted_subscriber_held_holds_up_no_schedule(rest: Rest, mq: Emb
     assert rest.ask("DELETE", subscriber_path("orders", "billing")).status == 204
     assert mq.run_schedule("nightly").status == "running"
     assert [run.status for run in mq.schedule_runs("nightly")] == ["running", "completed"]
+
+
+def test_a_time_before_the_year_1_does_not_spoil_a_list(rest: Rest, client: MQ) -> None:
+    rest.create("orders", "billing")
+    client.do(Publish(topic="orders", messages=[mqlite.Publication(scheduled_at_ms=-(2**63))]))
+    [listed] = rest.get(subscriber_path("orders", "billing") + "/messages")["messages"]
+    assert listed["visible_at"] == "0001-01-01T00:00:00Z"
