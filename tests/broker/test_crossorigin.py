@@ -162,3 +162,21 @@ def test_a_refusal_is_counted_as_a_request_and_not_as_a_login(url: str) -> None:
 def test_what_is_no_host_name_is_refused(name: str) -> None:
     with pytest.raises(InvalidArgument, match="allowed_hosts takes host names"):
         host_name(name)
+
+
+@pytest.mark.parametrize(
+    ("lines", "status"),
+    [
+        (b"Accept-Language: en-US", b"403"),
+        (b"Accept-Language:", b"403"),
+        (b"Accept-Language: *\r\nSec-Fetch-Mode: cors", b"200"),
+        (b"Accept: */*", b"200"),
+    ],
+    ids=["a page", "a page that hides", "Node.js", "curl"],
+)
+def test_a_page_cannot_read_by_a_name_of_the_local_network(
+    url: str, lines: bytes, status: bytes
+) -> None:
+    """Any neighbour can announce one, first with its own address and then with ours."""
+    sent = b"GET /v1/topics HTTP/1.1\r\nHost: evil.local\r\nConnection: close\r\n%s\r\n\r\n"
+    assert exchange(url, sent % lines).split()[1] == status

@@ -115,6 +115,15 @@ def test_a_request_that_offers_an_upgrade_can_be_the_last(api: Api) -> None:
     assert (status, headers["connection"]) == (200, "close")
 
 
+def test_a_header_or_trailer_of_very_many_lines_is_refused(api: Api) -> None:
+    lines = b"a:\r\n" * 10_000 + b"\r\n"
+    for start in (
+        b"GET / HTTP/1.1\r\n",
+        post_bytes("Send", b"0\r\n", "Transfer-Encoding: chunked"),
+    ):
+        refused(exchange(api.url, start + lines), 431, "1000 lines")
+
+
 def test_chunked_requests(api: Api) -> None:
     chunks = b"".join(b"1\r\n%c\r\n" % byte for byte in b'{"queue":"q"}') + b"0\r\n\r\n"
     sent = post_bytes("Stats", chunks, "Transfer-Encoding: chunked", "Connection: close")

@@ -94,6 +94,7 @@ class CrossOriginProtection:
     def check(self, headers: Iterable[Header]) -> None:
         """Raises PermissionDenied, naming the header and the setting that would let it in."""
         host = origin = site = b""
+        languages = would_name_origin = False
         for name, value in headers:
             if name == b"host":
                 host = value
@@ -101,8 +102,15 @@ class CrossOriginProtection:
                 origin = value
             elif name == b"sec-fetch-site":
                 site = value
+            elif name == b"accept-language":
+                languages = True
+            elif name in (b"content-length", b"transfer-encoding", b"sec-fetch-mode"):
+                would_name_origin = True
         if host:
-            _check_host(host, self._hosts, bool(origin or site))
+            # Without TLS a page's GET to its own origin names neither origin nor site. But it has
+            # the browser's languages, which Node.js, for one, sends only beside a mode.
+            page = bool(origin or site) or (languages and not would_name_origin)
+            _check_host(host, self._hosts, page)
         if self._cors.allows(origin):
             return
         if origin and origin.partition(b"://")[2] != host:
