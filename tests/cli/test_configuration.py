@@ -182,6 +182,9 @@ def test_what_is_not_accepted_is_named_with_its_line(write: Write, line: str, re
         ("# nothing", "mqlite.yaml is empty"),
         ("pgsql:\n  password: *hunter2", "mqlite.yaml, line 2: this is not YAML"),
         ("pgsql:\n  password: \x01hunter2", "mqlite.yaml: this is not YAML"),
+        pytest.param("[" * 600, "mqlite.yaml: this is not YAML", id="deep"),
+        (r'sqlite: {db_name: "\0"}', "mqlite.yaml, line 1: sqlite.db_name must be valid Unicode"),
+        (r'sqlite: {db_name: "\ud800"}', "mqlite.yaml, line 1: sqlite.db_name must be valid"),
         ("http:", "mqlite.yaml: sqlite.db_name is missing"),
         (
             "http: {driver: Turso}",

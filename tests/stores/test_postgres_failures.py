@@ -286,3 +286,10 @@ def test_the_system_gives_up_on_a_server_that_acknowledges_nothing(mq: Any) -> N
         connection = tx.execute("SELECT 1").connection
         with socket.socket(fileno=os.dup(connection.fileno())) as used:
             assert used.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 60_000
+
+
+@pytest.mark.parametrize("password", ["hunter2%ff", "hunter2\udcff"], ids=["escaped", "raw"])
+def test_a_password_that_is_no_utf8_is_refused_unseen(password: str) -> None:
+    with pytest.raises(mqlite.InvalidArgument, match="%25") as refused:
+        mqlite.open(f"postgresql://app:{password}@127.0.0.1:1/app")
+    assert "hunter2" not in repr(refused.value)

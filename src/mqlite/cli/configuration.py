@@ -227,7 +227,7 @@ class _File(NamedTuple):
         try:
             text = Path(self.path).read_text(encoding="utf-8")
             root = yaml.compose(text, yaml.SafeLoader)
-        except (yaml.YAMLError, UnicodeDecodeError) as error:
+        except (yaml.YAMLError, UnicodeDecodeError, RecursionError) as error:
             # What they say of it may quote a secret.
             mark = getattr(error, "problem_mark", None)
             line = f", line {mark.line + 1}" if mark else ""
@@ -261,6 +261,8 @@ class _File(NamedTuple):
     def _text(self, node: Node, key: str, rule: Rule) -> str:
         if not isinstance(node.value, str) or not node.tag.startswith(_YAML):
             raise self._refused(node, f"{key} must be {rule.accepted}")
+        if re.search("[\0\ud800-\udfff]", node.value):
+            raise self._refused(node, f"{key} must be valid Unicode text without NUL")
         return _REFERENCE.sub(lambda name: os.environ.get(name[1], ""), node.value)
 
     def _value(self, node: Node, text: str, key: str, rule: Rule) -> Any:

@@ -90,6 +90,10 @@ def parse_location(url: str) -> PostgresLocation:
         raise InvalidArgument(
             "the database URL is not valid: it takes libpq's parameters, schema and connections"
         ) from None
+    except UnicodeError:  # whose repr has the password
+        raise InvalidArgument(
+            "the database URL is not valid: it is UTF-8, and % is written %25"
+        ) from None
     if "@" in place or re.search(r"[^\d,]", str(parameters.get("port", ""))):
         raise InvalidArgument(
             "the database URL is not valid: in a name or password, / is written %2F and @ %40"

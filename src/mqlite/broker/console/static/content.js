@@ -34,7 +34,7 @@ export function body(page, { body: coded, properties }) {
   const part = page.part("body");
   if (!part.forms || part.coded !== coded) Object.assign(part, { coded, all: false, ...read(coded) });
   const { forms, text, size } = part;
-  const chosen = page.query.as in forms ? page.query.as : Object.keys(forms)[0];
+  const chosen = Object.hasOwn(forms, page.query.as) ? page.query.as : Object.keys(forms)[0];
   const shown = forms[chosen];
   const rest = shown.length > SHOWN && !part.all;
   return [
