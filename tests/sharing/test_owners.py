@@ -274,3 +274,21 @@ def test_a_file_is_taken_over_and_drained_on_a_full_disk(tmp_path: Path) -> None
     disk = tmp_path / "disk"
     command = [*on_small_disk(disk, 24), sys.executable, "-c", ON_A_FULL_DISK, str(disk)]
     assert subprocess.check_output(command, text=True, timeout=PATIENCE_S).split() == ["a", "b"]
+
+
+PUBLISH_AND_DROP = """
+import gc, sys, mqlite
+mq = mqlite.open(sys.argv[1], share=False)
+mq.subscribe("t", "s")
+for _ in range(5):
+    mq.publish_batch("t", [b""] * 1000, wait=False)
+del mq
+gc.collect()
+"""
+
+
+def test_what_a_dropped_handle_has_published_is_written_at_exit(tmp_path: Path) -> None:
+    path = tmp_path / "mq.db"
+    subprocess.run([sys.executable, "-c", PUBLISH_AND_DROP, path], check=True, timeout=PATIENCE_S)
+    with mqlite.open(path) as mq:
+        assert mq.stats("s").active == 5000

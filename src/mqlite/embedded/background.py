@@ -12,6 +12,7 @@ from itertools import groupby
 from queue import Empty, SimpleQueue
 from time import monotonic
 from typing import Final, NamedTuple
+from weakref import WeakSet
 
 import msgspec
 
@@ -38,6 +39,8 @@ _AGAIN_S: Final = 0.1
 _MOST_AGAIN_S: Final = 1.0
 _CLOSE_S: Final = 10.0
 """For so long a queue that is closed tries in vain to write what is left."""
+_started: Final[WeakSet[BackgroundPublisher]] = WeakSet()
+"""Their threads keep them, also where the program has dropped its handle."""
 
 
 class Pending(NamedTuple):
@@ -158,10 +161,19 @@ class BackgroundPublisher:
         if self.messages:
             LOGGER.error("%d published messages could not be written", self.messages)
 
+    @staticmethod
+    def finish_all() -> None:
+        """The program ends: `finish` those that it has not closed."""
+        for publisher in list(_started):
+            with suppress(MqliteError):  # closed, or the parent's of a fork
+                publisher._store.admit()
+                publisher.finish()
+
     def _start(self) -> None:
         thread = threading.Thread(target=self._work, name="mqlite-publisher", daemon=True)
         thread.start()
         self._thread = thread
+        _started.add(self)
 
     def _work(self) -> None:
         following = self._waiting.get()

@@ -17,12 +17,13 @@ from typing import TYPE_CHECKING, Final
 from weakref import WeakSet
 
 from mqlite.clock import Clock, SystemClock
+from mqlite.embedded.background import BackgroundPublisher
 from mqlite.embedded.core import Core, OpenOptions
 from mqlite.embedded.sending import Sender
 from mqlite.embedded.sharing import address
 from mqlite.embedded.sharing.forking import no_fork, not_inherited
 from mqlite.embedded.sharing.listening import LOOK_S, Announcement, refuse_other_kernel
-from mqlite.errors import Closed, DatabaseLocked, MqliteError
+from mqlite.errors import Closed, DatabaseLocked
 from mqlite.interrupts import InterruptibleEvent, Log, undisturbed
 from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.stores import on_server
@@ -159,13 +160,6 @@ class Opened:
             core.close()
         self._closed = True
 
-    def at_exit(self) -> None:
-        """The program ends without `close`: what was published without waiting is still written."""
-        if (core := vars(self).get("core")) is not None:
-            with suppress(MqliteError):
-                core.store.admit()
-                core.background.finish()
-
     def _stop_sharing(self) -> None:
         announcement, self._announcement = self._announcement, None
         if announcement is not None:
@@ -251,10 +245,9 @@ class Shared(Opened):
             self._thread.join(seconds)
 
     def at_exit(self) -> None:
-        """Peers, too, still get the answers that they wait for."""
+        """The program ends without `close`: its peers still get the answers that they wait for."""
         if vars(self).get("core") is not None:
             self._end_thread(_EXIT_S)
-        super().at_exit()
 
     def _find(self) -> tuple[Core | None, socket.socket | None]:
         """Own the file; or else a connection to who does."""
@@ -364,4 +357,6 @@ if hasattr(os, "register_at_fork"):
 @atexit.register
 def _at_exit() -> None:
     for opened in list(_all):
-        opened.at_exit()
+        if isinstance(opened, Shared):
+            opened.at_exit()
+    BackgroundPublisher.finish_all()
