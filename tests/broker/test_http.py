@@ -121,7 +121,7 @@ def test_a_header_or_trailer_of_very_many_lines_is_refused(api: Api) -> None:
         b"GET / HTTP/1.1\r\n",
         post_bytes("Send", b"0\r\n", "Transfer-Encoding: chunked"),
     ):
-        refused(exchange(api.url, start + lines), 431, "1000 lines")
+        refused(exchange(api.url, start + lines), 431, "5000 lines")
 
 
 def test_chunked_requests(api: Api) -> None:

@@ -125,6 +125,8 @@ class Bounded(HttpToolsProtocol):
 
     def refuse(self, status: int, message: str) -> None:
         """Answer in the application's place, after what is still being answered, and close."""
+        if self.deaf:  # the same bytes may break two rules
+            return
         self.deaf = True
         self.due = 0.0
         self.refusal = self._envelope(status, message)

@@ -21,7 +21,7 @@ from mqlite.broker.bounded import Backpressure, Bounded, abandon
 from mqlite.broker.direct import DirectCall, DirectHeader
 
 MAX_HEADER_BYTES: Final = 1024 * 1024
-_HEADER_LINES: Final = 1000  # parsed, a short one takes twenty times its size
+_HEADER_LINES: Final = 5000  # parsed, a short one takes twenty times its size
 _PIPELINE: Final = 8  # with so many requests waiting, no more are parsed
 _PARSED_AT_ONCE: Final = 16 * 1024  # the parser cannot be stopped within what it is given
 _KNOWN_HEADERS: Final = 4  # a worker receives, settles, renews and sends

@@ -233,7 +233,7 @@ class LibsqlRunner(Driver):
         super()._changed(step)
 
 
-def _check_size(row: Row) -> None:
+def _check_size(row: Sequence[Any]) -> None:
     """Raises MessageTooLarge for what the server would take and never answer with: it would stand
     at the head of its queue for ever."""
     texts = len(msgspec.json.encode([each for each in row if isinstance(each, str)]))
