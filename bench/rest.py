@@ -90,7 +90,7 @@ def over_http(rounds: int, seconds: float, connections: int) -> list[Result]:
 
 
 def _found(mq: mqlite.MQ) -> None:
-    config = settings(SubscriberOptions(), "option")
+    config = settings(SubscriberOptions())
     mq.core.store.run(topics.create_with_subscribers("bench-topic", {"worker": config}))  # type: ignore[attr-defined]
 
 

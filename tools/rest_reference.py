@@ -43,7 +43,7 @@ def _lines() -> Iterator[str]:
         yield from ("| | request | `data` | |", "|---|---|---|---|")
         for path, methods in document["paths"].items():
             for method, about in methods.items():
-                if about["tags"] == [tag["name"]] and not path.endswith("/"):
+                if about["tags"] == [tag["name"]]:
                     yield _operation(f"{method.upper()} {path}", about)
     yield from ("", "## Statuses", "", "| | |", "|---|---|")
     yield from (f"| {status} | {text} |" for status, text in PROBLEMS.items())

@@ -205,3 +205,10 @@ def test_a_client_that_goes_away_is_no_failure_of_the_broker(
             eventually(lambda: clock.waiting)
         eventually(lambda: "claim_deliveries status=" in caplog.text)
     assert "claim_deliveries status=499 code=canceled" in caplog.text
+
+
+def test_the_log_says_where_a_request_has_failed(
+    rest: Rest, caplog: pytest.LogCaptureFixture
+) -> None:
+    rest.settle(BILLING, {"id": uuid.uuid4(), "receipt_token": "x"}, "ack")
+    eventually(lambda: "ack_delivery status=404 topic=orders sub=billing code=" in caplog.text)

@@ -44,7 +44,19 @@ def test_every_endpoint_is_described_and_no_other(document: Any) -> None:
     described = {
         (method.upper(), path) for path, methods in document["paths"].items() for method in methods
     }
-    assert described == {(endpoint.method, endpoint.path) for endpoint in TABLE.endpoints}
+    assert described == {(each.method, each.path.rstrip("/")) for each in TABLE.endpoints}
+
+
+def test_generators_of_clients_find_no_name_twice(document: Any) -> None:
+    """They call the type of a field by its object and itself, and leave out what collides."""
+    schemas = document["components"]["schemas"]
+    derived = {
+        name + field.title().replace("_", "")
+        for name, schema in schemas.items()
+        for field, about in schema["properties"].items()
+        if "enum" in about or "additionalProperties" in about
+    }
+    assert not derived & schemas.keys()
 
 
 def test_every_operation_and_every_parameter_is_explained(document: Any) -> None:

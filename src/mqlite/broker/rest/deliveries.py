@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -13,7 +12,7 @@ from mqlite.engine import deliveries
 from mqlite.engine.deliveries import Item, Listed, shown_id
 from mqlite.engine.identity import uuid_of
 from mqlite.engine.receive import ClaimedMessages, undo
-from mqlite.errors import Closed, LockLost, MqliteError, NotFound
+from mqlite.errors import Closed, LockLost, MqliteError
 from mqlite.model import MessageData
 from mqlite.wire.blockqueue import inputs, notation, outputs
 from mqlite.wire.blockqueue.fields import LONGEST_LEASE, LONGEST_POLL, STATES, DeliveryState
@@ -25,6 +24,7 @@ endpoint = TABLE.endpoint
 _DELIVERY: Final = SUBSCRIBER + "/messages/{id}"
 _POLL: Final = "30s"
 _CLAIMED: Final = 10
+_NOT_FOUND: Final = "delivery not found"
 _settlement: Final = partial(endpoint, "POST", right="listen", statuses=(200, 409), settles=True)
 
 
@@ -57,10 +57,10 @@ def _shown(
     query=("timeout", "lease", "limit"),
 )
 async def claim_deliveries(asked: RestRequest) -> Reply:
-    """Claim deliveries, waiting for the first.
+    """Claim deliveries: the highest priority first, then those due longest.
 
-    Every one has a receipt, which settles it. Which are the first: those of the highest priority,
-    then those that are due longest."""
+    Waits for the first one up to `timeout` (30s, at most 60s), and takes up to `limit` (10). Each
+    has a receipt, which settles it."""
     call, limit = asked.call, asked.limit(_CLAIMED)
     timeout = milliseconds(
         asked.parameter("timeout") or _POLL, "timeout", above="0", most=LONGEST_POLL
@@ -212,7 +212,7 @@ def _outcome(item: Item, answer: DeliveryState | MqliteError) -> outputs.ItemOut
     if not item.token:
         error = "receipt_token is required"
     else:
-        error = "delivery lease lost" if isinstance(answer, LockLost) else "delivery not found"
+        error = "delivery lease lost" if isinstance(answer, LockLost) else _NOT_FOUND
     return outputs.ItemOutcome(message_id=item.message_id, status="failed", error=error)
 
 
@@ -259,12 +259,14 @@ def _listed(found: Listed, receipts: bool) -> outputs.ListedDelivery:
 )
 async def replay_dead_letters(asked: RestRequest, given: inputs.Replay) -> Reply:
     """Deliver dead letters again, as if they had never failed."""
-    ids: Sequence[str] = given.message_ids
+    ids = given.message_ids
     answers = await asked.run(deliveries.redrive(*asked.subscriber, ids))
     return Reply(
         [
-            _outcome(Item(id_, "-"), "pending" if answer else NotFound())
-            for id_, answer in zip(ids, answers, strict=True)
+            outputs.ItemOutcome(message_id=id_, status="pending")
+            if replayed
+            else outputs.ItemOutcome(message_id=id_, status="failed", error=_NOT_FOUND)
+            for id_, replayed in zip(ids, answers, strict=True)
         ]
     )
 

@@ -13,12 +13,13 @@ from uuid import UUID
 import msgspec
 
 from mqlite.broker.asgi import JSON, Header
+from mqlite.broker.requestlog import Notes
 from mqlite.broker.routes import NO_CONTENT, HttpResponse, Route, ServerCall
 from mqlite.engine import catalog
 from mqlite.engine.catalog import Topic
 from mqlite.engine.identity import IdentityKind, number_of
 from mqlite.engine.steps import Operation
-from mqlite.errors import InvalidArgument, MessageTooLarge, NotFound
+from mqlite.errors import InvalidArgument, MessageTooLarge, MqliteError, NotFound
 from mqlite.integers import MAX_INT64
 from mqlite.wire.blockqueue import fields, inputs, notation, outputs
 from mqlite.wire.contract import Right
@@ -176,15 +177,23 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
     ) -> HttpResponse:
         """A topic that is not there is told before anything else is looked at."""
         asked = RestRequest(call, path, query, target)
-        if "topic" in path:
-            asked.topic = await topic_of(call, path["topic"])
-        arguments = () if self.body is None else (self.read(body),)
         try:
+            if "topic" in path:
+                asked.topic = await topic_of(call, path["topic"])
+            arguments = () if self.body is None else (self.read(body),)
             return (await self.handler(asked, *arguments)).answer()
-        except NotFound:
-            if "topic" in path:  # another broker may have deleted it
+        except MqliteError as problem:
+            call.notes = call.notes or _where(path)
+            if isinstance(problem, NotFound) and asked.topic is not None:
+                # Another broker may have deleted it.
                 await topic_of(call, path["topic"], known=False)
             raise
+
+
+def _where(path: dict[str, str]) -> Notes:
+    if "subscriber" in path:
+        return "topic", path["topic"], "sub", path["subscriber"]
+    return ("topic", path["topic"]) if "topic" in path else ()
 
 
 def _itself(body: bytes | bytearray) -> bytes | bytearray:

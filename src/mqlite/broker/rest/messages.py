@@ -28,12 +28,7 @@ _MAX_CORRELATION_BYTES: Final = 255
 
 def publication(given: inputs.Message, field: str = "") -> Publication:
     """The message to publish. Raises InvalidArgument, naming it by its `field`."""
-    body = given.message.encode()
-    if len(body) > fields.MAX_MESSAGE_BYTES:
-        raise InvalidArgument(
-            f"{field}message must be at most {fields.MAX_MESSAGE_BYTES} bytes of UTF-8"
-        )
-    check_content(given, field)
+    body = checked_body(given, field)
     _check_text(given.idempotency_key, f"{field}idempotency_key", fields.MAX_KEY_BYTES)
     if given.delay and given.schedule_at:
         raise InvalidArgument(f"{field}delay and {field}schedule_at exclude each other")
@@ -50,8 +45,13 @@ def publication(given: inputs.Message, field: str = "") -> Publication:
     )
 
 
-def check_content(given: inputs.Message | inputs.ScheduleInput, field: str = "") -> None:
-    """What messages and schedules have in common. Raises InvalidArgument."""
+def checked_body(given: inputs.Message | inputs.ScheduleInput, field: str = "") -> bytes:
+    """The body, once all is checked that messages and schedules share. Raises InvalidArgument."""
+    body = given.message.encode()
+    if len(body) > fields.MAX_MESSAGE_BYTES:
+        raise InvalidArgument(
+            f"{field}message must be at most {fields.MAX_MESSAGE_BYTES} bytes of UTF-8"
+        )
     headers = given.headers
     if headers and len(msgspec.json.encode(headers)) > fields.MAX_HEADERS_BYTES:
         raise InvalidArgument(
@@ -60,6 +60,7 @@ def check_content(given: inputs.Message | inputs.ScheduleInput, field: str = "")
     if headers and any("\0" in text for pair in headers.items() for text in pair):
         raise InvalidArgument(f"{field}headers must not contain NUL characters")
     _check_text(given.correlation_id, f"{field}correlation_id", _MAX_CORRELATION_BYTES)
+    return body
 
 
 def _check_text(text: str, field: str, most: int) -> None:
@@ -158,9 +159,9 @@ async def get_message(asked: RestRequest) -> Reply:
     )
 
 
-def _status(found: DeliveryStatus, published_at: int) -> outputs.DeliveryStatus:
+def _status(found: DeliveryStatus, published_at: int) -> outputs.MessageDelivery:
     ended = optional_time(found.finished_at_ms)
-    return outputs.DeliveryStatus(
+    return outputs.MessageDelivery(
         subscriber_id=subscriber_id(found),
         subscriber=found.subscription,
         status=STATES[found.state],

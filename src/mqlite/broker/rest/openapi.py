@@ -16,6 +16,8 @@ from mqlite.broker.rest.contract import TABLE
 from mqlite.broker.rest.endpoints import RestEndpoint
 from mqlite.wire.blockqueue import fields, outputs
 
+_ENDPOINTS: Final = [each for each in TABLE.endpoints if not each.path.endswith("/")]
+"""Without second spellings of a path, which would give a generated client one method twice."""
 _REF: Final = "#/components/schemas/{name}"
 PROBLEMS: Final = {
     400: "What was sent is not what is accepted; `detail` says why.",
@@ -94,20 +96,22 @@ def document(prefix: str = "") -> bytes:
 
 def described(prefix: str = "") -> dict[str, Any]:
     """The whole description."""
-    bodies = [endpoint.body for endpoint in TABLE.endpoints if endpoint.body is not None]
-    answers = [endpoint.data for endpoint in TABLE.endpoints if endpoint.data is not None]
+    bodies = [endpoint.body for endpoint in _ENDPOINTS if endpoint.body is not None]
+    answers = [endpoint.data for endpoint in _ENDPOINTS if endpoint.data is not None]
     types = [outputs.Problem, *bodies, *answers]
     schemas, components = msgspec.json.schema_components(types, ref_template=_REF)
     for component in components.values():
         for field in component["properties"].values():
             field.pop("default", None)  # what is meant by leaving it out, its description says
+            if "enum" in field:
+                field["type"] = "string"
     for name in msgspec.json.schema_components(bodies)[1]:
         _accept_nulls(components[name])
     found = dict(zip(map(str, types), schemas, strict=True))
     paths: dict[str, dict[str, Any]] = {}
-    for endpoint in TABLE.endpoints:
+    for endpoint in _ENDPOINTS:
         paths.setdefault(endpoint.path, {})[endpoint.method.lower()] = _operation(endpoint, found)
-    modules = dict.fromkeys(endpoint.handler.__module__ for endpoint in TABLE.endpoints)
+    modules = dict.fromkeys(endpoint.handler.__module__ for endpoint in _ENDPOINTS)
     return {
         "openapi": "3.1.0",
         "info": {
@@ -162,7 +166,7 @@ def _text(about: Any) -> str:
 def _operation(endpoint: RestEndpoint, schemas: dict[str, Any]) -> dict[str, Any]:
     summary, _, more = (inspect.getdoc(endpoint.handler) or "").partition("\n\n")
     about: dict[str, Any] = {
-        "operationId": operation_id(endpoint),
+        "operationId": endpoint.name,
         "summary": summary.replace("\n", " ").removesuffix("."),
         "tags": [_tag(endpoint.handler.__module__)],
         "parameters": [
@@ -184,11 +188,6 @@ def _operation(endpoint: RestEndpoint, schemas: dict[str, Any]) -> dict[str, Any
             "content": {"application/json": {"schema": schema}},
         }
     return about
-
-
-def operation_id(endpoint: RestEndpoint) -> str:
-    """One operation may have two paths."""
-    return endpoint.name + ("_" if endpoint.path.endswith("/") else "")
 
 
 def _names(path: str) -> list[str]:
@@ -228,11 +227,11 @@ def _response(endpoint: RestEndpoint, status: int, schemas: dict[str, Any]) -> d
 def _links(prefix: str, values: dict[str, str], receipt: str) -> dict[str, Any]:
     """To every operation that an answer has all parameters for."""
     links: dict[str, Any] = {}
-    for endpoint in TABLE.endpoints:
+    for endpoint in _ENDPOINTS:
         names = _names(endpoint.path)
         if endpoint.path.startswith(prefix) and values.keys() >= set(names):
             link = links[endpoint.name] = {
-                "operationId": operation_id(endpoint),
+                "operationId": endpoint.name,
                 "parameters": {name: values[name] for name in names},
             }
             if receipt and endpoint.settles:

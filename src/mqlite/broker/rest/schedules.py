@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from mqlite.broker.rest.endpoints import PAGE, Reply, RestRequest, Table, page
-from mqlite.broker.rest.messages import check_content
+from mqlite.broker.rest.messages import checked_body
 from mqlite.durations import rfc3339
 from mqlite.engine import runs, schedules
 from mqlite.engine.schedules import Which
@@ -29,16 +29,12 @@ def _config(given: inputs.ScheduleInput) -> ScheduleConfig:
     """What is to be scheduled. Raises InvalidArgument."""
     if len(given.name.encode()) > fields.MAX_NAME_BYTES:
         raise InvalidArgument(f"name must be at most {fields.MAX_NAME_BYTES} bytes")
-    body = given.message.encode()
-    if len(body) > fields.MAX_MESSAGE_BYTES:
-        raise InvalidArgument(f"message must be at most {fields.MAX_MESSAGE_BYTES} bytes")
-    check_content(given)
     return ScheduleConfig(
         name=given.name,
         cron=given.cron,
         timezone=given.timezone or "UTC",
         message=OutMessage(
-            body=body,
+            body=checked_body(given),
             properties=given.headers,
             correlation_id=given.correlation_id,
             priority=given.priority,

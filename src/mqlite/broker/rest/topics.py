@@ -58,19 +58,23 @@ def checked_name(name: str, field: str) -> str:
 
 
 def settings(
-    options: inputs.SubscriberOptions, field: str, retain_completed_ms: int = RETAINED_MS
+    options: inputs.SubscriberOptions, field: str = "", retain_completed_ms: int = RETAINED_MS
 ) -> QueueConfig:
-    """The settings of the queue behind a subscriber. Raises InvalidArgument."""
+    """The settings of the queue behind a subscriber. Raises InvalidArgument, with `field` before
+    the name of the option."""
     policy = options.retry_policy
     if not (policy.multiplier == 0 or 1 <= policy.multiplier < float("inf")):
-        raise InvalidArgument(f"{field}.retry_policy.multiplier must be a number of at least 1")
-    first = _delay(policy.initial_delay or "1s", f"{field}.retry_policy.initial_delay")
-    longest = _delay(policy.max_delay or "1h", f"{field}.retry_policy.max_delay")
+        raise InvalidArgument(f"{field}retry_policy.multiplier must be a number of at least 1")
+    first = _whole_ms(policy.initial_delay or "1s", f"{field}retry_policy.initial_delay")
+    longest = _whole_ms(policy.max_delay or "1h", f"{field}retry_policy.max_delay")
     if longest < first:
-        raise InvalidArgument(f"{field}.retry_policy.max_delay must not be below initial_delay")
+        raise InvalidArgument(f"{field}retry_policy.max_delay must not be below initial_delay")
     return QueueConfig(
-        lock_duration_ms=_delay(
-            options.visibility_duration or "5m", f"{field}.visibility_duration", least=1
+        lock_duration_ms=_whole_ms(
+            options.visibility_duration or "5m",
+            f"{field}visibility_duration",
+            above="0",
+            most=fields.LONGEST_LEASE,
         ),
         max_delivery_count=min(options.max_attempts, _MOST_ATTEMPTS)
         if options.max_attempts > 0
@@ -86,29 +90,26 @@ def settings(
     )
 
 
-def _delay(text: str, field: str, least: int = 0) -> int:
-    """0, or a millisecond and more."""
-    most = "" if "retry" in field else fields.LONGEST_LEASE
-    value = milliseconds(text, field, above="0" if least else "", most=most)
+def _whole_ms(text: str, field: str, *, above: str = "", most: str = "") -> int:
+    """As `milliseconds`, but less than one is refused, not rounded up."""
+    value = milliseconds(text, field, above=above, most=most)
     if value and notation.below_a_millisecond(text):
         raise InvalidArgument(f"{field} must be at least 1ms")
     return value
 
 
-def _subscribers(
-    asked: RestRequest, given: Sequence[inputs.Subscriber], field: str
-) -> dict[str, QueueConfig]:
+def _subscribers(asked: RestRequest, given: Sequence[inputs.Subscriber]) -> dict[str, QueueConfig]:
     """Their settings by name. Raises InvalidArgument, and NameConflict for a name that repeats."""
     found: dict[str, QueueConfig] = {}
     repeated = ""
     for index, each in enumerate(given):
-        name = checked_name(each.name, f"{field}[{index}].name")
+        name = checked_name(each.name, f"subscribers[{index}].name")
         repeated = repeated or (name if name in found else "")
         found[name] = settings(
-            each.option, f"{field}[{index}].option", asked.call.retain_completed_ms
+            each.option, f"subscribers[{index}].option.", asked.call.retain_completed_ms
         )
     if repeated:
-        raise NameConflict(f"{field} names {repeated!r} twice")
+        raise NameConflict(f"subscribers names {repeated!r} twice")
     return found
 
 
@@ -134,7 +135,7 @@ async def create_topic(asked: RestRequest, given: inputs.NewTopic) -> Reply:
     """Create a topic with its first subscribers."""
     name = checked_name(given.name, "name")
     made = await asked.run(
-        topics.create_with_subscribers(name, _subscribers(asked, given.subscribers, "subscribers"))
+        topics.create_with_subscribers(name, _subscribers(asked, given.subscribers))
     )
     return Reply(_topic(_info(made)), 201)
 
@@ -206,7 +207,7 @@ async def create_subscribers(asked: RestRequest, given: list[inputs.Subscriber])
 
     They get what is published from now on."""
     name = asked.path["topic"]
-    await asked.run(topics.add_subscribers(name, _subscribers(asked, given, "subscribers")))
+    await asked.run(topics.add_subscribers(name, _subscribers(asked, given)))
     return Reply(given, 201)
 
 
@@ -245,7 +246,7 @@ async def update_subscriber(asked: RestRequest, given: inputs.SubscriberOptions)
     """Replace the options of a subscriber.
 
     Claims that are under way keep theirs."""
-    config = settings(given, "option")
+    config = settings(given)
     changed = {name: getattr(config, name) for name in _OPTIONS}
     await asked.run(topics.configure(*asked.subscriber, changed))
     return await get_subscriber(asked)

@@ -75,7 +75,7 @@ class PublishReceipt(_Output):
     scheduled_at: Annotated[Timestamp, about("When it can be claimed.")]
 
 
-class DeliveryStatus(_Output):
+class MessageDelivery(_Output):
     """How far a subscriber is with a message."""
 
     subscriber_id: Id
@@ -98,7 +98,7 @@ class MessageStatus(_Output):
     priority: int
     scheduled_at: Timestamp
     created_at: Timestamp
-    deliveries: list[DeliveryStatus]
+    deliveries: list[MessageDelivery]
     headers: dict[str, str] = {}
     correlation_id: str = ""
     idempotency_key: str = ""
@@ -172,7 +172,7 @@ class ItemOutcome(_Output):
     """What became of one item of a batch."""
 
     message_id: str
-    status: DeliveryState | Literal["failed"]
+    status: Literal[DeliveryState, "failed"]
     error: Annotated[str, about("Why this item failed; the others have not.")] = ""
 
 
