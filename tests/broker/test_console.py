@@ -71,3 +71,20 @@ def test_the_link_on_another_site_opens_it(mq: Embedded) -> None:
     clicked = {"Host": "queue.example", "Sec-Fetch-Site": "cross-site"}
     with serving(mq, tokens="off") as url:
         assert Api(url, None).request("GET", "/ui/", headers=clicked).status == 200
+
+
+@pytest.mark.parametrize(
+    ("accept", "ui", "location"),
+    [
+        ("text/html,application/xhtml+xml,*/*;q=0.8", True, "ui/"),
+        ("text/html,application/xhtml+xml,*/*;q=0.8", False, None),
+        ("text/html, image/gif, image/jpeg, */*; q=.2", True, None),
+        ("*/*", True, None),
+    ],
+)
+def test_only_browsers_are_led_from_the_card_to_it(
+    mq: Embedded, accept: str, ui: bool, location: str | None
+) -> None:
+    with serving(mq, tokens="off", ui=ui) as url:
+        reply = Api(url).request("GET", "/", headers={"Accept": accept})
+    assert (reply.status, reply.headers.get("location")) == (302 if location else 200, location)

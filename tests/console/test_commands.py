@@ -40,6 +40,10 @@ STEPS: list[tuple[str, dict[str, Any]]] = [
     ("AdminService/CreateQueue", {"name": "-odd 'one'", "config": SETTINGS}),
     ("QueueService/Send", {"queue": "-odd 'one'", "messages": [MESSAGE], "ttl_ms": 3_600_000}),
     ("AdminService/PauseQueue", {"name": "-odd 'one'"}),
+    (
+        "AdminService/CreateQueue",
+        {"name": "q", "config": {"dead_letter_on_expire": True, "keep_leases": False}},
+    ),
     ("AdminService/CreateTopic", {"name": "events"}),
     (
         "AdminService/Subscribe",
@@ -85,7 +89,7 @@ STEPS: list[tuple[str, dict[str, Any]]] = [
 
 def prepare(mq: Embedded) -> None:
     """What the console cannot make."""
-    mq.create_queue("q")
+    mq.create_queue("q", dead_letter_on_expire=False, keep_leases=True)
     mq.enqueue("q", id="-a job")
 
 

@@ -116,4 +116,11 @@ def test_a_dialog_is_left_with_its_page(tab: Tab, mq: Embedded) -> None:
 def test_it_works_in_another_application(chromium: Browser, mq: Embedded) -> None:
     mounted = Starlette(routes=[Mount("/queue", asgi(mq, tokens="off"))])
     with running(mounted) as url, Tab.opened(chromium, f"{url}/queue") as tab:
-        tab.see("Nothing is stuck")
+        tab.see("No queues yet")
+
+
+def test_the_address_of_the_broker_leads_a_browser_here(guarded: Tab) -> None:
+    guarded.see("Sign in")
+    guarded.page.goto(guarded.url)
+    expect(guarded.page).to_have_url(f"{guarded.url}/ui/")
+    guarded.see("Sign in")

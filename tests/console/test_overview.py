@@ -13,9 +13,11 @@ from mqlite.model import OutMessage
 
 
 def test_it_tells_what_is_stuck_and_why(tab: Tab, mq: Embedded) -> None:
-    tab.see("Nothing is stuck")
+    expect(tab.see("No queues yet")).to_be_in_viewport()
     tab.check_looks()
     mq.create_queue("orders", max_delivery_count=1)
+    tab.renew()
+    tab.see("Nothing is stuck")
     mq.send_batch("orders", [OutMessage(body=b"x")] * 1235)
     for message in mq.receive("orders"):
         message.abandon(error="ValueError: <img src=x onerror=alert(1)>")
@@ -59,3 +61,10 @@ def test_the_broker_shows_its_own_work(tab: Tab, mq: Embedded) -> None:
     tab.renew()
     expect(tab.page.get_by_role("row").filter(has_text="Observe")).to_be_visible()
     tab.check_looks()
+
+
+def test_every_task_of_the_maintenance_is_told_in_words(tab: Tab, mq: Embedded) -> None:
+    tab.go("#/broker")
+    tab.see("Leases that ran out")
+    shown = tab.page.get_by_role("region", name="Maintenance").get_by_role("cell").all_inner_texts()
+    assert not {each.task for each in mq.observe().maintenance}.intersection(shown)

@@ -62,7 +62,7 @@ def test_a_message_is_sent_found_and_read(tab: Tab, mq: Embedded) -> None:
     tab.click("Clear")
     tab.click("61")
     tab.see('"total": 12345678901234567890')
-    tab.see("goes to the next receiver")
+    tab.see("waits for a receiver")
     tab.click("Hex")
     tab.see("000010")
     tab.check_looks()
@@ -91,7 +91,7 @@ def test_what_is_received_is_settled(tab: Tab, mq: Embedded) -> None:
     assert mq.failures("orders", 2)[0].error == "no <b>stock</b>"
     tab.click("Deliver now")
     tab.page.get_by_role("dialog").get_by_role("button", name="Deliver now").click()
-    tab.see("goes to the next receiver")
+    tab.see("waits for a receiver")
     assert states(mq) == {2: "active", 3: "active"}
 
 
@@ -103,7 +103,7 @@ def test_what_is_received_is_renewed_released_and_rejected(tab: Tab, mq: Embedde
     tab.click("Renew")
     tab.see("The lock begins anew")
     tab.click("Release")
-    tab.see("goes to the next receiver")
+    tab.see("waits for a receiver")
     assert mq.peek("orders")[0].delivery_count == 0
     tab.click("orders")
     tab.click("Receive")
@@ -165,6 +165,7 @@ def test_a_queue_is_changed_and_deleted(tab: Tab, mq: Embedded) -> None:
     assert config.keep_leases
     tab.click("Delete")
     dialog = tab.page.get_by_role("dialog")
+    expect(dialog).to_contain_text("1 message")
     dialog.get_by_role("textbox").fill("order")
     dialog.get_by_role("button", name="Delete").click()
     tab.see("Type orders to confirm.")
@@ -243,3 +244,21 @@ def test_a_queue_is_resumed(tab: Tab, mq: Embedded) -> None:
     tab.answer("Resume")
     tab.see("Resumed")
     assert not mq.list_stats()[0].paused
+
+
+def test_a_copy_keeps_the_line_ends_of_its_body(tab: Tab, mq: Embedded) -> None:
+    mq.create_queue("orders")
+    mq.send("orders", "a\r\nb\rc\n")
+    tab.go("#/queues/orders/1")
+    tab.click("Send a copy")
+    tab.answer("Send")
+    tab.page.get_by_role("dialog").wait_for(state="detached")
+    assert [each.text for each in mq.peek("orders")] == ["a\r\nb\rc\n"] * 2
+
+
+def test_a_button_whose_dialog_cannot_be_filled_says_why(tab: Tab, mq: Embedded) -> None:
+    mq.create_queue("orders")
+    tab.go("#/queues/orders")
+    tab.page.route("**/ListQueues", lambda route: route.abort())
+    tab.click("Settings")
+    tab.see("cannot be reached")

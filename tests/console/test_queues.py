@@ -11,7 +11,7 @@ from mqlite.embedded import Embedded
 
 def test_a_queue_is_made_with_its_settings(tab: Tab, mq: Embedded) -> None:
     tab.go("#/queues")
-    tab.see("No queues yet")
+    tab.see("A queue has to be there")
     tab.click("New queue")
     tab.click("Create")
     expect(tab.page.get_by_label("Name", exact=True)).to_be_focused()
@@ -79,3 +79,15 @@ def test_a_monitor_is_offered_nothing_to_do(guarded: Tab, mq: Embedded) -> None:
     guarded.see("orders")
     expect(guarded.page.get_by_role("button", name="New queue")).to_have_count(0)
     expect(guarded.page.get_by_role("checkbox")).to_have_count(0)
+
+
+def test_a_new_queue_does_not_reset_the_one_of_its_name(tab: Tab, mq: Embedded) -> None:
+    mq.create_queue("orders", dedup_window="1h", dlq_max_age=None)
+    before = mq.list_queues()
+    tab.go("#/queues")
+    tab.page.get_by_role("heading", name="Queues", exact=True).wait_for()
+    tab.click("New queue")
+    tab.fill("Name", "orders")
+    tab.answer("Create")
+    tab.see("orders exists already")
+    assert mq.list_queues() == before

@@ -132,3 +132,13 @@ def test_a_topic_is_paused_and_resumed(tab: Tab, mq: Embedded) -> None:
     tab.click("Resume")
     tab.see("Resumed")
     assert mq.receive("billing")
+
+
+def test_a_new_subscription_does_not_replace_the_one_of_its_name(tab: Tab, mq: Embedded) -> None:
+    mq.subscribe("events", "billing", expr="subject == 'order'")
+    tab.go("#/topics/events")
+    tab.click("Subscribe")
+    tab.fill("Name", "billing")
+    tab.answer("Subscribe")
+    tab.see("billing exists already")
+    assert mq.list_subscriptions()[0].expr == "subject == 'order'"

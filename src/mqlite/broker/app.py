@@ -44,7 +44,6 @@ if TYPE_CHECKING:
 LOGGER: Final = logging.getLogger("mqlite.broker")
 _LARGE_ANSWER: Final = 256 * 1024
 _NOT_ALLOWED: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
-_GET: Final = ("GET", "HEAD")
 _FAILED: Final = int(HTTPStatus.BAD_REQUEST)
 _INTERNAL: Final = MqliteError("internal server error")
 
@@ -94,7 +93,9 @@ class Broker:
             retain_completed_ms=to_ms(retain_completed, "retain_completed"),
         )
         self.log = RequestLog()
-        self._pages = console.pages() if ui else {}
+        self._ui = ui
+        if ui:
+            console.pages()  # now: an upgrade may replace the files while the broker runs
         core.keep_past()
         self._draining = False
         self.last_caller = 0
@@ -141,9 +142,9 @@ class Broker:
         return self._first
 
     async def _answer(self, call: ServerCall) -> HttpResponse:
-        if call.route is None and call.path in self._pages and call.scope["method"] in _GET:
+        if call.route is None and self._ui and (page := console.page_for(call.path, call.scope)):
             call.quiet = True
-            return self._pages[call.path]
+            return page
         rights = self.auth.identify(call.path, call.scope["headers"])
         if isinstance(rights, bytes):
             rights, call.key_id = await self.keys.look_up(rights)

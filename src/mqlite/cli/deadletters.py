@@ -36,7 +36,7 @@ _CHOSEN: Final = several(
 @positional("queue", "<queue>")
 @option("--to", "target", default="", metavar="queue", help="move them there instead")
 @option("--max", "most", type=Integer(0), default=0, help="at most this many (0: all)")
-@option("--older-than", type=DURATION, default="0", help="only older messages (0: any age)")
+@option("--older-than", type=DURATION, default="0", help="only those sent longer ago (0: any age)")
 @_CHOSEN
 def redrive(
     session: Session,
@@ -74,7 +74,7 @@ def redrive(
 )
 @positional("queue", "<queue>")
 @option("--max", "most", type=Integer(0), help="at most this many")
-@option("--older-than", type=DURATION, help="only older messages, 1ms or more")
+@option("--older-than", type=DURATION, help="only those sent longer ago, 1ms or more")
 @flag("--all", "everything", help="delete the whole dead-letter queue")
 @_CHOSEN
 def purge_dlq(

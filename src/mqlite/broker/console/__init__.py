@@ -10,7 +10,7 @@ from functools import cache
 from importlib.resources import files
 from typing import Final
 
-from mqlite.broker.asgi import Header
+from mqlite.broker.asgi import Header, Scope, header
 from mqlite.broker.routes import HttpResponse
 
 ROOT: Final = "/ui"
@@ -35,10 +35,21 @@ _SAFE: Final[tuple[Header, ...]] = (
     (b"cross-origin-opener-policy", b"same-origin"),
 )
 _PAGE: Final[tuple[Header, ...]] = (*_SAFE, (b"cache-control", b"no-cache"))
+_REDIRECT: Final[tuple[Header, ...]] = ((b"location", b"ui/"), *_PAGE)
 _ASSET: Final[tuple[Header, ...]] = (
     *_SAFE,
     (b"cache-control", b"public, max-age=31536000, immutable"),
 )
+
+
+def page_for(path: str, scope: Scope) -> HttpResponse | None:
+    """None for what is not the console's. A browser that opens the broker's address is led here."""
+    if scope["method"] not in ("GET", "HEAD"):
+        return None
+    # Not by text/html, which Java's clients accept by default: programs get the discovery card.
+    if path == "/" and b"application/xhtml+xml" in (header(scope, b"accept") or b""):
+        return HttpResponse(302, b"", None, _REDIRECT)
+    return pages().get(path)
 
 
 @cache
@@ -58,7 +69,7 @@ def pages() -> dict[str, HttpResponse]:
     page = page.replace(b"<!-- modules -->", modules.encode())
     page = page.replace(b'"static/', f'"{version}/'.encode())
     return {
-        ROOT: HttpResponse(301, b"", None, ((b"location", b"ui/"), *_PAGE)),
+        ROOT: HttpResponse(301, b"", None, _REDIRECT),
         f"{ROOT}/": HttpResponse(200, page, _kind("index.html"), _PAGE),
         **{
             f"{ROOT}/{version}/{name}": HttpResponse(200, content, _kind(name), _ASSET)

@@ -12,7 +12,7 @@ const WIDTH = 1000, HEIGHT = 100;
  * at: the times, ascending, in epoch ms. series: {name, tone, values}, with null where a value is not
  * known, which leaves a gap; `tone` is a state of messages, or good, warn, bad. say(value) writes one.
  */
-export function chart(page, { name, at, series, say, from = at[0], to = at.at(-1), note }) {
+export function chart(page, { name, at, series, say, from = at[0], to = at.at(-1) }) {
   const part = page.part(`chart ${name}`);
   const length = Math.max(to - from, 1);
   const most = ceiling(Math.max(0, ...series.flatMap(({ values }) => values)), say === duration);
@@ -51,7 +51,7 @@ export function chart(page, { name, at, series, say, from = at[0], to = at.at(-1
         lines,
         chosen !== null && h("path.at", { d: `M${x(at[chosen])} 0V${HEIGHT}` }),
       ),
-      !at.length && h("span.nothing", note ?? "Nothing seen yet"),
+      !at.length && h("span.nothing", "Nothing counted yet"),
     ),
     h("div.hours", at.length > 0 && [h("span", clock(from)), h("span", chosen !== null && clock(at[chosen])), h("span", clock(to))]),
   );

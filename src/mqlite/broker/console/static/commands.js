@@ -51,8 +51,8 @@ function told(messages) {
 
 function send({ queue, messages, scheduled_enqueue_time_ms: due, ttl_ms }) {
   const [text, message] = told(messages) ?? [null];
-  const more = text !== null && { ...content(message), "message-id": message.message_id };
-  if (!more) return null;
+  if (text === null) return null;
+  const more = { ...content(message), "message-id": message.message_id };
   return [due ? "schedule" : "send", [queue, text], { at: moment(due), ...more, ttl: lasting(ttl_ms) }];
 }
 
@@ -82,11 +82,12 @@ const SHORT = {
 function settings(config) {
   const flags = Object.entries(config).map(([name, value]) => {
     const setting = name.replace(/_ms$/, "");
-    const said = name.endsWith("_ms") && value > 0 ? writeDuration(value) : value;
-    return [SHORT[setting] ?? setting.replaceAll("_", "-"), said];
+    const flag = SHORT[setting] ?? setting.replaceAll("_", "-");
+    // What the command does not name stays as it is.
+    if (value === false) return [`${flag}=false`, true];
+    return [flag, name.endsWith("_ms") ? lasting(value) : value];
   });
-  const { "dead-letter-on-expire": dead, ...others } = Object.fromEntries(flags);
-  return dead === false ? { "dead-letter-on-expire=false": true, ...others } : others;
+  return Object.fromEntries(flags);
 }
 
 function scheduled({ queue, schedule, version }) {
@@ -106,9 +107,7 @@ const schedule = (name, flags = () => ({})) => (body) =>
 const COMMANDS = {
   Send: send,
   Publish: publish,
-  Cancel: ({ queue, seq_number }) => ["cancel", [queue, seq_number]],
   ForceCancel: ({ queue, seq_number, reason }) => ["cancel", [queue, seq_number], { force: true, reason }],
-  GetMessage: ({ topic, message_id }) => ["message", [topic, message_id]],
   CancelMessage: ({ topic, message_id, reason }) => ["cancel-message", [topic, message_id], { reason }],
   Peek: ({ queue, state, from_seq, max, newest_first, message_id, group_id, subject, properties, expr }) =>
     ["peek", [queue], { state, from: from_seq, max, newest: newest_first, "message-id": message_id, group: group_id, subject, prop: pairs(properties), expr }],
@@ -121,7 +120,6 @@ const COMMANDS = {
   Renew: settled("renew"),
   Abandon: settled("abandon", ({ delay_ms, snooze, error }) => ({ delay: lasting(delay_ms), snooze, error })),
   Reject: settled("reject", (body) => ({ reason: body.dead_letter_reason, detail: body.dead_letter_description })),
-  Failures: ({ queue, seq_number }) => ["failures", [queue, seq_number]],
   CreateQueue: ({ name, config = {} }) => ["create-queue", [name], settings(config)],
   DeleteQueue: ({ name, generation, discard_messages }) =>
     ["delete-queue", [name], { generation, "discard-messages": discard_messages }],

@@ -42,17 +42,11 @@ export function dialog(title, view) {
   });
 }
 
-/** Do something that needs no question, and tell how a terminal does it. Answers whether it was done. */
+/** Do something that needs no question, and tell how a terminal does it. */
 export async function perform(request, done) {
-  try {
-    const answer = await ask(request);
-    tell([typeof done === "function" ? done(answer) : done, copies(() => request)]);
-    renew();
-    return true;
-  } catch (problem) {
-    tell(problem.message, "bad");
-    return false;
-  }
+  await ask(request);
+  tell([done, copies(() => request)]);
+  renew();
 }
 
 const STEP = 1000; // messages

@@ -7,6 +7,7 @@ import { h } from "./dom.js";
 import { form, readJson, whenStill } from "./form.js";
 import { redraw } from "./page.js";
 import { badge } from "./parts.js";
+import { checkUnused } from "./settings.js";
 
 export const subscribe = (topic) => edit(`Subscribe to ${topic}`, { topic, expr: "" });
 export const editFilter = (subscription) => edit(`Filter of ${subscription.name}`, subscription);
@@ -35,6 +36,7 @@ function edit(title, { topic, name, expr }) {
         { name: "properties", label: "Properties", half: true, attributes: { oninput, placeholder: '{"region": "eu"}' } },
         { name: "body", label: "Body", kind: "area", attributes: { oninput, rows: 4 } },
       ],
+      check: name ? undefined : checkUnused,
       request: (values) =>
         request("AdminService/Subscribe", { topic, name: name ?? values.name, filter: { expr: values.expr } }),
       submit: name ? "Save filter" : "Subscribe",

@@ -33,7 +33,6 @@ const KINDS = {
   check: { attributes: { type: "checkbox" }, read: ({ checked }) => checked },
   choice: { read: ({ value }) => value },
   area: { read: ({ value }) => value },
-  json: { read: ({ value }) => (readJson(value), value) },
 };
 
 /** What a text says in JSON. Throws, and then the form tells it at that `field`, with some `advice`. */
@@ -56,7 +55,7 @@ function control(field, part) {
     return h("select", { ...more, value: value ?? choices[0][0] }, choices.map(([each, text]) => h("option", { value: each }, text)));
   }
   const wanted = value === undefined ? "" : write(value);
-  if (kind === "area" || kind === "json") return h("textarea", { rows: 5, spellcheck: "false", ...more, value: wanted });
+  if (kind === "area") return h("textarea", { rows: 5, spellcheck: "false", ...more, value: wanted });
   if (kind === "check") return h("input", { ...more, checked: Boolean(value) });
   return h("input", { ...more, value: wanted });
 }
@@ -85,12 +84,12 @@ let forms = 0;
  * A form that asks the broker for something. `part` keeps what it has to remember: page.part("send").
  *
  * fields: {name, label, kind, value, hint, options, half, attributes}; kind is text, number, duration
- * (in ms), time (in epoch ms), check, choice (of `options`), area or json. A `half` shares its line, and `more` stand below, folded away.
+ * (in ms), time (in epoch ms), check, choice (of `options`) or area. A `half` shares its line, and `more` stand below, folded away.
  * Fields that are null or false are left out. request(values) makes the request; submit is the word on the
  * button; done(answer, values) says what has happened, and may do more. cancel() makes another button.
- * explain(problem) answers one that says more.
+ * check(values) throws where the request must not be made. explain(problem) answers one that says more.
  */
-export function form(part, { fields, request, submit, done, explain, cancel, danger }) {
+export function form(part, { fields, check, request, submit, done, explain, cancel, danger }) {
   part.id ??= `form${++forms}`;
   const shown = fields.filter(Boolean);
 
@@ -111,6 +110,7 @@ export function form(part, { fields, request, submit, done, explain, cancel, dan
       const values = read(element, shown);
       Object.assign(part, { busy: true, problem: null });
       redraw();
+      await check?.(values);
       const answer = await ask(request(values));
       part.busy = false;
       const said = done(answer, values);

@@ -1,10 +1,10 @@
 // The frame around all pages: who is signed in, where one can go, and how times and colours are shown.
 
-import { can, session, signIn, signOut } from "./api.js";
+import { can, Refused, session, signIn, signOut } from "./api.js";
 import { h, patch } from "./dom.js";
 import { time, times } from "./format.js";
 import { above, forget, href, open, redraw, titleOf } from "./page.js";
-import { empty, heading, notice } from "./parts.js";
+import { empty, heading, notice, tell } from "./parts.js";
 import { pages } from "./pages.js";
 
 let page = null;
@@ -146,13 +146,19 @@ function signInPage() {
       ),
       door.problem && notice("bad", door.problem),
       h("button.primary", { disabled: door.busy }, "Sign in"),
-      h("p.quiet", "An administrator's token, a monitor's, or an access key that may manage. It is forgotten with this tab."),
+      h("p.quiet", "The token that the broker printed at its start, one of ", h("code", "MQLITE_TOKENS"), ", a monitor's, or an access key that may manage. It is forgotten with this tab."),
     ),
   );
 }
 
 addEventListener("redraw", () => (drawing ||= requestAnimationFrame(draw)));
 addEventListener("hashchange", go);
+// What a click asks the broker outside of a form has no other place to fail in.
+addEventListener("unhandledrejection", (event) => {
+  if (!(event.reason instanceof Refused)) return;
+  event.preventDefault();
+  tell(event.reason.message, "bad");
+});
 addEventListener("keydown", (event) => {
   if (event.key !== "/" || event.target.matches("input, textarea, select")) return;
   const search = document.querySelector('[type="search"]');

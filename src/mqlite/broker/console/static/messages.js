@@ -37,7 +37,7 @@ export async function lookUp(page, queue, seq_number) {
 export function why(queue, { hold, job_id, failure_count, dead_letter_reason, dead_letter_description }) {
   switch (hold.reason) {
     case "ready":
-      return "goes to the next receiver";
+      return "waits for a receiver";
     case "queue_paused":
       return "the queue is paused";
     case "topic_paused":
@@ -136,7 +136,7 @@ async function sift(method, queue, title, more) {
   const found = await dialog(title, ({ part, close }) =>
     form(part("which"), {
       fields: [
-        { name: "older_than_ms", label: "Dead for at least", kind: "duration", value: 0, half: true, hint: "30s, 1h30m or 7d; 0: all" },
+        { name: "older_than_ms", label: "Older than", kind: "duration", value: 0, half: true, hint: "since it was sent, such as 7d; 0: all" },
         { name: "max", label: "At most", kind: "number", value: 0, half: true, hint: "the oldest first; 0: all" },
         ...more.map((field) => ({ ...field, half: true })),
       ],

@@ -2,6 +2,7 @@
 // its data is renewed for as long as somebody looks at it.
 
 import { ask, request } from "./api.js";
+import { now } from "./format.js";
 
 const EVERY_MS = 5000;
 const MOST_KEPT = 30;
@@ -62,7 +63,7 @@ export class Page {
     try {
       const counting = this.ask("AdminService/ListStats");
       const [counted, data] = await Promise.all([counting, this.definition.load?.(this, counting)]);
-      Object.assign(this, { stats: counted, data: data ?? {}, failure: null, renewedAt: Date.now() });
+      Object.assign(this, { stats: counted, data: data ?? {}, failure: null, renewedAt: now() });
     } catch (problem) {
       if (signal.aborted) return;
       this.failure = problem;

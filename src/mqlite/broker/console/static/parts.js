@@ -25,9 +25,9 @@ export const card = (title, ...content) => h("section.card", title && h("h2", ti
 
 /** One number that matters, with a word below; `tone` is good, warn or bad. A `wide` one is left out on
  * small screens. */
-export function figure(label, value, { tone = "", hint = "", href, wide } = {}) {
+export function figure(label, value, { tone = "", hint = "", wide } = {}) {
   const shown = [h("span.label", label), h("strong", value), h("span.hint", hint)];
-  return h(href ? "a.figure" : "div.figure", { href, class: [tone, wide && "wide"].filter(Boolean).join(" ") }, shown);
+  return h("div.figure", { class: [tone, wide && "wide"].filter(Boolean).join(" ") }, shown);
 }
 
 /** Names with their values; what is undefined is left out. */

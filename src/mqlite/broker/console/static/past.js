@@ -45,7 +45,6 @@ export function charts(page, latest) {
   const minute = during(at).map((time, index) => (index ? time : time - kept.interval_ms));
   const rate = (name) => during(of(name)).map((number) => number / minutes);
   const line = (name, tone, values) => ({ name, tone, values });
-  const soon = "The first minute is being counted";
   const live = [...at, now()];
   const span = { from: Math.min(minute[0] ?? now(), now() - SHORTEST), to: now() };
   return [
@@ -53,7 +52,6 @@ export function charts(page, latest) {
       ...span,
       name: "Throughput",
       at: minute,
-      note: soon,
       say: (number) => `${brief(number)}/min`,
       series: [line("sent", "active", rate("enqueued")), line("completed", "good", rate("completed")), line("failed", "bad", rate("failed"))],
     }),
@@ -74,6 +72,6 @@ export function charts(page, latest) {
       say: duration,
       series: [line("oldest", "warn", [...of("oldest_message_age_ms"), latest.oldest_message_age_ms])],
     }),
-    chart(page, { ...span, name: "Write latency", at: minute, note: soon, say: duration, series: [line("mean", "locked", during(of("write_ms")))] }),
+    chart(page, { ...span, name: "Write latency", at: minute, say: duration, series: [line("mean", "locked", during(of("write_ms")))] }),
   ];
 }

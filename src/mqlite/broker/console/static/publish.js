@@ -3,7 +3,7 @@
 import { ask, request } from "./api.js";
 import { dialog } from "./dialog.js";
 import { form, whenStill } from "./form.js";
-import { count } from "./format.js";
+import { counted } from "./format.js";
 import { href, redraw } from "./page.js";
 import { contentFields, filled, readContent } from "./send.js";
 
@@ -43,8 +43,7 @@ export function publish(topic, message) {
   );
 }
 
-const said = (takers) =>
-  typeof takers === "number" ? `Publish to ${count(takers)} ${takers === 1 ? "subscription" : "subscriptions"}` : "Publish";
+const said = (takers) => (typeof takers === "number" ? `Publish to ${counted(takers, "subscription")}` : "Publish");
 
 /** How many subscriptions would get a message; null where these are too many to be tried. */
 async function takersOf(topic, values, original) {

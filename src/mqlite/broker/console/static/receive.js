@@ -16,16 +16,12 @@ const keyOf = (queue, { seq_number, delivery_count }) => `${seq_number} ${delive
 /** Receive what is asked for, and show the first of it. */
 export async function receive(asked) {
   const { queue } = asked.body;
-  try {
-    const { messages } = await ask(asked);
-    for (const message of messages) held.set(keyOf(queue, message), message.lock_token);
-    if (!messages.length) return tell("There is nothing to receive now", "warn");
-    tell(["Received", copies(() => asked)]);
-    location.hash = href("queues", queue, messages[0].seq_number);
-    renew();
-  } catch (problem) {
-    tell(problem.message, "bad");
-  }
+  const { messages } = await ask(asked);
+  for (const message of messages) held.set(keyOf(queue, message), message.lock_token);
+  if (!messages.length) return tell("There is nothing to receive now", "warn");
+  tell(["Received", copies(() => asked)]);
+  location.hash = href("queues", queue, messages[0].seq_number);
+  renew();
 }
 
 /** What can be done with a message that was received here; null for any other. */

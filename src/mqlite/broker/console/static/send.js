@@ -34,8 +34,10 @@ export function contentFields(message = { content_type: JSON_TYPE }) {
 export function readContent(values, message = {}) {
   const { body, content_type, subject, group_id, priority, properties, correlation_id, reply_to } = values;
   if (body !== undefined && /\bjson\b/.test(content_type)) readJson(body, "body", ". With another content type it may be any text.");
+  // A textarea turns every line end into a line feed.
+  const untouched = body === undefined || body === textOf(message.body)?.replace(/\r\n?/g, "\n");
   return filled({
-    body: body === undefined ? message.body : bodyOf(body),
+    body: untouched ? message.body : bodyOf(body),
     content_type,
     subject,
     group_id,

@@ -1,6 +1,6 @@
 // How queues are: their settings, for one that is made and one that there is, and whether they rest.
 
-import { request } from "./api.js";
+import { ask, Refused, request } from "./api.js";
 import { act, dialog } from "./dialog.js";
 import { form } from "./form.js";
 import { count } from "./format.js";
@@ -51,10 +51,28 @@ const FIELDS = [
 
 const fields = (config) => FIELDS.map((field) => ({ ...field, value: config[field.name] }));
 
+async function find(name) {
+  const { queues } = await ask(request("AdminService/ListQueues"));
+  return queues.find((queue) => queue.name === name);
+}
+
+/** The settings and the generation that a queue has now. Throws Refused. */
+export async function queueInfo(name) {
+  const found = await find(name);
+  if (!found) throw new Refused({ message: `${name} was deleted meanwhile` }, 404);
+  return found;
+}
+
+/** For forms that make something new: the broker would replace the settings or the filter of what has the name. */
+export async function checkUnused({ name }) {
+  if (await find(name)) throw Object.assign(new Error(`${name} exists already.`), { field: "name" });
+}
+
 export const createQueue = () =>
   dialog("New queue", ({ part, close }) =>
     form(part("create"), {
       fields: [{ name: "name", label: "Name" }, ...fields(DEFAULTS)],
+      check: checkUnused,
       request: ({ name, ...values }) =>
         request("AdminService/CreateQueue", { name, config: changes(DEFAULTS, values) }),
       submit: "Create",
@@ -67,7 +85,7 @@ export const createQueue = () =>
     }),
   );
 
-/** Change the settings of a queue, as ListQueues tells them. */
+/** Change the settings of a queue, as `queueInfo` tells them. */
 export const editQueue = ({ name, generation, paused, ...config }) =>
   dialog(`Settings of ${name}`, ({ part, close }) =>
     form(part("edit"), {

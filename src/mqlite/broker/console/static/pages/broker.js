@@ -10,8 +10,8 @@ export const broker = {
   name: "Broker",
   path: "broker",
   async load(page) {
-    const status = can("manage") && page.ask("AdminService/Status");
-    return { seen: await page.ask("AdminService/Observe"), status: await status };
+    const [seen, status] = await Promise.all([page.ask("AdminService/Observe"), can("manage") && page.ask("AdminService/Status")]);
+    return { seen, status };
   },
   view(page) {
     const { seen, status } = page.data;
@@ -26,7 +26,7 @@ export const broker = {
   },
 };
 
-/** What is wrong, and what it means. */
+/** A notice for each thing that is wrong. */
 export function warnings({ collection, runtime, maintenance }, status) {
   const failing = maintenance.filter(({ diagnostics }) => diagnostics?.consecutive_failures);
   return [
@@ -37,7 +37,7 @@ export function warnings({ collection, runtime, maintenance }, status) {
       notice("bad", `Maintenance fails: ${taskName({ task })}, ${count(diagnostics.consecutive_failures)} times in a row. ${diagnostics.failures.at(-1)?.explanation ?? ""}`),
     ),
     status?.warnings?.map((warning) => notice("warn", warning)),
-  ];
+  ].flat().filter(Boolean);
 }
 
 const REFUSALS = {
@@ -83,6 +83,7 @@ const TASKS = {
   retention: "Old dead letters",
   reclaim: "Free space",
   schedules: "Schedules",
+  limits: "Jobs under a limit",
   finished: "Finished messages",
   runs: "Old runs of schedules",
   deleted: "Deleted topics",

@@ -6,6 +6,7 @@ import { brief, count, counted, duration, now, time } from "../format.js";
 import { href } from "../page.js";
 import { badge, card, empty, figure, heading, spread } from "../parts.js";
 import { charts, ranges, recall } from "../past.js";
+import { createQueue } from "../settings.js";
 import { warnings } from "./broker.js";
 
 const SLOW_MS = 300000;
@@ -20,14 +21,19 @@ export const overview = {
   },
   view(page) {
     const { queues } = page.stats;
+    const wrong = warnings(page.part("observed").seen, null);
+    if (!queues.length) {
+      const create = can("manage") && h("button.primary", { type: "button", onclick: createQueue }, "New queue");
+      return [heading("Overview"), wrong, card(null, empty("No queues yet", "Make one here, or let a program do it.", create))];
+    }
     const sum = (state) => queues.reduce((total, queue) => total + queue[state], 0);
     const oldest = Math.max(0, ...queues.map((queue) => queue.oldest_message_age_ms));
     const latest = { active: sum("active"), locked: sum("locked"), oldest_message_age_ms: oldest };
     const dead = sum("dead_lettered");
     return [
       heading("Overview", ranges(page)),
-      warnings(page.part("observed").seen, null),
-      attention(page),
+      wrong,
+      attention(page) ?? (!wrong.length && h("p.quiet", badge("good", "healthy"), " Nothing is stuck, and there are no dead letters.")),
       h(
         "div.figures",
         figure("Ready", brief(latest.active), { hint: oldest ? `the oldest for ${duration(oldest)}` : "nothing waits" }),
@@ -49,11 +55,11 @@ function leases(queues) {
   return ends > now() ? ["next lease ends ", time(ends)] : "a lease has run out";
 }
 
-/** The queues where people are wanted, and why. */
+/** The queues where people are wanted, and why; null where there are none. */
 function attention(page) {
   const errors = page.part("errors");
   const found = page.stats.queues.flatMap((queue) => problems(queue, errors[queue.queue]?.text));
-  if (!found.length) return h("p.quiet", badge("good", "healthy"), " Nothing is stuck, and there are no dead letters.");
+  if (!found.length) return null;
   found.sort((one, other) => other.weight - one.weight);
   const line = ({ queue, state, tone, what, why }) =>
     h("li", { key: `${queue} ${what}` }, h("a", { href: href("queues", queue, { state }) }, queue), badge(tone, what), h("span.quiet", why));
@@ -85,7 +91,7 @@ async function explain(page, counting) {
   await Promise.all(
     most.slice(0, MOST_QUEUES).map(async ({ queue, dead_lettered: number }) => {
       if (errors[queue]?.number === number) return;
-      const { messages } = await page.ask("QueueService/Peek", { queue, states: ["dead_lettered"], newest_first: true, max: 1 });
+      const { messages } = await page.ask("QueueService/Peek", { queue, states: ["dead_lettered"], newest_first: true, max: 1, body_bytes: 1 });
       const { dead_letter_reason: reason, dead_letter_description: text } = messages[0] ?? {};
       errors[queue] = { number, text: text || reason };
     }),
@@ -94,9 +100,6 @@ async function explain(page, counting) {
 
 function busiest(queues) {
   const busy = [...queues].sort((one, other) => other.active + other.locked - one.active - one.locked).slice(0, MOST_QUEUES);
-  if (!busy.length) {
-    return card(null, empty("No queues yet", "Make one here, or let a program do it.", h("a.button", { href: href("queues") }, "Queues")));
-  }
   const line = (queue) =>
     h(
       "tr",

@@ -1,17 +1,17 @@
 // A queue: how it was, its messages, and everything that can be done with it. Also for the queue behind a
 // subscription.
 
-import { ask, can, request } from "../api.js";
+import { can, request } from "../api.js";
 import { act } from "../dialog.js";
 import { h } from "../dom.js";
-import { count, time } from "../format.js";
+import { count, counted, time } from "../format.js";
 import { href } from "../page.js";
 import { badge, card, copies, empty, heading, notice, STATES, switcher, tabs } from "../parts.js";
 import { charts, ranges, recall } from "../past.js";
 import { deeds, preview, purge, redrive, why } from "../messages.js";
 import { receive } from "../receive.js";
 import { filled, sendTo } from "../send.js";
-import { editQueue, pause } from "../settings.js";
+import { editQueue, pause, queueInfo } from "../settings.js";
 import { table } from "../table.js";
 
 const PAGE = 50;
@@ -40,27 +40,22 @@ export const queue = {
   },
 };
 
-function actions({ queue, topic, paused }) {
+function actions({ queue, topic, paused, total }) {
   const button = (text, onclick, tone = "") => h("button", { type: "button", key: text, class: tone, onclick }, text);
   return [
     button("Send", () => sendTo(queue), "primary"),
     button("Receive", () => receive(request("QueueService/Receive", { queue }))),
     button(paused ? "Resume" : "Pause", () => pause([queue], paused)),
-    button("Settings", async () => editQueue(await info(queue))),
-    button("Delete", async () => remove(await info(queue), topic)),
+    button("Settings", async () => editQueue(await queueInfo(queue))),
+    button("Delete", async () => remove(await queueInfo(queue), topic, total)),
   ];
 }
 
-async function info(queue) {
-  const { queues } = await ask(request("AdminService/ListQueues"));
-  return queues.find(({ name }) => name === queue);
-}
-
-async function remove({ name, generation }, topic) {
+async function remove({ name, generation }, topic, total) {
   const body = { name, generation, discard_messages: true };
   const gone = await act({
     title: topic ? "Unsubscribe" : "Delete queue",
-    text: `${name} will be gone, with all its messages in whatever state.`,
+    text: `${name} will be gone, with all that it holds: ${counted(total, "message")} at present.`,
     button: topic ? "Unsubscribe" : "Delete",
     danger: true,
     type: name,
@@ -174,7 +169,7 @@ function search(page) {
 
 // What would say the same in every line is left out.
 const columns = (queue, found, state) => [
-  { name: "number", label: "Message", plain: true, cell: ({ seq_number: number }) => h("a", { href: href("queues", queue, number) }, number) },
+  { name: "number", label: "Message", plain: true, number: true, cell: ({ seq_number: number }) => h("a", { href: href("queues", queue, number) }, number) },
   {
     name: "content",
     label: "Content",

@@ -1,14 +1,15 @@
 // Topics, each as a picture: what is published to it, which filter it passes, and who gets it.
 
-import { ask, can, request } from "../api.js";
+import { can, request } from "../api.js";
 import { act, dialog, perform } from "../dialog.js";
 import { h } from "../dom.js";
 import { editFilter, subscribe } from "../filter.js";
 import { form } from "../form.js";
-import { brief, count } from "../format.js";
+import { brief, count, counted } from "../format.js";
 import { href, redraw } from "../page.js";
 import { badge, card, empty, figure, heading, spread } from "../parts.js";
 import { publish } from "../publish.js";
+import { queueInfo } from "../settings.js";
 
 const MOST_SHOWN = 8;
 
@@ -99,12 +100,12 @@ async function known(page) {
 
 /** Topics with their subscriptions, and what these hold. */
 function topicsOf({ data, stats }) {
-  const counted = new Map(stats.queues.map((queue) => [queue.queue, queue]));
+  const statsOf = new Map(stats.queues.map((queue) => [queue.queue, queue]));
   const fromStats = () => stats.queues.filter(({ topic }) => topic).map(({ topic, queue }) => ({ topic, name: queue, expr: null }));
   const found = new Map((data.topics ?? []).map((each) => [each.name, { ...each, subscriptions: [] }]));
   for (const { topic, name, expr = "" } of data.subscriptions ?? fromStats()) {
     if (!found.has(topic)) found.set(topic, { name: topic, subscriptions: [] });
-    found.get(topic).subscriptions.push({ topic, name, expr, stats: counted.get(name) });
+    found.get(topic).subscriptions.push({ topic, name, expr, stats: statsOf.get(name) });
   }
   return [...found.values()];
 }
@@ -119,7 +120,7 @@ const search = (page, label) =>
 function flow({ name, paused, subscriptions }, shown, changeable) {
   return h(
     "div.flow",
-    h("div.source", h("a", { href: href("topics", name) }, name), paused && badge("warn", "paused"), h("small", count(subscriptions.length), subscriptions.length === 1 ? " subscription" : " subscriptions")),
+    h("div.source", h("a", { href: href("topics", name) }, name), paused && badge("warn", "paused"), h("small", counted(subscriptions.length, "subscription"))),
     h("ul", { "aria-label": `Subscriptions of ${name}` }, shown.map((each) => branch(each, paused, changeable))),
   );
 }
@@ -161,8 +162,7 @@ const changes = (subscription, topicPaused) => {
 };
 
 async function unsubscribe({ topic, name, stats }) {
-  const { queues } = await ask(request("AdminService/ListQueues"));
-  const { generation } = queues.find((queue) => queue.name === name) ?? {};
+  const { generation } = await queueInfo(name);
   const total = stats?.total ?? 0;
   await act({
     title: `Unsubscribe ${name}`,
@@ -193,7 +193,7 @@ async function remove(name, subscriptions) {
   const total = subscriptions.reduce((sum, { stats }) => sum + (stats?.total ?? 0), 0);
   const gone = await act({
     title: `Delete ${name}`,
-    text: `The topic, its ${count(subscriptions.length)} subscriptions, their ${count(total)} messages and its schedules are deleted.`,
+    text: `The topic, ${counted(subscriptions.length, "subscription")}, ${counted(total, "message")} and its schedules are deleted.`,
     button: "Delete topic",
     danger: true,
     type: name,
