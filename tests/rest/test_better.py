@@ -204,7 +204,7 @@ def test_a_client_that_goes_away_is_no_failure_of_the_broker(
             client.sendall(f"POST /v1{BILLING}/claim HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
             eventually(lambda: clock.waiting)
         eventually(lambda: "claim_deliveries status=" in caplog.text)
-    assert "claim_deliveries status=499 code=canceled" in caplog.text
+    assert "claim_deliveries status=499 topic=orders sub=billing code=canceled" in caplog.text
 
 
 def test_the_log_says_where_a_request_has_failed(
