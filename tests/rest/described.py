@@ -34,13 +34,19 @@ def map_body(context: Any, body: Any) -> Any:
 def before_call(context: Any, case: Any, kwargs: dict[str, Any]) -> None:
     """A claim finds a message, and does not wait for long. Of what excludes each other one is
     left."""
+    items = case.body if isinstance(case.body, list) else [case.body]
+    bodies = [each for each in items if isinstance(each, dict)]
+    durations = [(case.query or {}).get("lease"), *(each.get("delay") for each in bodies)]
+    if any(isinstance(each, str) and each not in ("", *DURATIONS) for each in durations):
+        # Wrong on purpose. After a change it would be judged anew, without our formats, as right.
+        return
     if case.path.endswith("/claim"):
         if (case.query or {}).get("timeout") in (None, "", *DURATIONS):
             case.query = {**(case.query or {}), "timeout": "5ms"}
         topic = f"{case.operation.base_url}/topics/{case.path_parameters['topic']}"
         requests.post(f"{topic}/messages?wait_for=commit", json={"message": "x"}, timeout=60)
-    for each in case.body if isinstance(case.body, list) else [case.body]:
-        if isinstance(each, dict) and each.get("delay") in DURATIONS and each.get("schedule_at"):
+    for each in bodies:
+        if each.get("delay") in DURATIONS and each.get("schedule_at"):
             del each["delay"]
 
 
