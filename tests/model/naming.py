@@ -161,16 +161,27 @@ def list_subscriptions(world: World) -> list[tuple[str, str, str]]:
     return sorted((topic, name, "") for name, topic in world.subscribed.items())
 
 
+def _claimed_by_number(queue: Queue, row: Row) -> bool:
+    """Whether neither a priority, nor a time, nor an earlier message of its line decides its turn."""
+    strict = queue.ordering_mode == "strict_fifo"
+    behind = any(
+        other.seq < row.seq and (strict or other.group == row.group != "")
+        for other in queue.of(*LIVE)
+    )
+    return not (row.priority or row.sort_at or behind)
+
+
 def stats(world: World, name: str) -> dict[str, Any]:
     queue = world.queue(name)
     counts = {state: len(queue.of(state)) for state in STATES}
-    # The smallest sequence number stands for the oldest, which it is unless the clock was set
-    # back; upstream takes the smallest time.
-    oldest = [
-        min(queue.of(state), key=lambda row: row.seq).enqueued_at
-        for state in ("active", "locked")
-        if counts[state]
+    # The smallest sequence number of each kind stands for its oldest, which it is unless the clock
+    # was set back; upstream takes the smallest time.
+    kinds = [
+        [row for row in queue.of("active") if _claimed_by_number(queue, row)],
+        [row for row in queue.of("active") if not _claimed_by_number(queue, row)],
+        queue.of("locked"),
     ]
+    oldest = [min(rows, key=lambda row: row.seq).enqueued_at for rows in kinds if rows]
     age = max(world.now - min(oldest), 0) if oldest else 0
     return {
         "queue": name,
