@@ -74,8 +74,6 @@ from .model import (
     QueueInfo as QueueInfo,
     QueueStats as QueueStats,
     RenewResult as RenewResult,
-    Schedule as Schedule,
-    ScheduleRun as ScheduleRun,
     SettleResult as SettleResult,
     StoreStatus as StoreStatus,
     SubscriptionInfo as SubscriptionInfo,
@@ -98,5 +96,6 @@ from .receiver.workers import Worker as Worker, Workers as Workers
 from .requests.jobs import chain as chain, job as job, limit as limit
 from .requests.publishing import publication as publication
 from .requests.sending import message as message
+from .schedules import Schedule as Schedule, ScheduleRun as ScheduleRun
 
 __version__: str

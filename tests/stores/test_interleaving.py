@@ -15,7 +15,8 @@ from contract.looks import HOUR, one
 from mqlite.clock import ManualClock
 from mqlite.engine import queues, retention, schedules, topics, tracking
 from mqlite.engine.steps import Operation
-from mqlite.model import QueueConfig, ScheduleConfig
+from mqlite.model import QueueConfig
+from mqlite.schedules import ScheduleConfig
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from mqlite.cli.connect import Session
 from mqlite.cli.messages import content_options, read_body, read_fields
 from mqlite.cli.output import named, shown
 from mqlite.cli.times import moment
-from mqlite.model import (
+from mqlite.schedules import (
     DEFAULT_NEXT_RUNS,
     MAX_NEXT_RUNS,
     MAX_RUNS,

@@ -38,18 +38,7 @@ from mqlite.engine.content import Room
 from mqlite.engine.schedules import Which
 from mqlite.engine.steps import Operation, Plan, Work
 from mqlite.errors import InvalidArgument
-from mqlite.model import (
-    DEFAULT_NEXT_RUNS,
-    DEFAULT_PEEK,
-    DEFAULT_RUNS,
-    MAX_NEXT_RUNS,
-    MAX_PEEK,
-    MAX_RUNS,
-    STATES,
-    FilterTest,
-    Lease,
-    PeekedMessages,
-)
+from mqlite.model import DEFAULT_PEEK, MAX_PEEK, STATES, FilterTest, Lease, PeekedMessages
 from mqlite.requests import (
     checks,
     deadletters,
@@ -67,6 +56,7 @@ from mqlite.requests import (
     upkeep,
 )
 from mqlite.requests.asking import Request
+from mqlite.schedules import DEFAULT_NEXT_RUNS, DEFAULT_RUNS, MAX_NEXT_RUNS, MAX_RUNS
 from mqlite.stores.names import Names
 
 if TYPE_CHECKING:

@@ -38,7 +38,8 @@ from mqlite.errors import (
     NoSubscription,
     NotFound,
 )
-from mqlite.model import OutMessage, Publication, RunStatus, Schedule, ScheduleRun
+from mqlite.model import OutMessage, Publication
+from mqlite.schedules import RunStatus, Schedule, ScheduleRun
 
 CHUNK: Final = 1000
 PUNCTUAL_MS: Final = 60_000

@@ -16,14 +16,8 @@ from mqlite.engine.identity import number_of, uuid_of
 from mqlite.engine.names import check_choice, check_present, no_queue
 from mqlite.engine.steps import NOW, RUN_DUE, Due, Resolve, Row, Statement, Steps, operation
 from mqlite.errors import InvalidArgument, NameConflict, NotFound, VersionConflict
-from mqlite.model import (
-    MAX_NAME_BYTES,
-    MisfirePolicy,
-    OutMessage,
-    OverlapPolicy,
-    Schedule,
-    ScheduleConfig,
-)
+from mqlite.model import MAX_NAME_BYTES, OutMessage
+from mqlite.schedules import MisfirePolicy, OverlapPolicy, Schedule, ScheduleConfig
 
 _CONFIG: Final = """
     name, cron, timezone, message, misfire_policy, misfire_grace_ms, overlap_policy, next_run_at,

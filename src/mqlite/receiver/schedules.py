@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from mqlite.errors import NameConflict, VersionConflict
-from mqlite.model import Schedule, ScheduleConfig
 from mqlite.requests.asking import Asking
 from mqlite.requests.queues import ListQueues, create_queue
 from mqlite.requests.schedules import CreateSchedule, ListSchedules, UpdateSchedule
+from mqlite.schedules import Schedule, ScheduleConfig
 
 PREFIX: Final = "cron."
 """So begin the names of queues that belong to such functions."""

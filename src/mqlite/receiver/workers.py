@@ -23,7 +23,7 @@ from mqlite.decoders import decoder
 from mqlite.durations import Duration, When
 from mqlite.errors import InvalidArgument
 from mqlite.jobs import Job, OutJob
-from mqlite.model import MessageFields, ScheduleSettings
+from mqlite.model import MessageFields
 from mqlite.receiver.options import ReceiverOptions, RunOptions, read_options
 from mqlite.receiver.outcomes import H, Handler
 from mqlite.receiver.payloads import annotated_payload, is_async, preparing_for, taking_message
@@ -34,6 +34,7 @@ from mqlite.receiver.stopping import Begin, run_together, run_together_async
 from mqlite.requests import asking, jobs, sending
 from mqlite.requests.jobs import JobOptions, JobRef
 from mqlite.requests.schedules import CreateSchedule, schedule_config
+from mqlite.schedules import ScheduleSettings
 
 if TYPE_CHECKING:
     from mqlite.queue import MQ, AsyncMQ, AsyncSending, Sending

@@ -9,20 +9,19 @@ import msgspec
 
 from mqlite.durations import from_epoch_ms, to_ms
 from mqlite.integers import MAX_INT64
-from mqlite.model import (
+from mqlite.model import Int64, SendFields
+from mqlite.requests import checks
+from mqlite.requests.asking import Asking, Request
+from mqlite.schedules import (
     DEFAULT_NEXT_RUNS,
     DEFAULT_RUNS,
     MAX_NEXT_RUNS,
     MAX_RUNS,
-    Int64,
     Schedule,
     ScheduleConfig,
     ScheduleRun,
     ScheduleSettings,
-    SendFields,
 )
-from mqlite.requests import checks
-from mqlite.requests.asking import Asking, Request
 
 T = TypeVar("T")
 

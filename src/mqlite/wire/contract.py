@@ -19,8 +19,6 @@ from mqlite.model import (
     Published,
     QueueOverview,
     QueueStats,
-    Schedule,
-    ScheduleRun,
     SettleResult,
     SubscriptionInfo,
     TopicInfo,
@@ -41,6 +39,7 @@ from mqlite.requests import (
     upkeep,
 )
 from mqlite.requests.asking import Request
+from mqlite.schedules import Schedule, ScheduleRun
 from mqlite.wire import answers
 from mqlite.wire.answers import holding
 

@@ -1,0 +1,86 @@
+"""The nouns of schedules: what is sent at the times of a cron expression, and what came of each
+time. Units are those of `mqlite.model`."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Final, Literal
+
+import msgspec
+
+from mqlite.durations import Duration, from_epoch_ms
+from mqlite.model import Body, Int64, OutMessage, SendFields
+
+MAX_RUNS: Final = 1000
+DEFAULT_RUNS: Final = 100
+MAX_NEXT_RUNS: Final = 100
+DEFAULT_NEXT_RUNS: Final = 5
+
+MisfirePolicy = Literal["fire_once", "skip", "within"]
+OverlapPolicy = Literal["skip", "allow", "queue"]
+RunStatus = Literal["queued", "running", "completed", "skipped", "failed"]
+
+
+class ScheduleConfig(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """What a schedule sends, and when.
+
+    `cron` has five fields and is read in the time zone. `misfire_policy` says what becomes of
+    times that have passed without a run: one run for all of them (`fire_once`), none (`skip`), or
+    one if the latest has passed `within` the grace time. `overlap_policy` says what happens while
+    the message of the run before is not finished: the run is left out (`skip`), takes place all the
+    same (`allow`), or waits (`queue`).
+    """
+
+    name: str = ""
+    cron: str = ""
+    timezone: str = "UTC"
+    message: OutMessage = msgspec.field(default_factory=OutMessage)
+    misfire_policy: str = "fire_once"
+    misfire_grace_ms: Int64 = 0
+    overlap_policy: str = "skip"
+
+
+class ScheduleSettings(SendFields, total=False):
+    """What `create_schedule` takes beside name, queue and `cron`; see `ScheduleConfig`."""
+
+    body: Body
+    timezone: str
+    misfire_policy: MisfirePolicy
+    misfire_grace: Duration
+    overlap_policy: OverlapPolicy
+
+
+class Schedule(ScheduleConfig, kw_only=True, omit_defaults=True, forbid_unknown_fields=False):
+    """A schedule of a queue or topic. Its `id` is a UUID; `version` rises with every change, but
+    not with runs. `next_run_at_ms` is 0 where no time is to come."""
+
+    id: str
+    queue: str
+    version: int
+    paused: bool = False
+    next_run_at_ms: int = 0
+    created_at_ms: int = 0
+    updated_at_ms: int = 0
+
+    @property
+    def next_run_at(self) -> datetime | None:
+        return from_epoch_ms(self.next_run_at_ms) if self.next_run_at_ms else None
+
+
+class ScheduleRun(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
+    """What came of one time of a schedule. It is `completed` once nobody works on its message any
+    more, or will: also when that was canceled or dead-lettered. `error` says why a run was skipped
+    or has failed."""
+
+    id: str
+    schedule_id: str
+    scheduled_for_ms: int
+    status: RunStatus
+    message_id: str = ""
+    started_at_ms: int = 0
+    finished_at_ms: int = 0
+    error: str = ""
+
+    @property
+    def scheduled_for(self) -> datetime:
+        return from_epoch_ms(self.scheduled_for_ms)
