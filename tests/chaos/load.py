@@ -33,7 +33,6 @@ _SUBSCRIBER: Final = "/v1/topics/events/subscribers/rest"
 
 def prepare(mq: mqlite.MQ) -> None:
     settings: dict[str, Any] = {
-        "lock_duration": "10s",
         "retry_initial_delay": "200ms",
         "dlq_max_age": RETAINED,
     }

@@ -31,6 +31,8 @@ from .load import QUEUES, TOKEN, prepare
 
 Sample = dict[str, float]
 
+DRAIN_S: Final = 180
+"""Enough for a lease to run out several times."""
 SAMPLES: Final = 60
 RESTARTS: Final = {
     2: Signals.SIGTERM,
@@ -164,7 +166,7 @@ class Soak:
     def finish(self) -> list[str]:
         """Let the senders end and the receivers catch up; answers what is wrong then."""
         (self._folder / "enough").touch()
-        for _ in range(int(PATIENCE_S)):
+        for _ in range(DRAIN_S):
             time.sleep(1)
             left = sum(stats.total - stats.dead_lettered for stats in map(self._mq.stats, QUEUES))
             if not left:
