@@ -206,7 +206,7 @@ class _Held:
         """Let go of everything."""
         try:
             if self.place is not None:
-                self._receiving.store.waiters.leave(self.place)
+                self._receiving.store.waiters.leave(self.place, failed=True)
             if self.claimed is not None:
                 self.give_back(self.claimed)
         finally:

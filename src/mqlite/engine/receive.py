@@ -180,6 +180,7 @@ def claim(
     if attempt_id and (yield from attempts.replay(queue, claimed, mode, now)):
         if room is not None:
             room(sum(len(message.body) for message in claimed))
+        yield Ready(queue.id, 1)  # it may have been woken for a message, which it leaves
         return claimed
     if queue.held_back:
         return claimed

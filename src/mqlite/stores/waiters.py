@@ -100,13 +100,15 @@ class Waiters:
             if place.woken and not self.closed:
                 self._remove(place)
                 self._insert(place)
-                place.woken = False
+                place.woken, place.was_woken = False, True
 
-    def leave(self, place: _Place) -> None:
-        """A wake-up that was not used is passed on. Nothing where it has left."""
+    def leave(self, place: _Place, *, failed: bool = False) -> None:
+        """A wake-up that was not used is passed on. So is the last one of a receiver that has
+        `failed` or was cancelled: its claim may not have run. Nothing where it has left."""
         with self._lock:
             self._remove(place)
-            unused, place.woken = place.woken, False
+            unused = place.woken or (failed and place.was_woken)
+            place.woken = place.was_woken = False
         if unused:
             self.ready(place.queue_id, 1)
 
@@ -157,7 +159,7 @@ class _Place:
     def __init__(self, waiters: Waiters, clock: Clock, queue_id: int) -> None:
         self.queue_id = queue_id
         self.ticket = 0
-        self.woken = False
+        self.woken = self.was_woken = False
         self._waiters = waiters
         self._clock = clock
 
@@ -170,7 +172,7 @@ class _Place:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self._waiters.leave(self)
+        self._waiters.leave(self, failed=kind is not None)
 
     def _resume(self) -> None:
         """What comes next is a claim: what becomes ready during it must count as new."""
