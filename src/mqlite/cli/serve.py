@@ -108,7 +108,9 @@ def _take_over(mq: Embedded) -> None:
             told, held = owner.pid, f"{mq.opened.location} is open in {owner}"
             if owner.program == "mqlite serve":
                 raise CommandError(f"{held}; a file has one broker")
-            streams.note(f"{held}; waiting until it is free. Stop the programs that use it for a moment")
+            streams.note(
+                f"{held}; waiting until it is free. Stop the programs that use it for a moment"
+            )
         time.sleep(_LOOK_S)
 
 
