@@ -321,6 +321,8 @@ def test_subclasses_of_text_and_numbers_count_as_these(mq: MQ) -> None:
         pass
 
     class Real(float):
+        real = property(lambda self: self)
+
         def __repr__(self) -> str:
             return "Real()"
 

@@ -253,7 +253,7 @@ def _encodable(value: Any) -> Any:
     if isinstance(value, str):
         return str.__str__(value)  # `str()` of Django's SafeString is itself
     if isinstance(value, int | float):
-        return value.real
+        return int(value) if isinstance(value, int) else float(value)
     if hasattr(value, "__pydantic_serializer__"):
         return msgspec.Raw(value.model_dump_json(by_alias=True).encode())
     raise TypeError(f"{type(value).__name__} is no type that JSON can be made of")
