@@ -389,7 +389,13 @@ def test_a_connection_that_has_the_broker_to_itself_gets_the_same_answers(queues
     assert queues.ok("Stats", queue="q")["active"] == 4
 
 
-def test_a_long_pipeline_of_what_is_answered_at_once(api: Api) -> None:
-    refused = whole(GOOD, token="wrong")
+@pytest.mark.parametrize(
+    ("refused", "status"),
+    [(whole(GOOD, token="wrong"), b"401"), (whole(b"{"), b"400")],
+    ids=["token", "body"],
+)
+def test_a_long_pipeline_of_what_is_refused_at_once(
+    api: Api, refused: bytes, status: bytes
+) -> None:
     answers = exchange(api.url, refused * 500 + whole(GOOD, CLOSE))
-    assert re.findall(rb"HTTP/1.1 (\d+)", answers) == [b"401"] * 500 + [b"200"]
+    assert re.findall(rb"HTTP/1.1 (\d+)", answers) == [status] * 500 + [b"200"]

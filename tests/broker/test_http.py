@@ -84,12 +84,6 @@ def test_pipelined_requests_are_answered_in_order(api: Api) -> None:
     assert subjects == [str(number) for number in range(50)]
 
 
-def test_a_long_pipeline_of_requests_that_are_refused_at_once(api: Api) -> None:
-    answer = exchange(api.url, post_bytes("Send", b"{") * 300 + LAST_STATS)
-    assert answer.count(b"HTTP/1.1 400") == 300
-    assert answer.count(b"HTTP/1.1 200") == 1
-
-
 def test_pipelined_requests_are_read_no_faster_than_they_are_answered(api: Api) -> None:
     """Parsed, a request takes sixty times its size, and to send one takes no token."""
 

@@ -276,18 +276,12 @@ class HttpConnection(Bounded):
         self.flow.resume_reading()
         if self.pipeline:
             self._take_up(self.pipeline.pop()[0])
-            # Not from here: it may be answered at once, and the next one, until the stack is full.
-            self.loop.call_soon(self._go_on_with_pipeline)
+            self._start()
+            if self.flow.unparsed and len(self.pipeline) < _PIPELINE:
+                self.data_received(self.flow.release())
         elif not self.due:  # else the next request is being read already
             self.due = self.loop.time() + self.timeouts.idle
         self.finish_refusal()
-
-    def _go_on_with_pipeline(self) -> None:
-        if self.transport.is_closing():
-            return
-        if self.flow.unparsed and len(self.pipeline) < _PIPELINE:
-            self.data_received(self.flow.release())
-        self._start()
 
     def _whole_body(self) -> bytes | None:
         """`Whole` for the running request: spares it the wait for an event that is set."""
