@@ -11,7 +11,7 @@ from typing import Any
 
 def in_line(store: Any) -> int:
     """Callers who wait for their turn to write to the file."""
-    return len(store._backlog)
+    return len(store._backlog.waiting)
 
 
 def held_up(store: Any) -> bool:

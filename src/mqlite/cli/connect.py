@@ -15,7 +15,7 @@ from mqlite.durations import parse_duration
 from mqlite.endpoint import holds_token, same_endpoint, without_credentials
 from mqlite.errors import Unavailable
 from mqlite.model import MAX_MESSAGE_BYTES
-from mqlite.queue import MQ, AsyncMQ
+from mqlite.queue import MQ
 from mqlite.requests.checks import bearer_token
 
 if TYPE_CHECKING:
@@ -122,7 +122,7 @@ def embedded(**options: Unpack[OpenOptions]) -> Iterator[Embedded]:
             raise CommandError(f"{mq.opened.location}: {error}") from None
 
 
-def tell_owner(mq: MQ | AsyncMQ) -> None:
+def tell_owner(mq: MQ) -> None:
     """Say who owns the file, where that is another process."""
     opened = getattr(mq, "opened", None)
     if opened is not None and opened.owner is not None:

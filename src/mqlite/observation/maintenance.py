@@ -84,7 +84,8 @@ class _Task:
 
 
 class MaintenanceMeter:
-    """Counts passes. One pass runs at a time; any thread reads."""
+    """Counts passes. They run on one thread at a time, perhaps one within another, whose duration
+    then includes it; any thread reads."""
 
     def __init__(self, now: Callable[[], int], log: FailureLog) -> None:
         self._now = now

@@ -55,8 +55,8 @@ def publish(
     (or the `retain_completed` of the queues), it is a `duplicate`, and nobody gets it twice. `at`
     or a `delay` schedule it. Without `wait` it returns as soon as there is room for the message in memory, from
     where it is written within 50 ms or so: a crash can lose it, `close()` or a normal exit cannot.
-    Raises NotFound,
-    NoSubscription, MessageTooLarge, DedupConflict where the key is that of another message."""
+    Raises NotFound, NoSubscription, MessageTooLarge, DedupConflict where the key is that of another
+    message."""
     message = publication(body, idempotency_key=idempotency_key, at=at, delay=delay, **fields)
     [published] = yield Publish(topic=topic, messages=[message], wait=checks.flag(wait, "wait"))
     answer: Published = published

@@ -368,9 +368,6 @@ class Backlog:
         """Taken, but for the moment in which it wakes the idle writer."""
         self._bell.acquire()
 
-    def __len__(self) -> int:
-        return len(self._tickets)
-
     def join(self, ticket: Ticket) -> None:
         """Raises Closed, and Unavailable where the backlog is full."""
         with self._lock:

@@ -386,7 +386,7 @@ class Committer:
 
 
 def _wanted(backlog: Backlog) -> None:
-    if not len(backlog):
+    if not backlog.waiting:
         raise _Unwanted
 
 
