@@ -302,13 +302,13 @@ def _encode(value: Any) -> dict[str, Any]:
     if value is None:
         return {"type": "null"}
     if isinstance(value, str):
-        return {"type": "text", "value": value}
+        return {"type": "text", "value": str.__str__(value)}  # msgspec encodes no subclass
     if isinstance(value, int):
         return {"type": "integer", "value": str(int(value))}
     if isinstance(value, bytes | bytearray | memoryview):
         return {"type": "blob", "base64": b64encode(value).decode().rstrip("=")}
     if isinstance(value, float):
-        return {"type": "float", "value": value}
+        return {"type": "float", "value": float(value)}
     raise InvalidArgument(f"a value of type {type(value).__name__} cannot be stored")
 
 
