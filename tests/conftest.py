@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import sys
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,27 @@ _ON_LIBSQL = 3
 def pytest_configure() -> None:
     """A shell ignores Ctrl-C for what it runs in the background, and children inherit that."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_sessionstart() -> None:
+    """Tests of deeply nested input fill the stack. If the garbage collector runs just then, the
+    finalizers of unrelated objects find no room, for which pytest would fail the test."""
+    report = sys.unraisablehook
+
+    def report_unless_stack_is_full(unraisable: sys.UnraisableHookArgs) -> None:
+        if unraisable.exc_type is RecursionError:
+            try:
+                _descend(50)
+            except RecursionError:
+                return
+        report(unraisable)
+
+    sys.unraisablehook = report_unless_stack_is_full
+
+
+def _descend(frames: int) -> None:
+    if frames:
+        _descend(frames - 1)
 
 
 @pytest.hookimpl(tryfirst=True)
