@@ -30,6 +30,7 @@ from mqlite.stores.holding import Holdable, held_here, refuse_inside
 from mqlite.stores.line import Line
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.names import Names
+from mqlite.stores.shielding import ServerTransaction, ShieldedTransaction
 from mqlite.stores.store import (
     WAIT_S,
     Contended,
@@ -42,7 +43,7 @@ from mqlite.stores.tickets import AsyncTicket, LoopsTasks, SyncTicket, Ticket, W
 from mqlite.stores.waiters import Waiters
 
 T = TypeVar("T")
-TransactionT = TypeVar("TransactionT", bound=HeldTransaction)
+TransactionT = TypeVar("TransactionT", bound=ServerTransaction)
 
 CLOSE_S: Final = 30.0
 
@@ -91,7 +92,7 @@ class RemoteStore(ABC, Generic[TransactionT]):
         self._closed = False
         self._tasks = LoopsTasks(lambda ticket: self._line_of(ticket).drop(ticket), too_late)
         self.transactions: WeakSet[Holdable] = WeakSet()
-        """The open ones. Weak, since an interrupt may keep one from ever reaching its caller."""
+        """Those that may be open. Weak, since an interrupt may keep one from ever reaching its caller."""
         self._maintenance = self._maintained_by(())
 
     def _line_of(self, ticket: Ticket) -> Line:
@@ -164,8 +165,13 @@ class RemoteStore(ABC, Generic[TransactionT]):
         with suppress(Closed):
             self._line_of(ticket).follow_up(ticket)
 
-    def begin(self) -> TransactionT:
+    def begin(self) -> HeldTransaction:
         self.admit()
+        if threading.current_thread() is threading.main_thread():  # where signal handlers run
+            shielded = ShieldedTransaction()
+            self.transactions.add(shielded)
+            shielded.begin(self._begin)
+            return shielded
         transaction = self._begin()
         transaction.belongs_to_context()
         return transaction

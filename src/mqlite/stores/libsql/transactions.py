@@ -49,7 +49,7 @@ class LibsqlCursor:
 
 
 class LibsqlTransaction:
-    """A `HeldTransaction`. Nobody else writes meanwhile; the server ends one that is idle."""
+    """A `ServerTransaction`. Nobody else writes meanwhile; the server ends one that is idle."""
 
     def __init__(self, store: LibsqlStore, runner: LibsqlRunner, turn: TransactionTurn) -> None:
         self._store = store
@@ -64,6 +64,9 @@ class LibsqlTransaction:
     def open(self) -> bool:
         """Whether it has neither been committed nor rolled back."""
         return self._turn.held
+
+    def cancel(self) -> None:
+        """The protocol has no way to; the statement runs to its end."""
 
     def belongs_to_context(self) -> None:
         hold(self)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterable
 from contextlib import suppress
 from time import perf_counter
@@ -18,7 +19,7 @@ from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.failures import committing, overtaken, reraise
 from mqlite.stores.postgres.runner import PostgresRunner
 from mqlite.stores.savepoints import Savepoints
-from mqlite.stores.store import Parameters
+from mqlite.stores.store import WAIT_S, Parameters
 
 if TYPE_CHECKING:
     from mqlite.stores.postgres.store import PostgresStore
@@ -27,7 +28,7 @@ T = TypeVar("T")
 
 
 class PostgresTransaction:
-    """A `HeldTransaction`. Others go on working; what it has locked they wait for."""
+    """A `ServerTransaction`. Others go on working; what it has locked they wait for."""
 
     def __init__(
         self, store: PostgresStore, connection: Connection, runner: PostgresRunner
@@ -38,14 +39,22 @@ class PostgresTransaction:
         self._runner = runner
         self._savepoints = Savepoints()
         self._asked = perf_counter()
+        self._canceling = threading.Lock()
+        """Keeps a cancellation from reaching the connection's next user."""
         runner.begin()
         runner.open()
 
     def give_back(self) -> None:
         if self.open:
-            self.open = False
+            with self._canceling:
+                self.open = False
             self._store.transactions.discard(self)
             self._store.pool_of_work.putconn(self._connection)
+
+    def cancel(self) -> None:
+        with self._canceling, suppress(psycopg.Error):
+            if self.open:
+                self._connection.cancel_safe(timeout=WAIT_S)
 
     def belongs_to_context(self) -> None:
         hold(self)

@@ -175,7 +175,8 @@ class TransactionBeside(HeldSqlite):
         self._ended = False
 
     def __del__(self) -> None:
-        if forks.pid == self._own.process:
+        # An interrupt may have cut `__init__` short.
+        if hasattr(self, "_leave") and forks.pid == self._own.process:
             self.give_back()
             self._free()
             self._leave(self._own)
