@@ -35,6 +35,8 @@ class BrokerConfig(Config):
 
     broker: Broker
     timeouts: Timeouts
+    parting = False
+    """Whether the server is about to stop, so that each answer ends its connection."""
     _defaults: list[Header] | None = None
     _default_lines = b""
 

@@ -67,7 +67,8 @@ class HttpConnection(Bounded):
             for known in self.known:
                 body = known.body_of(data)
                 if body is not None:
-                    cycle = self._take_up_directly(known, not self.config.broker.stopping)
+                    last = self.config.parting or known.broker.stopping
+                    cycle = self._take_up_directly(known, not last)
                     # Who asks twice in a row has the broker to itself, as a rule.
                     self._answer_directly(known, cycle, body, known.broker.last_caller == id(self))
                     return
@@ -227,7 +228,8 @@ class HttpConnection(Bounded):
 
     def _stays_open(self) -> bool:
         """Whether the connection is kept after the answer."""
-        if self.config.broker.stopping:  # the connection may have come too late for `shutdown`
+        # The connection may have come too late for `shutdown`.
+        if self.config.parting or self.config.broker.stopping:
             return False
         return self.parser.get_http_version() != "1.0" and self.parser.should_keep_alive()
 

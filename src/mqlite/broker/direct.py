@@ -151,8 +151,13 @@ class DirectCall:
             elif self._call.undo is None:
                 self._answer(answer)
             else:
-                # A round of the loop in which it can notice that the client has gone.
-                asyncio.get_running_loop().call_soon(self._answer, answer)
+                # A round of the loop in which it can notice that the client has gone. What is
+                # scheduled while the request is read still runs before the next read.
+                soon = asyncio.get_running_loop().call_soon
+                if self._call.alone:
+                    soon(soon, partial(self._answer, answer))
+                else:
+                    soon(self._answer, answer)
 
     def set_exception(self, error: BaseException, /) -> None:
         if isinstance(error, NoRoom):  # which a task waits for

@@ -19,6 +19,8 @@ from mqlite.broker.limits import Timeouts
 from mqlite.errors import InvalidArgument
 
 _BACKLOG: Final = 2048
+_PARTING_S: Final = 0.25
+_LOOK_S: Final = 0.01
 
 
 class BrokerServer(uvicorn.Server):
@@ -29,6 +31,8 @@ class BrokerServer(uvicorn.Server):
     asked for is a success. The log tells when it has started, begins to stop, and why, and has
     stopped.
     """
+
+    config: BrokerConfig
 
     def __init__(
         self, broker: Broker, timeouts: Timeouts, ready: Callable[[], None] | None = None
@@ -49,6 +53,8 @@ class BrokerServer(uvicorn.Server):
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         LOGGER.info("broker stopping: %s", self._reason())
+        if self._signal is not None:
+            await self._part()
         self.broker.drain()
         try:
             await super().shutdown(sockets=sockets)
@@ -59,6 +65,17 @@ class BrokerServer(uvicorn.Server):
             self._abort_all()
             self.broker.log.flush()
         LOGGER.info("broker stopped")
+
+    async def _part(self) -> None:
+        """Let busy connections end with an answer that says so. Closed between two requests, they
+        would cross the next one, and its client could not know whether that was done."""
+        for server in self.servers:
+            server.close()
+        self.config.parting = True
+        for _ in range(round(_PARTING_S / _LOOK_S)):
+            if self.force_exit or not self.server_state.connections:
+                return
+            await asyncio.sleep(_LOOK_S)
 
     def _reason(self) -> str:
         if self._signal is not None:
