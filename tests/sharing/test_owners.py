@@ -292,3 +292,21 @@ def test_what_a_dropped_handle_has_published_is_written_at_exit(tmp_path: Path) 
     subprocess.run([sys.executable, "-c", PUBLISH_AND_DROP, path], check=True, timeout=PATIENCE_S)
     with mqlite.open(path) as mq:
         assert mq.stats("s").active == 5000
+
+
+PUBLISH_LATE = """
+import atexit, sys, mqlite
+@atexit.register  # before the queue's own hook, so it runs after it
+def goodbye():
+    mq.publish("t", wait=False)
+mq = mqlite.open(sys.argv[1])
+mq.subscribe("t", "s")
+mq.publish("t", wait=False)
+"""
+
+
+def test_an_exit_hook_of_the_program_can_publish(tmp_path: Path) -> None:
+    path = tmp_path / "mq.db"
+    subprocess.run([sys.executable, "-c", PUBLISH_LATE, path], check=True, timeout=PATIENCE_S)
+    with mqlite.open(path) as mq:
+        assert mq.stats("s").active == 2

@@ -6,6 +6,7 @@ import gc
 import json
 import math
 import re
+import subprocess
 import sys
 import traceback
 import weakref
@@ -28,7 +29,7 @@ from mqlite.requests.receiving import CancelReceive
 from mqlite.stores.postgres import statements, store
 from mqlite.stores.postgres.connections import connect, parse_location
 from mqlite.stores.postgres.runner import text_of
-from patience import eventually, start
+from patience import PATIENCE_S, eventually, start
 from plans.hot import HOT, ROWID
 from plans.statements import statements as statements_of_the_engine
 
@@ -300,3 +301,22 @@ def test_a_plan_for_a_small_table_does_not_last(
         mq.send_batch("q", ["x"] * 5000)
         monkeypatch.setattr(store, "REPLAN_S", 1e-9)
         assert not claim_scans()
+
+
+EXIT_IN_A_TRANSACTION = """
+import sys, mqlite
+mq = mqlite.open(sys.argv[1])
+mq.subscribe("t", "s")
+for _ in range(3):
+    mq.publish_batch("t", [b""] * 1000, wait=False)
+left_open = mq.transaction()
+left_open.__enter__()
+"""
+
+
+def test_what_was_published_is_written_at_an_exit_inside_a_transaction() -> None:
+    url = postgres.fresh_schema()
+    command = [sys.executable, "-c", EXIT_IN_A_TRANSACTION, url]
+    subprocess.run(command, check=True, timeout=PATIENCE_S)
+    with mqlite.open(url) as mq:
+        assert mq.stats("s").active == 3000

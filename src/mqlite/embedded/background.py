@@ -11,11 +11,12 @@ from contextlib import suppress
 from itertools import groupby
 from queue import Empty, SimpleQueue
 from time import monotonic
-from typing import Final, NamedTuple
+from typing import ClassVar, Final, NamedTuple
 from weakref import WeakSet
 
 import msgspec
 
+from mqlite import forks
 from mqlite.deferred import asyncio
 from mqlite.engine import publishing
 from mqlite.engine.catalog import Topic, existing_topic, no_topic
@@ -77,8 +78,12 @@ class BackgroundPublisher:
     starts. A database that cannot be written to is tried again until the queue is closed. Safe to
     share between threads."""
 
+    exiting: ClassVar[bool] = False
+    """Whether the program ends. Nothing flushes after that, so callers must write at once."""
+
     def __init__(self, store: Store, max_message_bytes: int, most: Pending) -> None:
         self._store = store
+        self._process = forks.pid
         self._max_message_bytes = max_message_bytes
         self._most = most
         self._lock = threading.Lock()
@@ -164,9 +169,9 @@ class BackgroundPublisher:
     @staticmethod
     def finish_all() -> None:
         """The program ends: `finish` those that it has not closed."""
+        BackgroundPublisher.exiting = True
         for publisher in list(_started):
-            with suppress(MqliteError):  # closed, or the parent's of a fork
-                publisher._store.admit()
+            if publisher._process == forks.pid and not publisher._store.closing:
                 publisher.finish()
 
     def _start(self) -> None:

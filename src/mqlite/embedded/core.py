@@ -179,7 +179,7 @@ class Core:
         name = target_of(request)
         target = self.store.names.known(name) or self.store.run(catalog.look_up(name))
         routes = self.sender.routes(request, target) if isinstance(target, catalog.Topic) else None
-        if isinstance(request, Publish) and not request.wait:
+        if isinstance(request, Publish) and not (request.wait or self.background.exiting):
             return self._publish_soon(request, target, routes)
         operation = self.sender.operation(request, request.messages, routes)
         if self.store.merges and len(request.messages) == 1 and target is not None:
@@ -202,7 +202,7 @@ class Core:
         if isinstance(target, catalog.Topic):
             self.store.admit()  # the threads that filters may need are gone after a fork
         routes = await self.sender.routes_async(request, target)
-        if isinstance(request, Publish) and not request.wait:
+        if isinstance(request, Publish) and not (request.wait or self.background.exiting):
             return self._publish_soon(request, target, routes)
         if len(request.messages) == 1 and target is not None:
             return SequenceNumbers(await self.gathering.send(request, routes))
