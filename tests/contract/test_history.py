@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+import mqlite
 from contract.looks import MINUTE, SECOND, one
 from contract.ways import World
 from mqlite.embedded import past
@@ -72,3 +73,19 @@ def test_the_past_has_an_end(world: World, monkeypatch: pytest.MonkeyPatch) -> N
     mq.delete_queue("a")
     world.clock.advance(MINUTE)
     assert [len(mq.history(name).at_ms) for name in ("", "a", "b")] == [5, 0, 1]
+
+
+def test_samples_stay_in_order_when_the_clock_is_set_back() -> None:
+    class Wrong(mqlite.ManualClock):
+        ahead = 0
+
+        def now(self) -> int:
+            return super().now() + self.ahead
+
+    clock = Wrong()
+    began = clock.now()
+    with mqlite.open(":memory:", clock=clock) as mq:
+        for minutes in (0, 60, 61, 1):
+            clock.ahead = minutes * MINUTE
+            found = mq.history()
+    assert (found.at_ms, found.active) == ([began, began + MINUTE], [0, 0])

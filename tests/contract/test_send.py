@@ -347,6 +347,22 @@ def test_a_delay_of_nothing_sends_now(mq: MQ) -> None:
     assert bodies(mq.receive("q", max_messages=3)) == [b"a", b"b"]
 
 
+def test_a_short_delay_is_not_refused_by_a_broker_whose_clock_is_a_little_ahead() -> None:
+    ours, theirs = mqlite.ManualClock(), mqlite.ManualClock()
+    with (
+        mqlite.open(":memory:", clock=theirs) as mq,
+        mq.serving(tokens="off") as url,
+        mqlite.connect(url, clock=ours) as client,
+    ):
+        mq.create_queue("q")
+        theirs.advance(200)
+        client.send("q", delay="100ms")
+        theirs.advance(3_600_000)
+        with pytest.raises(mqlite.InvalidArgument, match="in the future"):
+            client.send("q", delay="10m")
+        assert mq.stats("q").active == 1
+
+
 def test_a_delay_that_ends_on_the_way_to_the_queue_sends_now() -> None:
     class Hurried(mqlite.ManualClock):
         def now(self) -> int:

@@ -269,7 +269,9 @@ def test_what_a_thread_of_the_handlers_settles_is_waited_for(
     assert receiver.counts == mqlite.Counts(completed=1)
 
 
-def test_a_lease_that_a_handler_finds_lost_is_counted(mq: mqlite.Embedded) -> None:
+def test_a_lease_that_a_handler_finds_lost_is_counted(
+    mq: mqlite.Embedded, caplog: pytest.LogCaptureFixture
+) -> None:
     def handle(message: Any) -> None:
         receiver.stop()
         mq.defer(message.queue, *message.lease)  # as somebody else would
@@ -277,11 +279,13 @@ def test_a_lease_that_a_handler_finds_lost_is_counted(mq: mqlite.Embedded) -> No
             message.complete()
         assert message.lost
 
+    caplog.set_level("INFO", "mqlite.receiver")
     reports: list[BaseException] = []
     receiver = mq.receiver("q", on_error=lambda error, message: reports.append(error))
     assert receiver.run(handle)
     assert receiver.counts == mqlite.Counts(lost=1)
     assert [type(error) for error in reports] == [LockLost]
+    assert "lost message 1 of 'q' in " in caplog.text
 
 
 def test_a_log_that_fails_stops_nothing(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Mapping
 from itertools import islice
 from typing import Any, Final
@@ -50,8 +50,11 @@ class Past:
         self._writes: Writes = 0, 0.0
 
     def due(self, now: int) -> bool:
-        """Whether a minute has begun since the last sample."""
-        return not self._all.at or self._all.at[-1] // INTERVAL_MS != now // INTERVAL_MS
+        """Whether a minute has begun since the last sample, or the clock was set back by more."""
+        if not self._all.at:
+            return True
+        last = self._all.at[-1]
+        return now // INTERVAL_MS > last // INTERVAL_MS or now < last - INTERVAL_MS
 
     def add(
         self, now: int, found: Inventory | None, events: Mapping[int, Events], writes: Writes
@@ -110,9 +113,12 @@ class _Series:
                 sample[name] = sum(getattr(queue, state) for queue in queues)
             oldest = min((each.oldest_at for each in queues if each.oldest_at), default=now)
             sample["oldest_message_age_ms"] = max(now - oldest, 0)
+        earlier = bisect_left(self.at, now)  # all of them, unless the clock was set back
+        del self.at[earlier:]
         self.at.append(now)
         del self.at[: -self._kept]
         for name, column in self._columns.items():
+            del column[earlier:]
             column.append(sample[name])
             del column[: -self._kept]
 

@@ -169,8 +169,8 @@ class Run:
             took = self._clock.elapsed() - batch.began
             for claim, outcome in outcomes:
                 final = claim.outcome if claim.settled else outcome
-                how = "canceled" if claim.canceled else final.counted_as
-                self._reporter.ended(claim.message, how, took)
+                how = "lost" if claim.lost and not claim.settled else final.counted_as
+                self._reporter.ended(claim.message, "canceled" if claim.canceled else how, took)
         for each in decided:
             if not isinstance(each, Exception | asyncio.CancelledError):
                 self.fail(each)  # the handler's thread or task was told to exit

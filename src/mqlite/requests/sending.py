@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Unpack
+from typing import Any, Final, Unpack
 
 from mqlite.durations import Duration, When, to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.model import Body, Int64, OutMessage, SendFields
 from mqlite.requests import checks
 from mqlite.requests.asking import READ_CLOCK, Asking, Request
+
+_SKEW_MS: Final = 5000
+"""A broker's clock may be so far ahead without a short delay being refused."""
 
 
 class Send(Request[list[int]]):
@@ -101,7 +104,7 @@ def _timed(
     try:
         return (yield scheduled)
     except InvalidArgument:
-        if delay is None or (yield READ_CLOCK) < scheduled.scheduled_enqueue_time_ms:
+        if delay is None or (yield READ_CLOCK) + _SKEW_MS < scheduled.scheduled_enqueue_time_ms:
             raise
     # The contract knows only points in time, and refuses one that has passed on the way.
     return (yield request)
