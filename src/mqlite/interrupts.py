@@ -93,6 +93,7 @@ def _serve() -> None:
             threading.Thread(target=call, name="mqlite-call", daemon=True).start()
         except RuntimeError:
             call()  # the interpreter is on its way out, and starts no threads any more
+        del call  # or all it refers to would live until the next one
 
 
 class Elsewhere(Generic[T]):

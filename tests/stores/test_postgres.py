@@ -243,11 +243,14 @@ def test_a_connection_that_was_lost_is_forgotten(clock: ManualClock) -> None:
         transaction.rollback()
         return weakref.ref(connection)
 
+    def forgotten() -> bool:
+        gc.collect()
+        return lost() is None
+
     with mqlite.open(postgres.fresh_schema(), clock=clock) as mq:
         lost = Context().run(lose)
         mq.create_queue("q")
-        gc.collect()
-        assert lost() is None
+        eventually(forgotten)  # once the transaction's thread has ended
 
 
 def test_who_waits_for_a_job_is_woken_without_a_notification() -> None:
