@@ -609,3 +609,14 @@ def test_receivers_wake_for_a_send_whose_answer_was_lost(
         with pytest.raises(mqlite.OutcomeUnknown):
             mq.send("q", "unacknowledged")
         assert place.woken
+
+
+def test_what_falls_due_is_looked_for_after_an_answer_was_lost(
+    server: HranaServer, mq: mqlite.Embedded
+) -> None:
+    cut_commit(server)
+    with pytest.raises(mqlite.OutcomeUnknown):
+        mq.send("q", "unacknowledged", ttl="1s")
+    mq.clock.advance(2000)
+    mq.receive("q")
+    assert mq.stats("q").dead_lettered == 1

@@ -45,6 +45,11 @@ class Deadlines:
         if sooner:
             self.on_sooner()
 
+    def doubt(self, now: int) -> None:
+        """A commit may have happened whose effects were never told: every pass is to look again."""
+        for kind in self._known.copy():
+            self.note(kind, now)
+
     @contextmanager
     def looking(self, kind: str) -> Iterator[None]:
         """A pass that looks for the earliest work of `kind` and notes it."""

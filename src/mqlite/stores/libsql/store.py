@@ -129,7 +129,9 @@ class LibsqlStore(RemoteStore[LibsqlTransaction]):
             if alone and self.names.version != version:
                 self.names.clear()
             runner.abort()
-            if isinstance(error, OutcomeUnknown) and operation.size:  # messages may have arrived
+            if isinstance(error, OutcomeUnknown) and (operation.size or operation.settles):
+                # Messages may have arrived or come back, for now or for later.
+                self._deadlines.doubt(self.clock.now())
                 self.waiters.wake()
             if too_much(error) and runner.claimed > 1:  # only bodies are measured beforehand
                 return self._run_once(operation, deadline, alone=alone, most=runner.claimed // 2)
