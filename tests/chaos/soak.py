@@ -17,7 +17,7 @@ from collections import Counter, defaultdict
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from signal import Signals
-from statistics import median
+from statistics import fmean
 from time import monotonic
 from typing import Final
 
@@ -185,7 +185,7 @@ class Soak:
 
 
 def level(samples: list[Sample], name: str) -> float:
-    return median([sample[name] for sample in samples if name in sample] or [0])
+    return fmean([sample[name] for sample in samples if name in sample] or [0])
 
 
 def growth(samples: list[Sample]) -> list[str]:
