@@ -6,6 +6,7 @@ import gc
 import logging
 import random
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
@@ -98,6 +99,30 @@ def test_a_message_that_is_there_wakes_who_waits(path: Path) -> None:
                 if enqueued(mq, "q") == sent:
                     mq.send("q", b"instead")
             assert len(poll.result(10)) == 1
+
+
+@pytest.mark.parametrize("again", range(2, 12, 2))
+def test_a_claim_that_waited_for_its_turn_is_undone_interrupted_twice(
+    scene: Scene, again: int
+) -> None:
+    def hold_the_turn(held: threading.Event, interrupts: Interrupts) -> None:
+        with scene.own.transaction():
+            held.set()
+            eventually(lambda: interrupts.raised or insight.in_line(scene.own.core.store))
+
+    point = 0
+    interrupted = True
+    while interrupted:
+        point += 1
+        scene.prepare()
+        held, interrupts = threading.Event(), Interrupts(point, again)
+        holder = start(hold_the_turn, held, interrupts)
+        held.wait()
+        with suppress(Interrupt):
+            scene.answer = interrupts.run(lambda: scene.own.receive("q"))
+        holder.result()
+        scene.check()
+        interrupted = interrupts.raised
 
 
 def test_open_leaves_the_file_to_the_next(path: Path) -> None:

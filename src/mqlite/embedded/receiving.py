@@ -182,13 +182,14 @@ class _Held:
     and its place among those who wait. (It does not know the operation, which knows of it: the
     messages are to be freed with the last who refers to them.)"""
 
-    __slots__ = ("_receiving", "_undoing", "claimed", "place", "undone")
+    __slots__ = ("_receiving", "_thread", "_undoing", "claimed", "place", "undone")
 
     def __init__(self, receiving: Receiving) -> None:
         self.claimed: ClaimedMessages | None = None
         self.place: Place | None = None
         self.undone = threading.Lock()
         self.undone.acquire()
+        self._thread = threading.get_ident()
         self._undoing = [receiving.give_back]
         self._receiving = receiving
 
@@ -198,7 +199,8 @@ class _Held:
 
     def give_back(self, claimed: ClaimedMessages) -> None:
         """Nobody takes these messages. Once: who is interrupted may say so twice."""
-        if claimed:
+        # The receiver's own thread leaves it to `undo`: it may be interrupted again after the pop.
+        if claimed and threading.get_ident() != self._thread:
             with suppress(IndexError):
                 self._undoing.pop()(claimed)
 
