@@ -136,7 +136,7 @@ def serving(
             if not failure:
                 yield url
         finally:
-            server.should_exit = True
+            server.stop()
             thread.join()
         if failure:
             raise failure[0]

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+import itertools
 import signal
 import socket
 from collections.abc import Callable
+from contextlib import suppress
 from types import FrameType
 from typing import Final
 
@@ -21,10 +23,13 @@ from mqlite.errors import InvalidArgument
 _BACKLOG: Final = 2048
 _PARTING_S: Final = 0.25
 _LOOK_S: Final = 0.01
+_TICK_S: Final = 0.1
+_ACCEPT_ITERATIONS: Final = 4
+"""Event loop iterations within which an accepted connection is registered, or a closed one gone."""
 
 
 class BrokerServer(uvicorn.Server):
-    """Serves a broker until a signal arrives, the queue closes, or `should_exit` is set.
+    """Serves a broker until a signal arrives, the queue closes, or `stop` is called.
 
     Then it accepts nothing new, ends the long polls, and finishes what was admitted. A
     second signal ends it at once. A signal is not raised again afterwards: a stop that was
@@ -42,7 +47,25 @@ class BrokerServer(uvicorn.Server):
         self._ready = ready
         self._sweeper: asyncio.Task[None] | None = None
         self._signal: signal.Signals | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._stop = asyncio.Event()
         super().__init__(_config(broker, timeouts))
+
+    def stop(self) -> None:
+        """Begin the shutdown now, without waiting for the next tick. Safe from any thread."""
+        self.should_exit = True
+        if self._loop is not None:
+            with suppress(RuntimeError):  # the loop has closed already
+                self._loop.call_soon_threadsafe(self._stop.set)
+
+    async def main_loop(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        for tick in itertools.count():
+            if await self.on_tick(tick):
+                return
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_TICK_S):
+                    await self._stop.wait()
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets=sockets)
@@ -57,7 +80,10 @@ class BrokerServer(uvicorn.Server):
             await self._part()
         self.broker.drain()
         try:
-            await super().shutdown(sockets=sockets)
+            await self._close_idle()
+            # uvicorn's shutdown always pauses for 100 ms, so skip it when nothing is left.
+            if self.server_state.connections or self.server_state.tasks:
+                await super().shutdown(sockets=sockets)
         finally:
             if self._sweeper is not None:
                 self._sweeper.cancel()
@@ -65,6 +91,15 @@ class BrokerServer(uvicorn.Server):
             self._abort_all()
             self.broker.log.flush()
         LOGGER.info("broker stopped")
+
+    async def _close_idle(self) -> None:
+        """Stop listening, and close the connections that have no request in progress."""
+        for server in self.servers:
+            server.close()
+        for connection in list(self.server_state.connections):
+            connection.shutdown()
+        for _ in range(_ACCEPT_ITERATIONS):
+            await asyncio.sleep(0)
 
     async def _part(self) -> None:
         """Let busy connections end with an answer that says so. Closed between two requests, they
