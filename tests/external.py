@@ -1,5 +1,5 @@
-"""Programs of others that some tests run. One that is missing skips its tests, saying how to
-get it; where nothing may be skipped (CI=true) it fails them."""
+"""External programs that slow tests run. A missing one skips its tests and says how to get it;
+with CI=true it fails them."""
 
 from __future__ import annotations
 
@@ -7,30 +7,42 @@ import os
 import shutil
 import socket
 from pathlib import Path
+from typing import NoReturn
 
 import pytest
 
 CACHE = Path(__file__).parent.parent / ".cache"
 
+fast_test_running = False
+"""Set by `tiers` while a test of `make test` runs."""
+
 
 def program(name: str) -> str:
     """The path of a program."""
-    found = shutil.which(name) or shutil.which(name, path=_folders())
-    if found is None:
-        missing = f"{name} is not here; get it with: sh tools/get_programs.sh"
-        if os.environ.get("CI") == "true":
-            pytest.fail(missing)
-        pytest.skip(missing)
-    return found
+    require_slow(name)
+    return shutil.which(name) or shutil.which(name, path=_folders()) or missing(name)
+
+
+def require_slow(name: str) -> None:
+    """Fail a test of `make test` that uses a program, even on a machine that has it."""
+    if fast_test_running:
+        pytest.fail(f"`make test` must not need {name}: mark this test with pytest.mark.slow")
+
+
+def missing(name: str) -> NoReturn:
+    reason = f"{name} is not here; get it with: sh tools/get_programs.sh"
+    if os.environ.get("CI") == "true":
+        pytest.fail(reason)
+    pytest.skip(reason)
 
 
 def _folders() -> str:
     return os.pathsep.join(map(str, CACHE.glob("*/usr/*bin")))
 
 
-def libraries() -> dict[str, str]:
+def libraries(cache: Path = CACHE) -> dict[str, str]:
     """The environment in which these programs find what came with them."""
-    folders = [*CACHE.glob("*/usr/lib/*/"), *CACHE.glob("*/usr/lib/*/pulseaudio/")]
+    folders = [*cache.glob("*/usr/lib/*/"), *cache.glob("*/usr/lib/*/pulseaudio/")]
     paths = [os.environ.get("LD_LIBRARY_PATH", ""), *map(str, folders)]
     return os.environ | {"LD_LIBRARY_PATH": os.pathsep.join(filter(None, paths))}
 

@@ -23,6 +23,7 @@ from pathlib import Path
 from socketserver import StreamRequestHandler, ThreadingTCPServer
 from typing import Any, Protocol
 
+import scratch
 from external import free_port, program
 from mqlite.engine.steps import Row
 from mqlite.stores.libsql.hrana import Query, Server, Stream
@@ -238,6 +239,7 @@ class Turso:
         self.process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         )
+        scratch.kill_at_exit(self.process)
         eventually(self._listens)
 
     def _listens(self) -> bool:

@@ -13,6 +13,7 @@ from tempfile import TemporaryDirectory
 import psycopg
 
 import postgres
+import scratch
 from external import libraries, program
 from patience import eventually
 
@@ -50,6 +51,7 @@ def pooler() -> Iterator[str]:
         process = subprocess.Popen(
             [program("pgbouncer"), "-q", *user, str(settings)], env=libraries()
         )
+        scratch.kill_at_exit(process)
         url = f"postgresql://postgres@127.0.0.1:{port}/postgres?"
         try:
             eventually(lambda: _answers(url))

@@ -17,6 +17,7 @@ import time
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 import psutil
 
@@ -42,7 +43,20 @@ def folder() -> Path:
     return Path(made)
 
 
+def kill_at_exit(server: subprocess.Popen[Any]) -> None:
+    """Have a server killed if it still runs when this process ends."""
+    with (folder() / "servers").open("a") as file:
+        print(server.pid, psutil.Process(server.pid).create_time(), file=file)
+
+
 def _clean_up(made: Path) -> None:
+    servers = made / "servers"
+    for line in servers.read_text().splitlines() if servers.exists() else ():
+        pid, created = line.split()
+        with suppress(psutil.Error):
+            server = psutil.Process(int(pid))
+            if server.create_time() == float(created):  # else the id has been reused
+                server.kill()
     for pid_file in made.glob("*/postmaster.pid"):
         with suppress(OSError, psutil.NoSuchProcess):
             server = psutil.Process(int(pid_file.read_text().split()[0]))

@@ -11,21 +11,31 @@ has() {
     command -v "$1" > /dev/null || ls .cache/*/usr/*bin/"$1" > /dev/null 2>&1
 }
 
+has_postgresql() { # where tests/cluster.py looks
+    has initdb || ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || [ -d .cache/postgresql ]
+}
+
 # With package lists of its own: the system's may be missing or old, and only root can renew them.
-own_apt() {
-    apt-get -qq -o Dir::State::Lists="$scratch/lists" -o Dir::Cache="$scratch" \
+own_apt() { # get or cache, and its arguments
+    tool=apt-$1
+    shift
+    "$tool" -qq -o Dir::State::Lists="$scratch/lists" -o Dir::Cache="$scratch" \
         -o APT::Sandbox::User="$(id -un)" "$@"
 }
 
-from_debian() { # PACKAGE, with the libraries that this machine lacks
+update_lists() {
     if [ ! -d "$scratch/lists" ]; then
         mkdir -p "$scratch/lists/partial"
-        own_apt update || true # one source that fails need not be the package's
+        own_apt get update || true # one source that fails need not be the package's
     fi
-    lacking=$(own_apt --simulate --no-install-recommends install "$1" | awk '/^Inst/ { print $2 }')
+}
+
+from_debian() { # PACKAGE, with the libraries that this machine lacks
+    update_lists
+    lacking=$(own_apt get --simulate --no-install-recommends install "$1" | awk '/^Inst/ { print $2 }')
     [ "$1" != prometheus ] || lacking= # 200 MB for web pages that no test opens
     # shellcheck disable=SC2086
-    own_apt download "$1" $lacking
+    own_apt get download "$1" $lacking
     for package in *.deb; do
         dpkg -x "$package" .
         rm "$package"
@@ -37,6 +47,10 @@ unpack() { # NAME, into the current directory
         chromium)
             from_debian chromium
             ln -sf ../lib/chromium/chromium usr/bin/chromium # its script looks for an installed one
+            ;;
+        postgresql) # that package only depends on the current version's, which has the programs
+            update_lists
+            from_debian "$(own_apt cache depends postgresql | awk '/Depends: postgresql-[0-9]/ { print $2 }')"
             ;;
         axe-core)
             npm pack --silent axe-core > /dev/null
@@ -68,6 +82,7 @@ get() { # NAME. One that fails leaves nothing behind, and does not keep the othe
     fi
 }
 
+has_postgresql || get postgresql
 has promtool || get prometheus
 has chromium || get chromium
 has pgbouncer || get pgbouncer

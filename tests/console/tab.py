@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
 from typing import Any, Self
 
-import pytest
 from playwright.sync_api import Browser, ConsoleMessage, Dialog, Locator, Page, expect
 
-from external import CACHE
+from external import CACHE, missing
 from patience import PATIENCE_S
 
 expect.set_options(timeout=PATIENCE_S * 1000)
@@ -107,8 +105,5 @@ def axe() -> str:
     """axe-core, which looks for what keeps people out."""
     path = CACHE / "axe-core/package/axe.min.js"
     if not path.exists():
-        missing = "axe-core is not here; get it with: sh tools/get_programs.sh"
-        if os.environ.get("CI") == "true":
-            pytest.fail(missing)
-        pytest.skip(missing)
+        missing("axe-core")
     return path.read_text()

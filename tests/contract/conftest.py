@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -34,18 +36,20 @@ def nul(way: str) -> str:
 @pytest.fixture
 def make_world(way: str, tmp_path: Path) -> Iterator[Callable[..., World]]:
     """Opens a queue with options of its own."""
-    made: list[World] = []
+    numbers = count()
 
     def make(**options: Any) -> World:
-        world = World(way, tmp_path / f"queue{len(made)}.db", **options)
-        made.append(world)
+        world = World(way, tmp_path / f"queue{next(numbers)}.db", **options)
+        ends.callback(world.end)
+        ends.callback(check, world)
         return world
 
-    yield make
-    for world in made:
+    def check(world: World) -> None:
         world.close()
         assert world.problems() == []
-        world.end()
+
+    with ExitStack() as ends:
+        yield make
 
 
 @pytest.fixture

@@ -16,6 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
 import mqlite
+import scratch
 from broker.support import Api
 from external import program
 from mqlite.broker.exposition import SLICE, gauge, written
@@ -339,6 +340,7 @@ def _running(prometheus: str, folder: Path) -> Iterator[str]:
         "--web.listen-address=127.0.0.1:0",
     ]
     with log.open("wb") as errors, subprocess.Popen(command, stderr=errors) as process:
+        scratch.kill_at_exit(process)
         try:
             # It says these two in either order.
             eventually(lambda: "Server is ready" in log.read_text() or process.poll() is not None)

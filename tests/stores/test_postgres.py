@@ -104,14 +104,25 @@ def test_what_runs_for_each_message_looks_at_no_other() -> None:
             if HOT[name] == [ROWID]:
                 others += r"|using mqlite_messages_(?!pkey)"
             text = text_of(location.schema, sql).sql
-            plan = connection.execute(f"EXPLAIN (GENERIC_PLAN) {text}").fetchall()
+            plan = _generic_plan(connection, text)
             if found := [line for (line,) in plan if re.search(others, line)]:
                 reading_more[name] = found
     assert reading_more == {}
 
 
+def _generic_plan(connection: psycopg.Connection, text: str) -> list[tuple[str]]:
+    """Like EXPLAIN (GENERIC_PLAN), which needs PostgreSQL 16."""
+    count = max(map(int, re.findall(r"\$(\d+)", text)), default=0)
+    values = f"({', '.join(['NULL'] * count)})" if count else ""
+    connection.execute("SET plan_cache_mode = force_generic_plan")
+    connection.execute(f"PREPARE planned AS {text}")
+    plan = connection.execute(f"EXPLAIN EXECUTE planned{values}").fetchall()
+    connection.execute("DEALLOCATE planned")
+    return plan
+
+
 def test_what_is_selected_from_a_selection_names_it() -> None:
-    """PostgreSQL asks for that before version 16, which the tests have not."""
+    """PostgreSQL requires that before version 16."""
     unnamed = [
         name
         for name, sql in statements_of_the_engine().items()
