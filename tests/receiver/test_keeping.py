@@ -80,6 +80,11 @@ class Queue(MQ):
         """Nothing is open."""
 
 
+def until_renewed(message: Delivery, deadline: int) -> None:
+    """Wait for a renewal's response: if the clock moves earlier, the old deadline counts."""
+    eventually(lambda: message.claim.deadline >= deadline)
+
+
 @pytest.fixture
 def queue() -> Queue:
     return Queue()
@@ -124,7 +129,8 @@ def test_the_reported_deadline_is_followed(queue: Queue) -> None:
     queue.lease_ms = 9_000
     with queue.keeping(queue.messages(lease_ms=6_000)) as [message]:
         queue.clock.advance(2_000)
-        eventually(lambda: queue.batches == [1])
+        until_renewed(message, queue.clock.elapsed() + 9_000)
+        assert queue.batches == [1]
         queue.clock.advance(8_999)
         assert not message.lost
 
@@ -152,7 +158,8 @@ def test_a_failed_renewal_is_tried_again_while_the_lease_lasts(queue: Queue) -> 
         eventually(lambda: len(queue.batches) == 2)
         queue.failure = None
         queue.clock.advance(1_000)
-        eventually(lambda: len(queue.batches) == 3)
+        until_renewed(held[0], queue.clock.elapsed() + 29_000)
+        assert len(queue.batches) == 3
         queue.clock.advance(20_000)
         assert not held[0].lost
     assert queue.singles == []

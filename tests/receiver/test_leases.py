@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+import insight
 from contract.ways import World
 from mqlite import Closed, LockLost, NotFound, Reject, Unavailable
 from mqlite.model import RenewResult
@@ -214,14 +215,12 @@ def test_a_renewal_that_fails_is_tried_again_while_the_lease_lasts(
     def renew_batch(*args: Any) -> list[RenewResult]:
         if failing:
             raise Unavailable("not now", reason="overloaded")
-        results = renew(*args)
-        renewed.set()
-        return results
+        return renew(*args)
 
     async def handle(message: Any) -> None:
         await gate.passed()
 
-    failing, renewed, gate = True, threading.Event(), Gate()
+    failing, gate = True, Gate()
     mq: Any = world.mq
     renew = mq.renew_batch
     monkeypatch.setattr(mq, "renew_batch", renew_batch)
@@ -231,7 +230,9 @@ def test_a_renewal_that_fails_is_tried_again_while_the_lease_lasts(
     eventually(lambda: driven.errors == [Unavailable])
     failing = not recovers
     world.clock.advance(6_000)
-    assert not recovers or renewed.wait(PATIENCE_S)
+    if recovers:
+        [claim] = insight.held(driven.receiver)
+        eventually(lambda: claim.deadline > world.clock.elapsed() + 13_000)
     world.clock.advance(13_000)
     if not recovers:
         eventually(lambda: driven.errors == [Unavailable, LockLost])

@@ -30,12 +30,15 @@ def test_the_failure_is_recorded_and_the_next_message_goes_on(world: World) -> N
     driven = Driven(world, handle, timeout="40s")
     gate.until_waiting()
     world.later(20_000)
-    eventually(lambda: world.mq.peek("q")[0].locked_until_ms == world.clock.now() + 30_000)
+    # Wait for the renewal's response, not just its commit: until then the old deadline counts.
+    [claim] = insight.held(driven.receiver)
+    eventually(lambda: claim.deadline > world.clock.elapsed() + 20_000)
+    assert world.mq.peek("q")[0].locked_until_ms == world.clock.now() + 30_000
     assert not seen[0].lost
     world.later(20_000)
     eventually(lambda: driven.counts.completed == 1)
     assert [message.text for message in seen] == ["hangs", "next"]
-    assert seen[0].lost
+    eventually(lambda: seen[0].lost)
     eventually(lambda: only(world).state == "dead_lettered")
     [failure] = world.mq.failures("q", only(world).seq_number)
     assert failure.error == "TimeoutError: the handler has taken longer than its timeout of 40 s"
