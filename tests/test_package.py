@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import ast
+import asyncio
+import compileall
+import os
 import pickle
 import re
+import shutil
 import subprocess
 import sys
 from collections import defaultdict
@@ -32,6 +37,55 @@ assert dir(mqlite) == sorted(mqlite.__all__), dir(mqlite)
 def test_every_public_name_is_there() -> None:
     for name in mqlite.__all__:
         assert getattr(mqlite, name) is not None
+
+
+def test_type_checkers_see_the_names_that_programs_get() -> None:
+    source = ast.parse(Path(mqlite.__file__).read_text("utf-8"))
+    [checked] = [node.body for node in source.body if isinstance(node, ast.If)]
+    imported = {name.asname: node.module for node in checked for name in node.names}
+    assert imported == mqlite._MODULES
+
+
+DEPLOYED = """
+import sys, urllib.request, mqlite, mqlite.cli
+assert mqlite.__file__.startswith(sys.argv[1]), mqlite.__file__
+with mqlite.open("mq.db") as mq, mq.serving(tokens="off") as url, mqlite.connect(url) as client:
+    client.subscribe("t", "q", expr='subject == "s"')
+    client.send("t", "x", subject="s")
+    assert [message.text for message in mq.receive("q")] == ["x"]
+    for path in ("/ui/", "/openapi.json"):
+        assert urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url + path).read()
+sys.exit(mqlite.cli.main(["list"]))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", ["zip", "no stubs", "byte code only"])
+def test_it_runs_however_it_is_deployed(tmp_path: Path, form: str) -> None:
+    place = tmp_path / "deployed"
+    stripped = shutil.ignore_patterns("*.pyi", "__pycache__")
+    shutil.copytree(mqlite.__path__[0], place / "mqlite", ignore=stripped)
+    if form == "zip":
+        place = Path(shutil.make_archive(str(place), "zip", place))
+    elif form == "byte code only":
+        assert compileall.compile_dir(place, quiet=1, legacy=True)
+        for source in list(place.rglob("*.py")):
+            source.unlink()
+    environment = os.environ | {"PYTHONPATH": str(place), "MQLITE_DB": "file:mq.db"}
+    command = [sys.executable, "-c", DEPLOYED, str(place)]
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+
+def test_broker_status_describes_the_broker() -> None:
+    async def ask(url: str) -> Any:
+        async with await mqlite.connect_async(url) as client:
+            return await client.broker_status()
+
+    with open_memory() as mq, mq.serving(tokens="off") as url, mqlite.connect(url) as client:
+        mq.create_queue("q")
+        for status in (client.broker_status(), asyncio.run(ask(url))):
+            assert (status.version, status.auth, status.queues) == (mqlite.__version__, False, 1)
 
 
 UNKNOWN: dict[str, Callable[[Any], Any]] = {

@@ -1,33 +1,156 @@
 """mqlite: a durable message queue on one SQLite file; a library first, a broker when needed."""
 
 from importlib import import_module as _import_module
-from itertools import pairwise as _pairwise
 
 __version__ = "0.1.0"
 
+TYPE_CHECKING = False  # importing `typing` would slow down short commands
 
-def _places() -> dict[str, str]:
-    """The module of each public name, as `__init__.pyi` has it. None is imported before it is used,
-    so that `mqlite version` loads no engine."""
-    places = {}
-    with open(f"{__file__.removesuffix('c')}i", encoding="utf-8") as stub:
-        for statement in stub.read().split("\nfrom ")[1:]:
-            module, _, names = statement.partition(" import ")
-            words = _pairwise(names.replace(",", " ").split())
-            places |= {name: module for word, name in words if word == "as"}
-    return places
+# Each public name is listed twice. The imports are for type checkers and for tools that bundle
+# programs. At run time the table loads a name on first use, so `mqlite version` loads no engine.
+if TYPE_CHECKING:
+    from .broker.serve import asgi as asgi
+    from .client.asynchronous import AsyncClient as AsyncClient, connect_async as connect_async
+    from .client.sync import Client as Client, connect as connect
+    from .clock import ManualClock as ManualClock
+    from .embedded import (
+        AsyncEmbedded as AsyncEmbedded,
+        AsyncJoined as AsyncJoined,
+        AsyncOutbox as AsyncOutbox,
+        AsyncTransaction as AsyncTransaction,
+        Embedded as Embedded,
+        Joined as Joined,
+        Outbox as Outbox,
+        Transaction as Transaction,
+        configure as configure,
+        open as open,
+        open_async as open_async,
+        outbox as outbox,
+    )
+    from .errors import (
+        CallFailed as CallFailed,
+        Canceled as Canceled,
+        Closed as Closed,
+        DatabaseLocked as DatabaseLocked,
+        DedupConflict as DedupConflict,
+        Finished as Finished,
+        GroupRequired as GroupRequired,
+        InTransaction as InTransaction,
+        InvalidArgument as InvalidArgument,
+        JobFailed as JobFailed,
+        KeyConflict as KeyConflict,
+        LockLost as LockLost,
+        MessageTooLarge as MessageTooLarge,
+        MqliteError as MqliteError,
+        NameConflict as NameConflict,
+        NoSubscription as NoSubscription,
+        NotFound as NotFound,
+        OutcomeUnknown as OutcomeUnknown,
+        Paused as Paused,
+        PermissionDenied as PermissionDenied,
+        QueueChanged as QueueChanged,
+        QueueNotEmpty as QueueNotEmpty,
+        SchemaMismatch as SchemaMismatch,
+        TransactionClosed as TransactionClosed,
+        TransactionConflict as TransactionConflict,
+        TransactionNotWritable as TransactionNotWritable,
+        Unauthenticated as Unauthenticated,
+        Unavailable as Unavailable,
+        Unsupported as Unsupported,
+        VersionConflict as VersionConflict,
+        WrongProcess as WrongProcess,
+    )
+    from .jobs import Job as Job, Limit as Limit, OutJob as OutJob
+    from .keys import (
+        AccessKey as AccessKey,
+        CreatedKey as CreatedKey,
+        KeyPage as KeyPage,
+        generate_key_id as generate_key_id,
+    )
+    from .messages import AsyncMessage as AsyncMessage, Message as Message
+    from .model import (
+        DeliveryStatus as DeliveryStatus,
+        Failure as Failure,
+        FilterTest as FilterTest,
+        MessageData as MessageData,
+        MessageStatus as MessageStatus,
+        MoveResult as MoveResult,
+        OutMessage as OutMessage,
+        Publication as Publication,
+        Published as Published,
+        QueueConfig as QueueConfig,
+        QueueInfo as QueueInfo,
+        QueueStats as QueueStats,
+        RenewResult as RenewResult,
+        SettleResult as SettleResult,
+        StoreStatus as StoreStatus,
+        SubscriptionInfo as SubscriptionInfo,
+        TopicInfo as TopicInfo,
+    )
+    from .observation.schema import Observation as Observation
+    from .queue import MQ as MQ, AsyncMQ as AsyncMQ
+    from .receiver.claims import AsyncDelivery as AsyncDelivery, Delivery as Delivery
+    from .receiver.outcomes import (
+        Abandon as Abandon,
+        Complete as Complete,
+        Defer as Defer,
+        Outcome as Outcome,
+        Reject as Reject,
+        Snooze as Snooze,
+    )
+    from .receiver.receivers import AsyncReceiver as AsyncReceiver, Receiver as Receiver
+    from .receiver.reports import Counts as Counts
+    from .receiver.workers import Worker as Worker, Workers as Workers
+    from .requests.jobs import chain as chain, job as job, limit as limit
+    from .requests.publishing import publication as publication
+    from .requests.sending import message as message
+    from .schedules import Schedule as Schedule, ScheduleRun as ScheduleRun
+else:
+    _NAMES = {
+        "broker.serve": "asgi",
+        "client.asynchronous": "AsyncClient connect_async",
+        "client.sync": "Client connect",
+        "clock": "ManualClock",
+        "embedded": """
+            AsyncEmbedded AsyncJoined AsyncOutbox AsyncTransaction Embedded Joined Outbox
+            Transaction configure open open_async outbox
+        """,
+        "errors": """
+            CallFailed Canceled Closed DatabaseLocked DedupConflict Finished GroupRequired
+            InTransaction InvalidArgument JobFailed KeyConflict LockLost MessageTooLarge
+            MqliteError NameConflict NoSubscription NotFound OutcomeUnknown Paused
+            PermissionDenied QueueChanged QueueNotEmpty SchemaMismatch TransactionClosed
+            TransactionConflict TransactionNotWritable Unauthenticated Unavailable Unsupported
+            VersionConflict WrongProcess
+        """,
+        "jobs": "Job Limit OutJob",
+        "keys": "AccessKey CreatedKey KeyPage generate_key_id",
+        "messages": "AsyncMessage Message",
+        "model": """
+            DeliveryStatus Failure FilterTest MessageData MessageStatus MoveResult OutMessage
+            Publication Published QueueConfig QueueInfo QueueStats RenewResult SettleResult
+            StoreStatus SubscriptionInfo TopicInfo
+        """,
+        "observation.schema": "Observation",
+        "queue": "MQ AsyncMQ",
+        "receiver.claims": "AsyncDelivery Delivery",
+        "receiver.outcomes": "Abandon Complete Defer Outcome Reject Snooze",
+        "receiver.receivers": "AsyncReceiver Receiver",
+        "receiver.reports": "Counts",
+        "receiver.workers": "Worker Workers",
+        "requests.jobs": "chain job limit",
+        "requests.publishing": "publication",
+        "requests.sending": "message",
+        "schedules": "Schedule ScheduleRun",
+    }
+    _MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}
+    __all__ = sorted(_MODULES)
 
+    def __getattr__(name: str) -> object:
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        value = globals()[name] = getattr(_import_module(f".{_MODULES[name]}", __name__), name)
+        return value
 
-_PLACES = _places()
-__all__ = sorted(_PLACES)
-
-
-def __getattr__(name: str) -> object:
-    if name not in _PLACES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = globals()[name] = getattr(_import_module(_PLACES[name], __name__), name)
-    return value
-
-
-def __dir__() -> list[str]:
-    return __all__.copy()
+    def __dir__() -> list[str]:
+        return __all__.copy()

@@ -69,7 +69,7 @@ class _Finder(MetaPathFinder):
 
 
 def _imported(result: object, module: ModuleType) -> None:
-    for act in _imports[module.__name__]:
+    for act in _imports.get(module.__name__, ()):  # one zip importer loads many modules
         act(module)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -36,6 +37,16 @@ def test_the_database_of_the_environment(
     assert gauges(found).active == 1
 
 
+def test_a_pipe_gets_json_and_a_terminal_the_summary(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["observe"]) == 0
+    assert decode(capsys.readouterr().out.encode()).access == "embedded"
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    assert main(["observe"]) == 0
+    assert capsys.readouterr().out.startswith("observed:")
+
+
 def test_a_broker_by_the_token_of_a_monitor(
     database: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -47,7 +58,7 @@ def test_a_broker_by_the_token_of_a_monitor(
         mq.send("q", b"x")
         monkeypatch.setenv("MQLITE_ENDPOINT", url)
         monkeypatch.setenv("MQLITE_TOKEN", MONITOR)
-        assert main(["observe"]) == 0
+        assert main(["observe", "--output", "text"]) == 0
         page = capsys.readouterr().out
         assert "they hold:     1 active\n" in page
         assert "messages:      1 enqueued\n" in page

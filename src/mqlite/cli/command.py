@@ -8,6 +8,7 @@ whatever it looks like.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from functools import wraps
 from typing import Any, Final, NamedTuple
@@ -172,8 +173,11 @@ def command(name: str, *, help: str) -> Callable[[CommandFunction], Command]:
     return click.command(name, cls=Command, help=help, options_metavar="[flags]")
 
 
-def store_command(name: str, *, help: str) -> Callable[[CommandFunction], Command]:
-    """A command on an embedded store or a broker; it is given a `Session` first."""
+def store_command(
+    name: str, *, help: str, piped: str = "text"
+) -> Callable[[CommandFunction], Command]:
+    """A command on an embedded store or a broker; it is given a `Session` first. `piped` is the
+    default of `--output` when standard output is not a terminal."""
 
     def decorate(body: CommandFunction) -> Command:
         @wraps(body)
@@ -181,7 +185,7 @@ def store_command(name: str, *, help: str) -> Callable[[CommandFunction], Comman
             body(Session(choose_target(endpoint, token), Output(output)), **params)
 
         made = command(name, help=help)(call)
-        made.params.extend(_connection_options())
+        made.params.extend(_connection_options(piped))
         return made
 
     return decorate
@@ -207,11 +211,15 @@ def doing(
     return act
 
 
-def _connection_options() -> list[click.Parameter]:
+def _connection_options(piped: str) -> list[click.Parameter]:
+    def by_destination() -> str:
+        return "text" if sys.stdout is not None and sys.stdout.isatty() else piped
+
+    form = "text" if piped == "text" else by_destination
     return [
         ValueOption(["--endpoint"], metavar="url", help="talk to this broker (or MQLITE_ENDPOINT)"),
         ValueOption(["--token"], metavar="bearer", help="token for the broker (or MQLITE_TOKEN)"),
-        ValueOption(["--output"], type=_FORM, default="text", help="text or json"),
+        ValueOption(["--output"], type=_FORM, default=form, help="text or json"),
     ]
 
 

@@ -19,8 +19,9 @@ _LONGEST: Final = 5
 
 @store_command(
     "observe",
-    help="Summarize queue contents and activity; --output json prints every measurement. There,"
-    " queues is null if collection.state is unavailable.",
+    help="Summarize queue contents and activity. Into a pipe or file, or with --output json, it prints"
+    " every measurement as JSON; there, queues is null if collection.state is unavailable.",
+    piped="json",
 )
 def observe(session: Session) -> None:
     with session.connect() as mq:

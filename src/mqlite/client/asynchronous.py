@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar, Unpack
+from typing import Any, Final, TypeVar, Unpack, cast
 
 from mqlite.client.call import ClientCall
 from mqlite.client.discipline import FIRST_PAUSE, Attempt, BrokenOff, closed, exchange, is_unheard
@@ -35,6 +35,7 @@ from mqlite.transport import (
     Response,
     Unreached,
 )
+from mqlite.wire.answers import BrokerStatus
 
 T = TypeVar("T")
 
@@ -108,6 +109,10 @@ class AsyncClient(BrokerHandle, AsyncRemoteQueue):
     def __init__(self, endpoint: str, *, token: str = "", **options: Unpack[ClientOptions]) -> None:
         self._target = Target(endpoint, token, options)
         super().__init__(self._target, HttpAsyncConnections(self._target))
+
+    async def broker_status(self) -> BrokerStatus:
+        """`status()`, with the broker's `version`, `uptime_ms` and `auth` in its type."""
+        return cast(BrokerStatus, await self.status())
 
     def blocking(self) -> Client:
         """A client of the same broker for threads, with connections of its own; closing either

@@ -10,7 +10,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, Protocol, Self, TypeVar, Unpack
+from typing import Any, Final, Protocol, Self, TypeVar, Unpack, cast
 from weakref import WeakSet
 
 from mqlite.client.call import ClientCall
@@ -30,6 +30,7 @@ from mqlite.transport import (
     is_usable,
     reason,
 )
+from mqlite.wire.answers import BrokerStatus
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -114,6 +115,10 @@ class Client(BrokerHandle, RemoteQueue):
         client = cls.__new__(cls)
         client._attach(target)
         return client
+
+    def broker_status(self) -> BrokerStatus:
+        """`status()`, with the broker's `version`, `uptime_ms` and `auth` in its type."""
+        return cast(BrokerStatus, self.status())
 
     def blocking(self) -> Self:
         """Another client of the same broker, to be closed by itself."""

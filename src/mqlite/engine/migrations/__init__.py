@@ -11,9 +11,12 @@ import re
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from mqlite.errors import SchemaMismatch
+
+if TYPE_CHECKING:
+    from importlib.resources.abc import Traversable
 
 SCHEMA_VERSION: Final = "py1"
 UNFINISHED: Final = "mqlite_copy"
@@ -42,11 +45,20 @@ class Migration(NamedTuple):
 def migrations() -> tuple[Migration, ...]:
     """All that this version knows, in order."""
     found = []
-    for file in Path(__file__).parent.iterdir():
+    for file in _folder().iterdir():
         if (match := _FILE.fullmatch(file.name)) is not None:
             script = file.read_text(encoding="utf-8").replace("\r\n", "\n")
             found.append(Migration(int(match[1]), match[2], script))
     return tuple(sorted(found, key=lambda migration: migration.version))
+
+
+def _folder() -> Traversable:
+    folder = Path(__file__).parent
+    if folder.is_dir():
+        return folder
+    from importlib.resources import files  # slow to import, and needed only inside a zip
+
+    return files(__name__)
 
 
 def not_applied(applied: Sequence[tuple[Any, ...]], where: object) -> tuple[Migration, ...]:
