@@ -34,6 +34,8 @@ Json = dict[str, Any]
 _BUSY_S = 5.0
 _SILENT_S = 20.0
 _ANSWER_BYTES = 10_000_000
+_ROW_BYTES = 5_000_000
+_TOO_LARGE = {"message": "Response is too large", "code": "RESPONSE_TOO_LARGE"}
 _LIMITS = {
     "OVER (ROWS UNBOUNDED PRECEDING)": "OVER (ORDER BY seq)",
     ", WITHOUT ROWID": "",
@@ -129,7 +131,7 @@ class HranaServer:
             session = self._streams.pop(baton, None)
             if session is None:
                 error = {"message": "The stream has expired due to inactivity"}
-                return 500, json.dumps(error | {"code": "STREAM_EXPIRED"}).encode()
+                return 400, json.dumps(error | {"code": "STREAM_EXPIRED"}).encode()
         assert session is not None
         results = []
         for request in body["requests"]:
@@ -142,7 +144,10 @@ class HranaServer:
                 steps = request["batch"]["steps"]
                 self.asked.append([step["stmt"]["sql"] for step in steps])
                 result = session.batch(steps)
-                results.append({"type": "ok", "response": {"type": "batch", "result": result}})
+                if _TOO_LARGE in result["step_errors"]:  # sqld fails the whole batch
+                    results.append({"type": "error", "error": _TOO_LARGE})
+                else:
+                    results.append({"type": "ok", "response": {"type": "batch", "result": result}})
         following = None
         if session is not None:
             following = secrets.token_hex(8)
@@ -169,17 +174,20 @@ class SqliteSession:
         )
         self._connection.execute("PRAGMA journal_mode = WAL")
         self._connection.execute("PRAGMA synchronous = OFF")
+        self._connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, _ROW_BYTES)
 
     def batch(self, steps: list[Json]) -> Json:
         results: list[Json | None] = []
         errors: list[Json | None] = []
+        size = 0
         for step in steps:
             result = error = None
             if _holds(step.get("condition"), results, errors):
                 try:
                     result = self._run(step["stmt"])
-                    if len(json.dumps(result)) > _ANSWER_BYTES:
-                        result, error = None, {"message": "", "code": "RESPONSE_TOO_LARGE"}
+                    size += len(json.dumps(result, ensure_ascii=False).encode())
+                    if size > _ANSWER_BYTES:
+                        result, error = None, _TOO_LARGE
                 except sqlite3.Error as raised:
                     code = raised.sqlite_errorname.partition("_")[2].partition("_")[0]
                     error = {"message": str(raised), "code": f"SQLITE_{code}"}

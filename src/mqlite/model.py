@@ -31,6 +31,12 @@ ORDERING_MODES: Final[tuple[OrderingMode, ...]] = ("standard", "group_fifo", "st
 RECEIVE_MODES: Final[tuple[ReceiveMode, ...]] = ("peek_lock", "receive_and_delete")
 
 MAX_SEND: Final = 100_000
+MAX_SEND_BYTES: Final = 1024 * 1024 * 1024
+MAX_ITEMS: Final = 1_000_000
+"""In any list argument that has no lower limit."""
+MAX_SUBSCRIPTIONS: Final = 10_000
+MAX_FAN_OUT: Final = 1_000_000
+"""Deliveries that one call makes to the subscriptions of a topic."""
 MAX_BATCH: Final = 256
 MAX_WAIT_MS: Final = 20_000
 MAX_RENEW_BATCH: Final = 512
@@ -41,7 +47,11 @@ MAX_NAME_BYTES: Final = 255
 MAX_PRIORITY: Final = 1000
 MAX_ERROR_BYTES: Final = 16 * 1024
 MAX_MESSAGE_BYTES: Final = 1024 * 1024
+MAX_TEXT_BYTES: Final = 64 * 1024
+MAX_PROPERTIES: Final = 2_000
+MAX_PROPERTIES_BYTES: Final = 1024 * 1024
 RESPONSE_BODY_BYTES: Final = 32 * 1024 * 1024
+"""Of the messages in one response: their bodies, properties and text fields."""
 TRACE_PROPERTIES: Final = frozenset({"traceparent", "tracestate", "baggage", "sentry-trace"})
 """They differ between attempts to publish the same message, so an idempotency key ignores them."""
 
@@ -65,7 +75,8 @@ class OutMessage(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknow
 
     `body` is opaque bytes, at most the queue's size limit (1 MiB by default).
     `message_id` is the dedup key where the queue has a dedup window; `group_id` the
-    ordering key; `priority` -1000 to 1000, higher first.
+    ordering key; `priority` -1000 to 1000, higher first. Each text field is at most 64 KiB, the
+    `properties` at most 1 MiB of JSON.
     """
 
     body: bytes = b""

@@ -71,6 +71,7 @@ ENDPOINTS = [
             "ScheduleRuns",
             "NextRuns",
             "ListSchedules",
+            "PageSchedules",
         ]
     ),
     *(

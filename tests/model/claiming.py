@@ -86,7 +86,7 @@ def claim(
         row = next_claimable(world, queue)
         if row is None:
             break
-        size += len(row.body)
+        size += row.size
         if mode == "receive_and_delete":
             row.delivery_count += 1
             queue.rows.remove(row)
@@ -154,7 +154,7 @@ def receive_deferred(
             until = world.now + queue.lock_duration_ms
             _lock(world, row, until, tokens, len(claimed))
             claimed.append(row.received())
-            size += len(row.body)
+            size += row.size
     return claimed
 
 

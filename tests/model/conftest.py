@@ -12,6 +12,7 @@ from mqlite.engine import (
     leases,
     receive,
     settle_batch,
+    sizes,
 )
 
 from .strategies import ANSWER_BYTES, MAX_FAILURES
@@ -24,5 +25,5 @@ def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (activation, deadletters, finished, janitor, leases, settle_batch):
         monkeypatch.setattr(module, "CHUNK", 2)
     monkeypatch.setattr(history, "KEPT", MAX_FAILURES)
-    for module in (browse, receive):
+    for module in (browse, receive, sizes):
         monkeypatch.setattr(module, "RESPONSE_BODY_BYTES", ANSWER_BYTES)

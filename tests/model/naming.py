@@ -201,7 +201,7 @@ def peek(world: World, name: str, from_seq: int, state: str | None, limit: int) 
             continue
         if len(page) == limit or total >= world.answer_bytes:
             break
-        total += len(row.body)
+        total += row.size
         page.append(row.peeked())
     return page
 

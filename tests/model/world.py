@@ -6,6 +6,7 @@ whoever wants to know something looks through all the rows.
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -85,6 +86,15 @@ class Row:
     publication: Publication | None = None
     failures: list[tuple[int, int, int, str]] = field(default_factory=list)
     """Which failure, of which delivery, when, and why."""
+
+    @property
+    def size(self) -> int:
+        """What it takes of a response."""
+        texts = [self.group, self.message_id, self.subject, self.correlation_id, self.reply_to]
+        texts += [self.content_type, self.reason, self.description]
+        if self.properties:
+            texts.append(json.dumps(self.properties, ensure_ascii=False, separators=(",", ":")))
+        return len(self.body) + len("".join(texts).encode())
 
     def unlock(self, state: str) -> None:
         self.state, self.token, self.locked_until = state, "", 0
@@ -178,7 +188,7 @@ class Queue:
 
 @dataclass
 class World:
-    """Everything there is. `max_bytes` bounds a body, `answer_bytes` an answer's bodies,
+    """Everything there is. `max_bytes` bounds a body, `answer_bytes` a response,
     `max_failures` the history of a message, and `inherited` the dead letters of queues that have
     no bounds of their own."""
 

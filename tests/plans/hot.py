@@ -48,7 +48,7 @@ HOT: Final[dict[str, list[str]]] = {
     # Claim
     "receive.CLAIM_ONE": [ROWID, "mqlite_messages_ready (queue_id=?)"],
     "receive.CLAIM": [ROWID, "mqlite_messages_ready (queue_id=?)"],
-    "receive.MEASURE": ["mqlite_messages_ready (queue_id=?)"],
+    "receive.MEASURE": ["mqlite_messages_ready (queue_id=?)", ROWID],
     "receive.TAKE": [
         ROWID,
         "mqlite_messages_ready (queue_id=?)",
@@ -100,6 +100,7 @@ HOT: Final[dict[str, list[str]]] = {
     "jobs.RETRY": [ROWID],
     "jobs.REOPEN": [_JOB],
     "jobs.KEEP_RESULT": [ROWID],
+    "jobs.SELECT_FREED": [ROWID],
     "jobs.KEEP_ATTEMPTS": [ROWID],
     "jobs.KEEP_UNTIL": [ROWID],
     "jobs.END": [ROWID],
@@ -253,11 +254,11 @@ HOT: Final[dict[str, list[str]]] = {
     "retention.SELECT_DEAD_UP_TO": ["mqlite_messages_dead (queue_id=? AND seq<?)"],
     # Schedules
     "schedules.SELECT_NAMED": ["sqlite_autoindex_mqlite_schedules_1 (target=? AND name=?)"],
-    "schedules.SELECT_SCHEDULES_OF": ["sqlite_autoindex_mqlite_schedules_1 (target=? AND name>?)"],
+    "schedules.SELECT_SIZES_OF": ["sqlite_autoindex_mqlite_schedules_1 (target=? AND name>?)"],
     # Looking
     **{
         f"browse.{name}[{source}]": access
-        for name, bound in (("SELECT_SIZES", "seq>?"), ("SELECT_LATEST", "seq<?"))
+        for name, bound in (("SELECT_EARLIEST", "seq>?"), ("SELECT_LATEST", "seq<?"))
         for source, access in {
             "active": [
                 f"mqlite_messages_ready (queue_id=? AND priority=? AND sort_at=? AND {bound})"
@@ -271,6 +272,7 @@ HOT: Final[dict[str, list[str]]] = {
             "id": ["mqlite_messages_id (message_id=? AND queue_id=?)", "sort"],
         }.items()
     },
+    "browse.SELECT_SIZES": [ROWID],
     "browse.SELECT_MESSAGES": [
         ROWID,
         "mqlite_messages_head (queue_id=? AND line=?)",
@@ -328,6 +330,8 @@ COLD: Final[dict[str, str]] = {
     "queues.COUNT_SOME": _ONCE,
     "schedules.SELECT_NAMED_ANYWHERE": _ONCE,
     "schedules.SELECT_SCHEDULES": _ONCE,
+    "schedules.SELECT_SIZES": _ONCE,
+    "schedules.SELECT_THESE": _ONCE,
     "schedules.INSERT_SCHEDULE": _ONCE,
     "schedules.UPDATE_SCHEDULE": _ONCE,
     "schedules.SET_PAUSED": _ONCE,

@@ -524,11 +524,11 @@ def test_large_properties_do_not_stop_a_queue(mq: mqlite.Embedded, mode: Any) ->
 
 
 def test_a_message_that_could_never_be_received_is_refused(server: HranaServer) -> None:
-    escaped = "\x01" * 2_000_000
     large: list[Any] = [
-        {"body": b"x" * 8_000_000},
-        {"subject": escaped},
-        {"properties": {"p": escaped}},
+        {"body": b"x" * 5_000_000},
+        {"body": b"x" * 4_500_000, "properties": {"p": "é" * 300_000}},
+        dict.fromkeys(("subject", "reply_to", "correlation_id"), "\x01" * 60_000),
+        {"properties": {"p": '"' * 500_000}},
     ]
     with mqlite.open(server.url, clock=ManualClock(), max_message_bytes=10_000_000) as mq:
         mq.subscribe("t", "s")
@@ -541,6 +541,55 @@ def test_a_message_that_could_never_be_received_is_refused(server: HranaServer) 
             with mq.transaction() as tx, pytest.raises(mqlite.MessageTooLarge, match="libSQL"):
                 tx.enqueue("q", **fields)
         assert mq.stats("q").total == mq.stats("s").total == 0
+        with pytest.raises(mqlite.MessageTooLarge, match="libSQL"):
+            mq.create_schedule("large", queue="q", cron="* * * * *", body=bytes(5_000_000))
+        mq.send("q", bytes(4_900_000))
+        assert len(mq.receive("q")[0].body) == 4_900_000
+
+
+@pytest.mark.slow
+def test_a_receive_attempt_keeps_no_more_than_fits_into_a_row(mq: mqlite.Embedded) -> None:
+    mq.send_batch("q", [bytes(1_000_000)] * 7)
+    got = []
+    for attempt in "abcdefgh":
+        found = mq.receive("q", max_messages=8, mode="receive_and_delete", attempt_id=attempt)
+        got += [each.seq_number for each in found]
+    assert got == [*range(1, 9)]
+
+
+@pytest.mark.slow
+def test_texts_that_grow_as_json_are_listed_and_copied(
+    server: HranaServer, mq: mqlite.Embedded, tmp_path: Path
+) -> None:
+    """A control character takes six bytes of a response."""
+    mq.receive("q")[0].complete()
+    subject = "\x01" * 60_000
+    seqs = mq.send_batch("q", [mqlite.message(subject=subject)] * 30)
+    assert [each.subject for each in mq.peek("q")] == [subject] * 30
+    while found := mq.receive("q", max_messages=30):
+        for message in found:
+            message.defer()
+    assert [each.seq_number for each in mq.receive_deferred("q", seqs)] == seqs
+    mq.close()
+    copy(server.url, tmp_path / "copy.db")
+    with mqlite.open(tmp_path / "copy.db") as copied:
+        assert [each.subject for each in copied.peek("q")] == [subject] * 30
+
+
+@pytest.mark.slow
+def test_a_listing_over_the_size_of_a_response_is_complete(mq: mqlite.Embedded) -> None:
+    names = [f"{number:02}" for number in range(9)]
+    for name in names:
+        mq.create_schedule(name, queue="q", cron="* * * * *", body=bytes(1_000_000))
+    assert [each.name for each in mq.list_schedules()] == names
+
+
+def test_the_reason_of_an_http_error_is_reported(server: HranaServer, mq: mqlite.Embedded) -> None:
+    body = b'{"error": "Namespace is suspended"}'
+    refusal = b"HTTP/1.1 400 Bad Request\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+    once(server, lambda _: refusal)
+    with pytest.raises(mqlite.Unavailable, match="Namespace is suspended"):
+        mq.stats("q")
 
 
 @pytest.mark.parametrize("started", [libsql.sqlite_server, libsql.turso_server])

@@ -6,9 +6,11 @@ import logging
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
+from hashlib import blake2b
 from pathlib import Path
 
 import pytest
+from msgspec import msgpack
 
 import mqlite
 from mqlite.embedded import Embedded
@@ -53,6 +55,33 @@ def test_a_receive_is_repeated_across_the_upgrade(
     for _ in range(2):
         [message] = mq.receive("orders", attempt_id=attempt, mode=mode)
         assert message.text == attempt
+
+
+def test_a_completion_is_repeated_across_the_upgrade(earlier: Path) -> None:
+    digest = blake2b(msgpack.encode((1, 9, "token", "completed")), digest_size=16).digest()
+    with closing(sqlite3.connect(earlier)) as connection, connection:
+        connection.execute("INSERT INTO mqlite_receipts VALUES (9, ?, ?)", (digest, WRITTEN_AT + 1))
+    with mqlite.open(earlier, clock=mqlite.ManualClock(WRITTEN_AT)) as mq:
+        mq.complete("orders", 9, "token")
+        results = mq.complete_batch("orders", [(9, "token"), (9, "other")])
+        assert [each.ok for each in results] == [True, False]
+        with pytest.raises(mqlite.LockLost):
+            mq.complete("orders", 9, "other")
+
+
+def test_long_ids_are_recognized_across_the_upgrade(earlier: Path) -> None:
+    long = "é" * 300
+    with closing(sqlite3.connect(earlier)) as connection, connection:
+        connection.execute("UPDATE mqlite_dedup SET key = ? WHERE key = 'behind'", (long,))
+        connection.execute(
+            "UPDATE mqlite_attempts SET attempt_id = ? WHERE mode = 'peek_lock'", (long,)
+        )
+    with mqlite.open(earlier, clock=mqlite.ManualClock(WRITTEN_AT)) as mq:
+        assert mq.send("orders", "behind", group_id="g", message_id=long) == 3
+        with pytest.raises(mqlite.DedupConflict):
+            mq.send("orders", "other", group_id="g", message_id=long)
+        for _ in range(2):
+            assert [each.text for each in mq.receive("orders", attempt_id=long)] == ["locked"]
 
 
 def test_an_upgrade_that_fails_at_its_end_leaves_the_file_to_the_earlier_version(

@@ -101,6 +101,11 @@ def _which(request: schedules.OfSchedule[Any]) -> Which:
     return Which(request.queue, request.name)
 
 
+def _page_schedules(request: schedules.PageSchedules) -> Operation[Any]:
+    limit = min(request.limit, schedules.PAGE) if request.limit > 0 else schedules.PAGE
+    return engine_schedules.list_after(request.after_queue, request.after_name, limit)
+
+
 def _schedule_runs(request: schedules.ScheduleRuns) -> Operation[Any]:
     limit = min(request.limit, MAX_RUNS) if request.limit > 0 else DEFAULT_RUNS
     return runs.list_runs(_which(request), request.before_ms, limit)
@@ -155,6 +160,7 @@ OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
     schedules.ResumeSchedule: lambda r: engine_schedules.set_paused(_which(r), False),
     schedules.DeleteSchedule: lambda r: engine_schedules.delete(_which(r)),
     schedules.ListSchedules: lambda r: engine_schedules.list_all(),
+    schedules.PageSchedules: _page_schedules,
     schedules.ScheduleRuns: _schedule_runs,
     keys.CreateKey: lambda r: access.create(r.id, r.name, r.permissions, r.expires_at_ms),
     keys.ListKeys: lambda r: access.list_page(r.after_id, r.limit, r.sort),

@@ -18,6 +18,7 @@ from mqlite.deferred import asyncio
 from mqlite.embedded.sending import Outgoing, Sender, as_told
 from mqlite.engine.routing import Routes, merged
 from mqlite.engine.send import SequenceNumbers, weight
+from mqlite.engine.sizes import size_of
 from mqlite.engine.steps import Merge, Operation, Steps
 from mqlite.errors import InTransaction, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.model import OutMessage
@@ -165,7 +166,7 @@ class Gathering:
             self._batches[destination] = batch
         batch.sends.append(PendingSend(message, routes, waiter))
         batch.room -= 1 if routes is None else max(len(routes.accepted), 1)
-        batch.room_bytes -= len(message.body)
+        batch.room_bytes -= size_of(message)
 
     def _begin(self, destination: BatchKey, batch: SendBatch) -> None:
         if self._batches.get(destination) is batch:

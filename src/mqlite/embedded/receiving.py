@@ -13,6 +13,7 @@ from mqlite.deferred import asyncio
 from mqlite.engine import receive, together
 from mqlite.engine.content import Room
 from mqlite.engine.receive import ClaimedMessages, Taker
+from mqlite.engine.sizes import size_of
 from mqlite.engine.steps import Operation
 from mqlite.interrupts import UNDOING_S, call_elsewhere, taken
 from mqlite.model import MAX_BATCH, MAX_WAIT_MS
@@ -131,7 +132,7 @@ class Receiving:
         claimed = await self.claim_async(operation, wait_ms, waits)
         if room is not None and operation.merge is not None and claimed:
             try:  # not before: what is claimed together is not known to be whose
-                room(len(claimed[0].body))
+                room(size_of(claimed[0]))
             except BaseException:
                 self.give_back(claimed)
                 raise

@@ -14,6 +14,7 @@ import msgspec
 
 from mqlite.engine import columns
 from mqlite.engine.catalog import Queue
+from mqlite.engine.names import stored_keys
 from mqlite.engine.restoring import Taken
 from mqlite.engine.steps import Statement, Steps
 from mqlite.errors import InvalidArgument
@@ -74,14 +75,18 @@ def _decode(mode: ReceiveMode, answer: bytes) -> ReceiveAttempt:
         return ReceiveAttempt(b"", locked=[(seq, token) for seq, token, *_ in claims])
 
 
-def replay(queue: Queue, claimed: ClaimedMessages, mode: ReceiveMode, now: int) -> Steps[bool]:
+def replay(
+    queue: Queue, claimed: ClaimedMessages, attempt_id: str, mode: ReceiveMode, now: int
+) -> Steps[bool]:
     """Answer the batch of an earlier receive under the same id; False if there was none.
 
     Messages that are no longer locked under the same token are left out.
     Raises InvalidArgument where the earlier receive used another mode.
     """
-    found = yield Statement(SELECT_ATTEMPT, (queue.id, claimed.attempt_id, now))
-    if not found:
+    for key in stored_keys(attempt_id):
+        if found := (yield Statement(SELECT_ATTEMPT, (queue.id, key, now))):
+            break
+    else:
         return False
     recorded, answer = found[0]
     if recorded != mode:
@@ -92,7 +97,7 @@ def replay(queue: Queue, claimed: ClaimedMessages, mode: ReceiveMode, now: int) 
     claimed.replayed = True
     if not attempt.repeated:
         attempt.repeated = True
-        yield Statement(REPEATED, (_encode(attempt), queue.id, claimed.attempt_id))
+        yield Statement(REPEATED, (_encode(attempt), queue.id, key))
     if attempt.taken:
         claimed.extend(each.message for each in attempt.taken)
         return True

@@ -14,9 +14,10 @@ from msgspec.structs import astuple
 
 from mqlite.engine import columns, filters, jobs
 from mqlite.engine.catalog import Queue, existing_queue, resolve_queue
-from mqlite.engine.content import Room, portions
+from mqlite.engine.content import Room
 from mqlite.engine.lines import IN_STATE, count, places
 from mqlite.engine.names import check_present
+from mqlite.engine.sizes import LISTED_SIZE, listed_size_of, page, portions
 from mqlite.engine.steps import NOW, Plan, Row, Statement, Steps, Work, operation
 from mqlite.integers import MAX_INT64
 from mqlite.model import (
@@ -48,20 +49,23 @@ _SOURCES: Final = {
     "id": ("message_id = ? AND message_id <> ''", "+seq"),
 }
 """Where messages are found: by state, in a line, by message id."""
-SELECT_SIZES: Final = {
+SELECT_EARLIEST: Final = {
     source: f"""
-    SELECT seq, body_size FROM mqlite_messages
+    SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND {found} AND {seq} >= ? ORDER BY {seq} LIMIT ?
     """
     for source, (found, seq) in _SOURCES.items()
 }
 SELECT_LATEST: Final = {
     source: f"""
-    SELECT seq, body_size FROM mqlite_messages
+    SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND {found} AND {seq} <= ? ORDER BY {seq} DESC LIMIT ?
     """
     for source, (found, seq) in _SOURCES.items()
 }
+SELECT_SIZES: Final = f"""
+    SELECT seq, {LISTED_SIZE} FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
+"""
 _LATEST_FAILURE: Final = """(
     SELECT {} FROM mqlite_failures AS f WHERE f.seq = mqlite_messages.seq ORDER BY f.id DESC LIMIT 1)"""
 SELECT_MESSAGES: Final = f"""
@@ -145,7 +149,7 @@ def peek(
     """Up to `limit` messages from a sequence number on, 0 being the first in either order; and where
     to go on.
 
-    Stops at 32 MiB of bodies, after at least one message. A search stops, too, when it has looked
+    Stops at 32 MiB, after at least one message. A search stops, too, when it has looked
     at `MOST_EXAMINED`, or its filter has taken long. Raises NotFound, InvalidArgument for a filter
     that cannot be used, and what `room` raises.
     """
@@ -163,7 +167,7 @@ def peek(
         stopped = stopped or not found.next_from_seq or found.examined >= MOST_EXAMINED
         size = min(2 * size, _CHUNK)
     if room is not None:
-        room(sum(len(message.body) for message in found))
+        room(sum(map(listed_size_of, found)))
     return found
 
 
@@ -173,7 +177,7 @@ def _sift(
     """Add to `found` what is wanted of a chunk. True if that is enough, or the filter takes too
     long: then it goes on behind the last message that was looked at."""
     budget = filters.budget_of(chunk, 1, _FILTER_S)
-    size = sum(len(message.body) for message in found)
+    size = sum(map(listed_size_of, found))
     found.next_from_seq = chunk.next_from_seq
     for index, message in enumerate(chunk):
         if wanted.alike(message):
@@ -186,7 +190,7 @@ def _sift(
                     return True
             if matches:
                 found.append(message)
-                size += len(message.body)
+                size += listed_size_of(message)
         found.examined += 1
         rest = chunk[index + 1 : index + 2]
         found.next_from_seq = rest[0].seq_number if rest else chunk.next_from_seq
@@ -212,37 +216,35 @@ def look(
     if queue is None:
         return PeekedMessages()
     newest = wanted.newest_first
-    select, first = (SELECT_LATEST, MAX_INT64) if newest else (SELECT_SIZES, 0)
+    select, first = (SELECT_LATEST, MAX_INT64) if newest else (SELECT_EARLIEST, 0)
     asked = [
         Statement(select[source], (queue.id, *([key] if key else ()), from_seq or first, limit + 1))
         for source, key in wanted.sources(queue)
     ]
-    sizes: list[Row] = sorted(chain.from_iterable((yield tuple(asked))), reverse=newest)
-    seqs, size = page(sizes, limit, most_bytes)
-    if room is not None:
-        room(size)
-    rows: list[Row] = []
-    for portion in portions(sizes[: len(seqs)]):
-        rows += yield Statement(SELECT_MESSAGES, (json.dumps(portion),))
+    seqs = sorted((seq for (seq,) in chain.from_iterable((yield tuple(asked)))), reverse=newest)
+    rows, number = yield from read_page(SELECT_MESSAGES, seqs[:limit], room, most_bytes)
     now: int = yield NOW
     found = PeekedMessages(_peeked(row, queue, now, wanted.explained) for row in rows)
     found.sort(key=attrgetter("seq_number"), reverse=newest)
-    if len(seqs) < len(sizes):
-        found.next_from_seq = seqs[-1] + (-1 if newest else 1)
+    if number < len(seqs):
+        found.next_from_seq = seqs[number - 1] + (-1 if newest else 1)
     return found
 
 
-def page(found: list[Row], limit: int, most_bytes: int = 0) -> tuple[list[int], int]:
-    """The sequence numbers that fit into one answer, and the total size of their bodies."""
-    most_bytes = most_bytes or RESPONSE_BODY_BYTES
-    seqs: list[int] = []
-    total = 0
-    for seq, size in found[:limit]:
-        if total >= most_bytes:
-            break
-        total += size
-        seqs.append(seq)
-    return seqs, total
+def read_page(
+    select: str, seqs: Sequence[int], room: Room | None, most_bytes: int = 0
+) -> Steps[tuple[list[Row], int]]:
+    """The rows of the first of these messages that fit into one response, and how many of the numbers
+    that covers. Raises what `room` raises."""
+    found = dict((yield Statement(SELECT_SIZES, (json.dumps(seqs),)))) if seqs else {}
+    sizes = [(seq, found.get(seq, 0)) for seq in seqs]
+    number, total = page(sizes, most_bytes)
+    if room is not None:
+        room(total)
+    rows: list[Row] = []
+    for portion in portions(sizes[:number]):
+        rows += yield Statement(select, (json.dumps(portion),))
+    return rows, number
 
 
 def _peeked(row: Row, queue: Queue, now: int, explained: bool) -> PeekedMessage:

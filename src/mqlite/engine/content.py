@@ -18,10 +18,6 @@ INLINE_BYTES: Final = 1024
 """Longest content that is kept in the message's row (measured: 64 KiB inline costs six
 times the time and seven times the log of 64 KiB apart, for every claim)."""
 
-PORTION_BYTES: Final = 5 * 1024 * 1024
-"""The most bytes of bodies that one statement reads: libSQL refuses answers over 10 MB, after
-base64."""
-
 BODY: Final = (
     "CASE WHEN payload_id IS NULL THEN body "
     "ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END"
@@ -46,20 +42,7 @@ Content = tuple[int | None, str, bytes]
 """The columns payload_id, properties and body of a message's row."""
 
 Room = Callable[[int], object]
-"""Is told how many bytes of bodies are about to be read; raises Unavailable to refuse them."""
-
-
-def portions(messages: Iterable[tuple[int, int]]) -> list[list[int]]:
-    """Messages, given by number and size, in portions that each can be answered at once."""
-    found: list[list[int]] = []
-    left = -1
-    for seq, size in messages:
-        if size > left:
-            found.append([])
-            left = PORTION_BYTES
-        found[-1].append(seq)
-        left -= size
-    return found
+"""Is told how many bytes of messages are about to be read; raises Unavailable to refuse them."""
 
 
 def encode_properties(properties: dict[str, str]) -> str:

@@ -16,7 +16,7 @@ import msgspec
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.lines import listed
-from mqlite.engine.names import key_of
+from mqlite.engine.names import INDEXED, key_of
 from mqlite.engine.steps import Event, Many, Row, Statement, Steps
 from mqlite.model import OutMessage
 
@@ -55,7 +55,12 @@ def screen(
         return Screened(new=list(indexes))
     screened = Screened()
     asked = {index: _identify(messages[index]) for index in indexes}
-    known = yield from _known(queue, {key for key, _ in asked.values()}, now - window)
+    keys = {key for key, _ in asked.values()}
+    # Up to migration 2 a long id was its own key.
+    long = {id_ for index in indexes if len(id_ := messages[index].message_id) > INDEXED}
+    known = yield from _known(queue, keys | long, now - window)
+    for id_ in long & known.keys():
+        known.setdefault(key_of(id_), known[id_])
     first: dict[str, int] = {}
     for index, (key, digest) in asked.items():
         if key in first:

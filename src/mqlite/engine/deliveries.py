@@ -22,7 +22,7 @@ from mqlite.engine import (
     settle,
 )
 from mqlite.engine.catalog import Queue, backing_queue, existing_queue
-from mqlite.engine.content import Room, portions
+from mqlite.engine.content import Room
 from mqlite.engine.identity import is_uuid, number_of, uuid_of
 from mqlite.engine.lines import REF, MessageRef
 from mqlite.engine.receive import ClaimedMessages
@@ -164,7 +164,7 @@ def _fail(
 ) -> Steps[int | None]:
     now: int = yield NOW
     row = yield from _held(queue, message_id, token, now)
-    said = history.shortened(error) or NO_REASON
+    said = (yield from history.kept(error)) or NO_REASON
     [due] = yield from failing.fail(
         queue, [row], now, delay_ms=delay_ms, visible_at=now, error=said
     )
@@ -280,7 +280,8 @@ def fail_batch(
         if row is None:
             others.append(index)
         else:
-            alike[item.delay_ms, history.shortened(item.error) or NO_REASON][index] = row
+            said = (yield from history.kept(item.error)) or NO_REASON
+            alike[item.delay_ms, said][index] = row
     for (delay_ms, said), rows in alike.items():
         due = yield from failing.fail(
             queue, [*rows.values()], now, delay_ms=delay_ms, visible_at=now, error=said
@@ -330,7 +331,7 @@ def _cancel_found(queue: Queue, found: Found, reason: str) -> Steps[None]:
 
 def cancel_live(queue: Queue, ref: MessageRef, reason: str) -> Steps[None]:
     """`cancel` what is not finished, and no dead letter."""
-    yield from leaving.finish(queue, [ref], "canceled", history.shortened(reason))
+    yield from leaving.finish(queue, [ref], "canceled", (yield from history.kept(reason)))
     yield Event("canceled", queue.id)
 
 
@@ -347,21 +348,16 @@ def list_deliveries(
     topic: str, subscription: str, *, dead: bool, before: int, limit: int, room: Room | None = None
 ) -> Steps[tuple[list[Listed], bool]]:
     """Deliveries that are not finished, or dead letters, below a sequence number, newest first;
-    and whether there are more. Stops at 32 MiB of bodies. Raises NotFound, and what `room`
+    and whether there are more. Stops at 32 MiB. Raises NotFound, and what `room`
     raises."""
     queue = yield from backing_queue(topic, subscription)
-    sizes: list[Row] = []
+    found: list[Row] = []
     for place in lines.places(("dead_lettered",) if dead else (*WAITING, "locked")):
-        sizes += yield Statement(browse.SELECT_LATEST[place], (queue.id, before - 1, limit + 1))
-    sizes.sort(reverse=True)
-    seqs, total = browse.page(sizes, limit)
-    if room is not None:
-        room(total)
-    rows: list[Row] = []
-    for portion in portions(sizes[: len(seqs)]):
-        rows += yield Statement(SELECT_LISTED, (json.dumps(portion),))
+        found += yield Statement(browse.SELECT_LATEST[place], (queue.id, before - 1, limit + 1))
+    seqs = sorted((seq for (seq,) in found), reverse=True)
+    rows, number = yield from browse.read_page(SELECT_LISTED, seqs[:limit], room)
     listed = [Listed(columns.message(row), *row[columns.WIDTH :]) for row in rows]
-    return listed, len(seqs) < len(sizes)
+    return listed, number < len(seqs)
 
 
 @operation()

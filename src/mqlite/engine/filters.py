@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from mqlite.errors import InvalidArgument
-from mqlite.model import FilterTest, MessageData, OutMessage
+from mqlite.model import MAX_TEXT_BYTES, FilterTest, MessageData, OutMessage
 
 if TYPE_CHECKING:
     from mqlite.expr import Budget
@@ -51,9 +51,13 @@ class Unusable:
         raise Uncompiled(self.reason)
 
 
-@lru_cache(_CACHED)
 def compiled(expr: str) -> Filter | Unusable:
-    """The filter of this text."""
+    """The filter of this text. The cache keeps its keys, so an oversized text stays out of it."""
+    return _cached(expr) if len(expr) <= MAX_TEXT_BYTES else _cached.__wrapped__(expr)
+
+
+@lru_cache(_CACHED)
+def _cached(expr: str) -> Filter | Unusable:
     from mqlite.expr.message import compile_filter
 
     try:

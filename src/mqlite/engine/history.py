@@ -8,13 +8,15 @@ from typing import Final
 
 from mqlite.engine.catalog import existing_queue
 from mqlite.engine.lines import MessageRef
-from mqlite.engine.steps import Many, Row, Statement, Steps, operation
+from mqlite.engine.steps import HasSpace, Many, Row, Statement, Steps, operation
 from mqlite.errors import NotFound
 from mqlite.integers import MAX_INT64
 from mqlite.model import MAX_ERROR_BYTES, Failure
 
 KEPT: Final = 100
 """How many failures of one message are kept: the latest."""
+SMALL_BYTES: Final = 256
+"""A settlement may store this much on a full disk: about what the row of a message takes."""
 _CUT: Final = "…[truncated]"
 LEASE_EXPIRED: Final = "delivery lease expired"
 
@@ -48,19 +50,22 @@ def failures(queue_name: str, seq: int) -> Steps[list[Failure]]:
     return (yield from read(seq, MAX_INT64, KEPT))
 
 
-def storable(text: str) -> str:
-    """Without NUL, which PostgreSQL cannot store."""
-    return text.replace("\0", "\ufffd")
-
-
-def shortened(text: str) -> str:
-    """A text from outside as it is kept: `storable`, and at most 16 KiB of UTF-8, cut between
-    characters, and saying so."""
-    text = storable(text)
-    if len(text) * 4 <= MAX_ERROR_BYTES or len(text.encode()) <= MAX_ERROR_BYTES:
+def shortened(text: str, most: int = MAX_ERROR_BYTES) -> str:
+    """A caller's text as it is stored: without NUL, which PostgreSQL cannot store, and at most `most`
+    bytes of UTF-8, cut between characters and marked as cut."""
+    text = text[: most + 1].replace("\0", "\ufffd")
+    if len(text) * 4 <= most or len(text.encode()) <= most:
         return text
-    room = MAX_ERROR_BYTES - len(_CUT.encode())
-    return text.encode()[:room].decode(errors="ignore") + _CUT
+    return text.encode()[: most - len(_CUT.encode())].decode(errors="ignore") + _CUT
+
+
+def kept(text: str, most: int = MAX_ERROR_BYTES) -> Steps[str]:
+    """`shortened`, and cut further where the rest would use the disk reserve."""
+    text = shortened(text, most)
+    size = len(text.encode())
+    if size <= SMALL_BYTES or (yield HasSpace(size)):
+        return text
+    return shortened(text, SMALL_BYTES)
 
 
 def record(failed: Sequence[tuple[MessageRef, int]], now: int, error: str) -> Steps[None]:

@@ -14,8 +14,20 @@ from typing import Final, Literal, NamedTuple
 
 from mqlite.engine import job_limits
 from mqlite.engine.catalog import Queue
+from mqlite.engine.history import SMALL_BYTES
 from mqlite.engine.lines import REF, MessageRef
-from mqlite.engine.steps import EXPIRY_DUE, NOW, Due, Many, Signal, Statement, Steps, operation
+from mqlite.engine.steps import (
+    EXPIRY_DUE,
+    NOW,
+    Due,
+    HasSpace,
+    Many,
+    Signal,
+    Statement,
+    Steps,
+    operation,
+)
+from mqlite.errors import Unavailable
 from mqlite.model import MAX_WAIT_MS
 
 CHUNK: Final = 500
@@ -48,6 +60,10 @@ REOPEN: Final = """
      WHERE job_id = ?
 """
 KEEP_RESULT: Final = "UPDATE mqlite_jobs SET result = ? WHERE seq = ? AND forget_at = 0"
+SELECT_FREED: Final = f"""
+    SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
+     WHERE {_THESE} AND 0 = (SELECT retain_completed_ms FROM mqlite_queues WHERE id = queue_id)
+"""
 KEEP_ATTEMPTS: Final = "UPDATE mqlite_jobs SET attempts = ? WHERE seq = ?"
 """For a job whose message is deleted before it ends."""
 END: Final = f"""
@@ -144,6 +160,21 @@ def reopen(queue: Queue, seqs: Mapping[str, int]) -> Steps[None]:
         if queue.strict:
             yield from job_limits.check_none(queue)
         yield from fall_due([*seqs.values()])
+
+
+def keep_results(results: Sequence[tuple[bytes, MessageRef]]) -> Steps[None]:
+    """Store the results of messages that are being completed, for those that are jobs. Raises
+    Unavailable where they take more space than the messages free, and only the reserve is left."""
+    rows = [(result, ref.seq) for result, ref in results if ref.job_id]
+    growth = sum(len(result) - SMALL_BYTES for result, _ in rows)
+    if growth > 0 and not (yield HasSpace(growth)):
+        [(freed,)] = yield Statement(SELECT_FREED, (json.dumps([seq for _, seq in rows]),))
+        if growth > freed:
+            raise Unavailable(
+                "the disk is full; there is no space for a result that is larger than its message",
+                reason="disk_full",
+            )
+    yield Many(KEEP_RESULT, rows)
 
 
 def end(seqs: Sequence[int], ending: Ending, error: str) -> Steps[dict[int, list[MessageRef]]]:

@@ -18,6 +18,11 @@ def key_of(id_: str) -> str:
     return id_ if len(id_) <= INDEXED else f"sha256:{sha256(id_.encode()).hexdigest()}"
 
 
+def stored_keys(id_: str) -> tuple[str, ...]:
+    """The keys under which an id may be on record. Up to migration 2 a long id was its own key."""
+    return (id_,) if len(id_) <= INDEXED else (key_of(id_), id_)
+
+
 def check_name(name: str, field: str = "name") -> None:
     """A name that a user gives: 1 to 255 bytes of UTF-8 without control characters.
 

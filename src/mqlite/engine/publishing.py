@@ -22,6 +22,7 @@ from mqlite.engine.catalog import Queue, Topic, existing_topic, kept
 from mqlite.engine.content import Content, encode_properties
 from mqlite.engine.identity import message_id_of, new_message_id
 from mqlite.engine.routing import Routes, route
+from mqlite.engine.sizes import check_fan_out, check_text
 from mqlite.engine.steps import NOW, Event, Insert, Operation, QueueById, Row, Statement, Steps
 from mqlite.errors import DedupConflict, InvalidArgument, NoSubscription
 from mqlite.model import TRACE_PROPERTIES, MessageData, OutMessage, Publication, Published
@@ -71,7 +72,7 @@ def publish(
     topic: str,
     messages: Sequence[Publication],
     *,
-    max_bytes: int,
+    max_bytes: int | None,
     routes: Routes | None = None,
     together: bool = True,
     heard: bool = True,
@@ -101,7 +102,7 @@ def due_at(message: Publication, now: int) -> int:
 def accept(
     topic: Topic,
     messages: Sequence[Publication],
-    max_bytes: int,
+    max_bytes: int | None,
     now: int,
     duplicate: bool | None = None,
 ) -> list[Published]:
@@ -112,8 +113,12 @@ def accept(
         raise NoSubscription(
             f"topic {topic.name!r} has no subscription: nobody would get the message"
         )
+    if not topic.filtered:
+        check_fan_out(len(messages) * len(topic.subscriptions))
     accepted: list[Published] = []
     for message in messages:
+        if message.idempotency_key:
+            check_text(message.idempotency_key, "idempotency_key")
         if not message.message_id:
             key = message.idempotency_key
             message.message_id = message_id_of(topic.uuid, key) if key else new_message_id(now)
@@ -125,7 +130,7 @@ def accept(
 def _publish(
     name: str,
     messages: Sequence[Publication],
-    max_bytes: int,
+    max_bytes: int | None,
     routes: Routes | None,
     together: bool,
     heard: bool,

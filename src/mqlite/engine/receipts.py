@@ -37,7 +37,19 @@ def digest(queue_id: int, seq: int, token: str, operation: str, *arguments: str)
     """What identifies a settlement: every part counts, each apart from the others."""
     if operation == "completed":
         return f"{queue_id} {token}".encode()  # `COMPLETED`, which SQL makes of the row
-    return blake2b(_encode((queue_id, seq, token, operation, *arguments)), digest_size=16).digest()
+    return _hashed(queue_id, seq, token, operation, *arguments)
+
+
+def is_completed(receipts: set[Row], queue_id: int, seq: int, token: str) -> bool:
+    """Whether a completion is among the `known` receipts. Up to migration 2 it was hashed like any
+    other settlement."""
+    return any(
+        (form(queue_id, seq, token, "completed"), seq) in receipts for form in (digest, _hashed)
+    )
+
+
+def _hashed(*parts: int | str) -> bytes:
+    return blake2b(_encode(parts), digest_size=16).digest()
 
 
 def exists(seq: int, request: bytes, now: int) -> Steps[bool]:

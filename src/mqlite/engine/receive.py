@@ -11,11 +11,12 @@ from typing import Final
 from mqlite.engine import attempts, columns, jobs, leases, leaving, receipts, restoring
 from mqlite.engine.attempts import ReceiveAttempt
 from mqlite.engine.catalog import Queue, existing_queue, resolve_queue
-from mqlite.engine.content import Room, portions
+from mqlite.engine.content import Room
 from mqlite.engine.expiry import expire_active
 from mqlite.engine.lines import REF, MessageRef
-from mqlite.engine.names import check_present, key_of
+from mqlite.engine.names import check_present, key_of, stored_keys
 from mqlite.engine.restoring import Taken
+from mqlite.engine.sizes import SIZE, page, portions, size_of
 from mqlite.engine.steps import (
     EXPIRY_DUE,
     LOCK_DUE,
@@ -56,13 +57,12 @@ CLAIM_ONE: Final = f"""
 """
 _FIT: Final = f"""(
     SELECT seq, size FROM (
-        SELECT seq, body_size AS size,
-               sum(body_size) OVER (ROWS UNBOUNDED PRECEDING) - body_size AS before
-          FROM (SELECT seq, body_size FROM mqlite_messages WHERE {_READY} LIMIT ?) AS ready
+        SELECT seq, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS before
+          FROM (SELECT seq, {SIZE} AS size FROM mqlite_messages WHERE {_READY} LIMIT ?) AS ready
         ) AS summed
      WHERE before < ?) AS fit
 """
-"""Those whose bodies fit into one answer; the one that crosses the line still does."""
+"""Those that fit into one answer; the one that crosses the line still does."""
 MEASURE: Final = f"SELECT coalesce(sum(size), 0) FROM {_FIT}"
 _LOCK: Final = """
        SET state = 'locked', locked_until = ?, lock_token = ? || printf('%08x', seq & 0xffffffff),
@@ -82,7 +82,7 @@ SIZE_OR_END: Final = f"""
             SELECT next.seq FROM mqlite_messages AS next
              WHERE next.queue_id = this.queue_id AND next.line = this.line AND next.seq > this.seq
              ORDER BY next.seq LIMIT 1) IS NOT NULL
-         THEN {2**40} ELSE body_size END
+         THEN {2**40} ELSE {SIZE} END
 """
 """No room is left after one that is followed in its line: its follower may be the next to take."""
 TAKE: Final = f"""
@@ -100,7 +100,7 @@ SELECT_THERE: Final = """
     SELECT seq FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
 """
 SELECT_DEFERRED: Final = f"""
-    SELECT seq, body_size FROM mqlite_messages
+    SELECT seq, {SIZE} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'deferred'
        AND coalesce({jobs.PHASE}, 'open') = 'open'
 """
@@ -167,7 +167,7 @@ def claim(
 ) -> Steps[ClaimedMessages]:
     """Claim up to `limit` messages in order of priority, then sequence.
 
-    The answer's bodies stop at 32 MiB, after at least one message. `lease_ms` replaces the
+    The batch stops at 32 MiB, after at least one message. `lease_ms` replaces the
     queue's lock duration. A retry under the same `attempt_id` answers the first batch. The
     leases of a `remote` receiver outlive this process. Raises NotFound, InvalidArgument, and
     what `room` raises, with nothing claimed.
@@ -177,9 +177,9 @@ def claim(
     claimed = ClaimedMessages(queue_id=queue.id, attempt_id=attempt_id and key_of(attempt_id))
     if mode == "peek_lock" or attempt_id:
         yield REPEATABLE  # leases nobody has heard of run out
-    if attempt_id and (yield from attempts.replay(queue, claimed, mode, now)):
+    if attempt_id and (yield from attempts.replay(queue, claimed, attempt_id, mode, now)):
         if room is not None:
-            room(sum(len(message.body) for message in claimed))
+            room(sum(map(size_of, claimed)))
         yield Ready(queue.id, 1)  # it may have been woken for a message, which it leaves
         return claimed
     if queue.held_back:
@@ -213,7 +213,7 @@ def _lock_one(
         claimed.append(columns.message(found[0]))
         claimed.visible_at[found[0][0]] = found[0][_VISIBLE_AT]
         if room is not None:
-            room(len(claimed[0].body))
+            room(size_of(claimed[0]))
         yield Due(LOCK_DUE, until)
         yield Event("delivered", queue.id)
         if claimed[0].delivery_count > 1:
@@ -298,22 +298,12 @@ def _take(
         taken.taken += deleted
         taken.extend(each.message for each in deleted)
         taken.more = bool(rows) and all(row[-1] for row in rows)
-        bodies = sum([len(each.message.body) for each in deleted])
-        budget, spare = budget - bodies, spare - bodies
+        used = sum([size_of(each.message) for each in deleted])
+        budget, spare = budget - used, spare - used
         size = min(limit - len(taken), 2 * len(rows))
     if taken:
         yield from _count(queue, taken)
         yield Event("receive_deleted", queue.id, len(taken))
-
-
-def _fitting(sizes: Sequence[int]) -> int:
-    """How many bodies fit into the answer; the one that crosses the line still does."""
-    total = 0
-    for count, size in enumerate(sizes):
-        if total >= RESPONSE_BODY_BYTES:
-            return count
-        total += size
-    return len(sizes)
 
 
 def undo(claimed: ClaimedMessages) -> Operation[int] | None:
@@ -326,7 +316,7 @@ def undo(claimed: ClaimedMessages) -> Operation[int] | None:
         return undo_attempt(claimed.queue_id, claimed.attempt_id, claimed.batch_id)
     if claimed.taken:
         putting = put_back(claimed.queue_id, claimed.taken, leases.new_token(remote=False))
-        putting.size = sum(len(message.body) for message in claimed)
+        putting.size = sum(map(size_of, claimed))
         return putting
     return give_back(claimed.queue_id, claimed.leases(), deferred=claimed.deferred)
 
@@ -386,11 +376,11 @@ def cancel_receive(queue_name: str, attempt_id: str, *, repeated: bool) -> Steps
     if queue is None:
         return 0
     now: int = yield NOW
-    key = key_of(attempt_id)
-    attempt = yield from attempts.find(queue, key, now)
-    if attempt is None or (attempt.repeated and not repeated):
-        return 0
-    return (yield from _undo_recorded(queue, key, attempt, now))
+    for key in stored_keys(attempt_id):
+        attempt = yield from attempts.find(queue, key, now)
+        if attempt is not None and (repeated or not attempt.repeated):
+            return (yield from _undo_recorded(queue, key, attempt, now))
+    return 0
 
 
 def _undo_recorded(queue: Queue, attempt_id: str, attempt: ReceiveAttempt, now: int) -> Steps[int]:
@@ -405,7 +395,7 @@ def receive_deferred(
     queue_name: str, seqs: Sequence[int], room: Room | None = None, *, remote: bool = False
 ) -> Steps[ClaimedMessages]:
     """Lock deferred messages in the order asked for; numbers that are not deferred here are
-    skipped. Stops at 32 MiB of bodies and then says `truncated`. `remote` is that of `claim`.
+    skipped. Stops at 32 MiB and then says `truncated`. `remote` is that of `claim`.
     Raises NotFound, InvalidArgument above 256 numbers, and what `room` raises.
     """
     if len(seqs) > MAX_DEFERRED_BATCH:
@@ -417,14 +407,14 @@ def receive_deferred(
     asked = list(dict.fromkeys(seqs))
     found = yield Statement(SELECT_DEFERRED, (json.dumps(asked), queue.id))
     sizes = {row[0]: row[1] for row in found}
-    deferred = [seq for seq in asked if seq in sizes]
-    within = _fitting([sizes[seq] for seq in deferred])
+    deferred = [(seq, sizes[seq]) for seq in asked if seq in sizes]
+    fitting, total = page(deferred)
     if room is not None:
-        room(sum(sizes[seq] for seq in deferred[:within]))
+        room(total)
     claimed = ClaimedMessages(queue_id=queue.id)
     claimed.deferred = True
     until = now + queue.config.lock_duration_ms
-    for portion in portions((seq, sizes[seq]) for seq in deferred[:within]):
+    for portion in portions(deferred[:fitting]):
         yield from _lock(queue, claimed, portion, until, remote)
-    claimed.truncated = within < len(deferred)
+    claimed.truncated = fitting < len(deferred)
     return claimed

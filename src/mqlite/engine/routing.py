@@ -9,6 +9,7 @@ import msgspec
 
 from mqlite.engine.catalog import Subscription, Topic
 from mqlite.engine.filters import Uncompiled, budget_of, failure_text, sample_of
+from mqlite.engine.sizes import check_fan_out
 from mqlite.engine.steps import Stage, Unrouted
 from mqlite.model import OutMessage
 
@@ -42,25 +43,29 @@ def route(
     budget: Budget | None = None,
 ) -> Routes:
     """Run the topic's filters on messages, each of which becomes visible at its own time. One that
-    fails does not let the message through."""
+    fails does not let the message through. Raises MessageTooLarge for too many deliveries."""
     subscriptions, filters = topic.subscriptions, topic.filters
     if not topic.filtered:
+        check_fan_out(len(messages) * len(subscriptions))
         everything = tuple(range(len(messages)))
         return Routes(topic, tuple((subscription, everything) for subscription in subscriptions))
     if budget is None:
         budget = budget_of(messages, len(filters))
     hits: dict[int, list[int]] = {}
     failed: dict[tuple[int, str, Stage], int] = {}
+    deliveries = 0
     for index, message in enumerate(messages):
         sample = sample_of(message, enqueued_at, visible_at[index])
         for position, matches in enumerate(filters):
             try:
                 if matches(sample, budget):
                     hits.setdefault(position, []).append(index)
+                    deliveries += 1
             except Exception as error:
                 stage: Stage = "compile" if isinstance(error, Uncompiled) else "evaluate"
                 failure = position, failure_text(error, subscriptions[position].expr), stage
                 failed[failure] = failed.get(failure, 0) + 1
+        check_fan_out(deliveries)
     accepted = [(subscriptions[position], tuple(hits[position])) for position in sorted(hits)]
     failures = [
         _unrouted(subscriptions[position], error, number, stage)

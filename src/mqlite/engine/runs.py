@@ -295,14 +295,13 @@ def _carry_out(
     message_id = message_id_of(found.uuid if isinstance(found, Topic) else schedule.id, key)
     started = yield from _record(schedule, at, now, "running", message_id)
     fields: dict[str, Any] = msgspec.structs.asdict(schedule.message) | {"message_id": message_id}
-    size = len(schedule.message.body)  # was checked when it was scheduled
     if isinstance(found, Topic):
         publication = Publication(**fields, idempotency_key=key)
         yield from publishing.publish(
-            found.name, [publication], max_bytes=size, routes=routes
+            found.name, [publication], max_bytes=None, routes=routes
         ).start()
     else:
-        yield from send.send(schedule.queue, [OutMessage(**fields)], max_bytes=size).start()
+        yield from send.send(schedule.queue, [OutMessage(**fields)], max_bytes=None).start()
     return started
 
 

@@ -5,6 +5,7 @@ Here they are created and changed; `runs` carries them out.
 
 from __future__ import annotations
 
+import json
 from typing import Final, NamedTuple, get_args
 
 import msgspec
@@ -14,6 +15,7 @@ from mqlite.engine import send
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.identity import number_of, uuid_of
 from mqlite.engine.names import check_choice, check_present, no_queue
+from mqlite.engine.sizes import page
 from mqlite.engine.steps import NOW, RUN_DUE, Due, Resolve, Row, Statement, Steps, operation
 from mqlite.errors import InvalidArgument, NameConflict, NotFound, VersionConflict
 from mqlite.model import MAX_NAME_BYTES, OutMessage
@@ -31,8 +33,17 @@ SELECT_NAMED_ANYWHERE: Final = f"""
     SELECT {_COLUMNS} FROM mqlite_schedules WHERE name = ? ORDER BY target LIMIT 2
 """
 SELECT_SCHEDULES: Final = f"SELECT {_COLUMNS} FROM mqlite_schedules ORDER BY target, name"
-SELECT_SCHEDULES_OF: Final = f"""
-    SELECT {_COLUMNS} FROM mqlite_schedules WHERE target = ? AND name > ? ORDER BY name LIMIT ?
+SELECT_SIZES: Final = """
+    SELECT id, length(message) FROM mqlite_schedules
+     WHERE (target, name) > (?, ?) ORDER BY target, name LIMIT ?
+"""
+SELECT_SIZES_OF: Final = """
+    SELECT id, length(message) FROM mqlite_schedules
+     WHERE target = ? AND name > ? ORDER BY name LIMIT ?
+"""
+SELECT_THESE: Final = f"""
+    SELECT {_COLUMNS} FROM mqlite_schedules
+     WHERE id IN (SELECT value FROM json_each(?)) ORDER BY target, name
 """
 INSERT_SCHEDULE: Final = f"""
     INSERT INTO mqlite_schedules (target, created_at, {_CONFIG})
@@ -138,10 +149,27 @@ def list_all() -> Steps[list[Schedule]]:
 
 
 @operation(reads=True)
-def list_of(target: str, after: str = "", limit: int = -1) -> Steps[list[Schedule]]:
-    """The schedules of a queue or topic whose names come after one, ascending by name."""
-    rows = yield Statement(SELECT_SCHEDULES_OF, (target, after, limit))
-    return [from_row(row) for row in rows]
+def list_after(target: str, name: str, limit: int) -> Steps[list[Schedule]]:
+    """A page of `list_all` that begins after this schedule, and stops at 32 MiB."""
+    found, _ = yield from _page(SELECT_SIZES, target, name, limit)
+    return found
+
+
+@operation(reads=True)
+def list_of(target: str, after: str, limit: int) -> Steps[tuple[list[Schedule], bool]]:
+    """A page of the schedules of a queue or topic whose names come after one, ascending by name; and
+    whether there are more. Stops at 32 MiB."""
+    return (yield from _page(SELECT_SIZES_OF, target, after, limit))
+
+
+def _page(select: str, target: str, after: str, limit: int) -> Steps[tuple[list[Schedule], bool]]:
+    while sizes := (yield Statement(select, (target, after, limit + 1))):
+        number, _ = page(sizes[:limit])
+        ids = [id_ for id_, _ in sizes[:number]]
+        # An empty page ends the listing, so one that was deleted meanwhile is measured again.
+        if rows := (yield Statement(SELECT_THESE, (json.dumps(ids),))):
+            return [from_row(row) for row in rows], len(ids) < len(sizes)
+    return [], False
 
 
 def find(which: Which) -> Steps[Schedule]:

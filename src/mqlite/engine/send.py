@@ -17,6 +17,7 @@ from mqlite.engine.dedup import Screened
 from mqlite.engine.lines import REF, MessageRef
 from mqlite.engine.names import check_present, no_queue
 from mqlite.engine.routing import Routes, route
+from mqlite.engine.sizes import check_metadata, size_of
 from mqlite.engine.steps import (
     ACTIVATION_DUE,
     EXPIRY_DUE,
@@ -37,12 +38,19 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import DedupConflict, GroupRequired, InvalidArgument, MessageTooLarge, NotFound
-from mqlite.model import MAX_PRIORITY, MAX_SEND, OutMessage
+from mqlite.model import (
+    MAX_PRIORITY,
+    MAX_PROPERTIES,
+    MAX_SEND,
+    MAX_SEND_BYTES,
+    MAX_TEXT_BYTES,
+    OutMessage,
+)
 
 _REPEATED_MS: Final = 10_000
 """Within this time a store has made its last attempt."""
 ROW_BYTES: Final = 512
-"""What a message weighs besides its body."""
+"""What a message weighs besides its content."""
 
 INTO_MESSAGES: Final = f"""
     INSERT INTO mqlite_messages (
@@ -86,7 +94,7 @@ def send(
     *,
     at: int = 0,
     ttl_ms: int = 0,
-    max_bytes: int,
+    max_bytes: int | None,
     routes: Routes | None = None,
 ) -> Operation[SequenceNumbers]:
     """Send to a queue or topic in one transaction.
@@ -102,7 +110,7 @@ def weight(messages: Sequence[OutMessage]) -> int:
     """What messages weigh for admission, in bytes."""
     size = ROW_BYTES * len(messages)
     for message in messages:
-        size += len(message.body)
+        size += size_of(message)
     return size
 
 
@@ -111,7 +119,7 @@ def _send(
     messages: Sequence[OutMessage],
     at: int,
     ttl_ms: int,
-    max_bytes: int,
+    max_bytes: int | None,
     routes: Routes | None,
 ) -> Steps[SequenceNumbers]:
     check_present(target)
@@ -154,12 +162,22 @@ def _send_to_topic(
 
 
 def check_messages(
-    messages: Sequence[OutMessage], max_bytes: int, place: str = "messages[{}]."
+    messages: Sequence[OutMessage], max_bytes: int | None, place: str = "messages[{}]."
 ) -> None:
-    """Raises InvalidArgument and MessageTooLarge, naming the message by its index in `place`."""
+    """Raises InvalidArgument and MessageTooLarge, naming the message by its index in `place`.
+    `max_bytes` is None for a stored message, which was accepted under the limits of its time."""
+    if max_bytes is None:
+        return
     if len(messages) > MAX_SEND:
         raise MessageTooLarge(f"{len(messages)} messages in one send, the limit is {MAX_SEND}")
+    total = 0
     for index, message in enumerate(messages):
+        size = size_of(message)
+        if size - len(message.body) > MAX_TEXT_BYTES or len(message.properties) > MAX_PROPERTIES:
+            check_metadata(message, place.format(index))
+        total += size
+        if total > MAX_SEND_BYTES:
+            raise MessageTooLarge(f"the messages of one send are over {MAX_SEND_BYTES} bytes")
         if len(message.body) > max_bytes:
             raise MessageTooLarge(
                 f"{place.format(index)}body is {len(message.body)} bytes, the limit is {max_bytes} bytes"

@@ -26,7 +26,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import LockLost
-from mqlite.model import RenewResult
+from mqlite.model import MAX_TEXT_BYTES, RenewResult
 
 _FENCE: Final = """
     seq = ? AND queue_id = ? AND state = 'locked' AND lock_token = ? AND locked_until > ?
@@ -56,12 +56,17 @@ def complete(queue_name: str, seq: int, token: str, result: bytes = b"") -> Step
     request = receipts.digest(queue.id, seq, token, "completed")
     retained = queue.config.retain_completed_ms
     if retained or not (yield Counted(COMPLETE, (seq, queue.id, token, now))):
-        row = yield from _held(queue, seq, token, now, request)
-        if row is None:
+        rows: list[Row] = yield Statement(SELECT_HELD, (seq, queue.id, token, now))
+        if not rows:
+            if not receipts.is_completed(
+                (yield from receipts.known([seq], now)), queue.id, seq, token
+            ):
+                raise lock_lost(seq)
             return
+        ref = lines.ref(rows[0])
         if result:
-            yield Many(jobs.KEEP_RESULT, [(result, seq)])
-        yield from leaving.finish(queue, [lines.ref(row)], "completed")
+            yield from jobs.keep_results([(result, ref)])
+        yield from leaving.finish(queue, [ref], "completed")
     yield Event("completed", queue.id)
     yield receipts.receipt(seq, request, now)
 
@@ -94,7 +99,7 @@ def abandon(
         delay_ms=delay_ms if delay_ms > 0 else None,
         visible_at=now,
         snooze=snooze,
-        error=history.shortened(error),
+        error=(yield from history.kept(error)),
     )
     yield Event(outcome, queue.id)
     yield receipts.receipt(seq, request, now)
@@ -126,7 +131,8 @@ def reject(
     row = yield from _held(queue, seq, token, now, request)
     if row is None:
         return
-    reason, description = history.storable(reason), history.storable(description)
+    reason = yield from history.kept(reason, MAX_TEXT_BYTES)
+    description = yield from history.kept(description, MAX_TEXT_BYTES)
     yield from leaving.dead_letter(
         queue.id, [lines.ref(row)], reason, description=description or None
     )

@@ -86,7 +86,9 @@ def complete_batch(
             if simple + len(held) < len(chunk):
                 known = yield from receipts.known([seq for seq, _ in chunk], now)
                 others = set(chunk).difference(held)
-                lost |= {each for each in others if (_request(queue, each), each[0]) not in known}
+                lost |= {
+                    each for each in others if not receipts.is_completed(known, queue.id, *each)
+                }
     completed += len(kept)
     if completed:
         yield Event("completed", queue.id, completed)
@@ -109,8 +111,8 @@ def _finish_held(
     found = yield Statement(SELECT_HELD, (asked, queue.id, now))
     held = {(row[1], row[0]): MessageRef(*row[1:]) for row in found}
     held = {lease: held[lease] for lease in leases if lease in held}
-    if given := [(results[lease], lease[0]) for lease in held if results.get(lease)]:
-        yield Many(jobs.KEEP_RESULT, given)
+    if given := [(results[lease], ref) for lease, ref in held.items() if results.get(lease)]:
+        yield from jobs.keep_results(given)
     if held:
         yield from leaving.finish(queue, [*held.values()], "completed")
     return [*held]

@@ -102,6 +102,13 @@ class Earliest(_Step, frozen=True):
     kind: str
 
 
+class HasSpace(_Step, frozen=True):
+    """Whether a settlement may store `size` more bytes without using the disk reserve; answered
+    with a bool."""
+
+    size: int
+
+
 class Repeatable(_Step, frozen=True):
     """Says that the operation may be run again after a commit whose answer was lost: what it does
     twice does no harm. Those that settle or only read may be in any case."""
@@ -204,6 +211,7 @@ Step = (
     | Resolve
     | QueueById
     | Earliest
+    | HasSpace
     | Repeatable
     | Effect
     | Last

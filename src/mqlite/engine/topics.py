@@ -13,6 +13,7 @@ from mqlite.engine.catalog import Queue, Topic, backing_queue, existing_topic, r
 from mqlite.engine.filters import usable
 from mqlite.engine.lines import count
 from mqlite.engine.names import check_name, check_present
+from mqlite.engine.sizes import check_text
 from mqlite.engine.steps import (
     NOW,
     REPEATABLE,
@@ -23,8 +24,8 @@ from mqlite.engine.steps import (
     Steps,
     operation,
 )
-from mqlite.errors import NameConflict, NotFound
-from mqlite.model import QueueConfig, SubscriptionInfo, TopicInfo
+from mqlite.errors import InvalidArgument, NameConflict, NotFound
+from mqlite.model import MAX_SUBSCRIPTIONS, QueueConfig, SubscriptionInfo, TopicInfo
 
 SELECT_TOPIC_OF: Final = "SELECT topic FROM mqlite_subscriptions WHERE queue_id = ?"
 INSERT_TOPIC: Final = """
@@ -66,6 +67,7 @@ def subscribe(topic: str, name: str, expr: str = "") -> Steps[None]:
     if topic == name:
         raise NameConflict("a subscription cannot have the name of its topic")
     usable(expr)
+    check_text(expr, "expr")  # a blank filter is usable at any length
     yield REPEATABLE
     yield from keep_topic(topic, lasting=False)
     found: Queue | Topic | None = yield Resolve(name)
@@ -88,6 +90,14 @@ def keep_topic(name: str, *, lasting: bool) -> Steps[None]:
     yield Changed(name)
 
 
+def _check_room(topic: Topic, more: int) -> None:
+    """Raises InvalidArgument where the topic cannot take so many more subscriptions."""
+    if len(topic.subscriptions) + more > MAX_SUBSCRIPTIONS:
+        raise InvalidArgument(
+            f"topic {topic.name!r} can have at most {MAX_SUBSCRIPTIONS} subscriptions"
+        )
+
+
 def _new_queue(name: str, config: QueueConfig) -> Steps[Queue]:
     yield from queues.insert_queue(name, "subscription", config)
     queue: Queue = yield Resolve(name)
@@ -101,6 +111,7 @@ def _attach(queue: Queue, topic: str, expr: str) -> Steps[None]:
         found = yield from existing_topic(topic)
         if queue.name in [subscription.name for subscription in found.subscriptions]:
             raise NameConflict(f"topic {topic!r} already has a subscription {queue.name!r}")
+        _check_room(found, 1)
         yield Statement(INSERT_SUBSCRIPTION, (queue.id, topic, queue.name, expr, now, now))
         yield Changed(queue.name)
     elif owner[0][0] != topic:
@@ -179,6 +190,7 @@ def configure(topic: str, name: str, settings: Mapping[str, Any]) -> Steps[None]
 
 def _add_subscribers(topic: str, subscribers: Mapping[str, QueueConfig]) -> Steps[None]:
     """Add subscriptions whose backing queues are named `<topic>/<name>`."""
+    _check_room((yield from existing_topic(topic)), len(subscribers))
     now: int = yield NOW
     for name, config in subscribers.items():
         queue_name = f"{topic}/{name}"

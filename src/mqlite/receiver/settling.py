@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from mqlite.clock import Clock
 from mqlite.errors import InvalidArgument, LockLost, MqliteError, OutcomeUnknown, Unsupported
-from mqlite.model import MAX_BATCH, SettleResult
+from mqlite.model import MAX_BATCH, MAX_TEXT_BYTES, SettleResult
 from mqlite.receiver.claims import Claim, ClaimState
 from mqlite.receiver.inflight import InFlight
 from mqlite.receiver.outcomes import Complete, Release, settle
@@ -150,7 +150,7 @@ class Settler:
         """It has become a dead letter, which is told."""
         why = claim.outcome.why
         self._reporter.dead_lettered(claim.message, why)
-        claim.reply = failure_of(claim.message, why)
+        claim.reply = failure_of(claim.message, why[:MAX_TEXT_BYTES])
         try:
             send_replies(self._mq, [claim])
         except MqliteError as error:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from itertools import islice
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -18,8 +19,10 @@ from mqlite.integers import MAX_INT64, MIN_INT64
 from mqlite.jobs import MAX_RESULT_BYTES, MAX_RESULT_DEPTH
 from mqlite.model import (
     MAX_BATCH,
+    MAX_ITEMS,
     MAX_PEEK,
     MAX_PRIORITY,
+    MAX_SEND,
     MAX_WAIT_MS,
     MESSAGE_TEXTS,
     RECEIVE_MODES,
@@ -72,7 +75,7 @@ def out_messages(messages: Iterable[OutMessage | Body]) -> list[OutMessage]:
         raise InvalidArgument("messages must be a collection of messages")
     return [
         copied(each) if isinstance(each, OutMessage) else OutMessage(body=_bytes(each, _IN_BATCH))
-        for each in messages
+        for each in collection(messages, "messages", MAX_SEND)
     ]
 
 
@@ -94,10 +97,14 @@ def leases(items: Iterable[Lease | Leased]) -> list[Lease]:
     return found
 
 
-def collection(values: Iterable[T], field: str) -> Iterable[T]:
+def collection(values: Iterable[T], field: str, most: int = MAX_ITEMS) -> list[T]:
+    """The values as a list. Raises MessageTooLarge for more than `most`, without reading the rest."""
     if isinstance(values, str | bytes) or not isinstance(values, Iterable):
         raise InvalidArgument(f"{field} must be a collection, got {type(values).__name__}")
-    return values
+    found = [*islice(values, most + 1)]
+    if len(found) > most:
+        raise MessageTooLarge(f"{field} has too many items, the limit is {most}")
+    return found
 
 
 def lease(number: int, lock_token: str) -> Lease:

@@ -11,9 +11,9 @@ import msgspec
 
 from mqlite.decoders import decoder, misfit
 from mqlite.durations import MAX_MS, Duration, When, to_epoch_ms, to_ms
-from mqlite.errors import InvalidArgument, JobFailed
+from mqlite.errors import InvalidArgument, JobFailed, MessageTooLarge
 from mqlite.jobs import DEFAULT_LISTED, MAX_LIMIT, MAX_LISTED, Job, JobState, Limit, OutJob
-from mqlite.model import MAX_WAIT_MS, Body, Int64, MessageFields, SendFields
+from mqlite.model import MAX_ITEMS, MAX_WAIT_MS, Body, Int64, MessageFields, SendFields
 from mqlite.requests import checks
 from mqlite.requests.asking import Asking, Request, WatchRequest
 
@@ -131,8 +131,15 @@ def chain(*steps: OutJob | Iterable[OutJob]) -> list[OutJob]:
     or a group of jobs that may run at the same time."""
     chained: list[OutJob] = []
     before: list[str] = []
+    dependencies = 0
     for step in steps:
         if group := _out_jobs([step] if isinstance(step, OutJob) else step, "steps"):
+            dependencies += len(before) * len(group)
+            if dependencies > MAX_ITEMS:
+                raise MessageTooLarge(
+                    f"the chain has more than {MAX_ITEMS} dependencies; put a single job between"
+                    " two large groups"
+                )
             chained += [msgspec.structs.replace(each, after=before + each.after) for each in group]
             before = [each.id for each in group]
     return chained
@@ -237,7 +244,7 @@ def _id_of(job: JobRef, field: str) -> str:
 
 def _out_jobs(jobs: Iterable[OutJob], field: str) -> list[OutJob]:
     """Each has an id, so that a request can be repeated."""
-    made = [*checks.collection(jobs, field)]
+    made = checks.collection(jobs, field)
     for each in made:
         if not isinstance(each, OutJob) or not each.id:
             raise InvalidArgument(f"{field} must be made by mqlite.job, got {type(each).__name__}")

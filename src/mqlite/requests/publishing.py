@@ -8,7 +8,15 @@ from typing import Unpack
 
 from mqlite.durations import Duration, When, to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument
-from mqlite.model import Body, DeliveryStatus, MessageStatus, Publication, Published, SendFields
+from mqlite.model import (
+    MAX_SEND,
+    Body,
+    DeliveryStatus,
+    MessageStatus,
+    Publication,
+    Published,
+    SendFields,
+)
 from mqlite.requests import checks
 from mqlite.requests.asking import Asking, Request
 
@@ -70,7 +78,7 @@ def publish_batch(
     a body. Raises as `publish`."""
     made = [
         _copied(each) if isinstance(each, Publication) else publication(each)
-        for each in checks.collection(messages, "messages")
+        for each in checks.collection(messages, "messages", MAX_SEND)
     ]
     return Publish(topic=topic, messages=made, wait=checks.flag(wait, "wait"))
 

@@ -97,7 +97,7 @@ def receive(
 
 def receive_deferred(queue: str, seq_numbers: Iterable[int]) -> Request[Received]:
     """Lock deferred messages, up to 256 numbers, in the order given; numbers that are
-    not deferred are skipped. Stops early at 32 MiB of bodies: ask again for the numbers
+    not deferred are skipped. Stops early at 32 MiB: ask again for the numbers
     that are not in the answer. Raises NotFound."""
     return ReceiveDeferred(queue=queue, seq_numbers=checks.seq_numbers(seq_numbers))
 

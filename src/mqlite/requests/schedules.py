@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import TypeVar, Unpack
+from typing import Final, TypeVar, Unpack
 
 import msgspec
 
 from mqlite.durations import from_epoch_ms, to_ms
+from mqlite.errors import Unsupported
 from mqlite.integers import MAX_INT64
 from mqlite.model import Int64, SendFields
 from mqlite.requests import checks
@@ -24,6 +25,9 @@ from mqlite.schedules import (
 )
 
 T = TypeVar("T")
+
+PAGE: Final = 1000
+"""The most schedules in one page."""
 
 
 class CreateSchedule(Request[Schedule]):
@@ -76,6 +80,14 @@ class NextRuns(Request[list[int]]):
 
 class ListSchedules(Request[list[Schedule]]):
     pass
+
+
+class PageSchedules(Request[list[Schedule]]):
+    """The schedules after the one that is named."""
+
+    after_queue: str = ""
+    after_name: str = ""
+    limit: Int64 = 0
 
 
 def create_schedule(
@@ -159,9 +171,26 @@ def next_runs(
     return [from_epoch_ms(at) for at in found]
 
 
-def list_schedules() -> Request[list[Schedule]]:
-    """All schedules, ascending by queue or topic, then name."""
-    return ListSchedules()
+def list_schedules(*, after: Schedule | None = None, limit: int = 0) -> Asking[list[Schedule]]:
+    """All schedules, ascending by queue or topic, then name; or those `after` one. With a `limit`,
+    one page, which also stops at 32 MiB: the listing ends with an empty page."""
+    size = checks.integer(limit, "limit", 0, PAGE) or PAGE
+    found: list[Schedule] = []
+    while True:
+        queue, name = (after.queue, after.name) if after else ("", "")
+        try:
+            page: list[Schedule] = yield PageSchedules(
+                after_queue=queue, after_name=name, limit=size
+            )
+        except Unsupported:  # an older broker has no pages
+            page = yield ListSchedules()
+            return [each for each in page if (each.queue, each.name) > (queue, name)][
+                : limit or None
+            ]
+        found += page
+        if limit or not page:
+            return found
+        after = page[-1]
 
 
 def schedule_config(name: str, cron: str, settings: ScheduleSettings) -> ScheduleConfig:

@@ -126,7 +126,8 @@ def release(queue: str, seq_number: int, lock_token: str) -> Request[None]:
 def reject(
     queue: str, seq_number: int, lock_token: str, reason: str = "", description: str = ""
 ) -> Request[None]:
-    """Dead-letter the message; the reason defaults to AppRequested. Raises LockLost."""
+    """Dead-letter the message; the reason defaults to AppRequested. Reason and description are
+    truncated at 64 KiB each. Raises LockLost."""
     seq_number, lock_token = checks.lease(seq_number, lock_token)
     return Reject(
         queue=queue,

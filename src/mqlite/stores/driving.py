@@ -17,6 +17,7 @@ from mqlite.engine.steps import (
     Effect,
     Event,
     Gone,
+    HasSpace,
     HeldBack,
     Insert,
     Last,
@@ -55,6 +56,8 @@ class Driver(ABC):
         self.effects: list[Effect] = []
         self.repeatable = False
         """Whether the operation has said that it may be run again."""
+        self.has_space: Callable[[int], bool] = lambda size: True
+        """Answers `HasSpace`; a store that keeps a disk reserve replaces it."""
         self._clock = clock
         self._names = names
         self._earliest = earliest
@@ -72,6 +75,7 @@ class Driver(ABC):
             Resolve: self._resolve,
             QueueById: self._queue_by_id,
             Earliest: self._earliest_of,
+            HasSpace: self._has_space,
             Due: emit,
             Ready: emit,
             Gone: emit,
@@ -150,6 +154,9 @@ class Driver(ABC):
 
     def _earliest_of(self, step: Earliest) -> int:
         return self._earliest(step.kind)
+
+    def _has_space(self, step: HasSpace) -> bool:
+        return self.has_space(step.size)
 
     def _changed(self, step: Changed) -> None:
         self._names.changed(step.name)

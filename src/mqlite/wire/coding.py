@@ -23,7 +23,7 @@ R = TypeVar("R", bound=Request[Any])
 _UNSCANNED_BYTES: Final = 1024 * 1024
 _MAX_OBJECTS: Final = 400_000
 _MAX_VALUES: Final = 2_000_000
-# An empty object takes three bytes of a request and hundreds of memory.
+# An empty object or array takes three bytes of a request and hundreds of memory.
 
 _UNKNOWN: Final = re.compile(r"Object contains unknown field `.*?`(?: - at `\$(.*)`)?", re.DOTALL)
 _LONGEST: Final = 1000  # a field's name may be as long as the request
@@ -41,7 +41,7 @@ def decode(decoder: msgspec.json.Decoder[R], body: bytes | bytearray) -> R:
     if not body:
         raise InvalidArgument("the request body is empty, expected a JSON object")
     if len(body) > _UNSCANNED_BYTES and (
-        body.count(b"{") > _MAX_OBJECTS or body.count(b",") > _MAX_VALUES
+        body.count(b"{") + body.count(b"[") > _MAX_OBJECTS or body.count(b",") > _MAX_VALUES
     ):
         raise MessageTooLarge(f"the request holds more than {_MAX_OBJECTS} objects; split it")
     try:

@@ -186,6 +186,7 @@ TABLE: Final = (
     _admin(schedules.ScheduleRuns, holding("runs", list[ScheduleRun]), READ),
     _admin(schedules.NextRuns, holding("at_ms", list[int]), READ),
     _admin(schedules.ListSchedules, holding("schedules", list[Schedule]), READ),
+    _admin(schedules.PageSchedules, holding("schedules", list[Schedule]), READ),
     # Our clients give every job an id, under which it is enqueued once.
     _queue(jobs.Enqueue, holding("jobs", list[Job]), REPEATABLE, right="send"),
     _queue(jobs.GetJob, Job, READ, right="send or listen"),

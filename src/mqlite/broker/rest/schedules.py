@@ -75,8 +75,8 @@ def _which(asked: RestRequest) -> Which:
 async def list_schedules(asked: RestRequest) -> Reply:
     """List a topic's schedules by name."""
     after, limit = asked.after_name(), asked.limit()
-    found = await asked.run(schedules.list_of(asked.path["topic"], after, limit + 1))
-    shown, cursor = page(found, limit, lambda last: notation.name_cursor(last.name, last.id))
+    shown, more = await asked.run(schedules.list_of(asked.path["topic"], after, limit))
+    cursor = notation.name_cursor(shown[-1].name, shown[-1].id) if more else ""
     listed = [_shown(asked, each) for each in shown]
     return Reply(outputs.Schedules(schedules=listed, next_cursor=cursor))
 

@@ -10,10 +10,11 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from mqlite.clock import SystemClock
+from mqlite.engine.sizes import octets
 from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument, SchemaMismatch, Unavailable
 from mqlite.stores.libsql import schema
-from mqlite.stores.libsql.failures import LOST, translated
+from mqlite.stores.libsql.failures import LOST, row_too_large, too_much, translated
 from mqlite.stores.libsql.hrana import Query, Server, Stream
 from mqlite.stores.libsql.location import LibsqlLocation, parse_location
 from mqlite.stores.sqlite.copying import SqliteSide
@@ -56,10 +57,19 @@ class LibsqlSide(SqliteSide):
 
     def rows(self, table: CopiedTable, after: Row = ()) -> Rows:
         texts = (name for name, type_ in table.columns.items() if type_ in ("TEXT", "BLOB"))
-        size = " + ".join(["64", *(f"coalesce(length({name}), 0)" for name in texts)])
+        size = " + ".join(["64", *(f"coalesce({octets(name)}, 0)" for name in texts)])
         [(widest,)] = self.execute(f"SELECT max({size}) FROM {table.name}")
         limit = min(_FETCH_ROWS, max(1, _FETCH_BYTES // (widest or 1)))
-        while page := self.execute(f"{table.select(after)} LIMIT {limit}", after):
+        while True:
+            try:
+                page = self.execute(f"{table.select(after)} LIMIT {limit}", after)
+            except sqlite3.Error as error:
+                if not too_much(error) or limit == 1:
+                    raise
+                limit //= 2  # in JSON a control character takes six bytes
+                continue
+            if not page:
+                return
             yield from page
             after = table.key_of(page[-1])
 
@@ -76,7 +86,9 @@ class LibsqlSide(SqliteSide):
         deadline = monotonic() + _PATIENCE_S
         try:
             Stream(self._server).ask(whole, deadline, undo="ROLLBACK", last=True)
-        except sqlite3.IntegrityError as error:
+        except sqlite3.Error as error:
+            if not (isinstance(error, sqlite3.IntegrityError) or row_too_large(error)):
+                raise
             raise InvalidArgument(f"the server cannot store this: {error}") from None
 
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 import sqlite3
 from typing import Final, NoReturn
 
-from mqlite.errors import InvalidArgument, MqliteError, OutcomeUnknown, Unavailable
+from mqlite.errors import InvalidArgument, MessageTooLarge, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.observation.faults import ServerFailure
 from mqlite.stores.libsql.location import TOKEN
 from mqlite.stores.remote import Unacknowledged
@@ -73,8 +73,12 @@ def pause_after(error: Exception) -> float | None:
 
 
 def too_much(error: BaseException) -> bool:
-    """Whether a statement has failed as its answer would be too large."""
+    """Whether a statement has failed because its response, or a row, would be too large."""
     return getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_TOOBIG
+
+
+def row_too_large(error: BaseException) -> bool:
+    return getattr(error, "sqlite_errorname", None) == "SQLITE_TOOBIG"
 
 
 def reraise(error: BaseException) -> NoReturn:
@@ -88,6 +92,8 @@ def reraise(error: BaseException) -> NoReturn:
 def translated(error: BaseException) -> MqliteError | None:
     """What a caller is told of a failure of the database; None for any other."""
     if isinstance(error, sqlite3.Error):
+        if row_too_large(error):
+            return MessageTooLarge(f"the row is too large for the libSQL server ({error})")
         if too_much(error):
             return Unavailable(
                 f"the database server does not answer with so much at once ({error})",

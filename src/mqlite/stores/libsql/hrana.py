@@ -40,6 +40,7 @@ _CONNECT_S: Final = 5.0
 _PAUSE_S: Final = 0.04
 """Before the first repetition of a request that was not heard; the next waits are longer."""
 _CLOSE: Final = {"type": "close"}
+_REASON_CHARS: Final = 500
 _EXPIRED: Final = "STREAM_EXPIRED"
 _ELSEWHERE: Final = "; it wants to be asked at another host, to which the token does not go"
 
@@ -78,6 +79,8 @@ class QueryResult(msgspec.Struct):
 class _Error(msgspec.Struct):
     message: str = ""
     code: str | None = None
+    error: str = ""
+    """In place of `message`, in an error of the server's HTTP layer."""
 
 
 class _Batch(msgspec.Struct):
@@ -277,10 +280,11 @@ def _refusal(answer: Response, *, kept: bool, hint: str) -> Exception:
         error = _Error()
     if error.code and error.code.startswith("SQL"):
         return _failure(error)
+    status = f"HTTP status {answer.status}"
+    said = (error.message or error.error)[:_REASON_CHARS]
     if answer.status >= 500 and error.code != _EXPIRED:
-        return Unheard(f"HTTP status {answer.status}")
-    message = error.message or f"HTTP status {answer.status}"
-    return Refused(answer.status, message + hint, kept=kept)
+        return Unheard(f"{status}: {said}" if said else status)
+    return Refused(answer.status, (said or status) + hint, kept=kept)
 
 
 def _failure(error: _Error) -> Exception:

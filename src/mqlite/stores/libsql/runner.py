@@ -14,7 +14,7 @@ import msgspec
 from mqlite.clock import Clock
 from mqlite.engine import leases, receive, settle_batch
 from mqlite.engine.catalog import Queue, Topic
-from mqlite.engine.content import PORTION_BYTES
+from mqlite.engine.sizes import PORTION_BYTES, utf8_bytes
 from mqlite.engine.steps import (
     Changed,
     Insert,
@@ -56,7 +56,11 @@ _OWN: Final = {
 }
 """Turso would look through all messages for each lease."""
 _BUDGETED: Final = frozenset({receive.CLAIM, receive.MEASURE, receive.TAKE})
-"""Their last parameters are how many messages, and how many bytes of bodies, may be answered."""
+"""Their last parameters are how many messages, and how many bytes, may be answered."""
+_ROW_BYTES: Final = 4_990_000
+"""sqld limits a row to 5,000,000 bytes. The rest is for its numbers, and the record's header."""
+_FIRST_PAGE: Final = 512
+"""Rows in one response, when a query has first turned out to have too many."""
 _TEXT_BYTES: Final = 1024 * 1024
 """Of a row, as JSON. Those of a message and of its payload fit into one answer, with the body."""
 
@@ -100,10 +104,12 @@ class LibsqlRunner(Driver):
         alone: bool = False,
         most: int = 0,
     ) -> None:
-        """One statement claims no more messages than `most`, where that is given."""
+        """`most` is given after a response or a row was too large. The operation then claims no
+        more messages than that, and reads no more rows at a time."""
         self._most = most
-        self.claimed = 0
-        """How many the latest one has asked for."""
+        self._taken = 0
+        self.most_rows = 0
+        """The most rows that a statement has asked for, of those that can ask for fewer."""
         self._reads = operation is not None and operation.reads
         super().__init__(clock, WritersNames(names) if self._reads else names, earliest)
         self.repeatable = operation is not None and operation.repeatable
@@ -176,13 +182,13 @@ class LibsqlRunner(Driver):
             return []
         before = self._waiting
         self._waiting = []
-        if self._reads:
+        if self._reads and not self._most:
             if len(asked) == 1:
                 return self._stream.ask(asked, self._deadline, last=True)
             every = [_READ, *asked, _COMMIT]
             return self._stream.ask(every, self._deadline, undo=_ROLLBACK, last=True)[1:-1]
         if not (self._held or self._stream.open):
-            before.insert(0, _BEGIN)
+            before.insert(0, _READ if self._reads else _BEGIN)
         if not commit:
             return self._stream.ask([*before, *asked], self._deadline)[len(before) :]
         every = [*before, *asked, _COMMIT]
@@ -196,15 +202,44 @@ class LibsqlRunner(Driver):
         """A statement, which asks for no more than the server answers at once."""
         if step.sql in _BUDGETED:
             *which, number, size = step.params
-            self.claimed = min(number, self._most or number)
-            return Query(step.sql, (*which, self.claimed, min(size, PORTION_BYTES)))
+            if self._most:
+                number = min(number, self._most - self._taken)
+            self.most_rows = max(self.most_rows, number)
+            return Query(step.sql, (*which, number, min(size, PORTION_BYTES)))
+        if _is_divisible(step.sql):
+            self.most_rows = max(self.most_rows, self._most or 2 * _FIRST_PAGE)
         return Query(_OWN.get(step.sql, step.sql), step.params)
 
     def _statement(self, step: Statement) -> list[Row]:
-        [answer] = self._ask([self._query(step)])
-        return answer.rows()
+        query = self._query(step)
+        if self._most and step.sql not in _BUDGETED and _is_divisible(step.sql):
+            return self._in_pages(query)
+        [answer] = self._ask([query])
+        rows = answer.rows()
+        if step.sql == receive.TAKE:  # the record of a receive attempt holds all that is taken
+            self._taken += len(rows)
+        return rows
+
+    def _in_pages(self, query: Query) -> list[Row]:
+        """The rows of a statement, `most` at a time. The transaction keeps the pages consistent."""
+        rows: list[Row] = []
+        if query.sql == receive.LOCK:
+            *lease, listed = query.params
+            seqs = msgspec.json.decode(listed)
+            for at in range(0, len(seqs), self._most):
+                some = msgspec.json.encode(seqs[at : at + self._most]).decode()
+                rows += self._ask([Query(query.sql, (*lease, some))])[0].rows()
+            return rows
+        while True:
+            sql = f"SELECT * FROM ({query.sql}) LIMIT {self._most} OFFSET {len(rows)}"
+            page = self._ask([Query(sql, query.params)])[0].rows()
+            rows += page
+            if len(page) < self._most:
+                return rows
 
     def _statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
+        if self._most:
+            return super()._statements(step)
         return [answer.rows() for answer in self._ask([*map(self._query, step)])]
 
     def _many(self, step: Many) -> None:
@@ -233,16 +268,19 @@ class LibsqlRunner(Driver):
         super()._changed(step)
 
 
+def _is_divisible(sql: str) -> bool:
+    return sql == receive.LOCK or sql.lstrip().startswith("SELECT")
+
+
 def _check_size(row: Sequence[Any]) -> None:
-    """Raises MessageTooLarge for what the server would take and never answer with: it would stand
+    """Raises MessageTooLarge for what the server refuses, or would take and never return: it would stand
     at the head of its queue for ever."""
-    texts = len(msgspec.json.encode([each for each in row if isinstance(each, str)]))
-    if texts > _TEXT_BYTES or any(
-        isinstance(each, bytes) and len(each) > PORTION_BYTES for each in row
-    ):
+    texts = [each for each in row if isinstance(each, str)]
+    size = sum(map(utf8_bytes, texts)) + sum(len(each) for each in row if isinstance(each, bytes))
+    if size > _ROW_BYTES or len(msgspec.json.encode(texts)) > _TEXT_BYTES:
         raise MessageTooLarge(
-            f"on libSQL the limit is {PORTION_BYTES} bytes for a body, and {_TEXT_BYTES} bytes each"
-            " for the properties and for the other texts of a message"
+            f"on libSQL the limit is {_ROW_BYTES} bytes for body and properties together, and"
+            f" {_TEXT_BYTES} bytes of JSON each for the properties and for the other texts of a message"
         )
 
 

@@ -133,8 +133,8 @@ class LibsqlStore(RemoteStore[LibsqlTransaction]):
                 # Messages may have arrived or come back, for now or for later.
                 self._deadlines.doubt(self.clock.now())
                 self.waiters.wake()
-            if too_much(error) and runner.claimed > 1:  # only bodies are measured beforehand
-                return self._run_once(operation, deadline, alone=alone, most=runner.claimed // 2)
+            if too_much(error) and runner.most_rows > 1:
+                return self._run_once(operation, deadline, alone=alone, most=runner.most_rows // 2)
             raise
         self.tell(runner.take_effects())
         recheck = getattr(result, "recheck", None)

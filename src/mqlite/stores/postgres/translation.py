@@ -68,6 +68,7 @@ _FORMS: Final = (
     (r"\bLIMIT \?", "LIMIT nullif(?::bigint, -1)"),
     (r"\bCROSS JOIN (\w+ AS \w+ ON)", r"JOIN \1"),
     (r"\bhex\(([\w.]+)\)", r"upper(encode(\1, 'hex'))"),
+    (r"\blength\(CAST\((.+?) AS BLOB\)\)", r"octet_length(\1)"),
     (r"\bjson_array\(", "json_build_array("),
     (r" IS NOT (\?|\()", r" IS DISTINCT FROM \1"),
     (r" IS \?", " IS NOT DISTINCT FROM ?"),

@@ -2,7 +2,7 @@
 
 To receive and to complete is to write, too. On a full disk nobody could drain the queue, so a
 file beside the database keeps some room, and is given up when a write of theirs finds none.
-Sends never get it, and are refused until it is whole again.
+Sends and job results never get it, and are refused until it is whole again.
 """
 
 from __future__ import annotations
@@ -69,6 +69,16 @@ class Reserve:
                 "the disk is full; what room is left is kept for consumers, to drain the queue",
                 reason="disk_full",
             )
+
+    def has_space(self, size: int) -> bool:
+        """`admit` for what a settlement stores, such as a result; False in place of an error."""
+        if self.is_short(size):
+            self.watch(self._growth)
+        try:
+            self.admit(size)
+        except Unavailable:
+            return False
+        return True
 
     def watch(self, growth: int) -> None:
         """The file has to grow by so many bytes before the log can be used from its beginning

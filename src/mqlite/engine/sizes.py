@@ -1,0 +1,126 @@
+"""How large messages are, in Python and in SQL, and how large they may be.
+
+Only writes are checked. What an earlier version has stored may be larger, and counts towards a page
+with its real size.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from mqlite.engine.content import encode_properties
+from mqlite.engine.steps import Row
+from mqlite.errors import MessageTooLarge
+from mqlite.model import (
+    MAX_FAN_OUT,
+    MAX_PROPERTIES,
+    MAX_PROPERTIES_BYTES,
+    MAX_TEXT_BYTES,
+    MESSAGE_TEXTS,
+    RESPONSE_BODY_BYTES,
+    MessageData,
+    OutMessage,
+    texts_of,
+)
+
+PORTION_BYTES: Final = 5 * 1024 * 1024
+"""The most bytes of messages that one statement reads: libSQL refuses responses over 10 MB, after
+base64."""
+
+
+def octets(column: str) -> str:
+    """SQL for the size of a text or blob in bytes. `octet_length` needs SQLite 3.43."""
+    return f"length(CAST({column} AS BLOB))"
+
+
+_TEXTS: Final = " || ".join(MESSAGE_TEXTS).replace("group_id", "coalesce(group_id, '')")
+SIZE: Final = f"""(
+    body_size + {octets(_TEXTS)}
+    + CASE WHEN payload_id IS NULL THEN {octets("properties")} ELSE coalesce(
+        (SELECT {octets("p.properties")} FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
+"""
+"""SQL for `size_of` a stored message."""
+LISTED_SIZE: Final = f"""{SIZE} + coalesce({octets("dead_letter_reason")}, 0)
+    + coalesce({octets("dead_letter_description")}, 0)
+"""
+"""The same for a message that may be a dead letter."""
+
+
+def utf8_bytes(text: str) -> int:
+    return len(text) if text.isascii() else len(text.encode())
+
+
+def size_of(message: OutMessage | MessageData) -> int:
+    """The bytes of a message's body, text fields, and properties as JSON."""
+    size = len(message.body)
+    if texts := "".join(texts_of(message)):
+        size += utf8_bytes(texts)
+    return size + _properties_bytes(message.properties) if message.properties else size
+
+
+def listed_size_of(message: MessageData) -> int:
+    """`size_of` a message that may be a dead letter."""
+    why = message.dead_letter_reason + message.dead_letter_description
+    return size_of(message) + utf8_bytes(why)
+
+
+def _properties_bytes(properties: dict[str, str]) -> int:
+    """Above the limit this is a lower bound: many keys may share one large value, so encoding them
+    could exhaust the memory."""
+    characters = sum(map(len, properties)) + sum(map(len, properties.values()))
+    if characters > MAX_PROPERTIES_BYTES:
+        return characters
+    return utf8_bytes(encode_properties(properties))
+
+
+def check_text(text: str, field: str) -> None:
+    """Raises MessageTooLarge."""
+    if len(text) > MAX_TEXT_BYTES or utf8_bytes(text) > MAX_TEXT_BYTES:
+        raise MessageTooLarge(f"{field} is over the limit of {MAX_TEXT_BYTES} bytes")
+
+
+def check_metadata(message: OutMessage, place: str) -> None:
+    """Raises MessageTooLarge for a text field or the properties, with `place` before the name."""
+    for field in MESSAGE_TEXTS:
+        check_text(getattr(message, field), f"{place}{field}")
+    if (number := len(message.properties)) > MAX_PROPERTIES:
+        raise MessageTooLarge(f"{place}properties has {number} keys, the limit is {MAX_PROPERTIES}")
+    if _properties_bytes(message.properties) > MAX_PROPERTIES_BYTES:
+        raise MessageTooLarge(
+            f"{place}properties are over the limit of {MAX_PROPERTIES_BYTES} bytes of JSON"
+        )
+
+
+def check_fan_out(deliveries: int) -> None:
+    """Raises MessageTooLarge."""
+    if deliveries > MAX_FAN_OUT:
+        raise MessageTooLarge(
+            f"the batch makes more than {MAX_FAN_OUT} deliveries to the topic's subscriptions;"
+            " split it"
+        )
+
+
+def page(found: Sequence[Row], most_bytes: int = 0) -> tuple[int, int]:
+    """Of rows given by key and size, how many fit into one response, and their total size. The row
+    that crosses the limit still fits, so a page is never empty."""
+    most_bytes = most_bytes or RESPONSE_BODY_BYTES
+    total = 0
+    for number, (_, size) in enumerate(found):
+        if total >= most_bytes:
+            return number, total
+        total += size
+    return len(found), total
+
+
+def portions(messages: Iterable[tuple[int, int]]) -> list[list[int]]:
+    """Messages, given by number and size, in portions that one statement can read."""
+    found: list[list[int]] = []
+    left = -1
+    for seq, size in messages:
+        if size > left:
+            found.append([])
+            left = PORTION_BYTES
+        found[-1].append(seq)
+        left -= size
+    return found
