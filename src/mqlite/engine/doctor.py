@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from mqlite.engine import content, janitor, lines, topics
+from mqlite.engine import content, janitor, job_limits, lines, topics
 from mqlite.engine.catalog import kept
 from mqlite.engine.steps import Changed, Statement, Steps, operation
 
@@ -20,6 +20,8 @@ _FORGOTTEN: Final = """lasting = 0
 _RETAINED_EARLY: Final = "seq IN (SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = f.seq)"
 _HALF_LOCKED: Final = "state = 'locked' AND (lock_token IS NULL OR locked_until = 0)"
 _HALF_FREE: Final = "state <> 'locked' AND (lock_token IS NOT NULL OR locked_until <> 0)"
+_STRANDED: Final = """phase = 'limited'
+    AND NOT EXISTS (SELECT 1 FROM mqlite_slots AS s WHERE s.limit_key = j.limit_key)"""
 
 _RULES: Final = {
     "a line has no head, or more than one": """
@@ -84,9 +86,8 @@ _RULES_OF_JOBS: Final = {
         SELECT id FROM mqlite_slots AS s WHERE seq IS NOT NULL AND NOT EXISTS (
             SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_messages AS m ON m.seq = j.seq
              WHERE j.seq = s.seq AND j.phase = 'open' AND m.state <> 'scheduled')""",
-    "a job waits for a slot, and none is taken": """
-        SELECT job_id FROM mqlite_jobs AS j WHERE phase = 'limited'
-           AND NOT EXISTS (SELECT 1 FROM mqlite_slots AS s WHERE s.limit_key = j.limit_key)""",
+    "a job waits for a slot, and none is taken": f"""
+        SELECT job_id FROM mqlite_jobs AS j WHERE {_STRANDED}""",
 }
 _RULES_BY_TABLE: Final = {
     "mqlite_messages": _RULES,
@@ -124,6 +125,7 @@ as it is."""
 SELECT_TOPICLESS: Final = f"""
     SELECT DISTINCT topic FROM mqlite_subscriptions AS s WHERE {_TOPICLESS}
 """
+SELECT_STRANDED: Final = f"SELECT DISTINCT limit_key FROM mqlite_jobs AS j WHERE {_STRANDED}"
 SELECT_TOPICS: Final = "SELECT name FROM mqlite_topics"
 SELECT_LIVE: Final = "SELECT id FROM mqlite_queues WHERE deleted_at IS NULL"
 
@@ -150,5 +152,7 @@ def repair() -> Steps[None]:
         yield Statement(sql)
     for (topic,) in (yield Statement(SELECT_TOPICLESS)):
         yield from topics.keep_topic(topic, lasting=False)
+    stranded = yield Statement(SELECT_STRANDED)
+    yield from job_limits.admit(key for (key,) in stranded)
     for (queue_id,) in (yield Statement(SELECT_LIVE)):
         yield from lines.wake(queue_id)

@@ -31,10 +31,14 @@ _BEGIN: Final = {
 
 class PostgresCaller(NamedTuple):
     """A caller's connection. `check` raises InvalidArgument where it has no transaction, and
-    TransactionClosed where the one that it was handed over in has ended."""
+    TransactionClosed where the one that it was handed over in has ended. `setting` returns a
+    setting that the server reports to its clients. `two_phase` tells whether the transaction is known
+    to end with PREPARE TRANSACTION."""
 
     cursor: Callable[[], Any]
     check: Callable[[], None]
+    setting: Callable[[str], str]
+    two_phase: Callable[[], bool] = lambda: False
 
 
 def recognise(connection: Any) -> PostgresCaller:
@@ -74,7 +78,7 @@ def _from_sqlalchemy(connection: Any) -> PostgresCaller:
             raise TransactionClosed("the SQLAlchemy transaction it was joined in has ended")
         caller.check()
 
-    return PostgresCaller(caller.cursor, check)
+    return caller._replace(check=check, two_phase=lambda: hasattr(transaction, "xid"))
 
 
 def _itself(answer: Any) -> Any:
@@ -92,7 +96,11 @@ def _on(connection: Any, library: str) -> PostgresCaller:
             if not connection.is_in_transaction():
                 raise nothing
 
-        return PostgresCaller(lambda: _AsyncpgCursor(connection), check_asyncpg)
+        return PostgresCaller(
+            lambda: _AsyncpgCursor(connection),
+            check_asyncpg,
+            lambda name: getattr(connection.get_settings(), name),
+        )
     if not isinstance(connection, psycopg.Connection | psycopg.AsyncConnection):
         raise _refused(connection)
 
@@ -102,9 +110,17 @@ def _on(connection: Any, library: str) -> PostgresCaller:
         if connection.pgconn.pipeline_status != PipelineStatus.OFF:
             raise InvalidArgument("the connection is in pipeline mode; join it outside of that")
 
-    if isinstance(connection, psycopg.Connection):
-        return PostgresCaller(lambda: _Cursor(connection, row_factory=tuple_row), check)
-    return PostgresCaller(lambda: _Awaited(_AsyncCursor(connection, row_factory=tuple_row)), check)
+    def cursor() -> _Cursor | _Awaited:
+        if isinstance(connection, psycopg.Connection):
+            return _Cursor(connection, row_factory=tuple_row)
+        return _Awaited(_AsyncCursor(connection, row_factory=tuple_row))
+
+    return PostgresCaller(
+        cursor,
+        check,
+        lambda name: connection.info.parameter_status(name) or "",
+        lambda: bool(getattr(connection, "_tpc", None)),  # psycopg has no public way to ask
+    )
 
 
 def _refused(connection: Any) -> InvalidArgument:

@@ -175,12 +175,17 @@ def connect(
     return connection
 
 
+def is_direct(connection: Connection) -> bool:
+    """Whether the connection has a server session of its own, with no pooler in between."""
+    [(session,)] = connection.execute("SELECT pg_backend_pid()").fetchall()
+    return bool(session == connection.info.backend_pid)
+
+
 def may_prepare(connection: Connection) -> bool:
     """Whether a statement that is prepared on the connection is known to it later. A pooler may give
     each transaction another of the server's sessions; the newer ones prepare it there as well, under
     a name of their own."""
-    [(session,)] = connection.execute("SELECT pg_backend_pid()").fetchall()
-    if session == connection.info.backend_pid:
+    if is_direct(connection):
         return True
     name = f"mqlite_{secrets.token_hex(8)}"
     with connection.transaction():

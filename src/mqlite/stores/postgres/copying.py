@@ -118,7 +118,8 @@ def target(database: str) -> Iterator[PostgresSide]:
     with _alone(database) as (location, connection):
         schema.migrate(connection, location, SystemClock().now(), unfinished=True)
         yield PostgresSide(location, connection)
-        with suppress(psycopg.errors.InsufficientPrivilege):  # the tables may be another role's
+        # The tables may be another role's, and the copy is complete whatever statement_timeout says.
+        with suppress(psycopg.errors.InsufficientPrivilege, psycopg.errors.QueryCanceled):
             schema.vacuum(location, full=False)  # until then the server plans as for empty tables
 
 

@@ -32,7 +32,9 @@ IN_THE_WAY: Final = (
     errors.UniqueViolation,
 )
 _READ_ONLY: Final = "25006"
-_ENDED: Final = ("57P01", "57P02", "57P03", "57P05", "25P03", "25P04")
+_IDLE_TOO_LONG: Final = ("57P05", "25P03")
+"""The server closed the connection while it waited for a command, so it did not run that."""
+_ENDED: Final = ("57P01", "57P02", "57P03", "25P04", *_IDLE_TOO_LONG)
 """The server has closed the connection, or is about to."""
 
 # A refused connection has no code, only a text, which a server may say in its own language: then the
@@ -54,18 +56,27 @@ _PASSING: Final = (
     "not accepting connections",
 )
 
+_REFUSED: Final = ("storage", "the database server refuses the statement")
 _REASONS: Final = {
     "53100": ("disk_full", "the disk of the database server is full"),
     _READ_ONLY: ("read_only", "the database server takes no writes"),
     "42501": ("read_only", "the role may not do this"),
     "42P01": ("database_gone", "the tables of the queue are gone"),
     "3F000": ("database_gone", "the schema of the queue is gone"),
-    "57014": ("overloaded", "the database server has given up"),
+    "57014": ("overloaded", "the database server has canceled the statement"),
+    "25P03": ("storage", "idle_in_transaction_session_timeout has rolled the transaction back"),
+    "25P04": ("storage", "transaction_timeout has rolled the transaction back"),
+    "42P10": _REFUSED,  # by a publication with a row filter or column list
+    "42939": ("storage", "the database server refuses the name"),
     "53": ("overloaded", "the database server is short of resources"),
     "55P03": ("database_locked", "somebody else holds what is needed"),
     "40": ("database_locked", "somebody else holds what is needed"),
 }
 """By the error's code, or by its class: the first two characters."""
+
+
+class FenceBusy(errors.LockNotAvailable):
+    """An operation that must run alone gave up waiting, so that other writers can go on."""
 
 
 def patiently(work: Callable[[], T], deadline: float, retried: Callable[[], None]) -> T:
@@ -77,12 +88,21 @@ def patiently(work: Callable[[], T], deadline: float, retried: Callable[[], None
         reraise(error)
 
 
+def while_fenced(work: Callable[[], T], deadline: float) -> T:
+    """Retry `work` after FenceBusy only. Raises the driver's errors."""
+    return remote.patiently(
+        work, deadline, lambda: None, lambda e: _LATER_S if isinstance(e, FenceBusy) else None
+    )
+
+
 def _pause_before_another(error: Exception) -> float | None:
     """None where only somebody else can help."""
     if isinstance(error, remote.Unacknowledged):
         return _SOON_S
     if not isinstance(error, psycopg.Error):
         return None
+    if isinstance(error, FenceBusy):
+        return _LATER_S
     if isinstance(error, IN_THE_WAY) or error.sqlstate in (_READ_ONLY, *_ENDED):
         return _SOON_S
     if error.sqlstate is not None or not isinstance(error, psycopg.OperationalError):
@@ -106,7 +126,7 @@ def committing(connection: Connection, *, repeatable: bool) -> Iterator[None]:
     try:
         yield
     except psycopg.Error as error:
-        if not (connection.closed or error.sqlstate in _ENDED):
+        if error.sqlstate in _IDLE_TOO_LONG or not (connection.closed or error.sqlstate in _ENDED):
             raise
         raise (remote.Unacknowledged if repeatable else OutcomeUnknown)(
             "the connection to the database was lost while it committed: the operation may"
@@ -124,7 +144,7 @@ def reraise(error: BaseException) -> NoReturn:
 
 
 def _translated(error: psycopg.Error) -> MqliteError | None:
-    if isinstance(error, errors.CharacterNotInRepertoire):
+    if isinstance(error, errors.CharacterNotInRepertoire) and "0x00" in str(error):
         return InvalidArgument("PostgreSQL cannot store the character NUL in text")
     if isinstance(error, psycopg.DataError | errors.ProgramLimitExceeded):
         return InvalidArgument(f"PostgreSQL cannot store this: {_first_line(error)}")
@@ -133,7 +153,8 @@ def _translated(error: psycopg.Error) -> MqliteError | None:
     code = error.sqlstate or ""
     found = _REASONS.get(code) or _REASONS.get(code[:2])
     if found is None and isinstance(error, psycopg.OperationalError):
-        found = _without_code(str(error))
+        refused = code and not code.startswith(("08", "57P"))
+        found = _REFUSED if refused else _without_code(str(error))
     if found is None:
         return None
     reason, text = found
@@ -145,7 +166,10 @@ def _without_code(text: str) -> tuple[str, str]:
     if _says(text, _FULL):
         return "overloaded", "the database server takes no more connections"
     if _says(text, _STANDBY):
-        return _REASONS[_READ_ONLY]
+        return "read_only", (
+            "the database server takes no writes: it is a standby, or"
+            " default_transaction_read_only is on"
+        )
     if "FATAL:" in text:
         return "storage", "the database server refuses the connection"
     return "storage", "the database server cannot be reached"

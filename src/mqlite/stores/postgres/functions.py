@@ -11,10 +11,10 @@ from typing import Final
 
 from mqlite.engine import content, dedup, lines, names, send
 from mqlite.model import MAX_MESSAGE_BYTES, MAX_PRIORITY
-from mqlite.stores.postgres import statements
+from mqlite.stores.postgres import fence, settings, statements
 from mqlite.stores.postgres.connections import Connection
-from mqlite.stores.postgres.runner import LOCK, SHARE_NAMES, qualified
-from mqlite.stores.postgres.wakeups import channel_of
+from mqlite.stores.postgres.runner import LOCK, qualified
+from mqlite.stores.postgres.wakeups import MAY_NOTIFY, channel_of
 
 _OPTIONS: Final = {
     "group_id": "text DEFAULT ''",
@@ -28,6 +28,7 @@ _OPTIONS: Final = {
     "at": "timestamptz DEFAULT NULL",
     "ttl": "interval DEFAULT NULL",
 }
+_TEXTS: Final = ", ".join(name for name, kind in _OPTIONS.items() if kind.startswith("text"))
 _STORED_AS: Final = {
     "queue_id": "target.id",
     "state": "CASE WHEN due > 0 THEN 'scheduled' ELSE 'active' END",
@@ -85,15 +86,16 @@ DECLARE
     digest bytea := sha256(body);
     identity text := CASE
         WHEN coalesce(message_id, '') = '' THEN encode(digest, 'hex')
-        WHEN length(message_id) <= {names.INDEXED} THEN message_id
+        WHEN length(convert_to(message_id, 'UTF8'), 'UTF8') <= {names.INDEXED} THEN message_id
         ELSE 'sha256:' || encode(sha256(convert_to(message_id, 'UTF8')), 'hex') END;
     place text;
     first bigint := 1;
     payload bigint;
     number bigint := 0;
 BEGIN
-    IF current_setting('transaction_isolation') <> 'read committed' THEN
-        RAISE 'mqlite_send works in READ COMMITTED only' USING ERRCODE = 'feature_not_supported';
+    IF NOT {settings.READ_COMMITTED} THEN
+        RAISE 'mqlite_send works in READ COMMITTED only, and this transaction is %',
+            upper(current_setting('transaction_isolation')) USING ERRCODE = 'feature_not_supported';
     ELSIF body IS NULL THEN
         RAISE 'body must not be NULL' USING ERRCODE = 'null_value_not_allowed';
     ELSIF length(body) > {MAX_MESSAGE_BYTES} THEN
@@ -108,7 +110,10 @@ BEGIN
     ELSIF ttl IS NOT NULL AND life <= 0 THEN
         RAISE 'ttl must be positive' USING ERRCODE = 'invalid_parameter_value';
     END IF;
-    {SHARE_NAMES.replace("SELECT", "PERFORM", 1)};
+    IF getdatabaseencoding() = 'SQL_ASCII' THEN -- it accepts bytes that no receiver could decode
+        PERFORM convert_to(concat_ws(' ', {_TEXTS}, described), 'UTF8');
+    END IF;
+    {fence.SHARED};
     SELECT * INTO target FROM mqlite_queues WHERE name = queue AND deleted_at IS NULL;
     IF NOT FOUND THEN
         PERFORM 1 FROM mqlite_topics WHERE name = queue;
@@ -158,7 +163,7 @@ BEGIN
     IF target.dedup_window_ms > 0 THEN
         {_with(dedup.REMEMBER, "target.id", "identity", "digest", "number", "sent_at")};
     END IF;
-    IF due = 0 AND first = 1 THEN
+    IF due = 0 AND first = 1 AND {MAY_NOTIFY} THEN
         PERFORM pg_notify('CHANNEL', target.id::text);
     END IF;
     RETURN number;
@@ -174,7 +179,8 @@ _SELECT_SOURCES: Final = """
 
 
 def _source(schema: str, text: str) -> str:
-    return qualified(schema, text.replace("CHANNEL", channel_of(schema)))
+    # The channel goes in last: it begins with mqlite_, and would be qualified like a table.
+    return qualified(schema, text).replace("CHANNEL", channel_of(schema))
 
 
 def installed(connection: Connection, schema: str) -> bool:

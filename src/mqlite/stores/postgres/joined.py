@@ -26,22 +26,25 @@ from mqlite.errors import (
 )
 from mqlite.stores import is_async
 from mqlite.stores.effects import report
+from mqlite.stores.postgres import fence, settings
 from mqlite.stores.postgres.awaiting import run_awaiting
 from mqlite.stores.postgres.callers import PostgresCaller, recognise
 from mqlite.stores.postgres.connections import Connection, check_schema
 from mqlite.stores.postgres.failures import IN_THE_WAY, overtaken, reraise
-from mqlite.stores.postgres.runner import SHARE_NAMES, PostgresRunner, SharedNames, qualified
+from mqlite.stores.postgres.runner import PostgresRunner, SharedNames, qualified
 from mqlite.stores.postgres.wakeups import NOTIFY, channel_of, payload_of
 from mqlite.stores.store import AsyncJoinedTransaction
 
 T = TypeVar("T")
 
 SELECT_TABLES: Final = f"""
-    SELECT current_setting('transaction_isolation'), count(*),
+    SELECT CASE WHEN NOT {settings.READ_COMMITTED} THEN current_setting('transaction_isolation') END,
+           {settings.UNSUPPORTED}, count(*),
            to_regclass('{UNFINISHED}') IS NOT NULL, current_database()::text,
            'mqlite_messages'::regclass::oid::bigint, min(applied_at)
       FROM mqlite_ledger
 """
+_SET_ENCODING: Final = "SELECT FROM set_config('client_encoding', $1, true)"
 
 
 class Tables(NamedTuple):
@@ -54,7 +57,7 @@ class Tables(NamedTuple):
 
 def find_tables(connection: Connection, schema: str) -> Tables:
     """Where the tables are that the connection finds in this schema."""
-    [(_, _, _, *found)] = connection.execute(qualified(schema, SELECT_TABLES)).fetchall()
+    [(_, _, _, _, *found)] = connection.execute(qualified(schema, SELECT_TABLES)).fetchall()
     return Tables(*found)
 
 
@@ -93,12 +96,18 @@ class PostgresJoined:
     def run(self, operation: Operation[T], *, again: bool = False) -> T:
         self._announce()
         self.caller.check()
-        runner = JoinedRunner(self.caller, self._clock, SharedNames(), self._schema)  # type: ignore[arg-type]
+        caller: Any = self.caller  # it has what a runner needs of a connection
+        stored_as, encoding = map(self.caller.setting, ("server_encoding", "client_encoding"))
+        runner = JoinedRunner(caller, self._clock, SharedNames(), self._schema, encoding=stored_as)
         try:
             runner.execute("SAVEPOINT joined_by_mqlite")
-            self._check_tables(runner)
+            if encoding != "UTF8":  # a rollback to the savepoint restores it, too
+                runner.execute(_SET_ENCODING, ("UTF8",))
+            self._check_tables(runner, writes=not operation.reads)
             result = runner.run(operation)
             self._tell(runner)
+            if encoding != "UTF8":
+                runner.execute(_SET_ENCODING, (encoding,))
             runner.execute("RELEASE SAVEPOINT joined_by_mqlite")
         except BaseException as error:
             _undo(runner)
@@ -107,15 +116,17 @@ class PostgresJoined:
             self._reraise(error)
         return result
 
-    def _check_tables(self, runner: PostgresRunner) -> None:
-        runner.execute(SHARE_NAMES)
-        [(isolation, version, unfinished, *found)] = runner.execute(SELECT_TABLES)
+    def _check_tables(self, runner: PostgresRunner, *, writes: bool) -> None:
+        if writes:
+            runner.execute(fence.SHARED_IN_ANY_SCHEMA)
+        [(isolation, unsupported, version, unfinished, *found)] = runner.execute(SELECT_TABLES)
         if unfinished:
             raise unfinished_copy(f"the schema {self._schema!r}")
-        if isolation != "read committed":
+        settings.check_supported(unsupported)
+        if isolation and writes:
             raise InvalidArgument(
                 f"the transaction's isolation level is {isolation.upper()}: a queue can only be joined"
-                " in READ COMMITTED"
+                " in READ COMMITTED; name that level if default_transaction_isolation is another"
             )
         if version != len(migrations()):
             raise SchemaMismatch(
@@ -136,7 +147,7 @@ class PostgresJoined:
                 ready.add(str(-effect.channel))
             elif isinstance(effect, Unrouted):
                 report(logging.getLogger("mqlite"), effect)
-        if ready:
+        if ready and not self.caller.two_phase():
             runner.execute(NOTIFY, (channel_of(self._schema), payload_of(ready)))
 
     def _reraise(self, error: BaseException) -> NoReturn:
@@ -152,7 +163,10 @@ class PostgresJoined:
                 "another transaction is in the way of this one: roll it back, and run all of it again"
             ) from error
         if isinstance(error, errors.ReadOnlySqlTransaction):
-            raise TransactionNotWritable("the transaction is read-only") from error
+            raise TransactionNotWritable(
+                "the transaction is read-only: by its own choice, by default_transaction_read_only,"
+                " or because the server is a standby"
+            ) from error
         reraise(error)
 
 

@@ -9,6 +9,7 @@ from functools import cache
 from typing import Any, Final, NamedTuple, TypeVar
 
 import psycopg
+from psycopg.errors import LockNotAvailable, SerializationFailure
 from psycopg.pq import TransactionStatus
 
 from mqlite.clock import Clock
@@ -27,9 +28,9 @@ from mqlite.engine.steps import (
 from mqlite.errors import MqliteError
 from mqlite.stores.driving import Driver, know_nothing
 from mqlite.stores.names import NameCache
-from mqlite.stores.postgres import columns, statements
+from mqlite.stores.postgres import columns, fence, settings, statements
 from mqlite.stores.postgres.columns import Columns
-from mqlite.stores.postgres.failures import committing
+from mqlite.stores.postgres.failures import FenceBusy, committing
 from mqlite.stores.remote import MustBeAlone
 
 T = TypeVar("T")
@@ -38,9 +39,12 @@ _ROWS: Final = 4096
 _TABLE: Final = re.compile(r"(?<![\w\".])(mqlite_\w+)")
 
 SELECT_VERSION: Final = "SELECT version FROM mqlite_catalogue"
-SHARE_NAMES: Final = f"{SELECT_VERSION} FOR KEY SHARE"
-"""Nobody deletes what names stand for until the transaction ends."""
-SAME: Final = f"{SELECT_VERSION} WHERE version = $1"
+SELECT_STATE: Final = f"SELECT version, {settings.READ_COMMITTED} FROM mqlite_catalogue"
+SAME: Final = (
+    f"{SELECT_VERSION} WHERE version = $1 AND {fence.SHARED_CONDITION}"
+    f" AND {settings.READ_COMMITTED}"
+)
+"""At a higher isolation level the version would be the one from before the wait for the fence."""
 NEXT_VERSION: Final = "UPDATE mqlite_catalogue SET version = version + 1 RETURNING version"
 LOCK: Final = """
     SELECT count(pg_advisory_xact_lock('mqlite_messages'::regclass::oid::int4, bucket)) FROM (
@@ -142,7 +146,8 @@ class PostgresRunner(Driver):
 
     One begins with the first statement, and its caller ends it. An operation whose only statement is
     its last needs none: a single round trip, in which the server also checks that names still
-    stand for what the operation believes.
+    stand for what the operation believes. Such a statement has the session's default isolation
+    level; once that proves to be higher than READ COMMITTED, every operation gets a transaction.
     """
 
     def __init__(
@@ -153,6 +158,8 @@ class PostgresRunner(Driver):
         schema: str,
         synchronous: str = "NORMAL",
         earliest: Callable[[str], int] = know_nothing,
+        *,
+        encoding: str,
     ) -> None:
         self.worked_s = 0.0
         """For how long operations have run on the connection since its plans were discarded."""
@@ -160,6 +167,8 @@ class PostgresRunner(Driver):
         self._cursor = connection.cursor()
         self._shared = shared
         self._schema = schema
+        self._encoding = encoding
+        self._autocommits = True
         self._same = f"{SAME} AND {statements.UNFLUSHED}" if synchronous == "OFF" else SAME
         self._flushes_leases = synchronous not in ("NORMAL", "OFF")
         super().__init__(clock, shared, earliest)
@@ -174,7 +183,7 @@ class PostgresRunner(Driver):
         locks: frozenset[str] = frozenset(),
     ) -> None:
         """Reset for a new transaction: that of one `operation`, or without one a caller's. `alone`
-        locks the catalogue exclusively, `wait_s` is the lock timeout (0: none), and `locks` are
+        takes the fence exclusively, `wait_s` is the lock timeout (0: none), and `locks` are
         advisory locks to take first."""
         self.effects.clear()
         self._names = self._known = self._shared.latest
@@ -229,10 +238,12 @@ class PostgresRunner(Driver):
 
     def open(self) -> None:
         """Begin the transaction. Nobody deletes what names stand for until it ends."""
-        waits = f"SET LOCAL lock_timeout = {self._wait_ms}; " if self._wait_ms else ""
-        lock = " FOR UPDATE" if self._alone else "" if self._reads else " FOR KEY SHARE"
-        version = qualified(self._schema, SELECT_VERSION)
-        self._cursor.execute(f"BEGIN; {waits}{version}{lock}", prepare=False)
+        try:
+            self._cursor.execute(self._opening(), prepare=False)
+        except LockNotAvailable as error:
+            if self._alone:
+                raise FenceBusy("a transaction that writes to the queues is still open") from error
+            raise
         while self._cursor.nextset():
             pass
         [(catalogue,)] = self._cursor.fetchall()
@@ -244,6 +255,18 @@ class PostgresRunner(Driver):
             self._names = self._known = self._shared.at(catalogue)
         if self._locks:
             self.execute(LOCK, ([*self._locks],))
+
+    def _opening(self) -> str:
+        """The statements that begin a transaction; the last reads the catalogue's version."""
+        steps = ["BEGIN ISOLATION LEVEL READ COMMITTED"]
+        if self._alone:
+            briefly = min(self._wait_ms, fence.EXCLUSIVE_WAIT_MS)
+            steps += f"SET LOCAL lock_timeout = {briefly}", qualified(self._schema, fence.EXCLUSIVE)
+        if self._wait_ms:
+            steps.append(f"SET LOCAL lock_timeout = {self._wait_ms}")
+        if not (self._alone or self._reads):
+            steps.append(qualified(self._schema, fence.SHARED))
+        return "; ".join([*steps, qualified(self._schema, SELECT_VERSION)])
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
         """A statement of the store's own."""
@@ -277,8 +300,12 @@ class PostgresRunner(Driver):
 
     def _commit(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
         """The only statement of its transaction."""
-        with committing(self._connection, repeatable=self.repeatable):
-            return self._ask(sql, parameters)
+        try:
+            with committing(self._connection, repeatable=self.repeatable):
+                return self._ask(sql, parameters)
+        except SerializationFailure:
+            self._autocommits = False
+            raise Outdated from None
 
     def _resolve(self, step: Any) -> Queue | Topic | None:
         if not isinstance(step.name, str):
@@ -305,7 +332,12 @@ class PostgresRunner(Driver):
         if text.lock is not None:
             self.lock(text.lock.names(step.params))
         self._prepare_for(step.sql, text)
-        return self._fetch(text.sql, step.params)
+        return self._fetch(text.sql, self._encodable(step.sql, step.params))
+
+    def _encodable(self, sql: str, parameters: Sequence[Any]) -> Sequence[Any]:
+        if self._encoding == "UTF8":
+            return parameters
+        return settings.encodable(self._encoding, sql, parameters)
 
     def _prepare_for(self, sql: str, text: Text) -> None:
         """Set the lock timeout for a statement. Rows of jobs have no global lock order, so an
@@ -327,7 +359,7 @@ class PostgresRunner(Driver):
 
     def _last(self, step: Last) -> list[Row] | list[int]:
         last = step.step
-        if self.in_transaction:
+        if self.in_transaction or not self._autocommits:
             return super()._last(step)
         if isinstance(last, Insert):
             if len(last.rows) > _ROWS:
@@ -347,7 +379,7 @@ class PostgresRunner(Driver):
 
     def _look_at_names(self) -> None:
         """Raises Outdated where they have changed."""
-        [(catalogue,)] = self._ask(qualified(self._schema, SELECT_VERSION), ())
+        [(catalogue, self._autocommits)] = self._ask(qualified(self._schema, SELECT_STATE), ())
         if catalogue != self._known.catalogue:
             self._shared.latest = KnownNames(catalogue)
             raise Outdated
@@ -360,23 +392,25 @@ class PostgresRunner(Driver):
             self.lock([name for row in step.rows for name in text.lock.names(row)])
         self._prepare_for(step.sql, text)
         parts = columns.parted(step.sql)
-        if len(step.rows) == 1:
-            self._fetch(text.sql, step.rows[0])
+        rows = [self._encodable(step.sql, row) for row in step.rows]
+        if len(rows) == 1:
+            self._fetch(text.sql, rows[0])
         elif parts is None:
             if not self.in_transaction:
                 self.open()
-            self._cursor.executemany(text.sql, step.rows)
+            self._cursor.executemany(text.sql, rows)
         else:
             into, values, rest = parts
-            shape, parameters = Columns.of(step.rows)
+            shape, parameters = Columns.of(rows)
             self.execute(columns.insert(into, values, shape) + rest, parameters)
 
     def _recorded(self, step: Recorded) -> int:
         sql = text_of(self._schema, step.sql).sql
-        if self.in_transaction:
-            [(number,)] = self._fetch(sql, step.params)
+        parameters = self._encodable(step.sql, step.params)
+        if self.in_transaction or not self._autocommits:
+            [(number,)] = self._fetch(sql, parameters)
         else:
-            [(number,)] = self._commit(statements.briefly(sql), step.params)
+            [(number,)] = self._commit(statements.briefly(sql), parameters)
         return int(number)
 
     def _insert(self, step: Insert) -> list[int]:
@@ -421,6 +455,6 @@ def insert_of(
 ) -> str:
     """An INSERT that answers the keys of its rows; none where `same`, which is asked first, answers
     nothing."""
-    source = f"({same} LIMIT 1 FOR KEY SHARE) AS same" if same else ""
+    source = f"({same} LIMIT 1) AS same" if same else ""
     text = columns.insert(into, values, shape, source, bool(same))
     return qualified(schema, f"{text} RETURNING {key_column(into)}")

@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from time import monotonic
 from typing import Final
 
-from psycopg.errors import Diagnostic, InsufficientPrivilege, InvalidSchemaName, UndefinedTable
+from psycopg.errors import (
+    Diagnostic,
+    InsufficientPrivilege,
+    InvalidSchemaName,
+    LockNotAvailable,
+    UndefinedTable,
+)
 
 from mqlite.engine.migrations import UNFINISHED, Migration, migrations, not_applied, unfinished_copy
 from mqlite.errors import SchemaMismatch
-from mqlite.stores.postgres import functions
+from mqlite.stores.postgres import failures, fence, functions
 from mqlite.stores.postgres.connections import Connection, PostgresLocation, connect
 from mqlite.stores.postgres.runner import qualified
 from mqlite.stores.postgres.translation import schema
+from mqlite.stores.store import WAIT_S
 
 _LOCK: Final = "SELECT pg_advisory_xact_lock(hashtextextended('mqlite ' || $1, 0))"
 _SELECT_SCHEMA: Final = "SELECT 1 FROM pg_namespace WHERE nspname = $1"
@@ -22,11 +30,23 @@ CREATE TABLE IF NOT EXISTS mqlite_ledger (
 CREATE TABLE IF NOT EXISTS mqlite_catalogue (version bigint NOT NULL);
 INSERT INTO mqlite_catalogue SELECT 1 WHERE NOT EXISTS (SELECT 1 FROM mqlite_catalogue);
 """
+_PATIENT: Final = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0"
+"""A migration may take long, or wait for another process that runs it."""
+_UPGRADE: Final = f"""
+SET LOCAL lock_timeout = {fence.EXCLUSIVE_WAIT_MS};
+ALTER TABLE mqlite_catalogue REPLICA IDENTITY FULL;
+{fence.GUARD}
+"""
+"""What only PostgreSQL needs. It is not in the ledger, so the previous release can still open the
+schema. Without a replica identity, a table in a publication cannot be updated."""
 _TUNE: Final = "".join(
     f"ALTER TABLE {table} SET (fillfactor = 70, autovacuum_vacuum_scale_factor = 0.01,"
     " autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_cost_delay = 0);"
     for table in ("mqlite_messages", "mqlite_payloads", "mqlite_receipts", "mqlite_slots")
 )
+_SELECT_GUARD: Final = """
+    SELECT count(*) FROM pg_proc WHERE proname = 'mqlite_guard' AND pronamespace = to_regnamespace($1)
+"""
 _SELECT_APPLIED: Final = "SELECT version, name, checksum FROM mqlite_ledger ORDER BY version"
 _INSERT_APPLIED: Final = "INSERT INTO mqlite_ledger VALUES ($1, $2, $3, $4)"
 _SELECT_TABLES: Final = """
@@ -65,21 +85,33 @@ def migrate(
     SchemaMismatch, and the driver's errors."""
     if not unfinished and UNFINISHED in tables(connection, location):
         raise unfinished_copy(location)
-    missing = None
+    usable = False
     with suppress(UndefinedTable, InvalidSchemaName):
-        missing = _missing(connection, location)
-        if not missing and functions.installed(connection, location.schema):
+        usable = not _missing(connection, location) and _guarded(connection, location)
+        if usable and functions.installed(connection, location.schema):
             return ()
-    try:
-        with connection.transaction():
-            return _apply(connection, location, now)
-    except InsufficientPrivilege as error:
-        if missing == ():
-            return ()  # only the functions differ, as those of another version may
-        raise SchemaMismatch(
-            f"the schema of {location} is not up to date, and this role may not change it: run"
-            f" `mqlite migrate` as its owner ({str(error).splitlines()[0]})"
-        ) from error
+
+    def apply() -> tuple[Migration, ...]:
+        try:
+            with connection.transaction():
+                return _apply(connection, location, now)
+        except LockNotAvailable as error:
+            raise failures.FenceBusy("an open transaction delays the schema's upgrade") from error
+        except InsufficientPrivilege as error:
+            if usable:
+                return ()  # only the functions differ, as those of another version may
+            raise SchemaMismatch(
+                f"the schema of {location} is not up to date, and this role may not change it: run"
+                f" `mqlite migrate` as its owner ({str(error).splitlines()[0]})"
+            ) from error
+
+    return failures.while_fenced(apply, monotonic() + WAIT_S)
+
+
+def _guarded(connection: Connection, location: PostgresLocation) -> bool:
+    """Whether the schema has had `_UPGRADE`."""
+    [(found,)] = connection.execute(_SELECT_GUARD, (location.schema,)).fetchall()
+    return bool(found)
 
 
 def _missing(connection: Connection, location: PostgresLocation) -> tuple[Migration, ...]:
@@ -88,6 +120,7 @@ def _missing(connection: Connection, location: PostgresLocation) -> tuple[Migrat
 
 
 def _apply(connection: Connection, location: PostgresLocation, now: int) -> tuple[Migration, ...]:
+    connection.execute(_PATIENT)
     connection.execute(_LOCK, (location.schema,))
     if not connection.execute(_SELECT_SCHEMA, (location.schema,)).fetchall():
         connection.execute(f'CREATE SCHEMA "{location.schema}"')
@@ -100,6 +133,8 @@ def _apply(connection: Connection, location: PostgresLocation, now: int) -> tupl
         connection.execute(_INSERT_APPLIED, row)
     if missing == migrations():
         connection.execute(_TUNE)
+    if not _guarded(connection, location):
+        connection.execute(_UPGRADE)
     functions.install(connection, location.schema)
     return missing
 

@@ -21,12 +21,14 @@ from mqlite.engine import (
     doctor,
     expiry,
     finished,
+    history,
     janitor,
     job_enqueueing,
     job_limits,
     job_tracking,
     jobs,
     leases,
+    leaving,
     lines,
     publishing,
     queues,
@@ -34,6 +36,7 @@ from mqlite.engine import (
     receive,
     restoring,
     retention,
+    runs,
     schedules,
     send,
     settle,
@@ -268,6 +271,20 @@ LOCKS: Final[dict[str, Lock]] = {
     job_limits.DELETE_FREE: Lock((0,)),
 }
 
-ALONE: Final = frozenset({queues.MARK_DELETED, *lines.TO_STRICT, *lines.FROM_STRICT})
-"""These need the catalogue locked exclusively: they wait for all transactions that rely on
-names."""
+ALONE: Final = frozenset(
+    {queues.MARK_DELETED, *lines.TO_STRICT, *lines.FROM_STRICT, *doctor.REPAIRS}
+)
+"""These need the exclusive lock of `fence`: they wait for all other transactions that write."""
+DIAGNOSTICS: Final = frozenset(
+    {
+        leaving.DEAD_LETTER,
+        history.INSERT_FAILURE,
+        finished.RETAIN,
+        jobs.RETRY,
+        jobs.END,
+        job_tracking.REPORT,
+        runs.RECORD,
+    }
+)
+"""These store errors, reasons and notes. A character that the database's encoding lacks is escaped
+in them, because a settlement must not fail for its explanation."""

@@ -18,7 +18,7 @@ from mqlite.errors import Unavailable
 from mqlite.observation.schema import Pool
 from mqlite.stores.line import Line
 from mqlite.stores.maintenance import Maintenance
-from mqlite.stores.postgres import failures, joined, schema
+from mqlite.stores.postgres import failures, joined, schema, settings
 from mqlite.stores.postgres.clock import DatabaseClock
 from mqlite.stores.postgres.connections import (
     Connection,
@@ -79,6 +79,8 @@ class PostgresStore(RemoteStore[PostgresTransaction]):
         try:
             with self._connect(WAIT_S) as connection:
                 self.location = replace(self.location, prepares=may_prepare(connection))
+                [(unsupported,)] = connection.execute(f"SELECT {settings.UNSUPPORTED}").fetchall()
+                settings.check_supported(unsupported)
                 self.migrated = schema.migrate(connection, self.location, self.clock.now())
                 self._tables = joined.find_tables(connection, self.location.schema)
         except psycopg.Error as error:
@@ -164,6 +166,7 @@ class PostgresStore(RemoteStore[PostgresTransaction]):
                 self.location.schema,
                 self._synchronous,
                 self._deadlines.earliest,
+                encoding=connection.info.parameter_status("server_encoding") or "UTF8",
             )
             self._runners[connection] = found
         return found
@@ -236,7 +239,7 @@ class PostgresStore(RemoteStore[PostgresTransaction]):
         )
 
     def _finish(self) -> None:
-        self._wakeups.stop()
         self._line.finish(CLOSE_S)
+        self._wakeups.stop()  # after the last commit, whose notification it still sends
         self.pool_of_work.close()
         self._pool_of_settling.close()

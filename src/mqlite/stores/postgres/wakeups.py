@@ -17,7 +17,7 @@ import psycopg
 from mqlite.engine.steps import Effect, Gone, HeldBack, Signal
 from mqlite.interrupts import Log
 from mqlite.stores.postgres.clock import ASK_EVERY_S, DatabaseClock
-from mqlite.stores.postgres.connections import Connection
+from mqlite.stores.postgres.connections import Connection, is_direct
 from mqlite.stores.postgres.runner import qualified
 from mqlite.stores.waiters import Waiters
 
@@ -33,7 +33,13 @@ _AT_MOST: Final = 500
 """Ids in one notification, whose payload is limited to 8,000 bytes. The rest are found by the next
 look."""
 
-NOTIFY: Final = "SELECT pg_notify($1, $2)"
+MAY_NOTIFY: Final = "current_setting('mqlite.notify', true) IS DISTINCT FROM 'off'"
+"""A caller turns it off in a transaction that it will prepare: PostgreSQL refuses that after NOTIFY."""
+NOTIFY: Final = f"SELECT pg_notify($1, $2) WHERE {MAY_NOTIFY}"
+_STAY_CONNECTED: Final = """
+    SELECT set_config(name, '0', false) FROM pg_settings WHERE name = 'idle_session_timeout'
+"""
+"""A listener is idle by nature. The setting exists from PostgreSQL 14 on."""
 SELECT_READY: Final = """
     SELECT awaited, false FROM unnest($1::bigint[]) AS awaited WHERE EXISTS (
         SELECT 1 FROM mqlite_messages WHERE queue_id = awaited AND state = 'active' AND head = 1)
@@ -58,7 +64,7 @@ class Wakeups:
 
     What is told is the id of a queue: one of its receivers is to look, or all of them for a
     negative one. A pooler that gives each transaction another session accepts LISTEN, and then
-    nobody hears anything. So the listener first waits for a word of its own process.
+    nobody hears anything. So behind a pooler the listener first sends itself a notification.
     """
 
     def __init__(
@@ -81,6 +87,8 @@ class Wakeups:
         self._told_deaf = False
         self._woke_all = monotonic()
         self._words: set[str] = set()
+        self._working: set[Callable[[Connection], None]] = set()
+        """Which of `_speak` and `_listen` have succeeded on their present connection."""
         self._something = threading.Event()
         self._stopped = threading.Event()
         self._threads = [
@@ -94,7 +102,7 @@ class Wakeups:
 
     def stop(self) -> None:
         self._stopped.set()
-        self._say(self._own)  # the listener waits for words only
+        self._something.set()
         for thread in self._threads:
             if thread.ident is not None:
                 thread.join(_LOOK_S)
@@ -115,39 +123,57 @@ class Wakeups:
         self._something.set()
 
     def _keep(self, work: Callable[[Connection], None]) -> None:
-        """Do it, on a new connection where the last one was lost."""
-        lost = False
-        while not self._stopped.is_set():
+        """Run `work` until it returns, on a new connection whenever one is lost. A connection that
+        had worked is replaced at once and silently: idle timeouts end such connections routinely."""
+        logged = False
+        while True:
+            self._working.discard(work)
             try:
                 with self._connect(_CONNECT_S) as connection:
-                    lost = False
                     work(connection)
-            except psycopg.Error:
-                if not lost:
-                    self._logger.warning("lost the connection for wake-ups; it is made again")
-                lost = True
-                self._stopped.wait(_AGAIN_S)
+                    return
+            except psycopg.Error as error:
+                if work in self._working:
+                    logged = False
+                    continue
+                if not logged:
+                    cause = str(error).partition("\n")[0]
+                    self._logger.warning("no connection for wake-ups; retrying: %s", cause)
+                logged = True
+                if self._stopped.wait(_AGAIN_S):
+                    return
 
     def _speak(self, connection: Connection) -> None:
-        while not self._stopped.is_set():
-            self._something.wait()
+        """Send what has gathered, and what is left at the end: the process may exit right after
+        its last send."""
+        while True:
             self._something.clear()
-            words, self._words = self._words, set()
-            if words:
-                connection.execute(NOTIFY, (self._channel, payload_of(words)))
-            self._stopped.wait(_EVERY_S)
+            if last := self._stopped.is_set():
+                self._words.add(self._own)  # ends the listener's wait
+            if words := self._words.copy():
+                self._words -= words
+                try:
+                    connection.execute(NOTIFY, (self._channel, payload_of(words)))
+                except psycopg.Error:
+                    self._words |= words
+                    raise
+                self._stopped.wait(_EVERY_S)
+            if last:
+                return
+            self._working.add(self._speak)
+            self._something.wait()
 
     def _listen(self, connection: Connection) -> None:
         connection.execute(f"LISTEN {self._channel}")
-        self._say(self._own)
-        hears, until = False, monotonic() + _PROBE_S
-        while not hears and (left := until - monotonic()) > 0 and not self._stopped.is_set():
-            hears = self._hear(connection, left)
-        if not hears:
+        hears = is_direct(connection) or self._probe(connection)
+        if hears:
+            connection.execute(_STAY_CONNECTED)
+        else:
             self._go_deaf(connection)
         asked = monotonic()
         while not self._stopped.is_set():
             self._look(connection)
+            self._working.add(self._listen)
             if hears:
                 looked = monotonic()
                 while (left := looked + _LOOK_S - monotonic()) > 0 and not self._stopped.is_set():
@@ -157,6 +183,15 @@ class Wakeups:
             if monotonic() - asked >= ASK_EVERY_S:
                 asked = monotonic()
                 self._clock.ask(connection)
+
+    def _probe(self, connection: Connection) -> bool:
+        """Whether a notification arrives. It is sent on a new connection: the speaker's may be dead."""
+        with self._connect(_CONNECT_S) as sender:
+            sender.execute(NOTIFY, (self._channel, self._own))
+        hears, until = False, monotonic() + _PROBE_S
+        while not hears and (left := until - monotonic()) > 0 and not self._stopped.is_set():
+            hears = self._hear(connection, left)
+        return hears
 
     def _hear(self, connection: Connection, timeout: float) -> bool:
         """Wake who is told of within so many seconds; whether a word of this process was heard."""

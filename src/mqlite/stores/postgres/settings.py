@@ -1,0 +1,63 @@
+"""Server settings that change the meaning of values. Each is adapted to, or refused by name."""
+
+from __future__ import annotations
+
+import codecs
+import json
+import re
+from collections.abc import Sequence
+from functools import cache
+from typing import Any, Final
+
+from mqlite.errors import InvalidArgument
+from mqlite.stores.postgres import statements
+
+READ_COMMITTED: Final = """
+    current_setting('transaction_isolation') IN ('read committed', 'read uncommitted')
+""".strip()
+"""Whether each statement gets a new snapshot. PostgreSQL treats the two levels alike."""
+UNSUPPORTED: Final = """
+    CASE WHEN NOT current_setting('array_nulls')::boolean THEN 'array_nulls = off'
+         WHEN current_setting('extra_float_digits')::int < 0 THEN 'a negative extra_float_digits' END
+"""
+"""A setting under which values would silently change, or NULL."""
+_JSON_PARAMETER: Final = re.compile(r"\$(\d+)::text::jsonb")
+
+
+def check_supported(unsupported: str | None) -> None:
+    """Raises InvalidArgument if `UNSUPPORTED` has found a setting."""
+    if unsupported:
+        raise InvalidArgument(
+            f"the connection to PostgreSQL has {unsupported}, which would change stored values:"
+            " use the default for this role or connection"
+        )
+
+
+def encodable(encoding: str, sql: str, parameters: Sequence[Any]) -> Sequence[Any]:
+    """The parameters of an engine statement for a database whose encoding is not UTF8."""
+    if encoding == "SQL_ASCII":  # stores any bytes, but cannot resolve \u escapes in JSON
+        places = _json_places(sql)
+        return [
+            json.dumps(json.loads(value), ensure_ascii=False) if place in places else value
+            for place, value in enumerate(parameters, 1)
+        ]
+    if sql not in statements.DIAGNOSTICS:
+        return parameters
+    codec = _codec(encoding)
+    return [
+        value.encode(codec, "backslashreplace").decode(codec) if isinstance(value, str) else value
+        for value in parameters
+    ]
+
+
+@cache
+def _json_places(sql: str) -> frozenset[int]:
+    return frozenset(map(int, _JSON_PARAMETER.findall(statements.text(sql))))
+
+
+@cache
+def _codec(encoding: str) -> str:
+    try:
+        return codecs.lookup(encoding.replace("WIN", "cp").replace("KOI8", "koi8_")).name
+    except LookupError:
+        return "ascii"
