@@ -1,0 +1,188 @@
+"""Fills a database with every state, and reads all of it back.
+
+tools/record_release.py runs this under a released version, so it uses public interfaces only and
+leaves out what that version lacks.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Any
+
+import mqlite
+
+WRITTEN_AT = 1_800_000_000_000
+LONG_ID = "long-" * 60
+SETTLEMENTS = {
+    "complete": {},
+    "abandon": {"delay": "1h"},
+    "defer": {},
+    "reject": {"reason": "größe", "description": "two\nlines"},
+}
+_KEEP = {"lock_duration": "5m", "keep_leases": True}
+
+
+def fill(mq: Any) -> dict[str, Any]:
+    """Returns what the programs that wrote it would remember: leases, numbers and tokens."""
+    notes = _messages(mq) | _order(mq) | _topics(mq) | _keys(mq)
+    if hasattr(mq, "enqueue"):
+        notes |= jobs(mq)
+    if hasattr(mq, "create_schedule"):
+        schedules(mq)
+    with mq.transaction() as tx:
+        tx.send("orders", "from a transaction")
+    mq.create_queue("deleted")
+    notes["last"] = mq.send("deleted", "gone")
+    mq.receive("deleted", mode="receive_and_delete")
+    mq.delete_queue("deleted")
+    return notes
+
+
+def contents(mq: Any) -> Any:
+    """Everything that can be read without changing it, as JSON values."""
+    queues = {queue.name: queue for queue in mq.list_queues()}
+    messages = {name: list(mq.peek(name, max_messages=1000)) for name in queues}
+    found = {
+        "queues": queues,
+        "stats": {name: mq.stats(name) for name in queues},
+        "messages": messages,
+        "subscriptions": mq.list_subscriptions(),
+        "keys": mq.list_keys().keys,
+    }
+    if hasattr(mq, "failures"):
+        found["failures"] = [mq.failures("orders", each.seq_number) for each in messages["orders"]]
+    if hasattr(mq, "list_topics"):
+        found["topics"] = mq.list_topics()
+    if hasattr(mq, "list_jobs"):
+        found["jobs"] = {job.id: job for job in mq.list_jobs()}
+    if hasattr(mq, "list_schedules"):
+        found["schedules"] = {each.name: each for each in mq.list_schedules()}
+        found["runs"] = {name: mq.schedule_runs(name) for name in found["schedules"]}
+    return _plain(found)
+
+
+def _plain(value: Any) -> Any:
+    if hasattr(value, "__struct_fields__"):
+        value = {name: getattr(value, name) for name in value.__struct_fields__}
+    if isinstance(value, dict):
+        return {key: _plain(each) for key, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [_plain(each) for each in value]
+    if isinstance(value, bytes):
+        return hashlib.sha256(value).hexdigest()[:16]
+    return bytes(value).decode() if type(value).__name__ == "Raw" else value
+
+
+def _locked(mq: Any, queue: str, body: str, **fields: Any) -> Any:
+    mq.send(queue, body, **fields)
+    [message] = mq.receive(queue)
+    assert message.text == body
+    return message
+
+
+def _messages(mq: Any) -> dict[str, Any]:
+    mq.create_queue("orders", dedup_window="1d", default_ttl="30d", dlq_max_count=50, **_KEEP)
+    retries = {"retry_initial_delay": "1h", "retry_max_delay": "4h", "max_counts": "failures"}
+    mq.create_queue("retained", retain_completed="7d", **retries, **_KEEP)
+    settled = []
+    for queue in ("orders", "retained"):
+        for how, arguments in SETTLEMENTS.items():
+            lease = _locked(mq, queue, how).lease
+            getattr(mq, how)(queue, *lease, **arguments)
+            settled.append([how, queue, *lease])
+    lease = _locked(mq, "orders", "locked").lease
+    attempts = []
+    for attempt, mode in (
+        ("one", "peek_lock"),
+        ("two", "receive_and_delete"),
+        (LONG_ID, "peek_lock"),
+    ):
+        mq.send("orders", attempt)
+        [message] = mq.receive("orders", attempt_id=attempt, mode=mode)
+        attempts.append([attempt, mode, message.seq_number])
+    sent = {
+        id_: mq.send("orders", "once", message_id=id_) for id_ in ("order-1", "ü" * 200, LONG_ID)
+    }
+    mq.send("orders", "", at="1d")
+    mq.send(
+        "orders",
+        bytes(range(256)) * 80,
+        subject="注文",
+        correlation_id="c-1",
+        reply_to="replies",
+        content_type="application/octet-stream",
+        properties={"région": "'\"\\\n", "empty": ""},
+        priority=-7,
+        ttl="2d",
+    )
+    return {"settled": settled, "lease": lease, "attempts": attempts, "sent": sent}
+
+
+def _order(mq: Any) -> dict[str, Any]:
+    heads = {}
+    for queue, mode, group in (
+        ("groups", "group_fifo", "g"),
+        ("long groups", "group_fifo", LONG_ID),
+        ("strict", "strict_fifo", ""),
+    ):
+        mq.create_queue(queue, ordering_mode=mode, **_KEEP)
+        heads[queue] = [group, *_locked(mq, queue, "first", group_id=group).lease]
+        mq.send(queue, "second", group_id=group)
+    mq.create_queue("paused")
+    mq.send("paused", "waiting")
+    mq.pause_queue("paused")
+    return {"heads": heads}
+
+
+def _topics(mq: Any) -> dict[str, Any]:
+    mq.subscribe("events", "all")
+    mq.subscribe("events", "large", expr="body_json.amount >= 100")
+    mq.send_batch("events", ['{"amount": 5}', '{"amount": 100}'])
+    if not hasattr(mq, "publish"):
+        return {}
+    mq.create_topic("news")
+    for name in ("read", "unread"):
+        mq.subscribe("news", name)
+    published = mq.publish("news", "story", idempotency_key="story-1").message_id
+    mq.receive("read")[0].complete()
+    mq.pause_topic("news")
+    return {"published": published}
+
+
+def _keys(mq: Any) -> dict[str, Any]:
+    tokens = {}
+    for name in ("valid", "revoked"):
+        created = mq.create_key(mqlite.generate_key_id(), name=name, permissions=["send"])
+        tokens[name] = created.token.removeprefix("mqk_")  # or scanners take it for a real secret
+    mq.revoke_key(created.key.id)
+    return {"tokens": tokens}
+
+
+def jobs(mq: Any) -> dict[str, Any]:
+    """Each job is named after its state."""
+    mq.create_queue("jobs", **_KEEP)
+
+    def started(name: str, **options: Any) -> Any:
+        mq.enqueue("jobs", name, id=name, **options)
+        return mq.receive("jobs")[0]
+
+    started("completed").complete(result={"total": 3})
+    started("failed").reject("broken")
+    started("deferred").defer()
+    limit = mqlite.limit("tenant", concurrency=1)
+    running = started("running", limit=limit)
+    running.report_progress(0.25, "a quarter")
+    mq.enqueue("jobs", "x", id="limited", limit=limit)
+    mq.enqueue("jobs", "x", id="blocked", after=["running"])
+    mq.enqueue("jobs", "x", id="scheduled", delay="1h")
+    mq.enqueue("jobs", "x", id="queued", unique="only")
+    mq.cancel_job(mq.enqueue("jobs", "x", id="canceled"), "not needed")
+    return {"running": running.lease}
+
+
+def schedules(mq: Any) -> None:
+    mq.create_queue("ticks")
+    for name in ("nightly", "paused"):
+        mq.create_schedule(name, queue="ticks", cron="30 2 * * *", timezone="Asia/Tokyo", body=name)
+    mq.pause_schedule("paused")
+    mq.run_schedule("nightly")

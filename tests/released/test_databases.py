@@ -1,0 +1,184 @@
+"""A database that a release wrote opens whole, and its programs can go on where they stopped."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import re
+from collections.abc import Iterator
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+
+import mqlite
+import postgres
+from released import filling
+
+_databases = count()
+
+
+def _recorded(store: str, name: str, *marks: Any) -> list[Any]:
+    paths = sorted(Path(__file__).parent.glob(f"*/{name}"))
+    assert paths
+    return [pytest.param(path, id=f"{path.parent.name}-{store}", marks=marks) for path in paths]
+
+
+@pytest.fixture(
+    params=_recorded("sqlite", "sqlite.db.gz")
+    + _recorded("postgres", "postgres.sql.gz", pytest.mark.slow)
+)
+def recording(request: pytest.FixtureRequest) -> Path:
+    return request.param
+
+
+@pytest.fixture
+def notes(recording: Path) -> dict[str, Any]:
+    store = recording.name.partition(".")[0]
+    return json.loads(gzip.decompress(recording.with_name(f"{store}.json.gz").read_bytes()))
+
+
+@pytest.fixture
+def database(recording: Path, tmp_path: Path) -> Iterator[str]:
+    content = gzip.decompress(recording.read_bytes())
+    if recording.name.startswith("sqlite"):
+        (tmp_path / "mq.db").write_bytes(content)
+        yield str(tmp_path / "mq.db")
+        return
+    name = f"released_{next(_databases)}"
+    with psycopg.connect(postgres.server(), autocommit=True) as admin:
+        admin.execute(f"CREATE DATABASE {name}")
+        url = postgres.server().replace("/postgres?", f"/{name}?")
+        with psycopg.connect(url) as connection:
+            connection.execute(re.sub(rb"(?m)^\\(un)?restrict .*", b"", content))  # for psql only
+        yield f"{url}&schema=mqlite"
+        admin.execute(f"DROP DATABASE {name} WITH (FORCE)")
+
+
+@pytest.fixture
+def clock() -> mqlite.ManualClock:
+    return mqlite.ManualClock(filling.WRITTEN_AT)
+
+
+@pytest.fixture
+def mq(database: str, clock: mqlite.ManualClock) -> Iterator[mqlite.Embedded]:
+    with mqlite.open(database, clock=clock) as mq:
+        yield mq
+        assert mq.examine() == []
+
+
+def known_to(released: Any, now: Any) -> Any:
+    """`now` without the fields that were added since."""
+    if isinstance(released, dict) and isinstance(now, dict):
+        return {key: known_to(released[key], now[key]) for key in released if key in now}
+    if isinstance(released, list) and isinstance(now, list) and len(released) == len(now):
+        return [known_to(*pair) for pair in zip(released, now, strict=True)]
+    return now
+
+
+def drained(mq: mqlite.Embedded, queue: str) -> list[str]:
+    texts = []
+    while received := mq.receive(queue):
+        texts.append(received[0].text)
+        received[0].complete()
+    return texts
+
+
+def test_everything_reads_as_the_release_read_it(
+    database: str, clock: mqlite.ManualClock, notes: dict[str, Any]
+) -> None:
+    for _ in ("upgraded", "opened again"):
+        with mqlite.open(database, clock=clock) as mq:
+            now = filling.contents(mq)
+            assert mq.examine() == []
+        assert known_to(notes["contents"], now) == notes["contents"]
+        assert now["queues"].keys() == notes["contents"]["queues"].keys()
+
+
+def test_the_recording_has_every_state(notes: dict[str, Any]) -> None:
+    states = {message["state"] for message in notes["contents"]["messages"]["orders"]}
+    assert states == {"active", "locked", "deferred", "scheduled", "dead_lettered"}
+
+
+def test_messages_go_on(
+    mq: mqlite.Embedded, clock: mqlite.ManualClock, notes: dict[str, Any]
+) -> None:
+    assert mq.send("orders", "new") > notes["last"]
+    assert mq.renew("orders", *notes["lease"]).ok
+    mq.complete("orders", *notes["lease"])
+    seqs = {how: seq for how, queue, seq, _ in notes["settled"] if queue == "retained"}
+    mq.receive_deferred("retained", [seqs["defer"]])[0].complete()
+    assert mq.redrive("retained").count == 1
+    assert drained(mq, "retained") == ["reject"]
+    clock.advance(3_600_000)
+    mq.maintain()
+    assert drained(mq, "retained") == ["abandon"]
+
+
+def test_repeated_requests_are_recognized(mq: mqlite.Embedded, notes: dict[str, Any]) -> None:
+    before = filling.contents(mq)
+    for how, queue, *lease in notes["settled"]:
+        getattr(mq, how)(queue, *lease, **filling.SETTLEMENTS[how])
+    for attempt, mode, seq in notes["attempts"]:
+        assert [m.seq_number for m in mq.receive("orders", attempt_id=attempt, mode=mode)] == [seq]
+    for message_id, seq in notes["sent"].items():
+        assert mq.send("orders", "once", message_id=message_id) == seq
+    with pytest.raises(mqlite.DedupConflict):
+        mq.send("orders", "different", message_id="order-1")
+    assert filling.contents(mq) == before
+
+
+def test_order_and_pauses_hold(mq: mqlite.Embedded, notes: dict[str, Any]) -> None:
+    for queue, (group, *lease) in notes["heads"].items():
+        mq.send(queue, "third", group_id=group)
+        assert drained(mq, queue) == []
+        mq.complete(queue, *lease)
+        assert drained(mq, queue) == ["second", "third"]
+    assert drained(mq, "paused") == []
+    mq.resume_queue("paused")
+    assert drained(mq, "paused") == ["waiting"]
+
+
+def test_topics_route_as_before(mq: mqlite.Embedded, notes: dict[str, Any]) -> None:
+    mq.send_batch("events", ['{"amount": 6}', '{"amount": 101}'])
+    assert len(drained(mq, "all")) == 4
+    assert drained(mq, "large") == ['{"amount": 100}', '{"amount": 101}']
+    if "published" in notes:
+        again = mq.publish("news", "story", idempotency_key="story-1")
+        assert (again.message_id, again.duplicate) == (notes["published"], True)
+        assert drained(mq, "unread") == []
+        mq.resume_topic("news")
+        assert [drained(mq, "read"), drained(mq, "unread")] == [[], ["story"]]
+
+
+def test_keys_keep_their_permissions(mq: mqlite.Embedded, notes: dict[str, Any]) -> None:
+    with mq.serving(tokens=["token-of-the-administrator"]) as url:
+        with mqlite.connect(url, token="mqk_" + notes["tokens"]["valid"]) as client:
+            client.send("paused", "x")
+            with pytest.raises(mqlite.PermissionDenied):
+                client.receive("paused")
+        with (
+            mqlite.connect(url, token="mqk_" + notes["tokens"]["revoked"]) as client,
+            pytest.raises(mqlite.Unauthenticated),
+        ):
+            client.send("paused", "x")
+
+
+def test_jobs_and_schedules_go_on(
+    mq: mqlite.Embedded, clock: mqlite.ManualClock, notes: dict[str, Any]
+) -> None:
+    if "running" not in notes:  # that release had neither, so add them to its database
+        notes = filling.jobs(mq)
+        filling.schedules(mq)
+    assert {job.id: job.state for job in mq.list_jobs() if job.id != job.state} == {}
+    assert mq.wait_job("completed") == {"total": 3}
+    assert mq.enqueue("jobs", "x", unique="only").id == "queued"
+    mq.complete("jobs", *notes["running"])
+    assert [mq.get_job(name).state for name in ("limited", "blocked")] == ["queued"] * 2
+    assert drained(mq, "ticks") == ["nightly"]
+    assert [run.status for run in mq.schedule_runs("nightly")] == ["completed"]
+    clock.advance(24 * 3_600_000)
+    mq.maintain()
+    assert drained(mq, "ticks") == ["nightly"]

@@ -1,0 +1,38 @@
+"""Programs that were written for a release keep working: the surface may grow but not shrink."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from released import surface
+
+
+def test_nothing_released_is_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert surface.breaks(surface.load(), surface.describe()) == []
+
+
+def released(queue, /, body, wait=5, *, delay=0): ...
+def extended(name, /, body="", wait=5, ttl=0, *, delay=0, priority=0): ...
+def renamed(queue, /, text, wait=5, *, delay=0): ...
+def reordered(queue, /, body, delay=0, wait=5): ...
+def redefined(queue, /, body, wait=6, *, delay=0): ...
+def demanding(queue, /, body, wait=5, *, delay): ...
+
+
+@pytest.mark.parametrize(
+    ("function", "expected"),
+    [
+        (extended, []),
+        (renamed, ["call send: lost 1:body", "call send: lost body"]),
+        (reordered, ["call send: lost 2:wait"]),
+        (redefined, ["call send: lost wait=5"]),
+        (demanding, ["required by send: gained delay"]),
+        (None, ["call send: is gone", "required by send: is gone"]),
+    ],
+)
+def test_additions_pass_and_removals_fail(function: object, expected: list[str]) -> None:
+    before, after = (dict(surface.describe_object("send", each)) for each in (released, function))
+    assert surface.breaks(before, after) == expected
