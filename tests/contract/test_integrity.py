@@ -128,13 +128,18 @@ def test_consumers_that_misbehave_never_share_a_lease(world: World, seed: int) -
     deliveries: dict[int, list[Delivery]] = defaultdict(list)
     given_back: set[tuple[int, str]] = set()
     completed: dict[int, str] = {}
+    # A claim whose lease runs out before its receive returns is counted, but not handed out.
+    outlasted: list[int] = []
     lock = threading.Lock()
 
     def consume(index: int) -> None:
         mq, rng = world.connect(), random.Random(seed * 100 + index)
         while len(completed) < 150:
             world.clock.advance(SECOND // 4)  # as fast as the store is
-            for message in mq.receive("q", max_messages=rng.randint(1, 8)):
+            asked = world.clock.now()
+            received = mq.receive("q", max_messages=rng.randint(1, 8))
+            outlasted.append((world.clock.now() - asked) // lease)
+            for message in received:
                 until = message.locked_until_ms
                 since = until - lease if one_writer else world.clock.now()
                 with lock:
@@ -167,7 +172,8 @@ def test_consumers_that_misbehave_never_share_a_lease(world: World, seed: int) -
     assert counts(world.mq, "q") == {}
     for seq, log in deliveries.items():
         log.sort()
-        assert [delivery.count for delivery in log] == list(range(1, len(log) + 1))
+        assert len({delivery.count for delivery in log}) == len(log)
+        assert 0 <= log[-1].count - len(log) <= sum(outlasted)
         assert completed[seq] == log[-1].token
         for before, after in pairwise(log):
             if (seq, before.token) not in given_back:

@@ -52,7 +52,11 @@ _LEASES: Final = """(
      WHERE jsonb_array_length(value) = 2) AS lease"""
 """The condition is always true. It lowers the row estimate, so that the planner seeks each message
 instead of scanning them all."""
+_WHOLE_CHARACTERS: Final = r"""CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(\1) > \2
+    THEN regexp_replace(\g<0>, E'[\\\\xc0-\\\\xff][\\\\x80-\\\\xbf]*$', '') ELSE \g<0> END"""
+"""A SQL_ASCII database counts bytes, and would cut a character in two."""
 _FORMS: Final = (
+    (r"\bsubstr\((\w+\.error), 1, (\d+)\)", _WHOLE_CHARACTERS),
     (r"\bjson_each\(\?\) AS lease", _LEASES),
     (r"json_extract\((\w+\.value), '\$\[0\]'\)", r"(\1 ->> 0)::bigint"),
     (r"json_extract\((\w+\.value), '\$\[1\]'\)", r"(\1 ->> 1)"),

@@ -1,0 +1,154 @@
+"""Deletions wait for writers without a shared row lock, also beside the previous release."""
+
+from __future__ import annotations
+
+import psycopg
+import pytest
+
+import configured
+import mqlite
+import postgres
+from contract.ways import together
+from mqlite.stores.postgres import fence
+from patience import eventually, start
+
+pytestmark = pytest.mark.slow
+
+AS_PREVIOUS_RELEASE = """
+    DROP FUNCTION mqlite_guard CASCADE;
+    ALTER TABLE mqlite_catalogue REPLICA IDENTITY DEFAULT;
+"""
+PREVIOUS_WRITER = "SELECT version FROM mqlite_catalogue FOR KEY SHARE"
+PREVIOUS_DELETER = "SELECT version FROM mqlite_catalogue FOR UPDATE NOWAIT"
+
+
+def blocked(url):
+    return postgres.rows(url, "SELECT 1 FROM pg_locks WHERE NOT granted")
+
+
+def multixacts(url):
+    [(count,)] = postgres.rows(url, "SELECT mxid_age('1'::xid)")
+    return count
+
+
+def test_overlapping_writers_use_no_multixacts():
+    url = configured.database()
+    with mqlite.open(url) as mq, psycopg.connect(url) as connection:
+        mq.create_queue("held")
+        mq.create_queue("q", dedup_window="1h", retain_completed="1h")
+        mq.create_queue("plain")
+        mq.subscribe("t", "s")
+        before = multixacts(url)
+        mqlite.outbox(connection).enqueue("held", "open throughout")
+        connection.execute("SELECT mqlite_send('held', 'open throughout')")
+
+        def work(number):
+            for step in range(5):
+                name = f"{number} {step}"
+                mq.create_queue(f"q{number}")
+                mq.send("plain", name)
+                mq.send("q", name, group_id=str(step % 2))
+                mq.publish("t", name)
+                with mq.transaction() as tx:
+                    tx.send("plain", name)
+                    job = tx.enqueue("plain", name, limit=mqlite.limit("key", concurrency=2))
+                mq.enqueue("plain", name, after=[job.id])
+                for queue in ("plain", "q", "s"):
+                    for message in mq.receive(queue, max_messages=3):
+                        message.renew()
+                        message.complete()
+
+        together(4, work)
+        assert multixacts(url) == before
+
+
+@pytest.mark.parametrize("level", ["read committed", "repeatable read"])
+def test_a_send_that_waited_for_a_deletion_finds_the_queue_gone(level):
+    url = configured.database(default_transaction_isolation=level)
+    with mqlite.open(f"{url}&connections=1", clock=mqlite.ManualClock()) as mq:
+        mq.create_queue("q")
+        for _ in range(12):  # by then the server reuses a plan
+            mq.send("q", "x")
+        with psycopg.connect(url) as deleter:
+            deleter.execute(fence.EXCLUSIVE)
+            deleter.execute("UPDATE mqlite_queues SET deleted_at = 1")
+            deleter.execute("UPDATE mqlite_catalogue SET version = version + 1")
+            sending = start(mq.send, "q", "x")
+            eventually(lambda: sending.done() or blocked(url))
+        with pytest.raises(mqlite.NotFound):
+            sending.result()
+
+
+def test_a_lease_that_runs_out_while_its_claim_waits_is_not_handed_out():
+    url, clock = configured.database(), mqlite.ManualClock()
+    with mqlite.open(url, clock=clock) as mq:
+        mq.create_queue("q", lock_duration="3s")
+        mq.send("q", "x")
+        mq.receive("q")[0].release()  # from now on a claim reads the clock before any statement
+        with psycopg.connect(url) as holder:
+            holder.execute("LOCK TABLE mqlite_messages IN EXCLUSIVE MODE")
+            receiving = start(mq.receive, "q")
+            eventually(lambda: blocked(url))
+            clock.advance(3000)
+        assert receiving.result() == []
+        mq.maintain()
+        assert [message.delivery_count for message in mq.receive("q")] == [2]
+
+
+@pytest.mark.parametrize("writer", ["SELECT mqlite_send('other', 'x')", PREVIOUS_WRITER])
+def test_sends_go_on_while_a_deletion_waits_for_an_open_transaction(writer):
+    url = configured.database()
+    with mqlite.open(url) as mq, psycopg.connect(url) as connection:
+        mq.create_queue("q")
+        mq.create_queue("other")
+        connection.execute(writer)
+        deletion = start(mq.delete_queue, "q")
+        eventually(lambda: blocked(url))
+        mq.send("other", "x")
+        assert not deletion.done()
+        connection.commit()
+        deletion.result()
+
+
+@pytest.mark.parametrize("change", ["deleted_at = 1", "ordering_mode = 'strict_fifo'"])
+def test_the_previous_release_cannot_change_a_queue_under_our_writers(change):
+    url = configured.database()
+    with mqlite.open(url) as mq, psycopg.connect(url) as previous:
+        mq.create_queue("q")
+        previous.execute("UPDATE mqlite_queues SET paused = 1, ordering_mode = 'group_fifo'")
+        previous.commit()
+        previous.execute(PREVIOUS_DELETER)
+        previous.execute(f"UPDATE mqlite_queues SET {change}")
+        with pytest.raises(psycopg.errors.InsufficientPrivilege, match="upgrade this program"):
+            previous.commit()
+
+
+def test_a_schema_of_the_previous_release_is_upgraded_after_its_open_transactions():
+    url = configured.database(published=True)
+    with mqlite.open(url) as mq:
+        mq.create_queue("q")
+    with psycopg.connect(url) as connection, psycopg.connect(url, autocommit=True) as previous:
+        previous.execute(AS_PREVIOUS_RELEASE)
+        mqlite.outbox(connection).send("q", "before the upgrade")
+        with pytest.raises(psycopg.errors.LockNotAvailable):
+            previous.execute(PREVIOUS_DELETER)
+        opening = start(mqlite.open, url)
+        eventually(lambda: blocked(url))
+        previous.execute(PREVIOUS_WRITER)
+        connection.commit()
+        with opening.result() as mq:
+            mq.create_queue("another")
+            assert [message.text for message in mq.receive("q")] == ["before the upgrade"]
+
+
+def test_a_role_that_cannot_upgrade_the_schema_does_not_work_unfenced():
+    url = configured.database()
+    mqlite.open(url).close()
+    with psycopg.connect(url) as owner:
+        owner.execute(AS_PREVIOUS_RELEASE)
+        owner.execute("CREATE ROLE unfenced LOGIN")
+        owner.execute(
+            "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO unfenced"
+        )
+    with pytest.raises(mqlite.SchemaMismatch, match="mqlite migrate"):
+        mqlite.open(url.replace("user=postgres", "user=unfenced"))

@@ -1,0 +1,120 @@
+"""Notifications alone wake receivers in other processes: polling is off here, or it would hide
+their loss."""
+
+from __future__ import annotations
+
+import psycopg
+import pytest
+
+import configured
+import insight
+import mqlite
+import postgres
+from mqlite.stores.postgres.wakeups import Wakeups
+from patience import eventually, start
+
+pytestmark = pytest.mark.slow
+
+SESSIONS = "FROM pg_stat_activity WHERE datname = current_database() AND application_name = ?"
+
+
+@pytest.fixture(autouse=True)
+def listening(monkeypatch):
+    """Disables polling. Holds the server process of each connection that would have polled."""
+    pids = set()
+    monkeypatch.setattr(Wakeups, "_look", lambda _, listener: pids.add(listener.info.backend_pid))
+    return pids
+
+
+def listener(url, listening):
+    """Waits until the receiver listens, and returns that server process."""
+
+    def found():
+        return listening & {
+            pid for (pid,) in postgres.rows(url, f"SELECT pid {SESSIONS}", "receiver")
+        }
+
+    eventually(found)
+    return found()
+
+
+def assert_wakes(receiver, send):
+    store = receiver.core.store
+    waiting = start(receiver.receive, "q", wait="20s")
+    eventually(lambda: store.waiters.queues() and not insight.merging(store))
+    woken, look = [], store.waiters.look
+    store.waiters.look = lambda id_: (woken.append(id_), look(id_))
+    send()
+    [message] = waiting.result()
+    del store.waiters.look
+    assert message.text == "x"
+    assert 1 in woken  # the queue's id; a receive also claims once more when its wait ends
+    message.complete()
+
+
+def cut(url, name):
+    postgres.rows(url, f"SELECT pg_terminate_backend(pid) {SESSIONS}", name)
+
+
+@pytest.mark.parametrize("schema", ["public", "mqlite_" + "x" * 56])
+def test_every_kind_of_send_wakes_a_receiver(schema, listening):
+    url = configured.database()
+    queue = f"{url}&schema={schema}"
+
+    def outbox():
+        with connection.transaction():
+            mqlite.outbox(connection, schema=schema).send("q", "x")
+
+    def short_lived():
+        with mqlite.open(queue) as mq:
+            mq.send("other", "x")
+            mq.send("q", "x")
+
+    with (
+        mqlite.open(f"{queue}&application_name=receiver") as receiver,
+        psycopg.connect(url, autocommit=True) as connection,
+    ):
+        receiver.create_queue("q")
+        receiver.create_queue("other")
+        listener(url, listening)
+        assert_wakes(receiver, outbox)
+        assert_wakes(receiver, lambda: connection.execute(f"SELECT {schema}.mqlite_send('q', 'x')"))
+        assert_wakes(receiver, short_lived)
+
+
+def test_notifications_resume_after_connections_are_cut(listening, caplog):
+    pids = "SELECT pid FROM pg_stat_activity WHERE datname = current_database()"
+    url = configured.database()
+    with (
+        mqlite.open(f"{url}&application_name=receiver") as receiver,
+        mqlite.open(f"{url}&application_name=sender") as sender,
+    ):
+        receiver.create_queue("q")
+        for _ in range(2):
+            before = listener(url, listening)
+            assert_wakes(receiver, lambda: sender.send("q", "x"))
+            old = set(postgres.rows(url, pids))
+            cut(url, "receiver")
+            cut(url, "sender")
+            eventually(lambda old=old: not old & set(postgres.rows(url, pids)))
+        assert listener(url, listening) != before
+        assert_wakes(receiver, lambda: sender.send("q", "x"))
+    assert "notifications do not arrive" not in caplog.text
+
+
+def test_an_idle_session_timeout_loses_no_notification(listening):
+    url = configured.database()
+    if not postgres.rows(url, "SELECT 1 FROM pg_settings WHERE name = 'idle_session_timeout'"):
+        pytest.skip("PostgreSQL 13 has no idle_session_timeout")
+    impatient = f"{url}&options=-cidle_session_timeout%3D1000"
+    with (
+        mqlite.open(f"{impatient}&application_name=receiver") as receiver,
+        mqlite.open(f"{impatient}&application_name=sender") as sender,
+    ):
+        receiver.create_queue("q")
+        before = listener(url, listening)
+        assert_wakes(receiver, lambda: sender.send("q", "x"))
+        speakers = f"SELECT 1 {SESSIONS} AND query LIKE '%pg_notify%'"
+        eventually(lambda: not postgres.rows(url, speakers, "sender"))
+        assert_wakes(receiver, lambda: sender.send("q", "x"))
+        assert listener(url, listening) == before
