@@ -97,7 +97,10 @@ class PostgresJoined:
         self._announce()
         self.caller.check()
         caller: Any = self.caller  # it has what a runner needs of a connection
-        stored_as, encoding = map(self.caller.setting, ("server_encoding", "client_encoding"))
+        try:
+            stored_as, encoding = map(self.caller.setting, ("server_encoding", "client_encoding"))
+        except psycopg.Error as closed:
+            reraise(closed)
         runner = JoinedRunner(caller, self._clock, SharedNames(), self._schema, encoding=stored_as)
         try:
             runner.execute("SAVEPOINT joined_by_mqlite")
