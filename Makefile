@@ -1,5 +1,5 @@
-# From a fresh clone, every target needs only make and Python 3.11 or newer. The virtual
-# environment is made on first use, and again when pyproject.toml changes.
+# From a fresh clone you need only make and Python 3.11 or newer; slow tests fetch their servers.
+# The virtual environment is made on first use, and again when pyproject.toml changes.
 
 ADDR ?= 127.0.0.1:6754
 DATA ?= data
@@ -12,12 +12,13 @@ LOWEST := $(VENV)/lowest
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help serve test test-libsql test-lowest check format bench fuzz chaos soak docs dist clean
+.PHONY: help serve test test-slow test-libsql test-lowest check format bench fuzz chaos soak docs dist clean
 
 help:
 	@echo 'make serve        run a broker on $(ADDR) with its database in $(DATA)/'
-	@echo 'make test         run the tests'
-	@echo 'make test-libsql  run all tests of the contract on libSQL, of which make test runs a part'
+	@echo 'make test         run the fast tests: a few minutes, no server or browser'
+	@echo 'make test-slow    run all other tests, with PostgreSQL, libSQL and a browser'
+	@echo 'make test-libsql  run all tests of the contract on libSQL, of which make test-slow runs a part'
 	@echo 'make test-lowest  run those of the broker with the lowest versions of what it needs'
 	@echo 'make check        formatting, lint, types, import rules'
 	@echo 'make format       let ruff format and fix what it can'
@@ -35,14 +36,19 @@ serve: $(READY)
 		MQLITE_DB=file:$(DATA)/mq.db exec $(BIN)/mqlite serve --addr $(ADDR)
 
 test: $(READY)
+	$(BIN)/pytest -n 2 -q -m 'not slow'
+
+# A program that cannot be had skips its tests; with CI=true it fails them.
+test-slow: $(READY)
 	-@sh tools/get_programs.sh
-	$(BIN)/pytest -n 2 -q
+	$(BIN)/pytest -n 2 -q -m slow
 
 test-libsql: $(READY)
 	-@sh tools/get_programs.sh
 	$(BIN)/pytest -n 2 -q -m libsql tests/contract tests/receiver tests/observation
 
 test-lowest: $(LOWEST)/ready
+	-@sh tools/get_programs.sh
 	$(LOWEST)/bin/python -m pytest -n 2 -q tests/contract tests/broker
 
 check: $(READY)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-pytest_plugins = ["guard"]
+pytest_plugins = ["guard", "tiers"]
 
 _ON_LIBSQL = 3
 

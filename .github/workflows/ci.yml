@@ -1,5 +1,4 @@
-# For a public home of the project; the checks are those of .ci/run. It has never run: what needs
-# Debian's packages is skipped where they cannot be had, and says so.
+# For a public home of the project. It has never run.
 name: ci
 on: [push, pull_request]
 jobs:
@@ -12,7 +11,6 @@ jobs:
     runs-on: ${{ matrix.os }}
     env:
       PYTHON: python # that of the matrix; make would look for the newest
-      CI: "false" # or a test whose program is missing would fail
     defaults:
       run:
         shell: bash
@@ -21,6 +19,11 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: ${{ matrix.python }}
-      - run: make check
-      - run: make docs
       - run: make test
+  all:
+    runs-on: ubuntu-latest
+    container: node:20-bookworm # Debian 12 with Python 3.11, make and npm
+    steps:
+      - uses: actions/checkout@v4
+      - run: apt-get update && apt-get install --yes python3-venv
+      - run: .ci/run

@@ -195,6 +195,7 @@ def test_a_large_header_passes_and_a_larger_one_does_not(shared_url: str) -> Non
         refused(read_all(connection), 431, "larger than 1048576 bytes")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sent", "status", "said"),
     [
@@ -234,6 +235,7 @@ def test_a_body_that_never_ends_is_cut_off_after_the_refusal(mq: Embedded) -> No
     assert answer.count(b"HTTP/1.1") == 1
 
 
+@pytest.mark.slow
 def test_a_reader_that_takes_nothing_counts_and_is_dropped(
     mq: Embedded, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -509,6 +509,7 @@ def test_a_database_that_is_open_elsewhere(cli: Run, mq: mqlite.Embedded) -> Non
     assert cli("vacuum").out.startswith("ok")
 
 
+@pytest.mark.slow
 def test_a_list_that_is_watched_is_renewed(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "mqlite", "list", "--watch"]
     environment = os.environ | {"MQLITE_DB": f"file:{tmp_path / 'watched.db'}"}

@@ -277,6 +277,7 @@ def test_the_log_tells_of_the_start_and_of_the_stop(stop: signal.Signals) -> Non
     assert lines[-3:] == told[1:]
 
 
+@pytest.mark.slow
 def test_a_filter_that_would_take_minutes_does_not_keep_the_broker_from_stopping(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -33,6 +33,7 @@ def outcome(read: Any, text: str) -> Any:
         return "refused"
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(VALUES)
 def test_values_come_back(value: Any) -> None:

@@ -108,10 +108,12 @@ def test_work_is_bounded(source: str) -> None:
         run(source, Budget(WORK_BUDGET // 10))
 
 
+@pytest.mark.slow
 def test_the_last_element_is_found_without_a_copy() -> None:
     assert run("let l = map(1..300000, #); all(1..300000, findLast(l, # > 1) != 0)") is True
 
 
+@pytest.mark.slow
 def test_deep_values_are_handled() -> None:
     assert run(DEEP + "len(string(d))") == 100_001
     assert run(DEEP + "d == [d]") is False

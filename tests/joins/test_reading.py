@@ -72,6 +72,7 @@ def test_who_reads_holds_up_nobody_and_can_still_write(
     assert bodies(mq) == [b"before join", b"join", b"before outbox", b"outbox", b"before row"]
 
 
+@pytest.mark.slow
 def test_processes_write_beside_those_who_read_for_long(
     mq: mqlite.Embedded, path: Path, resources: ExitStack
 ) -> None:

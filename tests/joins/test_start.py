@@ -40,6 +40,7 @@ def test_the_queue_comes_to_an_application_at_work(
         assert mq.stats("q").total == 1
 
 
+@pytest.mark.slow
 def test_an_unprepared_application_in_a_transaction_is_told_what_to_do(path: Path) -> None:
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("CREATE TABLE orders (id INTEGER)")

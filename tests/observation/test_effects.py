@@ -126,6 +126,7 @@ def test_a_commit_that_is_noticed_after_the_deletion_is_counted(
     assert events(mq.observe()) == {"enqueued": 1, "delivered": 1, "receive_deleted": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("used", [True, False])
 def test_a_queue_that_was_made_again_never_loses_the_counts_of_its_name(
     mq: mqlite.Embedded, used: bool
@@ -141,6 +142,7 @@ def test_a_queue_that_was_made_again_never_loses_the_counts_of_its_name(
     assert events(mq.observe()) == before
 
 
+@pytest.mark.slow
 def test_deleted_queues_are_remembered_up_to_a_bound(mq: mqlite.Embedded) -> None:
     for number in range(MAX_GONE + 1):
         mq.create_queue(f"q{number}")
@@ -150,6 +152,7 @@ def test_deleted_queues_are_remembered_up_to_a_bound(mq: mqlite.Embedded) -> Non
     assert events(found, f"q{MAX_GONE}") == {"enqueued": 1, "delivered": 1, "receive_deleted": 1}
 
 
+@pytest.mark.slow
 def test_queues_that_another_process_deletes_are_forgotten_too(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

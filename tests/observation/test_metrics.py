@@ -291,6 +291,7 @@ def test_the_discovery_card_names_them(url: str) -> None:
     assert Api(url, None).request("GET", "/").json["metrics"] == "/metrics"
 
 
+@pytest.mark.slow
 def test_promtool_finds_fault_with_two_old_names_only(mq: mqlite.Embedded) -> None:
     promtool = program("promtool")
     checked = subprocess.run(
@@ -302,6 +303,7 @@ def test_promtool_finds_fault_with_two_old_names_only(mq: mqlite.Embedded) -> No
     ]
 
 
+@pytest.mark.slow
 def test_prometheus_scrapes_it(mq: mqlite.Embedded, url: str, tmp_path: Path) -> None:
     """A real server, with the credential in a file as the documentation says."""
     prometheus = program("prometheus")

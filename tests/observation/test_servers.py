@@ -34,6 +34,7 @@ def test_libsql_refuses_the_token(tmp_path: Path) -> None:
         assert failed_send(mq) >= {("connection", "authentication", 401)}
 
 
+@pytest.mark.slow
 def test_postgresql_refuses_connections() -> None:
     role = f"role_{uuid4().hex}"
     with psycopg.connect(postgres.server(), autocommit=True) as admin:

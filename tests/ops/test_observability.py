@@ -70,10 +70,12 @@ def test_unknown_names_and_values_are_noticed() -> None:
     assert len(unknown('mqlite_queue_messages{status="active"}')) == 1
 
 
+@pytest.mark.slow
 def test_the_rules_are_rules() -> None:
     promtool("check", "rules", "--lint=all", "--lint-fatal", RULES)
 
 
+@pytest.mark.slow
 def test_the_rules_fire_when_they_should_and_only_then() -> None:
     promtool("test", "rules", FOLDER / "prometheus/rules_test.yml")
 
@@ -109,6 +111,7 @@ def test_an_alert_says_what_to_do(alert: str) -> None:
     assert anchor in titles
 
 
+@pytest.mark.slow
 def test_the_scrape_job() -> None:
     promtool("check", "config", "--syntax-only", FOLDER / "prometheus/prometheus.yml")
     [job] = yaml.safe_load((FOLDER / "prometheus/prometheus.yml").read_text())["scrape_configs"]
@@ -121,6 +124,7 @@ def test_the_dashboard_shows_what_is_exposed(expression: str) -> None:
     assert unknown(expression) == []
 
 
+@pytest.mark.slow
 def test_the_dashboards_expressions_can_be_evaluated(tmp_path: Path) -> None:
     rules = [
         {"record": f"panel:{number}", "expr": expression.replace("$__rate_interval", "5m")}

@@ -93,6 +93,7 @@ with mqlite.open(sys.argv[1]) as mq:
 """
 
 
+@pytest.mark.slow
 def test_a_message_that_kills_its_process_takes_no_others_with_it(tmp_path: Path) -> None:
     path = tmp_path / "mq.db"
     texts = ["work"] * 100

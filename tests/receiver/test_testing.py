@@ -180,6 +180,7 @@ def test_nothing_is_loaded_for_it_in_production() -> None:
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
+@pytest.mark.slow
 def test_the_fixtures_work_in_a_project_of_its_own(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["mqlite.testing.fixtures"]\n')
     (tmp_path / "test_it.py").write_text(

@@ -93,6 +93,7 @@ def fill(database: str | Path, clock: ManualClock) -> list[mqlite.Message]:
         return [held, again, done]
 
 
+@pytest.mark.slow
 def test_by_way_of_a_server_every_row_comes_back(file: Path, clock: ManualClock) -> None:
     held, again, done = fill(file, clock)
     before = file.read_bytes()
@@ -113,6 +114,7 @@ def test_by_way_of_a_server_every_row_comes_back(file: Path, clock: ManualClock)
             assert mq.send("plain", "new") == last + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["to a server", "from a server", "between files"])
 @forks
 def test_killed_at_any_point_it_goes_on(way: str, file: Path, clock: ManualClock) -> None:
@@ -263,6 +265,7 @@ def test_nobody_else_writes_to_the_source(kind: str, file: Path, clock: ManualCl
         assert not mq.list_queues()[0].paused
 
 
+@pytest.mark.slow
 def test_what_a_server_cannot_store_is_named(file: Path, clock: ManualClock) -> None:
     server = postgres.fresh_schema()
     with mqlite.open(file, clock=clock) as mq:

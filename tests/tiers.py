@@ -1,0 +1,95 @@
+"""A pytest plugin that splits the suite: `make test` runs `-m "not slow"`, `make test-slow` the rest.
+
+A case is slow if it is marked so, lies under one of `SLOW_PATHS`, has a parameter that names a
+database server, or repeats a case of the `sync` handle on another handle.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import external
+
+SLOW_PATHS = (
+    # Servers, browsers and the package index.
+    "chaos/*",
+    "cli/test_configuration.py",
+    "console/*",
+    "docs/test_wheel.py",
+    "joins/test_function.py",
+    "joins/test_servers.py",
+    "ops/test_dockerfile.py",
+    "stores/test_interleaving.py",
+    "stores/test_libsql.py",
+    "stores/test_merging.py",
+    "stores/test_postgres*.py",
+    # Many processes, or real time.
+    "*/test_process*.py",
+    "cli/test_worker.py",
+    "crash/*",
+    "faults/*",
+    "integrations/test_django.py",
+    "joins/test_beside.py",
+    "joins/test_holes.py",
+    "joins/test_self_wait.py",
+    "observation/test_guard.py",
+    "receiver/test_typing.py",
+    "sharing/*",
+    "stores/test_full_disk.py",
+    "test_examples.py",
+    # Long searches and large databases.
+    "expr/test_fuzz.py",
+    "expr/test_properties.py",
+    "interrupts/*",
+    "model/*",
+    "observation/test_workload.py",
+    "plans/test_cost.py",
+    "rest/test_openapi.py",
+)
+_SERVERS = ("postgres", "libsql", "server")
+_TESTS = Path(__file__).parent
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Of the repeats on other handles, the first case of each file and handle stays fast."""
+    slow_files = {path for pattern in SLOW_PATHS for path in _TESTS.glob(pattern)}
+    on_sync = {_function(item) for item in items if _parameters(item).get("way") == "sync"}
+    sampled: set[tuple[Path, object]] = set()
+    for item in items:
+        way = _parameters(item).get("way", "sync")
+        if item.get_closest_marker("slow"):
+            continue
+        if item.path in slow_files or _on_server(item):
+            item.add_marker("slow")
+        elif way != "sync" and _function(item) in on_sync:
+            if (item.path, way) in sampled:
+                item.add_marker("slow")
+            sampled.add((item.path, way))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
+    external.fast_test_running = not item.get_closest_marker("slow")
+    try:
+        return (yield)
+    finally:
+        external.fast_test_running = False
+
+
+def _function(item: pytest.Item) -> str:
+    return item.nodeid.partition("[")[0]
+
+
+def _parameters(item: pytest.Item) -> dict[str, object]:
+    return item.callspec.params if hasattr(item, "callspec") else {}
+
+
+def _on_server(item: pytest.Item) -> bool:
+    return any(
+        value in _SERVERS if isinstance(value, str) else getattr(value, "server", False)
+        for value in _parameters(item).values()
+    )
