@@ -65,9 +65,9 @@ def _logged() -> Generator[None]:
     try:
         yield
     except Exception:
-        import logging  # slow to import, for a script that only sends
+        from mqlite.logtext import get_logger  # slow to import, for a script that only sends
 
-        logging.getLogger("mqlite").exception("tracing has failed; the work goes on")
+        get_logger("mqlite").exception("tracing has failed; the work goes on")
 
 
 def _enter(blocks: Iterable[AbstractContextManager[None]]) -> ExitStack:

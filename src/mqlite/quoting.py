@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+
+_RAW_IN_JSON = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 _QUOTED = {
     '"': '\\"', "\\": "\\\\", "\a": "\\a", "\b": "\\b", "\f": "\\f",
     "\n": "\\n", "\r": "\\r", "\t": "\\t", "\v": "\\v",
@@ -28,4 +31,12 @@ def quote(text: str) -> str:
 
 def in_one_line(text: str) -> str:
     """Text with a space for each line break and control character."""
+    if text.isprintable():
+        return text
     return "".join(char if char.isprintable() else " " for char in text)
+
+
+def safe_json(encoded: bytes) -> str:
+    """The same JSON value, with escapes for the control characters, line separators and direction
+    overrides that JSON allows unescaped."""
+    return _RAW_IN_JSON.sub(lambda found: f"\\u{ord(found[0]):04x}", encoded.decode())

@@ -153,7 +153,7 @@ def test_show_tells_what_has_stopped_a_workflow(ok: Ok, cli: Run, mq: Embedded) 
         '* canceled  c queue=q error="it comes after job a, which has failed"',
     ]
     assert "\nerror        Bad: no [2J\n             way\n" in ok("jobs", "show", "a")
-    assert cli("jobs", "wait", "a") == (1, "", "error: job a has failed: Bad: no [2J\nway\n")
+    assert cli("jobs", "wait", "a") == (1, "", "error: job a has failed: Bad: no [2J way\n")
 
 
 def test_a_large_step_shows_what_matters(ok: Ok, mq: Embedded) -> None:

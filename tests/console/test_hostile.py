@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
+import subprocess
 from urllib.parse import quote
 
+import pytest
 from playwright.sync_api import expect
 
 import mqlite
@@ -57,3 +60,28 @@ def test_nor_is_any_text_of_a_job(tab: Tab, mq: Embedded) -> None:
         tab.see(f"50 % · {evil}")
         expect(tab.page.locator("img, iframe, script:not([type=module])")).to_have_count(0)
         tab.check_looks()
+
+
+@pytest.mark.slow
+def test_a_copied_command_has_no_control_characters(tab: Tab) -> None:
+    text = "it's\x1b[201~\x03\x9b\u202e\n\techo $HOME"
+    body = {"queue": "=q", "seq_number": 1, "lock_token": "t", "dead_letter_reason": text}
+    tab.go("#/")
+    as_mqlite, as_curl = tab.page.evaluate(
+        """async (request) => {
+            const main = document.querySelector("script[type=module]").src;
+            const { mqlite, curl } = await import(new URL("commands.js", main));
+            return [mqlite(request), curl(request)];
+        }""",
+        {"method": "QueueService/Reject", "body": body},
+    )
+
+    def words(command: str) -> list[str]:
+        assert command.isprintable()
+        run = subprocess.run(
+            ["bash", "-c", f"printf '%s\\0' {command}"], capture_output=True, check=True
+        )
+        return run.stdout.decode().split("\0")
+
+    assert words(as_mqlite)[:5] == ["mqlite", "reject", "--reason", text, "=q"]
+    assert json.loads(words(as_curl)[3]) == body

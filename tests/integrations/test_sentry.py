@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import json
+import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -102,6 +104,18 @@ def test_a_failure_is_an_event_in_the_trace_of_the_sender(sentry: Sentry, awaite
     assert [each["message"] for each in event["breadcrumbs"]["values"]] == ["working"]
     assert (handled["parent_span_id"], handled["status"]) == (sent["span_id"], "error")
     assert handled["attributes"]["sentry.op"]["value"] == "queue.process"
+    assert handled["attributes"]["messaging.message.receive.latency"]["value"] >= 0
+
+
+def test_an_older_sdk_is_refused_with_the_version_to_install(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(sentry_sdk, "VERSION", "2.44.0")
+    monkeypatch.delitem(sys.modules, "mqlite.integrations.sentry")
+    with pytest.raises(
+        ImportError, match=r"needs sentry-sdk 3, but 2\.44\.0 is installed: pip install"
+    ):
+        importlib.import_module("mqlite.integrations.sentry")
 
 
 def test_a_repeat_in_another_trace_is_a_duplicate(mq: MQ) -> None:

@@ -119,6 +119,17 @@ def test_a_session(mq: Embedded, url: str, tmp_path: Path) -> None:
     assert mq.stats("q").total == 0
 
 
+@pytest.mark.slow
+def test_an_oversized_request_is_skipped(url: str) -> None:
+    with running(url) as process:
+        process.greet()
+        process.say(id=1, method="ping", params={"padding": "x" * (33 << 20)})
+        assert "error" in process.listen()
+        process.say(id=2, method="ping")
+        assert process.listen()["id"] == 2
+        assert "over the limit of 33554432 bytes" in process.end()[1]
+
+
 def test_the_end_of_input_ends_it(url: str) -> None:
     with running(url) as process:
         assert process.greet()["serverInfo"]["name"] == "mqlite-mcp"

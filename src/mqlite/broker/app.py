@@ -7,7 +7,6 @@ method, admission, size, decoding, and then the engine.
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Awaitable, Sequence
 from functools import partial
@@ -37,11 +36,12 @@ from mqlite.broker.rest import contract as rest
 from mqlite.broker.routes import NO_CONTENT, RETAINED_MS, Contract, HttpResponse, Route, ServerCall
 from mqlite.durations import Duration, to_ms
 from mqlite.errors import Closed, MqliteError, PermissionDenied, Unsupported
+from mqlite.logtext import get_logger
 
 if TYPE_CHECKING:
     from mqlite.embedded.core import Core
 
-LOGGER: Final = logging.getLogger("mqlite.broker")
+LOGGER: Final = get_logger("mqlite.broker")
 _LARGE_ANSWER: Final = 256 * 1024
 _NOT_ALLOWED: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 _FAILED: Final = int(HTTPStatus.BAD_REQUEST)

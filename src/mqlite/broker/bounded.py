@@ -7,7 +7,6 @@ client went away, and resets a connection whose client is still sending.
 
 from __future__ import annotations
 
-import logging
 from typing import Any, Final
 
 from uvicorn.config import Config
@@ -23,11 +22,12 @@ from mqlite.broker.app import Broker
 from mqlite.broker.asgi import JSON, Header
 from mqlite.broker.limits import Timeouts
 from mqlite.errors import InvalidArgument
+from mqlite.logtext import get_logger
 from mqlite.wire.answers import ErrorBody
 from mqlite.wire.coding import encode
 
 _LINGER_SECONDS: Final = 2.0
-_LOGGER: Final = logging.getLogger("mqlite.broker")
+_LOGGER: Final = get_logger("mqlite.broker")
 
 
 class BrokerConfig(Config):

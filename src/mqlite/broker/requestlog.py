@@ -21,6 +21,8 @@ from typing import Final
 
 import msgspec
 
+from mqlite.logtext import SafeFormatter
+
 LOGGER: Final = logging.getLogger("mqlite.requests")
 _DELAY_SECONDS: Final = 0.1
 _MAX_PENDING: Final = 20_000
@@ -107,7 +109,7 @@ class RequestLog:
                 self._arm()
 
 
-class LineFormatter(logging.Formatter):
+class LineFormatter(SafeFormatter):
     """Log lines with millisecond time stamps, a line of its own for every request."""
 
     _COLORS: Final = {

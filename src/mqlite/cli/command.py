@@ -20,7 +20,7 @@ from mqlite.cli.connect import Session, choose_target
 from mqlite.cli.output import FORMS, Output
 from mqlite.cli.streams import CommandError, refusal
 from mqlite.durations import MAX_MS, parse_duration
-from mqlite.errors import MqliteError
+from mqlite.errors import InvalidArgument, MqliteError
 
 CommandFunction = Callable[..., None]
 
@@ -253,8 +253,10 @@ def run(chosen: Command, name: str, args: list[str]) -> int:
         streams.error(_misuse(error, chosen))
         streams.note(f"'{ctx.info_name} -h' lists the flags")
         return 2
-    except MqliteError as error:
+    except InvalidArgument as error:
         raise refusal(str(error)) from None
+    except MqliteError as error:
+        raise CommandError(str(error)) from None
     except OSError as error:
         reason = error.strerror or str(error)
         where = f"{error.filename}: " if error.filename else ""

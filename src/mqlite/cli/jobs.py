@@ -19,7 +19,6 @@ from mqlite.cli.streams import CommandError
 from mqlite.cli.times import moment, read_time
 from mqlite.jobs import JOB_STATES, MAX_LIMIT, MAX_LISTED, Job, JobState, Limit
 from mqlite.queue import MQ
-from mqlite.quoting import in_one_line
 
 _ID: Final = positional("job_id", "<id>")
 _BOUND: Final = Integer(1, MAX_LIMIT)
@@ -132,9 +131,10 @@ def show(session: Session, job_id: str) -> None:
         return
     for name, value in _facts(job).items():
         for number, line in enumerate(value.splitlines()):
-            session.out.line(f"{'' if number else name:<12} {in_one_line(line)}")
+            session.out.line(f"{'' if number else name:<12} {line}")
     if len(workflow) > 1:
-        session.out.line("\n".join(_steps(workflow, job)))
+        for line in _steps(workflow, job):
+            session.out.line(line)
 
 
 def _workflow(mq: MQ, job: Job) -> list[Job]:
@@ -173,7 +173,8 @@ def _steps(workflow: list[Job], asked: Job) -> Iterator[str]:
         steps[job.step].append(job)
     for step, jobs in steps.items():
         states = Counter(job.state for job in jobs)
-        yield f"\nstep {step + 1}: " + ", ".join(f"{n} {state}" for state, n in states.items())
+        yield ""
+        yield f"step {step + 1}: " + ", ".join(f"{n} {state}" for state, n in states.items())
         if more := max(len(jobs) - _SHOWN_OF_STEP, 0):
             jobs.sort(key=lambda job: (job.id != asked.id, _RANKS.get(job.state, 0)))
         for job in jobs[:_SHOWN_OF_STEP]:

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from mqlite.broker.requestlog import LineFormatter, RequestRecord
+from mqlite.quoting import safe_json
 
 
 class JsonFormatter(logging.Formatter):
@@ -32,7 +33,7 @@ def _request(one: RequestRecord) -> str:
 def _line(seconds: float, level: int, message: str, **more: Any) -> str:
     time = datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds")
     said = {"time": time, "level": logging.getLevelName(level), "msg": message, **more}
-    return msgspec.json.encode(said).decode()
+    return safe_json(msgspec.json.encode(said))
 
 
 def log_to(*, stdout: bool = False, level: str = "info", form: str = "text") -> None:

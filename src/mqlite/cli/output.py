@@ -11,7 +11,7 @@ import msgspec
 from mqlite.cli import streams
 from mqlite.durations import rfc3339
 from mqlite.model import Hold, MessageData, PeekedMessage
-from mqlite.quoting import quote
+from mqlite.quoting import in_one_line, quote, safe_json
 
 T = TypeVar("T")
 
@@ -38,13 +38,14 @@ class Output:
             self.ok(pairs)
 
     def ok(self, text: str) -> None:
-        self.line(f"{streams.painted('ok:', streams.GREEN, sys.stdout)} {text}")
+        streams.write(f"{streams.painted('ok:', streams.GREEN, sys.stdout)} {in_one_line(text)}\n")
 
     def line(self, text: str) -> None:
-        streams.write(text + "\n")
+        """One line, whatever the text holds."""
+        streams.write(in_one_line(text) + "\n")
 
     def document(self, value: Any) -> None:
-        self.line(_pretty(value))
+        streams.write(_pretty(value) + "\n")
 
     def rows(self, values: Iterable[T], line: Callable[[T], str], none: str) -> None:
         """A listing: an array, or a line each, or `none`. Written one by one."""
@@ -58,7 +59,7 @@ class Output:
                 self.line(line(value))
             empty = False
         if self.json:
-            self.line("[]" if empty else "\n]")
+            streams.write("[]\n" if empty else "\n]\n")
         elif empty:
             self.line(none)
 
@@ -78,7 +79,7 @@ class Progress:
 
     def show(self, text: str) -> None:
         if self._on:
-            print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
+            print(f"\r\x1b[K{in_one_line(text)}", end="", file=sys.stderr, flush=True)
 
 
 def received(message: MessageData, *, lock_token: bool) -> MessageData:
@@ -150,4 +151,4 @@ def quoted(body: bytes) -> str:
 
 
 def _pretty(value: Any) -> str:
-    return msgspec.json.format(msgspec.json.encode(value), indent=2).decode()
+    return safe_json(msgspec.json.format(msgspec.json.encode(value), indent=2))

@@ -168,7 +168,7 @@ def list_queues(session: Session, watch: bool | None) -> None:
             table = _table(mq.list_stats())
             if watch and sys.stdout.isatty():
                 streams.write(_CLEAR)
-            session.out.line("\n".join(table) or "(no queues)")
+            session.out.rows(table, str, none="(no queues)")
             if not watch:
                 return
             streams.flush()

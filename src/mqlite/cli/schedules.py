@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from datetime import datetime
 from typing import Any, Final, get_args
 
@@ -19,6 +20,8 @@ from mqlite.cli.connect import Session
 from mqlite.cli.messages import content_options, read_body, read_fields
 from mqlite.cli.output import named, shown
 from mqlite.cli.times import moment
+from mqlite.queue import MQ
+from mqlite.requests.schedules import PAGE
 from mqlite.schedules import (
     DEFAULT_NEXT_RUNS,
     MAX_NEXT_RUNS,
@@ -134,8 +137,15 @@ def _time_line(at: datetime) -> str:
 @store_command("schedules list", help="List schedules with the time of their next run.")
 def list_schedules(session: Session) -> None:
     with session.connect() as mq:
-        found = mq.list_schedules()
-    session.out.rows(found, _line, none="(no schedules)")
+        session.out.rows(_all(mq), _line, none="(no schedules)")
+
+
+def _all(mq: MQ) -> Iterator[Schedule]:
+    """Page by page, since each schedule holds a message."""
+    last = None
+    while page := mq.list_schedules(after=last, limit=PAGE):
+        yield from page
+        last = page[-1]
 
 
 def _line(schedule: Schedule) -> str:

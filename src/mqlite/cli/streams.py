@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import stat
 import sys
 from collections.abc import Iterable
@@ -16,6 +17,8 @@ RED: Final = 31
 GREEN: Final = 32
 YELLOW: Final = 33
 
+_EXCERPT: Final = re.compile(r"\n( \| .*\n \| \.*\^(?:\n.*)?)\Z")
+"""The line of a filter, the mark below it, and perhaps a hint."""
 _STREAMS: Final = (("stdin", "r"), ("stdout", "w"), ("stderr", "w"))
 
 
@@ -29,8 +32,8 @@ class CommandError(Exception):
 
 def refusal(reason: str) -> CommandError:
     """The error for what a queue refused. That of a filter shows the place in lines of its own."""
-    sentence, _, excerpt = reason.partition("\n")
-    return CommandError(sentence, excerpt)
+    found = _EXCERPT.search(reason)
+    return CommandError(reason[: found.start()], found[1]) if found else CommandError(reason)
 
 
 class OutputLost(CommandError):
@@ -90,20 +93,25 @@ def discard_output() -> None:
 
 
 def note(text: str) -> None:
-    """Print `text` on standard error, where there is one that takes it."""
+    """Print the lines of `text` on standard error, without control characters."""
+    styled("\n".join(map(in_one_line, text.split("\n"))))
+
+
+def styled(text: str) -> None:
+    """Print sanitized text with our own escape sequences on standard error, if that takes it."""
     with suppress(OSError):
         print(text, file=sys.stderr, flush=True)
 
 
 def tell(kind: str, message: str, color: int) -> None:
     """Print `kind: message` on standard error, as one line whatever the message holds."""
-    note(f"{painted(f'{kind}:', color, sys.stderr)} {in_one_line(message)}")
+    styled(f"{painted(f'{kind}:', color, sys.stderr)} {in_one_line(message)}")
 
 
 def error(message: str, detail: str = "") -> None:
     tell("error", message, RED)
     if detail:
-        note("\n".join(map(in_one_line, detail.split("\n"))))
+        note(detail)
 
 
 def warn(message: str) -> None:

@@ -22,7 +22,9 @@ from mqlite.cli.command import Integer, OneOf, flag, option, positional, store_c
 from mqlite.cli.connect import Session
 from mqlite.cli.processes import Tally, obey, report, supervise, supervised
 from mqlite.cli.streams import CommandError
+from mqlite.logtext import SafeFormatter
 from mqlite.queue import MQ, AsyncMQ
+from mqlite.quoting import in_one_line
 from mqlite.receiver.options import DEFAULT_DRAIN, MAX_CONCURRENCY, RunOptions
 from mqlite.receiver.workers import Workers
 
@@ -177,7 +179,7 @@ class _Screen(logging.Handler):
         self._ended = threading.Event()
 
     def emit(self, record: logging.LogRecord) -> None:
-        streams.note(f"\r\x1b[K{self.format(record)}")
+        streams.styled(f"\r\x1b[K{self.format(record)}")
 
     def run(self) -> None:
         while not self._ended.wait(_EVERY):
@@ -193,7 +195,7 @@ class _Screen(logging.Handler):
 
 
 def _log_to(handler: logging.Handler, level: str) -> None:
-    handler.setFormatter(logging.Formatter(_FORM))
+    handler.setFormatter(SafeFormatter(_FORM))
     logging.basicConfig(level=level.upper(), handlers=[handler])
 
 
@@ -228,7 +230,7 @@ def _line(workers: Workers) -> str:
         del others["completed"]
         told += [f"{number} {name}" for name, number in others.items() if number]
         parts.append(f"{queue}: {', '.join(told)}")
-    return "  |  ".join(parts)
+    return in_one_line("  |  ".join(parts))
 
 
 def _tell(session: Session, tally: Tally) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import threading
 import time
@@ -27,11 +26,12 @@ from mqlite.engine.steps import Operation, Steps
 from mqlite.engine.tracking import get_message
 from mqlite.errors import Closed, MqliteError, NotFound, OutcomeUnknown, Unavailable
 from mqlite.interrupts import undisturbed
+from mqlite.logtext import get_logger
 from mqlite.model import Publication, Published
 from mqlite.stores.store import Store
 from mqlite.stores.tickets import Waiter
 
-LOGGER: Final = logging.getLogger("mqlite.publishing")
+LOGGER: Final = get_logger("mqlite.publishing")
 _AT_ONCE: Final = 1000
 """So many messages are written in one operation."""
 _GATHER_S: Final = 0.05

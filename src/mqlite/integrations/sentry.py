@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Generator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
@@ -11,7 +12,6 @@ from typing import TYPE_CHECKING
 import sentry_sdk
 from sentry_sdk.integrations import Integration
 from sentry_sdk.scope import add_global_event_processor
-from sentry_sdk.traces import Span
 from sentry_sdk.utils import event_from_exception
 
 from mqlite import hooks
@@ -21,9 +21,16 @@ from mqlite.integrations.conventions import Activity
 from mqlite.receiver.outcomes import InvalidPayload, Outcome
 
 if TYPE_CHECKING:
+    from sentry_sdk.traces import Span
     from sentry_sdk.types import Event, Hint
 
 __all__ = ["MqliteIntegration"]
+
+if int(sentry_sdk.VERSION.partition(".")[0]) < 3:
+    raise ImportError(
+        f"mqlite's Sentry integration needs sentry-sdk 3, but {sentry_sdk.VERSION} is installed:"
+        " pip install 'sentry-sdk>=3,<4'"
+    )
 
 
 class MqliteIntegration(Integration):
@@ -92,6 +99,8 @@ def _handling(call: Handling, integration: MqliteIntegration) -> Generator[None]
         with _span(activity, "queue.process") as span:
             retries = max(message.delivery_count for message in call.messages) - 1
             span.set_attribute("messaging.message.retry.count", retries)
+            waited = time.time() * 1000 - min(each.enqueued_at_ms for each in call.messages)
+            span.set_attribute("messaging.message.receive.latency", max(waited, 0.0))
             yield
             for error in conventions.failures(call):
                 span.status = "error"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import io
+import sys
 from typing import Any, Final
 
 import anyio
@@ -11,13 +13,16 @@ from mcp.server.mcpserver.exceptions import ToolError
 from mcp.server.stdio import stdio_server
 
 from mqlite import __version__
+from mqlite.logtext import get_logger
 from mqlite.mcp.broker import BrokerClient, tool_error
 from mqlite.mcp.forwarding import Tool, call, schema
 from mqlite.mcp.tools import INSTRUCTIONS, TOOLS
+from mqlite.wire.coding import MAX_REQUEST_BYTES
 from mqlite.wire.contract import Safety
 
 NAME: Final = "mqlite-mcp"
 
+_log: Final = get_logger("mqlite.mcp")
 _BY_NAME: Final = {tool.name: tool for tool in TOOLS}
 
 Context = ServerRequestContext[Any]
@@ -60,8 +65,22 @@ def serve(broker: BrokerClient) -> None:
     anyio.run(_serve, server(broker))
 
 
+class _Requests(io.StringIO):
+    """The host's requests on standard input, one a line. The SDK would load a line of any length."""
+
+    def readline(self, size: int = -1, /) -> str:  # type: ignore[override]  # as in StringIO
+        """The next line; for an oversized one, a line that the SDK rejects as malformed."""
+        line = sys.stdin.buffer.readline(MAX_REQUEST_BYTES + 1)
+        if len(line) <= MAX_REQUEST_BYTES:
+            return line.decode(errors="replace")
+        while line and not line.endswith(b"\n"):
+            line = sys.stdin.buffer.readline(MAX_REQUEST_BYTES)
+        _log.warning("a request was over the limit of %d bytes", MAX_REQUEST_BYTES)
+        return "too large\n"
+
+
 async def _serve(served: Server[Any]) -> None:
-    async with stdio_server() as (reading, writing):
+    async with stdio_server(anyio.wrap_file(_Requests())) as (reading, writing):
         await served.run(reading, writing, served.create_initialization_options())
 
 

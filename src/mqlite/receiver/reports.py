@@ -10,14 +10,14 @@ from typing import Any, Final
 
 import msgspec
 
+from mqlite.logtext import get_logger
 from mqlite.messages import BaseMessage
-from mqlite.quoting import in_one_line
 
 OnError = Callable[[BaseException, BaseMessage | None], object]
 
 HANDLER_FAILED: Final = "handler failed"
 
-log: Final = logging.getLogger("mqlite.receiver")
+log: Final = get_logger("mqlite.receiver")
 
 
 class Counts(msgspec.Struct, frozen=True):
@@ -95,7 +95,7 @@ class Reporter:
         self.log(logging.INFO, "%s was canceled", self._named(message))
 
     def dead_lettered(self, message: BaseMessage, why: str) -> None:
-        self.log(logging.WARNING, "dead-lettered %s: %s", self._named(message), in_one_line(why))
+        self.log(logging.WARNING, "dead-lettered %s: %s", self._named(message), why)
 
     def _named(self, message: BaseMessage) -> str:
         job = f" (job {message.job_id})" if message.job_id else ""

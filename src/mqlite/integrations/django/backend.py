@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import os
 import socket
 from collections.abc import Iterator
@@ -28,6 +27,7 @@ from mqlite.integrations.django.compat import (
 )
 from mqlite.integrations.django.results import TaskAttempt, TaskCall, TaskRecord
 from mqlite.jobs import JobState
+from mqlite.logtext import get_logger
 from mqlite.receiver.options import ReceiverOptions, read_options
 from mqlite.requests.checks import positive_ms, result as encode_result
 from mqlite.requests.queues import create_queue
@@ -35,7 +35,7 @@ from mqlite.requests.queues import create_queue
 _APP: Final = "mqlite.integrations.django"
 _SPARE_DELIVERIES: Final = 2
 """A task outlives so many workers that die, even if it has one attempt."""
-_log: Final = logging.getLogger("mqlite.receiver")
+_log: Final = get_logger("mqlite.receiver")
 
 
 class BackendOptions(msgspec.Struct, rename="upper", forbid_unknown_fields=True):

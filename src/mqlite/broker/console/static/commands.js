@@ -4,8 +4,17 @@ import { address, session } from "./api.js";
 import { textOf } from "./body.js";
 import { writeDuration } from "./format.js";
 
-const quote = (word) =>
-  /^[\w@%+=:,./-]+$/.test(word) ? word : `'${String(word).replaceAll("'", "'\\''")}'`;
+// A terminal acts on these when they are pasted, even between quotes.
+const CONTROLS = /[\p{Cc}\u2028-\u202e\u2066-\u2069]+/gu;
+
+const escaped = (text) =>
+  [...new TextEncoder().encode(text)].map((byte) => `\\x${byte.toString(16).padStart(2, "0")}`).join("");
+
+function quote(word) {
+  if (/^[\w@%+:,./-][\w@%+=:,./-]*$/.test(word)) return word;
+  const text = String(word).replaceAll("'", "'\\''");
+  return `'${text.replace(CONTROLS, (found) => `'$'${escaped(found)}''`)}'`;
+}
 
 /** As curl. The token is taken from the environment, and stays out of the list of processes. */
 export function curl({ method, body }) {
@@ -18,6 +27,7 @@ export function mqlite({ method, body }) {
   const command = COMMANDS[method.split("/")[1]]?.(body);
   if (!command) return null;
   const [name, words, given = {}] = command;
+  if ([...words, ...Object.values(given)].some((word) => String(word).includes("\0"))) return null;
   const flags = Object.entries(given)
     .filter(([, value]) => value || value === 0)
     .flatMap(([flag, value]) => (value === true ? `--${flag}` : [`--${flag}`, quote(value)]));
@@ -44,7 +54,7 @@ const content = (message) => ({
 function told(messages) {
   const [message] = messages;
   const text = textOf(message.body);
-  const odd = text === null || text === "-" || text.includes("\0");
+  const odd = text === null || text === "-";
   const commas = Object.entries(message.properties ?? {}).some((pair) => /,/.test(pair.join("")));
   return messages.length === 1 && !odd && !commas ? [text, message] : null;
 }
