@@ -88,7 +88,6 @@ def test_the_reason_of_a_rejection_is_cut_and_the_call_can_be_retried(mq):
     [{"properties": {"k": WIDE}}, {"subject": WIDE}, {"message_id": WIDE}],
     ids=["properties", "subject", "message_id"],
 )
-@pytest.mark.without("postgres", "its claim statement does not count them yet")
 def test_a_page_counts_the_bytes_of_all_fields(mq, fields):
     mq.create_queue("q")
     seqs = mq.send_batch("q", [mqlite.message(**fields)] * 10)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -180,6 +181,9 @@ def test_a_topic_without_filters(mq: mqlite.Embedded, connection: psycopg.Connec
         ("q", {"at": "2020-01-01"}, "future"),
         ("q", {"ttl": "-1s"}, "ttl"),
         ("q", {"body": bytes(1024 * 1024 + 1)}, "1048577 bytes"),
+        ("q", {"subject": "é" * 32_769}, "subject is over the limit"),
+        ("q", {"properties": json.dumps({"a": "x" * 1024 * 1024})}, "properties are over"),
+        ("q", {"properties": json.dumps(dict.fromkeys(range(2001), ""))}, "2000 keys"),
     ],
 )
 def test_what_it_refuses(

@@ -123,8 +123,11 @@ def test_a_session(mq: Embedded, url: str, tmp_path: Path) -> None:
 def test_an_oversized_request_is_skipped(url: str) -> None:
     with running(url) as process:
         process.greet()
-        process.say(id=1, method="ping", params={"padding": "x" * (33 << 20)})
-        assert "error" in process.listen()
+        large = {"method": "ping", "params": {"id": 7, "padding": "x" * (33 << 20)}}
+        process.say(id=1, **large)
+        process.say(**large, id="last")
+        responses = [process.listen(), process.listen()]
+        assert [each["id"] for each in responses if "error" in each] == [1, "last"]
         process.say(id=2, method="ping")
         assert process.listen()["id"] == 2
         assert "over the limit of 33554432 bytes" in process.end()[1]

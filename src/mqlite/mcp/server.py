@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 import sys
 from typing import Any, Final
 
@@ -23,6 +24,9 @@ from mqlite.wire.contract import Safety
 NAME: Final = "mqlite-mcp"
 
 _log: Final = get_logger("mqlite.mcp")
+_ID: Final = rb'"id"\s*:\s*(\d+|"[^"\\]*")'
+_EDGE: Final = 512
+"""The id of a request is within so many bytes of its beginning or its end."""
 _BY_NAME: Final = {tool.name: tool for tool in TOOLS}
 
 Context = ServerRequestContext[Any]
@@ -69,14 +73,19 @@ class _Requests(io.StringIO):
     """The host's requests on standard input, one a line. The SDK would load a line of any length."""
 
     def readline(self, size: int = -1, /) -> str:  # type: ignore[override]  # as in StringIO
-        """The next line; for an oversized one, a line that the SDK rejects as malformed."""
+        """The next line; for an oversized one, an invalid request with its id, to which the SDK
+        responds with an error."""
         line = sys.stdin.buffer.readline(MAX_REQUEST_BYTES + 1)
         if len(line) <= MAX_REQUEST_BYTES:
             return line.decode(errors="replace")
+        head, tail = line[:_EDGE], line[-_EDGE:]
         while line and not line.endswith(b"\n"):
             line = sys.stdin.buffer.readline(MAX_REQUEST_BYTES)
+            tail = (tail + line[-_EDGE:])[-_EDGE:]
         _log.warning("a request was over the limit of %d bytes", MAX_REQUEST_BYTES)
-        return "too large\n"
+        found = re.match(rb"{[^{]*?" + _ID, head) or re.search(_ID + rb"[^{}]*}\s*$", tail)
+        id_ = found[1].decode(errors="replace") if found else "null"
+        return f'{{"jsonrpc": "2.0", "id": {id_}, "method": null}}\n'
 
 
 async def _serve(served: Server[Any]) -> None:

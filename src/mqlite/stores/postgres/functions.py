@@ -10,7 +10,14 @@ import re
 from typing import Final
 
 from mqlite.engine import content, dedup, lines, names, send
-from mqlite.model import MAX_MESSAGE_BYTES, MAX_PRIORITY
+from mqlite.model import (
+    MAX_MESSAGE_BYTES,
+    MAX_PRIORITY,
+    MAX_PROPERTIES,
+    MAX_PROPERTIES_BYTES,
+    MAX_TEXT_BYTES,
+    MESSAGE_TEXTS,
+)
 from mqlite.stores.postgres import fence, settings, statements
 from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.runner import LOCK, qualified
@@ -72,6 +79,12 @@ _INSERT: Final = f"""
     {send.INTO_MESSAGES} ({", ".join(_STORED_AS.get(name, name) for name in _COLUMNS)})
     RETURNING seq INTO number;
 """
+_TEXT_LIMITS: Final = "".join(
+    f"""ELSIF octet_length({name}) > {MAX_TEXT_BYTES} THEN
+        RAISE '{name} is over the limit of {MAX_TEXT_BYTES} bytes' USING ERRCODE = 'program_limit_exceeded';
+    """
+    for name in MESSAGE_TEXTS
+)
 _SEND: Final = f"""
 #variable_conflict use_column
 DECLARE
@@ -105,6 +118,11 @@ BEGIN
         RAISE 'priority must be -{MAX_PRIORITY} to {MAX_PRIORITY}' USING ERRCODE = 'invalid_parameter_value';
     ELSIF jsonb_typeof(properties) <> 'object' OR properties @? 'strict $.* ? (@.type() != "string")' THEN
         RAISE 'properties must be an object of texts' USING ERRCODE = 'invalid_parameter_value';
+    ELSIF octet_length(described) > {MAX_PROPERTIES_BYTES}
+       OR (SELECT count(*) FROM jsonb_object_keys(properties)) > {MAX_PROPERTIES} THEN
+        RAISE 'properties are over the limit of {MAX_PROPERTIES_BYTES} bytes of JSON, or {MAX_PROPERTIES} keys'
+            USING ERRCODE = 'program_limit_exceeded';
+    {_TEXT_LIMITS}
     ELSIF at IS NOT NULL AND due <= sent_at THEN
         RAISE 'at must be in the future' USING ERRCODE = 'invalid_parameter_value';
     ELSIF ttl IS NOT NULL AND life <= 0 THEN

@@ -41,6 +41,7 @@ from mqlite.engine import (
     send,
     settle,
     settle_batch,
+    sizes,
 )
 from mqlite.stores.postgres import translation
 
@@ -81,7 +82,7 @@ CLAIM_ONE: Final = f"""
 """
 CLAIM: Final = f"""
     WITH next AS MATERIALIZED (
-        SELECT seq, body_size AS size, priority, sort_at FROM mqlite_messages
+        SELECT seq, {sizes.SIZE} AS size, priority, sort_at FROM mqlite_messages
          WHERE {_READY} LIMIT $5 FOR UPDATE SKIP LOCKED),
     {_FIT.format(budget="$6")}
     UPDATE mqlite_messages
