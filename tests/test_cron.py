@@ -270,7 +270,7 @@ def test_due_when_a_naive_walk_through_the_year_says_so(zone: str, year: int) ->
 )
 def test_what_is_not_in_the_dialect_is_refused(expression: str, named: str) -> None:
     with pytest.raises(InvalidArgument, match=rf"^cron\b.*{named}"):
-        Cron.parse(expression)
+        Cron.parse(expression, strict=True)
 
 
 @pytest.mark.parametrize(
@@ -295,7 +295,7 @@ def test_what_is_not_in_the_dialect_is_refused(expression: str, named: str) -> N
 )
 def test_only_iana_names_are_zones(zone: str) -> None:
     with pytest.raises(InvalidArgument, match=r"^timezone must be an IANA name"):
-        Cron.parse("0 3 * * *", zone)
+        Cron.parse("0 3 * * *", zone, strict=True)
 
 
 @pytest.fixture

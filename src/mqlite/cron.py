@@ -13,6 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from datetime import MAXYEAR, UTC, date, datetime, time, tzinfo
+from functools import cache
 from typing import Final, NamedTuple
 
 import msgspec
@@ -20,6 +21,7 @@ import msgspec
 from mqlite.deferred import calendar, zoneinfo
 from mqlite.durations import from_epoch_ms
 from mqlite.errors import InvalidArgument
+from mqlite.texts import unwrapped
 
 _LONGEST: Final = 1000
 _HORIZON_YEARS: Final = 5
@@ -39,8 +41,11 @@ class Cron(msgspec.Struct, frozen=True):
     zone: tzinfo
 
     @classmethod
-    def parse(cls, expression: str, timezone: str = "UTC") -> Cron:
+    def parse(cls, expression: str, timezone: str = "UTC", *, strict: bool = False) -> Cron:
         """Five fields: minute, hour, day of month, month, day of week (0 is Sunday).
+
+        Unless `strict`, which is BlockQueue's dialect, also crontab's `@daily` and its like, 7 for
+        Sunday, full names, ranges such as `FRI-MON`, and a time zone in any case.
 
         Raises InvalidArgument naming `cron` or `timezone`, also for a day that no year has.
         """
@@ -49,14 +54,14 @@ class Cron(msgspec.Struct, frozen=True):
                 raise InvalidArgument(f"{name} must be text, got {type(value).__name__}")
             if len(value) > _LONGEST:
                 raise InvalidArgument(f"{name} must be at most {_LONGEST} characters long")
-        texts = expression.split()
+        texts = (expression if strict else _expanded(expression)).split()
         if len(texts) != len(_FIELDS):
             raise InvalidArgument(
                 f"cron must have five fields ({', '.join(field.name for field in _FIELDS)}),"
                 f" got {expression!r}"
             )
         minutes, hours, days, months, weekdays = (
-            field.parse(text) for field, text in zip(_FIELDS, texts, strict=True)
+            field.parse(text, strict) for field, text in zip(_FIELDS, texts, strict=True)
         )
         either_day = not (days.star or weekdays.star)
         longest = max(calendar.monthrange(_LEAP_YEAR, month)[1] for month in months.values)
@@ -69,7 +74,7 @@ class Cron(msgspec.Struct, frozen=True):
             months=months.values,
             weekdays=frozenset(weekdays.values),
             either_day=either_day,
-            zone=_zone(timezone),
+            zone=_zone(timezone if strict else _zone_name(timezone)),
         )
 
     def after(self, instant: int) -> int | None:
@@ -147,7 +152,7 @@ class _Field(NamedTuple):
     high: int
     names: tuple[str, ...] = ()
 
-    def parse(self, text: str) -> _Values:
+    def parse(self, text: str, strict: bool) -> _Values:
         """Raises InvalidArgument."""
         values: set[int] = set()
         star = False
@@ -160,25 +165,35 @@ class _Field(NamedTuple):
                 first, last = self.low, self.high
                 star = star or step == 1
             else:
-                first = last = self._number(match["first"], item)
+                first = last = self._number(match["first"], item, strict)
                 if match["last"] is not None:
-                    last = self._number(match["last"], item)
+                    last = self._number(match["last"], item, strict)
+                    if first > last and self.names and not strict and self._wraps(match):
+                        last += len(self.names)
                 elif match["step"] is not None:
                     last = self.high
             if first > last or step == 0:
                 raise self._refusal(item)
-            values.update(range(first, last + 1, step))
+            size = self.high - self.low + 1
+            values.update(self.low + (n - self.low) % size for n in range(first, last + 1, step))
         return _Values(tuple(sorted(values)), star)
 
-    def _number(self, text: str, item: str) -> int:
-        if text.upper() in self.names:
-            return self.low + self.names.index(text.upper())
-        if not text.isdecimal() or not self.low <= int(text) <= self.high:
-            raise self._refusal(item)
-        return int(text)
+    @staticmethod
+    def _wraps(match: re.Match[str]) -> bool:
+        """`FRI-MON`, `6-0` and `7-4` pass the end of the week; `5-1` is more likely a mistake."""
+        return match["first"].isalpha() or match["last"] == "0" or match["first"] == "7"
+
+    def _number(self, text: str, item: str, strict: bool) -> int:
+        if text.isalpha():
+            for number, name in enumerate(self.names, self.low):
+                if name.startswith(text.upper()) and not (strict and len(text) > 3):
+                    return number
+        elif self.low <= int(text) <= self.high + (self.name == _WEEKDAY and not strict):
+            return int(text)
+        raise self._refusal(item)
 
     def _refusal(self, item: str) -> InvalidArgument:
-        names = f" or {self.names[0]} to {self.names[-1]}" if self.names else ""
+        names = f" or {self.names[0][:3]} to {self.names[-1][:3]}" if self.names else ""
         return InvalidArgument(
             f"cron: {item!r} is no {self.name}; use {self.low} to {self.high}{names}, a range from"
             " low to high such as 2-5, or *, each with a step such as */2 if need be, and commas"
@@ -187,22 +202,66 @@ class _Field(NamedTuple):
 
 
 _ITEM: Final = re.compile(
-    r"(?:[*?]|(?P<first>[0-9]{1,9}|[A-Za-z]{3})(?:-(?P<last>[0-9]{1,9}|[A-Za-z]{3}))?)"
+    r"(?:[*?]|(?P<first>[0-9]{1,9}|[A-Za-z]{3,9})(?:-(?P<last>[0-9]{1,9}|[A-Za-z]{3,9}))?)"
     r"(?:/(?P<step>[0-9]{1,9}))?"
 )
-_MONTHS: Final = "JAN FEB MAR APR MAY JUN JUL AUG SEP OCT NOV DEC"
-_WEEKDAYS: Final = "SUN MON TUE WED THU FRI SAT"
+_MONTHS: Final = (
+    "JANUARY FEBRUARY MARCH APRIL MAY JUNE JULY AUGUST SEPTEMBER OCTOBER NOVEMBER DECEMBER"
+)
+_WEEKDAYS: Final = "SUNDAY MONDAY TUESDAY WEDNESDAY THURSDAY FRIDAY SATURDAY"
+_WEEKDAY: Final = "day of week"
 _FIELDS: Final = (
     _Field("minute", 0, 59),
     _Field("hour", 0, 23),
     _Field("day of month", 1, 31),
     _Field("month", 1, 12, tuple(_MONTHS.split())),
-    _Field("day of week", 0, 6, tuple(_WEEKDAYS.split())),
+    _Field(_WEEKDAY, 0, 6, tuple(_WEEKDAYS.split())),
 )
+_MACROS: Final = {
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+    "@monthly": "0 0 1 * *",
+    "@weekly": "0 0 * * 0",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@hourly": "0 * * * *",
+}
+
+
+def _expanded(expression: str) -> str:
+    """The five fields that an expression stands for. Raises InvalidArgument."""
+    text = unwrapped(expression)
+    if text.startswith(("TZ=", "CRON_TZ=")):
+        raise InvalidArgument("cron takes no time zone; give it as timezone")
+    if not text.startswith("@"):
+        return text
+    if text.lower() not in _MACROS:
+        raise InvalidArgument(
+            f"cron must have five fields or be {', '.join(_MACROS)}, got {text!r}"
+        )
+    return _MACROS[text.lower()]
+
 
 _ZONE_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_+-]*(?:/[A-Za-z0-9_+-]+){0,3}")
 # What systems keep beside IANA's zones: the machine's own zone, and clocks with leap seconds.
 _NOT_IANA: Final = frozenset({"local", "localtime", "posix", "posixrules", "right"})
+
+
+def _zone_name(typed: str) -> str:
+    """The name as IANA spells it, if it differs only in case or by spaces."""
+    name = unwrapped(typed).replace(" ", "_")
+    if name.upper() in ("UTC", "Z"):
+        return "UTC"
+    try:
+        _zone(name)
+    except InvalidArgument:
+        return _zone_names().get(name.lower(), typed)
+    return name
+
+
+@cache
+def _zone_names() -> dict[str, str]:
+    return {name.lower(): name for name in zoneinfo.available_timezones()}
 
 
 def _zone(name: str) -> tzinfo:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable
+from functools import cache
+from pathlib import PurePath
 from typing import Any, Final
 
 import msgspec
@@ -42,37 +44,73 @@ def _unquoted(problem: str) -> str:
 
 def decoder(kind: Any) -> Callable[[bytes], Any]:
     """What reads JSON as this type. Raises InvalidArgument."""
-    if not hasattr(kind, "__pydantic_validator__"):
-        try:
-            if not _unknown_to_msgspec(msgspec.inspect.type_info(kind)):
-                return msgspec.json.Decoder(kind).decode
-        except TypeError as error:
-            if "custom type" not in str(error):  # that is, one to be left to others
-                raise InvalidArgument(f"type cannot be decoded from JSON: {error}") from None
+    custom = _custom_classes(kind)
+    if custom == []:
+        return msgspec.json.Decoder(kind).decode
+    problem = (
+        f"{kind!r}; use a msgspec.Struct, a dataclass, a TypedDict, a pydantic model, or builtin"
+        " types of these"
+    )
     if pydantic := sys.modules.get("pydantic"):
         try:
-            validate: Callable[[bytes], Any] = pydantic.TypeAdapter(kind).validate_json
-            return validate
+            return _validator(kind)
         except pydantic.errors.PydanticUserError as error:
-            raise InvalidArgument(f"type cannot be decoded from JSON: {error.message}") from None
-    raise InvalidArgument(
-        f"type cannot be decoded from JSON: {kind!r}; use a msgspec.Struct, a dataclass, a"
-        " TypedDict, a pydantic model, or builtin types of these"
-    )
+            problem = error.message
+    if custom and all(_is_model(each) or _is_path(each) for each in custom):
+        return msgspec.json.Decoder(kind, dec_hook=_decode_custom).decode
+    raise InvalidArgument(f"type cannot be decoded from JSON: {problem}")
 
 
-def _unknown_to_msgspec(info: Any) -> bool:
-    """Whether there is a class somewhere in a type that msgspec leaves to others."""
-    seen: set[int] = set()
+def _validator(kind: Any) -> Callable[[bytes], Any]:
+    from mqlite.pydantic_models import validator
 
-    def search(node: Any) -> bool:
+    return validator(sys.modules["pydantic"].TypeAdapter(kind))
+
+
+_model_validator: Final = cache(_validator)
+
+
+def _is_model(kind: Any) -> bool:
+    return hasattr(kind, "__pydantic_validator__")
+
+
+def _is_path(kind: Any) -> bool:
+    return isinstance(kind, type) and issubclass(kind, PurePath)
+
+
+def _decode_custom(kind: Any, value: Any) -> Any:
+    """A path or a pydantic model inside a type that msgspec decodes."""
+    if _is_path(kind):
+        if not isinstance(value, str):
+            raise TypeError(f"Expected `str`, got `{type(value).__name__}`")
+        return kind(value)
+    try:
+        return _model_validator(kind)(msgspec.json.encode(value))
+    except ValueError as error:
+        raise ValueError(_problem(error)) from None
+
+
+def _custom_classes(kind: Any) -> list[Any] | None:
+    """The classes in a type that msgspec leaves to others; None if it cannot describe the type
+    because of them. Raises InvalidArgument."""
+    if _is_model(kind):
+        return None
+    try:
+        waiting: list[Any] = [msgspec.inspect.type_info(kind)]
+    except TypeError as error:
+        if "custom type" in str(error):
+            return None
+        raise InvalidArgument(f"type cannot be decoded from JSON: {error}") from None
+    found, seen = [], set()
+    while waiting:
+        node = waiting.pop()
         if isinstance(node, list | tuple):
-            return any(map(search, node))
-        if not isinstance(node, msgspec.inspect.Type | msgspec.inspect.Field) or id(node) in seen:
-            return False
-        seen.add(id(node))
-        if isinstance(node, msgspec.inspect.CustomType):
-            return True
-        return any(search(getattr(node, name)) for name in node.__struct_fields__)
-
-    return search(info)
+            waiting += node
+        elif isinstance(node, msgspec.inspect.CustomType) or _is_model(getattr(node, "cls", None)):
+            found.append(node.cls)
+        elif (
+            isinstance(node, msgspec.inspect.Type | msgspec.inspect.Field) and id(node) not in seen
+        ):
+            seen.add(id(node))
+            waiting += (getattr(node, name) for name in node.__struct_fields__)
+    return found

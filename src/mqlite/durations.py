@@ -1,7 +1,7 @@
 """Durations and points in time as callers write them, converted to milliseconds, and back.
 
 Numbers are seconds. Strings follow Go's duration syntax with the units `d` (24 hours)
-and `w` (7 days) added.
+and `w` (7 days) added, or another common spelling that has only one meaning.
 """
 
 from __future__ import annotations
@@ -39,11 +39,36 @@ _UNITS_MS: Final = {
     "d": Decimal(86_400_000),
     "w": Decimal(604_800_000),
 }
-_PIECE: Final = re.compile(r"([0-9]+\.?[0-9]*|\.[0-9]+)(ns|us|µs|μs|ms|s|m|h|d|w)")
+_WORDS: Final = {
+    "ns": "nsec nanosecond",
+    "us": "usec microsecond",
+    "ms": "msec milli millisecond",
+    "s": "sec second",
+    "m": "min minute",
+    "h": "hr hour",
+    "d": "day",
+    "w": "wk week",
+}
+_SPELLINGS_MS: Final = _UNITS_MS | {
+    word + plural: _UNITS_MS[unit]
+    for unit, words in _WORDS.items()
+    for word in words.split()
+    for plural in ("", "s")
+}
+_NUMBER: Final = r"[0-9]+(?:\.[0-9]*)?|\.[0-9]+"
+_PIECE: Final = re.compile(rf"({_NUMBER})\s*([A-Za-zµμ]+)(?:,?\s+(?:and\s+)?)?")
+_CLOCK: Final = r"([0-9]+):([0-5][0-9]):([0-5][0-9](?:\.[0-9]+)?)"
+_ISO_DURATION: Final = r"P(?:(#)W)?(?:(#)D)?(?:T(?:(#)H)?(?:(#)M)?(?:(#)S)?)?".replace("#", _NUMBER)
+_ZONE_SUFFIX: Final = r" ?(?:UTC|GMT)$| (Z|[+-]\d\d(?::?\d\d)?)(?: [A-Z]{2,5})?$"
+_EMAIL_TIME: Final = r"(?=.*\b\d{4}\b)[\w ,]+ \d\d?:\d\d(?::\d\d)? (?:UTC|GMT|[+-]\d{4})(?: \d{4})?"
+_LONGEST_TIME: Final = 150
+_UNIX_FROM, _UNIX_UNTIL = 1.6e9, 3e9
+"""The Unix times of 2020 to 2065. As delays they are 51 to 95 years, which nobody means."""
 _SYNTAX: Final = "a timedelta, a number of seconds, or text such as '30s', '1.5h' or '1d12h'"
 _DURATION: Final = f"is not a duration: {{!r}}; use {_SYNTAX}"
 _WHEN: Final = (
-    f"is neither a point in time nor a duration: {{!r}}; use a datetime with a time zone, {_SYNTAX}"
+    f"is neither a point in time nor a duration: {{!r}}; use a datetime with a time zone, {_SYNTAX},"
+    " or a time such as '2030-01-31T08:00Z'"
 )
 
 
@@ -52,19 +77,34 @@ def parse_duration(text: str) -> Decimal:
 
     An optional sign, then one or more decimal numbers each with a unit of ns, us, ms, s,
     m, h, d or w; a bare `0` is allowed (source: Go's `time.ParseDuration`, plus d and w).
-    Raises ValueError.
+    Also `1 hour, 30 min`, `1:30:00` and `PT1H30M`. Raises ValueError.
     """
-    digits = text.removeprefix("-") if text.startswith("-") else text.removeprefix("+")
-    if digits == "0":
-        return Decimal(0)
-    total = Decimal(0)
-    at = 0
-    while match := _PIECE.match(digits, at):
-        total += Decimal(match[1]) * _UNITS_MS[match[2]]
-        at = match.end()
-    if at == 0 or at != len(digits):
+    signed = text.strip()
+    digits = signed[1:] if signed.startswith(("-", "+")) else signed
+    total = Decimal(0) if digits == "0" else _sum_of_units(digits)
+    if total is None:
         raise ValueError(f"invalid duration {text!r}")
-    return -total if text.startswith("-") else total
+    return -total if signed.startswith("-") else total
+
+
+def _sum_of_units(text: str) -> Decimal | None:
+    total, at = Decimal(0), 0
+    while match := _PIECE.match(text, at):
+        unit = _SPELLINGS_MS.get(match[2].lower())
+        if unit is None or (match[2] == "M" and "H" not in text):  # a lone M may mean months
+            return None
+        total += Decimal(match[1]) * unit
+        at = match.end()
+    if at and at == len(text):
+        return total
+    if match := re.fullmatch(_CLOCK, text[at:]):
+        units = "hms"
+    elif (match := re.fullmatch(_ISO_DURATION, text.upper())) and any(match.groups()):
+        units = "wdhms"
+    else:
+        return None
+    parts = zip(match.groups("0"), units, strict=True)
+    return total + sum(Decimal(number) * _UNITS_MS[unit] for number, unit in parts)
 
 
 def to_ms(value: Duration, field: str) -> int:
@@ -76,6 +116,46 @@ def to_ms(value: Duration, field: str) -> int:
     if value.__class__ is int and 0 <= value <= MAX_MS // 1000:
         return value * 1000
     return _whole_ms(value, field, _DURATION)
+
+
+def read_when(value: When, field: str) -> When:
+    """A time or a duration from now as a caller gave it, with a time in text parsed. Raises
+    InvalidArgument naming `field` for a Unix time, which would be taken for decades from now."""
+    if isinstance(value, str):
+        try:
+            return parse_time(value) or value.removeprefix("in ")
+        except ValueError as error:
+            raise InvalidArgument(f"{field} {error}") from None
+    if isinstance(value, int | float) and any(
+        _UNIX_FROM * per_second <= value < _UNIX_UNTIL * per_second for per_second in (1, 1000)
+    ):
+        raise InvalidArgument(
+            f"{field} takes a number as seconds from now, and {value!r} looks like a Unix time;"
+            " pass datetime.fromtimestamp(seconds, UTC)"
+        )
+    return value
+
+
+def parse_time(text: str) -> datetime | None:
+    """A time in ISO 8601, or as `date` and e-mail write it, in UTC; None for other text. Raises
+    ValueError for a time without a zone, with a message that follows the name of the field."""
+    if len(text) > _LONGEST_TIME or not text.isascii():
+        return None
+    words = " ".join(text.upper().split())
+    try:
+        if re.fullmatch(_EMAIL_TIME, words):
+            from email.utils import parsedate_to_datetime
+
+            time = parsedate_to_datetime(words.replace("-0000", "+0000"))
+        elif re.match(r"\d{4}-\d\d-\d\d|\d{8}T", words):
+            time = datetime.fromisoformat(re.sub(_ZONE_SUFFIX, lambda m: m[1] or "Z", words))
+        else:
+            return None
+        if time.tzinfo is not None:
+            return time.astimezone(UTC)
+    except (ValueError, OverflowError):
+        return None
+    raise ValueError(f"needs a time zone, as in 2030-01-31T08:00Z or ...T08:00+01:00, got {text!r}")
 
 
 def to_epoch_ms(value: When, field: str, now: int) -> int:

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from mqlite.errors import InvalidArgument
+from mqlite.texts import unwrapped
 
 DEFAULT_PORT: Final = 6754
 
@@ -40,6 +41,7 @@ def parse_endpoint(text: str) -> Endpoint:
     to port 6754, and take `?tls=true` or `?tls=false`; their path is dropped. Raises
     InvalidArgument, without repeating a credential.
     """
+    text = unwrapped(text)
     parts = _split(text)
     options = _options(parts)
     if parts.scheme in _PLAIN:

@@ -12,7 +12,7 @@ from typing import Any, Final, Literal, get_args
 import msgspec
 
 from mqlite.deferred import secrets
-from mqlite.durations import When, to_epoch_ms
+from mqlite.durations import When, read_when, to_epoch_ms
 from mqlite.errors import InvalidArgument
 
 Permission = Literal["send", "listen", "manage"]
@@ -74,7 +74,7 @@ def expiry_ms(expires_at: When | None, now: int) -> int:
     """When a key expires (epoch ms), 0 for never. Raises InvalidArgument."""
     if expires_at is None:
         return 0
-    expiry = to_epoch_ms(expires_at, "expires_at", now)
+    expiry = to_epoch_ms(read_when(expires_at, "expires_at"), "expires_at", now)
     if expiry <= 0:  # which would mean never
         raise InvalidArgument("expires_at must be in the future; leave it out for no expiry")
     return expiry

@@ -20,7 +20,7 @@ from broker.support import Api
         (b'{"queue":"q"}x', "trailing"),
         (b'{"queue":"q"}}', "trailing"),
         (b'{"queue":"q"}{}', "trailing"),
-        (b'\xef\xbb\xbf{"queue":"q"}', "byte 0"),
+        (b"\xef\xbb\xbf" * 3 + b'{"queue":"q"}', "byte 0"),
         (b'{"queue":"\xff"}', "UTF-8"),
         (b'{"queue":"\xed\xa0\x80"}', "UTF-8"),
         (b'{"queue":"\\ud800"}', ""),

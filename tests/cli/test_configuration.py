@@ -171,6 +171,7 @@ def test_the_page_says_why_a_key_has_no_effect() -> None:
     ],
 )
 def test_what_is_not_accepted_is_named_with_its_line(write: Write, line: str, refused: str) -> None:
+    line += "\nhttp: {driver: pgsql}" if line.startswith("pgsql") else ""
     with pytest.raises(CommandError, match=f"^mqlite.yaml, line 2: {re.escape(refused)}"):
         configuration.read(write(f"# the first line\n{line}"))
 
@@ -212,7 +213,7 @@ def test_variables_stand_for_text_and_nothing_else(
     said = configuration.read(
         write(
             "pgsql:\n  password: $NAME-$$-${NAME}-${NOT_SET}-pa$$w0rd$\n"
-            "http:\n  port: ${PORT}\n  host: ${NOT_SET}"
+            "http:\n  driver: pgsql\n  port: ${PORT}\n  host: ${NOT_SET}"
         )
     )
     assert said.pgsql.password == "$NAME-$$-a: ${PORT} # b\nhttp: {}--pa$$w0rd$"
@@ -224,12 +225,13 @@ def test_a_secret_is_not_shown(write: Write, monkeypatch: pytest.MonkeyPatch) ->
     said = settings(write, "pgsql: {password: '${SECRET}'}\nhttp: {tokens: '${SECRET}'}")
     assert "hunter2" not in repr(said)
     with pytest.raises(CommandError) as refused:
-        settings(write, "pgsql: {port: '${SECRET}'}")
+        settings(write, "http: {port: '${SECRET}'}")
     assert "hunter2" not in str(refused.value)
 
 
 def test_text_stays_text_whatever_yaml_takes_it_for(write: Write) -> None:
-    said = configuration.read(write("pgsql: {password: 0123, username: no, name: 2024-01-01}"))
+    text = "http: {driver: pgsql}\npgsql: {password: 0123, username: no, name: 2024-01-01}"
+    said = configuration.read(write(text))
     assert (said.pgsql.password, said.pgsql.username, said.pgsql.name) == (
         "0123",
         "no",

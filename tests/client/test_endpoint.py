@@ -40,7 +40,7 @@ def test_what_an_endpoint_dials(text: str, base_url: str, token: str) -> None:
 @pytest.mark.parametrize(
     "text",
     ["", "h", "h:6754", "ftp://h", "http://", "mqlite://", "mqlite://tok@", "http://:80",
-     "mqlite://h:port", "http://h:99999", "http://[::1", "http://h/ x", "http://h\n"],
+     "mqlite://h:port", "http://h:99999", "http://[::1", "http://h/ x", "http://h\nx"],
 )  # fmt: skip
 def test_what_is_no_endpoint(text: str) -> None:
     with pytest.raises(InvalidArgument, match="invalid endpoint"):
@@ -198,7 +198,7 @@ def test_what_is_no_text_is_refused(endpoint: Any, token: Any, complaint: str) -
         mqlite.connect(endpoint, token=token)
 
 
-@pytest.mark.parametrize("token", ["a b", " a", "a ", "a\tb", "a\n", "\x7f", "k\xe9y", "\ud800"])
+@pytest.mark.parametrize("token", ["a b", "a\tb", "a\nb", "\x7f", "k\xe9y", "\ud800"])
 def test_a_token_that_no_header_can_carry_is_refused(token: str) -> None:
     with pytest.raises(InvalidArgument, match=r"^token\b") as caught:
         mqlite.connect("http://h", token=token)

@@ -335,7 +335,7 @@ def test_a_duration_is_a_number_of_seconds_text_or_a_timedelta(
     assert info(mq, "q").config.lock_duration_ms == ms
 
 
-@pytest.mark.parametrize("given", ["", "1", "s", "1 s", "1s2", "1x", "--1s", "1e3s", "\u0661s"])
+@pytest.mark.parametrize("given", ["", "1", "s", "1 month", "1s2", "1x", "--1s", "1e3s", "\u0661s"])
 def test_text_that_is_no_duration_is_refused(mq: MQ, given: str) -> None:
     with pytest.raises(mqlite.InvalidArgument, match="lock_duration"):
         mq.create_queue("q", lock_duration=given)

@@ -188,7 +188,7 @@ def test_an_expiry_that_would_mean_never_or_nothing_is_refused(mq: MQ, at: Any) 
     assert mq.list_keys().keys == []
 
 
-@pytest.mark.parametrize("at", ["90x", "2030-01-01", []])
+@pytest.mark.parametrize("at", ["90x", "01/02/2030", []])
 def test_an_expiry_that_is_no_time_names_all_that_is_accepted(mq: MQ, at: Any) -> None:
     accepted = (
         "neither a point in time nor a duration.*use a datetime with a time zone, a timedelta"

@@ -78,7 +78,7 @@ def names(filter: Filter) -> frozenset[str]:
 
 @pytest.mark.parametrize(
     "body",
-    [b"", b"[1]", b"{", b'{"a": 1} x', b'\xef\xbb\xbf{"a": 1}', b'{"a": 1e400}', b'{"a": NaN}'],
+    [b"", b"[1]", b"{", b'{"a": 1} x', b'{"a": 1e400}', b'{"a": NaN}'],
 )
 def test_anything_but_an_object_is_an_empty_one(body: bytes) -> None:
     sample = FilterInput(body=body)

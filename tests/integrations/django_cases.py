@@ -242,7 +242,7 @@ class Cases(SimpleTestCase):
             ({"OPTIONS": {"ATTEMPTS": 0}}, ">= 1.*ATTEMPTS"),
             ({"OPTIONS": {"ATTEMPTS": 2, "QUEUE": {"max_delivery_count": 1}}}, "at least ATT"),
             ({"OPTIONS": {"DATABASE": "none"}}, "PostgreSQL or a SQLite file"),
-            ({"OPTIONS": {"RETAIN": "1 week"}}, "OPTIONS.*RETAIN"),
+            ({"OPTIONS": {"RETAIN": "1 month"}}, "OPTIONS.*RETAIN"),
             ({"OPTIONS": {"QUEUE": {"retries": 1}}}, "OPTIONS.*'retries'"),
             ({"OPTIONS": {"WORKER": {"threads": 1}}}, "OPTIONS.*'threads'"),
             ({"QUEUES": []}, "must name the queues"),

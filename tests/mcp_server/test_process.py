@@ -241,7 +241,7 @@ def test_an_endpoint_that_cannot_be_used(
     assert "mqk_secret" not in err
 
 
-@pytest.mark.parametrize("token", ["mqk_secret\n", "mqk secret", " ", "mqk_s\u00e9cret"])
+@pytest.mark.parametrize("token", ["mqk_\nsecret", "mqk secret", "mqk_s\u00e9cret"])
 def test_a_token_that_cannot_be_sent(monkeypatch: pytest.MonkeyPatch, token: str) -> None:
     monkeypatch.setenv("MQLITE_TOKEN", token)
     ended = subprocess.run(COMMAND, input="", capture_output=True, text=True, timeout=PATIENCE_S)

@@ -150,3 +150,66 @@ def test_workers_without_schedules_need_no_more_than_to_listen(world: World) -> 
         assert done.wait(10)
         workers.stop()
         assert running.result(10) is True
+
+
+def program(module, cron, **settings):
+    """Workers whose function `cleanup` is in this module."""
+
+    def cleanup(): ...
+
+    cleanup.__module__ = module
+    workers = Workers()
+    workers.cron(cron, **settings)(cleanup)
+    return workers
+
+
+def test_a_function_of_another_module_does_not_overwrite_a_schedule():
+    with open_memory() as mq:
+        work(mq, program("billing", "@monthly"))
+        with pytest.raises(InvalidArgument, match=r"module 'billing'.*name="):
+            work(mq, program("mail", "@hourly"))
+        work(mq, program("mail", "@hourly", name="mail_cleanup"))
+        found = {each.name: each.cron for each in mq.list_schedules()}
+        assert found == {"cleanup": "@monthly", "mail_cleanup": "@hourly"}
+
+
+def test_a_moved_function_keeps_its_schedule_with_a_warning(caplog):
+    with open_memory() as mq:
+        work(mq, program("old", "@yearly"))
+        work(mq, program("new", "@yearly"))
+        assert "moved from module 'old' to 'new'" in caplog.text
+        work(mq, program("newer", "@daily", name="cleanup"))
+        assert [(each.name, each.cron) for each in mq.list_schedules()] == [("cleanup", "@daily")]
+
+
+def test_a_schedule_of_an_earlier_version_keeps_its_name_and_gets_an_owner(caplog):
+    with open_memory() as mq:
+        mq.create_queue("cron.cleanup")
+        made = mq.create_schedule("cleanup", queue="cron.cleanup", cron="@yearly")
+        work(mq, program("billing", "@yearly"))
+        [kept] = mq.list_schedules()
+        assert (kept.id, kept.next_run_at_ms, caplog.text) == (made.id, made.next_run_at_ms, "")
+        with pytest.raises(InvalidArgument, match="billing"):
+            work(mq, program("mail", "@hourly"))
+
+
+def test_only_a_parameter_for_the_message_gets_it():
+    workers, seen = Workers(), []
+
+    @workers.cron("@hourly")
+    def with_option(dry_run: bool = False):
+        seen.append(dry_run)
+
+    @workers.cron("@hourly", properties={"a": "b"})
+    def with_message(message=None):
+        seen.append(message.properties)
+
+    def with_argument(days: int): ...
+
+    with pytest.raises(InvalidArgument, match="'days' would get the message"):
+        workers.cron("@hourly")(with_argument)
+    with open_memory() as mq:
+        work(mq, workers)
+        later(mq, "1h")
+        work(mq, workers)
+    assert seen == [False, {"a": "b"}]

@@ -107,4 +107,4 @@ def test_an_answer_whose_own_code_raises_as_it_is_encoded_stops_no_worker(world:
     world.mq.enqueue("q")
     world.mq.send("q", reply_to="answers")
     driven = Driven(world, handle)
-    eventually(lambda: driven.counts == mqlite.Counts(rejected=1, abandoned=1))
+    eventually(lambda: driven.counts == mqlite.Counts(rejected=1, completed=1))

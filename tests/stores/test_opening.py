@@ -44,7 +44,7 @@ def files(folder: Path) -> dict[str, bytes]:
         "https://host/mq.db",
         "postgres://host/db",
         "postgresql:db",
-        "sqlite:///mq.db",
+        "mysql://host/db",
         "LIBSQL:x",
     ],
 )

@@ -131,7 +131,7 @@ def _is_among(digests: tuple[bytes, ...], digest: bytes) -> bool:
 def _digests(tokens: Sequence[str], field: str) -> tuple[bytes, ...]:
     if not isinstance(tokens, list | tuple) or not all(isinstance(each, str) for each in tokens):
         raise InvalidArgument(f"{field} must be a list of texts")
-    cleaned = [bearer_token(token.strip(), field) for token in tokens if token.strip()]
+    cleaned = [bearer_token(token, field) for token in tokens if token.strip()]
     if any(token.lower() == "off" for token in cleaned):
         raise InvalidArgument(
             f"{field}: 'off' is no token; pass tokens='off' itself to serve without authentication"

@@ -14,11 +14,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, get_type_hints
 
 import msgspec
+from msgspec.structs import replace
 
 from mqlite.cli.streams import CommandError
 from mqlite.durations import parse_duration
 from mqlite.integers import MAX_INT64
 from mqlite.links import install_hint
+from mqlite.texts import decode_text, unwrapped
 
 if TYPE_CHECKING:
     from yaml import Node
@@ -57,7 +59,7 @@ def _duration(least: str) -> Rule:
 
 def _one_of(*words: str) -> Rule:
     known = {word: word for word in words}
-    return Rule(f"{', '.join(words[:-1])} or {words[-1]}", lambda text: known[text.lower()])
+    return Rule(f"{', '.join(words[:-1])} or {words[-1]}", lambda text: known[text.strip().lower()])
 
 
 _LONGEST_MS: Final = MAX_INT64 // 1_000_000  # as Go holds a duration, in nanoseconds
@@ -66,15 +68,16 @@ _SWITCH: Final = dict.fromkeys(("true", "yes", "on"), True) | dict.fromkeys(
 )
 _BY_TYPE: Final = {
     str: Rule("text", str),
-    bool: Rule("true or false", lambda text: _SWITCH[text.lower()]),
+    bool: Rule("true or false", lambda text: _SWITCH[text.strip().lower()]),
 }
 
 
 def _tokens(text: str) -> str:
     """A word by which other keys are switched would let in whoever guesses it."""
-    if _SWITCH.get(text.lower()) is None:
+    word = unwrapped(text).lower()
+    if word not in _SWITCH:
         return text
-    if text.lower() != "off":
+    if word != "off":
         raise ValueError(text)
     return "off"
 
@@ -173,6 +176,11 @@ class Configuration(Section, frozen=True):
     metric: MetricSection = MetricSection()
     given: tuple[str, ...] = ()
 
+    @property
+    def database(self) -> str:
+        """The section that `http.driver` selects."""
+        return self.http.driver if self.http.driver in _DATABASES else "pgsql"
+
 
 def rules(section: type[Section]) -> dict[str, Rule]:
     """What each key of a section takes."""
@@ -190,7 +198,13 @@ SECTIONS: Final[Mapping[str, type[Section]]] = {
     if isinstance(section, Section)
 }
 
-_REFERENCE: Final = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)\}")
+_DATABASES: Final = ("sqlite", "turso", "pgsql")
+_CREDENTIALS: Final = ("http.tokens", "pgsql.password", "turso.url")
+_REFERENCE: Final = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)(?:(:?)([-?])([^{}]*))?\}")
+_BARE_REFERENCE: Final = re.compile(r"\$([A-Z_][A-Z0-9_]*)")
+_LEFT_OVER: Final = (
+    r"\$\{.*\}|^\$\{|^(?:\$[A-Z_][A-Z0-9_]*|\$\(\w+\)|\{\{.*\}\}|%[A-Z_][A-Z0-9_]*%)$"
+)
 _YAML: Final = "tag:yaml.org,2002:"
 
 
@@ -204,18 +218,28 @@ class _File(NamedTuple):
     path: str
 
     def read(self) -> Configuration:
-        found: dict[str, Section] = {}
-        given: list[str] = []
-        for name, section in self._pairs(self._compose(), "the file", SECTIONS):
-            kind = SECTIONS[name]
-            accepted, values = rules(kind), {}
-            for key, node in self._pairs(section, name, accepted):
-                text = self._text(node, f"{name}.{key}", accepted[key])
-                if text:  # else as if it were not there: a variable that is not set
-                    given.append(f"{name}.{key}")
-                    values[key] = self._value(node, text, given[-1], accepted[key])
-            found[name] = kind(**values)
-        return Configuration(**found, given=tuple(given))  # type: ignore[arg-type]
+        sections = dict(self._pairs(self._compose(), "the file", SECTIONS))
+        given = {
+            name: [*self._pairs(node, name, rules(SECTIONS[name]))]
+            for name, node in sections.items()
+        }
+        said = self._with(Configuration(), "http", given.get("http", []))
+        for name, pairs in given.items():
+            if name in _DATABASES and name != said.database:  # switched off, so not validated
+                said = replace(said, given=(*said.given, *(f"{name}.{key}" for key, _ in pairs)))
+            elif name != "http":
+                said = self._with(said, name, pairs)
+        return said
+
+    def _with(self, said: Configuration, name: str, pairs: list[tuple[str, Node]]) -> Configuration:
+        """The configuration with one more section read."""
+        accepted, values = rules(SECTIONS[name]), {}
+        for key, node in pairs:
+            text = self._text(node, f"{name}.{key}", accepted[key])
+            if text:  # else as if it were not there: a variable that is not set
+                values[key] = self._value(node, text, f"{name}.{key}", accepted[key])
+        given = (*said.given, *(f"{name}.{key}" for key in values))
+        return replace(said, **{name: SECTIONS[name](**values)}, given=given)
 
     def _compose(self) -> Node:
         try:
@@ -225,9 +249,12 @@ class _File(NamedTuple):
                 f"--config needs the broker extra: {install_hint('broker')}"
             ) from None
         try:
-            text = Path(self.path).read_text(encoding="utf-8")
+            text = decode_text(Path(os.path.expanduser(self.path)).read_bytes())
+        except ValueError as error:
+            raise CommandError(f"{self.path}: {error}") from None
+        try:
             root = yaml.compose(text, yaml.SafeLoader)
-        except (yaml.YAMLError, UnicodeDecodeError, RecursionError) as error:
+        except (yaml.YAMLError, RecursionError) as error:
             # What they say of it may quote a secret.
             mark = getattr(error, "problem_mark", None)
             line = f", line {mark.line + 1}" if mark else ""
@@ -263,7 +290,33 @@ class _File(NamedTuple):
             raise self._refused(node, f"{key} must be {rule.accepted}")
         if re.search("[\0\ud800-\udfff]", node.value):
             raise self._refused(node, f"{key} must be valid Unicode text without NUL")
-        return _REFERENCE.sub(lambda name: os.environ.get(name[1], ""), node.value)
+        text = node.value
+        if bare := _BARE_REFERENCE.fullmatch(text.strip()):
+            text = f"${{{bare[1]}?}}"
+        # What a variable holds is never taken for a reference, so any password can be given in one.
+        written = _REFERENCE.sub(lambda found: found[4] if found[3] == "-" else "", text)
+        if key in _CREDENTIALS and re.search(_LEFT_OVER, written):
+            raise self._refused(
+                node,
+                f"{key} has a variable that cannot be expanded; write ${{NAME}},"
+                " ${NAME:-default} or ${NAME:?}",
+            )
+        return _REFERENCE.sub(lambda found: self._expanded(node, key, found), text)
+
+    def _expanded(self, node: Node, key: str, reference: re.Match[str]) -> str:
+        """As a shell does: `-` gives a default and `?` requires the variable; after a colon, an empty
+        variable counts as unset."""
+        name, colon, operator, word = reference.groups()
+        value = os.environ.get(name)
+        if value or (value is not None and not colon):
+            return value
+        if operator == "?":
+            # A password that starts with $ may have been taken for the name.
+            named = name if reference[0] in node.value else "that it names"
+            raise self._refused(
+                node, f"{key} needs the environment variable {named}, which is not set"
+            )
+        return word or ""
 
     def _value(self, node: Node, text: str, key: str, rule: Rule) -> Any:
         try:

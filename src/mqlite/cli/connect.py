@@ -17,6 +17,7 @@ from mqlite.errors import Unavailable
 from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.queue import MQ
 from mqlite.requests.checks import bearer_token
+from mqlite.texts import unwrapped
 
 if TYPE_CHECKING:
     from mqlite.embedded import AsyncEmbedded, Embedded
@@ -78,7 +79,7 @@ def choose_target(endpoint: str | None, token: str | None) -> Address:
         return Address("", "")
     if token is not None:
         return Address(chosen if token else without_credentials(chosen), sendable(token, "--token"))
-    ambient = os.environ.get("MQLITE_TOKEN", "")
+    ambient = variable("MQLITE_TOKEN") or ""
     if ambient and endpoint is not None and not same_endpoint(endpoint, from_environment):
         if not holds_token(endpoint):
             streams.warn(
@@ -101,6 +102,12 @@ SYNC_LEVELS: Final = ("NORMAL", "FULL", "OFF", "EXTRA")
 DEFAULT_DLQ_AGE: Final = "14d"
 DEFAULT_DLQ_COUNT: Final = 1_000_000
 _OF_THE_FILE: Final = ("database_locked", "database_gone", "disk_full", "read_only", "storage")
+
+
+def variable(name: str) -> str | None:
+    """An environment variable without the whitespace and quotes that env files leave around it."""
+    value = os.environ.get(name)
+    return value and unwrapped(value)
 
 
 def open_embedded(**options: Unpack[OpenOptions]) -> Embedded:
@@ -136,7 +143,7 @@ def database() -> str:
 def synchronous() -> str:
     """MQLITE_SYNC. Raises CommandError for a value it does not know, since a typo must not
     quietly lower the durability."""
-    value = os.environ.get("MQLITE_SYNC", "").strip()
+    value = variable("MQLITE_SYNC") or ""
     level = value.upper() or "NORMAL"
     if level not in SYNC_LEVELS:
         raise CommandError(f"MQLITE_SYNC must be NORMAL, FULL, OFF or EXTRA, got {value!r}")
@@ -150,7 +157,7 @@ def max_message_bytes() -> int:
 def retention() -> OpenOptions:
     """MQLITE_DLQ_*, how long and how many dead letters a broker keeps: a bound that is zero or
     negative is no bound."""
-    if os.environ.get("MQLITE_DLQ_RETENTION", "").strip().lower() == "off":
+    if (variable("MQLITE_DLQ_RETENTION") or "").lower() == "off":
         return {}
     return {
         "dlq_max_age": _tolerant("MQLITE_DLQ_MAX_AGE", DEFAULT_DLQ_AGE, _age),
@@ -162,7 +169,7 @@ def retention() -> OpenOptions:
 def _tolerant(name: str, default: T, read: Callable[[str], U]) -> T | U:
     """What `read` makes of a setting; a bad value is warned about, then the default holds
     (as existing deployments expect)."""
-    value = os.environ.get(name, "").strip()
+    value = variable(name)
     if not value:
         return default
     try:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import sys
 
 from mqlite import cli
 from mqlite.cli.command import command
-from mqlite.cli.connect import sendable
+from mqlite.cli.connect import sendable, variable
 from mqlite.cli.streams import CommandError
 from mqlite.links import install_hint
 
@@ -34,8 +33,8 @@ def mcp() -> None:
             f"this command needs the mcp extra: {install_hint('mcp')} ({error})"
         ) from None
 
-    endpoint = endpoint_setting(os.environ.get("MQLITE_ENDPOINT", ""))
-    token = sendable(os.environ.get("MQLITE_TOKEN", ""), "MQLITE_TOKEN")
+    endpoint = endpoint_setting(variable("MQLITE_ENDPOINT") or "")
+    token = sendable(variable("MQLITE_TOKEN") or "", "MQLITE_TOKEN")
     broker = BrokerClient(Target(endpoint, token, {}))
     # The thread that reads the protocol cannot be interrupted: let a signal end the process.
     for number in (signal.SIGINT, signal.SIGTERM):

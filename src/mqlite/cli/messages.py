@@ -40,6 +40,7 @@ from mqlite.model import (
     PeekedMessage,
 )
 from mqlite.queue import MQ
+from mqlite.texts import decode_text, without_bom
 
 MAX_STDIN_BYTES: Final = 16 * 1024 * 1024
 PRIORITY: Final = Integer(-MAX_PRIORITY, MAX_PRIORITY)
@@ -109,7 +110,9 @@ def _send_batch(
     if words or others:
         what = "a body" if words else f"--{others[0].replace('_', '-')}"
         raise CommandError(f"--batch cannot be combined with {what}")
-    messages = read_batch(read_stdin() if batch == "-" else Path(batch).read_bytes())
+    messages = read_batch(
+        read_stdin() if batch == "-" else Path(os.path.expanduser(batch)).read_bytes()
+    )
     with session.connect() as mq:
         seqs = mq.send_batch(queue, messages, ttl=_ttl(given))
     session.out.done(queue=queue, seqs=seqs)
@@ -124,12 +127,16 @@ def _send_batch(
 def read_batch(data: bytes) -> list[OutMessage]:
     """Messages from JSON lines; blank lines are skipped."""
     decoder = msgspec.json.Decoder(_BatchLine)
+    try:
+        data = decode_text(data).encode()
+    except ValueError as error:
+        raise CommandError(f"the batch cannot be read: {error}") from None
     messages = []
     for number, line in enumerate(data.splitlines(), 1):
         if not line.strip():
             continue
         try:
-            decoded = decoder.decode(line)
+            decoded = decoder.decode(without_bom(line))  # files may have been concatenated
         except (msgspec.DecodeError, RecursionError) as error:
             raise CommandError(f"line {number} of the batch is not a message: {error}") from None
         fields = OutMessage.__struct_fields__
@@ -243,7 +250,7 @@ def read_body(words: tuple[str, ...], file: str | None) -> bytes:
     if file is not None:
         if words:
             raise CommandError("give the body either as words or with --file, not both")
-        return Path(file).read_bytes()
+        return Path(os.path.expanduser(file)).read_bytes()
     if not words:
         raise CommandError("no body: give it as words, with --file, or '-' for standard input")
     if words == ("-",):

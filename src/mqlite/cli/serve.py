@@ -22,6 +22,7 @@ from mqlite.cli.streams import CommandError
 from mqlite.errors import InvalidArgument
 from mqlite.keys import generate_token
 from mqlite.requests.checks import bearer_token
+from mqlite.texts import unwrapped
 
 if TYPE_CHECKING:
     from mqlite.broker.serve import ServeOptions
@@ -70,8 +71,8 @@ def serve(
 ) -> None:
     settings = read_settings(config)
     with settings.in_environment():
-        address = listen_address(addr, os.environ.get("MQLITE_ADDR"))
-        auth = broker_auth(os.environ.get("MQLITE_TOKENS"))
+        address = listen_address(addr, connect.variable("MQLITE_ADDR"))
+        auth = broker_auth(connect.variable("MQLITE_TOKENS"))
         if auth.tokens == "off" and not (insecure_allow_remote or is_loopback(address)):
             raise CommandError(
                 f"refusing to serve on {address} with MQLITE_TOKENS=off: other machines could reach"
@@ -81,11 +82,11 @@ def serve(
         from mqlite.broker.serve import ServeOptions
 
         options = ServeOptions(
-            monitor_tokens=monitor_tokens(os.environ.get("MQLITE_MONITOR_TOKENS"), auth),
+            monitor_tokens=monitor_tokens(connect.variable("MQLITE_MONITOR_TOKENS"), auth),
             metrics=metrics_setting(metrics, auth),
             ui=switch("MQLITE_UI", default=True),
-            cors=origin_setting(os.environ.get("MQLITE_CORS"), auth=auth.tokens != "off"),
-            allowed_hosts=host_names(allowed_hosts, os.environ.get("MQLITE_ALLOWED_HOSTS")),
+            cors=origin_setting(connect.variable("MQLITE_CORS"), auth=auth.tokens != "off"),
+            allowed_hosts=host_names(allowed_hosts, connect.variable("MQLITE_ALLOWED_HOSTS")),
             insecure_allow_remote=bool(insecure_allow_remote),
             **settings.serving,
         )
@@ -183,7 +184,7 @@ def broker_auth(setting: str | None) -> Auth:
         return Auth([token], token)
     if value.lower() == "off":
         return Auth("off")
-    tokens = [token.strip() for token in value.split(",") if token.strip()]
+    tokens = _listed(value)
     if not tokens:
         raise CommandError("MQLITE_TOKENS holds no token; unset it to have one made, or use 'off'")
     if "off" in map(str.lower, tokens):
@@ -195,7 +196,7 @@ def monitor_tokens(setting: str | None, auth: Auth) -> list[str]:
     """MQLITE_MONITOR_TOKENS: a comma list; unset, blank or `off` is none."""
     if not _is_set(setting):
         return []
-    tokens = [token.strip() for token in (setting or "").split(",") if token.strip()]
+    tokens = _listed(setting or "")
     if not tokens:
         raise CommandError("MQLITE_MONITOR_TOKENS holds no token; unset it or set it to off")
     if auth.tokens == "off":
@@ -203,6 +204,11 @@ def monitor_tokens(setting: str | None, auth: Auth) -> list[str]:
     if not set(tokens).isdisjoint(auth.tokens):
         raise CommandError("MQLITE_MONITOR_TOKENS and MQLITE_TOKENS must not share a token")
     return [bearer_token(token, "MQLITE_MONITOR_TOKENS") for token in tokens]
+
+
+def _listed(text: str) -> list[str]:
+    """The tokens of a comma list."""
+    return [token for token in map(unwrapped, text.split(",")) if token]
 
 
 def host_names(flag: str | None, setting: str | None) -> list[str]:
@@ -240,7 +246,7 @@ def metrics_setting(flag: bool | None, auth: Auth) -> bool:
 
 def switch(name: str, *, default: bool) -> bool:
     """What a variable that is on or off says; unset or blank, the default."""
-    value = os.environ.get(name, "").strip()
+    value = connect.variable(name)
     if not value:
         return default
     if value.lower() not in (*_ON, *_OFF):
@@ -260,13 +266,15 @@ def _stop_on_hang_up(stack: ExitStack) -> None:
 def _keep_diagnostics(stack: ExitStack, flag: str | None) -> None:
     """The diagnostic log by precedence, until the stack unwinds; one that was given blank is
     none."""
-    path = os.environ.get("MQLITE_DIAGNOSTIC_LOG") if flag is None else flag
+    path = connect.variable("MQLITE_DIAGNOSTIC_LOG") if flag is None else flag
     if not _is_set(path):
         return
     from mqlite.diagnostics import diagnostic_log
 
     logger = logging.getLogger("mqlite")
-    kept = diagnostic_log((path or "").strip(), logger, database=connect.database())
+    kept = diagnostic_log(
+        os.path.expanduser((path or "").strip()), logger, database=connect.database()
+    )
     try:
         stack.enter_context(kept)
     except InvalidArgument as problem:

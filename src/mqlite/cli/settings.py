@@ -14,6 +14,7 @@ from mqlite.cli.command import option
 from mqlite.cli.configuration import Configuration, PgsqlSection, read
 from mqlite.cli.streams import CommandError
 from mqlite.errors import MqliteError
+from mqlite.texts import unwrapped
 
 if TYPE_CHECKING:
     from mqlite.broker.serve import ServeOptions
@@ -34,10 +35,9 @@ NO_EFFECT: Final = (
     "writer.batch_size",
     "writer.flush_interval",
 )
-"""Accepted and checked, no more. So are the keys of databases that `http.driver` does not choose."""
+"""Accepted and checked, no more. Keys of databases that `http.driver` does not choose are not even
+checked."""
 
-_SECTIONS: Final = {"sqlite": "sqlite", "turso": "turso"}
-"""Where the database is described, by the driver; all other drivers are PostgreSQL."""
 _NEEDED: Final = {"sqlite": ["db_name"], "turso": ["url"], "pgsql": ["host", "username", "name"]}
 _MOST_CONNECTIONS: Final = 1000
 _EVEN_IF_BLANK: Final = ("MQLITE_ADDR", "MQLITE_TOKENS")
@@ -78,7 +78,7 @@ class LoadedConfiguration(NamedTuple):
         if self.said is None:
             return {}
         http, kept = self.said.http, self.said.maintenance
-        section = _section(self.said)
+        section = self.said.database
         credential = ""
         if section == "sqlite":
             database, durability = self.said.sqlite.db_name, self.said.sqlite.durability
@@ -145,7 +145,7 @@ class LoadedConfiguration(NamedTuple):
             return
         chosen = self.said.logging
         log_to(stdout=not chosen.stderr, level=chosen.level, form=chosen.type)
-        others = {"sqlite", "pgsql", "turso"} - {_section(self.said)}
+        others = {"sqlite", "pgsql", "turso"} - {self.said.database}
         idle = [
             key for key in self.said.given if key in NO_EFFECT or key.partition(".")[0] in others
         ]
@@ -158,20 +158,16 @@ def read_settings(path: str | None) -> LoadedConfiguration:
     if path is None:
         return LoadedConfiguration()
     said = read(path)
-    section = _section(said)
+    section = said.database
     for key in _NEEDED[section]:
         if not getattr(getattr(said, section), key):
             raise CommandError(f"{path}: {section}.{key} is missing, which says where the queue is")
     return LoadedConfiguration(path, said)
 
 
-def _section(said: Configuration) -> str:
-    return _SECTIONS.get(said.http.driver, "pgsql")
-
-
 def _parted(url: str) -> tuple[str, str]:
     """The URL of a libSQL database without its `authToken`, and that."""
-    place, _, query = url.partition("?")
+    place, _, query = unwrapped(url).partition("?")
     options = query.split("&") if query else []
     tokens = [each for each in options if each.startswith("authToken=")]
     others = "&".join(each for each in options if each not in tokens)

@@ -1,17 +1,18 @@
-"""Points in time on a command line: as RFC 3339, or as a duration from now."""
+"""Points in time on a command line: a time with its zone, or as a duration from now."""
 
 from __future__ import annotations
 
 from datetime import UTC, datetime
 
 from mqlite.cli.streams import CommandError
-from mqlite.durations import parse_duration, read_rfc3339, rfc3339
+from mqlite.durations import parse_duration, read_when, rfc3339
 
 
 def read_time(text: str, flag: str, now: int) -> datetime:
-    """An RFC 3339 time, or a duration from `now` (epoch ms); in the future either way. Raises
-    CommandError naming `flag`."""
-    time = read_rfc3339(text.upper()) or _after(text, flag, now)
+    """A time with its zone, or a duration from `now` (epoch ms); in the future either way. Raises
+    CommandError or InvalidArgument naming `flag`."""
+    when = read_when(text, flag)
+    time = when if isinstance(when, datetime) else _after(str(when), flag, now)
     if time.timestamp() * 1000 <= now:
         raise CommandError(f"{flag} must be in the future, got {text!r}")
     return time

@@ -8,7 +8,7 @@ from mqlite.cli.command import doing, flag, option, positional, store_command
 from mqlite.cli.connect import Session
 from mqlite.cli.messages import content_options, read_body, read_fields
 from mqlite.cli.output import quoted, shown
-from mqlite.durations import read_rfc3339, rfc3339
+from mqlite.durations import rfc3339
 from mqlite.model import DeliveryStatus, TopicInfo
 from mqlite.queue import MQ
 
@@ -67,10 +67,9 @@ def publish(
     **given: Any,
 ) -> None:
     body, fields = read_body(words, given["file"]), read_fields(given)
-    due = at and (read_rfc3339(at.upper()) or at)  # not the sum: it would be another one each time
     with session.connect() as mq:
         published = mq.publish(
-            topic, body, idempotency_key=key, at=due or None, wait=not no_wait, **fields
+            topic, body, idempotency_key=key, at=at or None, wait=not no_wait, **fields
         )
     if session.out.json:
         session.out.document(published)

@@ -12,6 +12,7 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
+from mqlite.encoders import encode_json
 from mqlite.errors import MessageTooLarge, MqliteError, Unavailable, Unsupported, refused_with
 from mqlite.observation import decoding
 from mqlite.observation.schema import Observation
@@ -72,7 +73,7 @@ class ClientCall(Generic[T]):
             left = max(self.wait_ms - waited_ms, 0)
             request = msgspec.structs.replace(request, wait_time_ms=left)
         try:
-            body = checks.encode_json(request)
+            body = encode_json(request)
         except (TypeError, UnicodeEncodeError):
             for field in msgspec.structs.fields(request):
                 if field.type is str:

@@ -10,8 +10,9 @@ from mqlite.client.discipline import Patience
 from mqlite.clock import Clock, SystemClock
 from mqlite.durations import Duration, to_ms
 from mqlite.endpoint import parse_endpoint, without_credentials
-from mqlite.errors import InvalidArgument
+from mqlite.errors import InvalidArgument, Unauthenticated
 from mqlite.requests import checks
+from mqlite.texts import is_placeholder, unwrapped
 from mqlite.transport import Origin
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ _OPTIONS: Final = ClientOptions(timeout=30, connect_timeout=5, retry_for=10)
 
 
 class Target:
-    """An endpoint and options, checked. Raises InvalidArgument; never shows the token."""
+    """An endpoint and options, checked. Raises InvalidArgument, Unauthenticated; never shows the token."""
 
     def __init__(self, endpoint: str, token: str, options: ClientOptions) -> None:
         checks.check_known(options, ClientOptions, "option")
@@ -40,7 +41,7 @@ class Target:
         self.base_url = without_credentials(read.base_url)
         if self.base_url != read.base_url:
             raise InvalidArgument("an http endpoint holds no user name; give the token apart")
-        self.token = token or read.token
+        self.token = unwrapped(checks.text(token or "", "token")) or read.token
         self.headers = _headers(self.token)
         self.options = options
         self.clock = options.get("clock") or SystemClock()
@@ -107,6 +108,8 @@ def _headers(token: str) -> dict[str, str]:
         "Accept-Encoding": "identity",
         "User-Agent": f"mqlite-python/{__version__}",
     }
+    if is_placeholder(token):
+        raise Unauthenticated("the token is a variable that was not expanded; give its value")
     if token:
         headers["Authorization"] = f"Bearer {checks.bearer_token(token, 'token')}"
     return headers

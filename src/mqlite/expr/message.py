@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, fields
 from operator import attrgetter
 
 from mqlite.quoting import quote
+from mqlite.texts import without_bom
 
 from .arithmetic import to_int
 from .budget import Budget
@@ -111,7 +112,7 @@ class FilterInput:
         if self.content_type and "json" not in self.content_type.lower():
             return {}
         try:
-            value = decoded(budget, from_bytes(self.body))
+            value = decoded(budget, from_bytes(without_bom(self.body)))
         except OverBudget:
             raise
         except (ValueError, EvaluationError):

@@ -308,10 +308,7 @@ class Judge:
             except Exception as error:  # of any kind: encoding runs the answer's own code
                 decided = Reject("InvalidResult", str(error))  # another attempt would end alike
         if claim.message.reply_to and isinstance(decided, Complete) and claim.completes:
-            try:
-                claim.reply = reply_of(claim.message, decided)
-            except Exception as error:
-                decided = error
+            claim.reply = reply_of(claim.message, decided)
         if isinstance(decided, InvalidPayload):
             self._reporter.hand_on(decided, claim.message)  # the log has it as a dead letter
         if isinstance(decided, Outcome):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, get_type_hints
+from typing import Any
 
 import msgspec
 
@@ -14,6 +14,14 @@ from mqlite.decoders import decoder, misfit
 from mqlite.errors import InvalidArgument
 from mqlite.messages import BaseMessage
 from mqlite.receiver.outcomes import Decided, Handler, InvalidPayload, judge
+from mqlite.receiver.signatures import (
+    POSITIONAL,
+    may_be_message,
+    parameters,
+    resolved,
+    signature_of,
+)
+from mqlite.texts import without_bom
 
 Prepared = tuple[tuple[Any, ...], Callable[[Any], list[Decided]]]
 """What a handler is to be called with, nothing if it is not to be called; and what tells from that
@@ -61,6 +69,8 @@ def _preparing_for(handler: Handler, kind: Any, batch: int) -> Prepare:
         if batch:
             return lambda messages: ((messages,), partial(_decided, len(messages), {}))
         return lambda messages: ((messages[0],), _judged)
+    if needed == 2:
+        check_takes_message(handler, parameters(handler)[1], batch=bool(batch))
     decode = decoder(kind)
 
     def prepare(messages: Sequence[BaseMessage]) -> Prepared:
@@ -102,40 +112,38 @@ def _decided(number: int, refused: Mapping[int, Decided], answer: Any) -> list[D
 
 def annotated_payload(handler: Handler) -> type | None:
     """The class that its first parameter is annotated with, if that is clearly no message."""
-    try:
-        kind = get_type_hints(handler)[next(iter(inspect.signature(handler).parameters))]
-    except Exception:  # annotations are any expression, or missing
-        return None
-    if not isinstance(kind, type) or kind in (Any, list, *BaseMessage.__mro__):
-        return None
-    return None if issubclass(kind, BaseMessage) else kind
+    for first in parameters(handler)[:1]:
+        kind = resolved(handler, first.annotation)
+        if isinstance(kind, type) and kind is not list and not may_be_message(kind):
+            return kind
+    return None
 
 
-def taking_message(handler: Handler) -> Handler:
-    """The handler; for a function without parameters, one that calls it without the message."""
-    if not inspect.isfunction(handler) or inspect.signature(handler).parameters:
-        return handler
-    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
-        return handler  # to be refused as that
-    if not is_async(handler):
-        return lambda message: handler()
-
-    async def call(message: BaseMessage) -> Any:
-        return await handler()
-
-    return call
+def check_takes_message(
+    handler: Handler, parameter: inspect.Parameter, *, batch: bool = False
+) -> None:
+    """Raises InvalidArgument if the parameter that gets the message is annotated as another type."""
+    kind = resolved(handler, parameter.annotation)
+    if not may_be_message(kind, batch=batch):
+        gets, wanted = (
+            ("messages", "list[mqlite.Delivery]") if batch else ("message", "mqlite.Delivery")
+        )
+        raise InvalidArgument(
+            f"handler parameter {parameter.name!r} would get the {gets}, but is annotated as"
+            f" {inspect.formatannotation(kind)}; annotate it as {wanted}, give it a default, or"
+            " make it a field of the value that is sent"
+        )
 
 
 def _needed(handler: Handler, most: int) -> int:
     """How many arguments it has to be called with. Raises InvalidArgument where that is none
     or more than there are."""
     try:
-        signature = inspect.signature(handler)
+        signature = signature_of(handler)
     except (TypeError, ValueError):  # what is not written in Python may not tell
         return 1
-    positional = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
-    parameters = signature.parameters.values()
-    needed = max(sum(p.kind in positional and p.default is p.empty for p in parameters), 1)
+    declared = signature.parameters.values()
+    needed = max(sum(p.kind in POSITIONAL and p.default is p.empty for p in declared), 1)
     try:
         signature.bind(*[None] * min(needed, most))
     except TypeError as error:
@@ -147,6 +155,6 @@ def _needed(handler: Handler, most: int) -> int:
 def decoded(decode: Callable[[bytes], Any], message: BaseMessage) -> Any:
     """Raises InvalidPayload, naming the field that does not fit and none of the body."""
     try:
-        return decode(message.body)
+        return decode(without_bom(message.body))
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise InvalidPayload(misfit(error)) from None

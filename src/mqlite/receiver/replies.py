@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from mqlite.errors import MqliteError, NotFound, OutcomeUnknown, Unavailable
 from mqlite.messages import BaseMessage
 from mqlite.model import OutMessage
+from mqlite.quoting import in_one_line
 from mqlite.receiver.claims import Claim
 from mqlite.receiver.outcomes import Complete
 from mqlite.receiver.reports import log
@@ -21,18 +22,25 @@ PREFIX: Final = "replies."
 """So begin the names of the queues in which answers to calls arrive."""
 ERROR: Final = "error"
 """The property of a reply that says why there is no answer."""
+_LONGEST_ERROR: Final = 500
 
 
 def reply_of(asked: BaseMessage, outcome: Complete) -> OutMessage | None:
-    """What is sent to who asked. That a handler returns nothing is an answer for calls alone: to
-    others it may have replied by itself. Raises InvalidArgument for what cannot be JSON."""
+    """The reply to the sender. `None` is a reply only for calls: to other senders the handler may
+    have replied itself. A return value that is not JSON does not undo the finished work; it is
+    logged, and a caller gets an error."""
     if outcome.answer is None and not asked.reply_to.startswith(PREFIX):
         return None
-    return message(json=outcome.answer, correlation_id=asked.correlation_id)
+    try:
+        return message(json=outcome.answer, correlation_id=asked.correlation_id)
+    except Exception as error:  # encoding runs the value's own code
+        why = in_one_line(f"{type(error).__name__}: {error}")[:_LONGEST_ERROR]
+        log.warning("cannot reply to %r: %s", asked.reply_to, why)
+        return failure_of(asked, why)
 
 
 def failure_of(asked: BaseMessage, why: str) -> OutMessage | None:
-    """What is sent to a caller whose message has become a dead letter."""
+    """What is sent to a caller who gets no return value."""
     if not asked.reply_to.startswith(PREFIX):
         return None
     return message(correlation_id=asked.correlation_id, properties={ERROR: why})

@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
+import sys
 from collections.abc import Sequence
-from typing import Final
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
-from mqlite.errors import NameConflict, VersionConflict
-from mqlite.requests.asking import Asking
+from msgspec.structs import replace
+
+from mqlite.errors import InvalidArgument, NameConflict, VersionConflict
+from mqlite.messages import BaseMessage
+from mqlite.receiver.outcomes import Handler
+from mqlite.receiver.payloads import check_takes_message, is_async, preparing_for
+from mqlite.receiver.signatures import POSITIONAL, may_be_message, parameters, resolved
+from mqlite.requests.asking import READ_CLOCK, Asking
 from mqlite.requests.queues import ListQueues, create_queue
 from mqlite.requests.schedules import CreateSchedule, ListSchedules, UpdateSchedule
 from mqlite.schedules import Schedule, ScheduleConfig
@@ -15,30 +24,98 @@ from mqlite.schedules import Schedule, ScheduleConfig
 PREFIX: Final = "cron."
 """So begin the names of queues that belong to such functions."""
 
+_MODULE: Final = "mqlite.module"
+"""The property of a schedule's message that records which module declared it."""
+_MARGIN_MS: Final = 10_000
+
 _log: Final = logging.getLogger("mqlite.receiver")
 
 
-def establish(declared: Sequence[CreateSchedule]) -> Asking[None]:
+class CronFunction(NamedTuple):
+    """A declared schedule. `named`: its name was chosen, and is not just the function's."""
+
+    config: ScheduleConfig
+    module: str
+    named: bool
+
+    @property
+    def stored(self) -> ScheduleConfig:
+        """The schedule with the module recorded in it."""
+        message = self.config.message
+        properties = message.properties | {_MODULE: self.module}
+        return replace(self.config, message=replace(message, properties=properties))
+
+
+def module_of(function: Handler) -> str:
+    """The name of its module, which is the same whether that is imported or run as a script."""
+    name: str = getattr(function, "__module__", None) or ""
+    if name not in ("__main__", "__mp_main__"):
+        return name
+    main = sys.modules.get(name)
+    spec = getattr(main, "__spec__", None)
+    return spec.name if spec else Path(getattr(main, "__file__", name)).stem
+
+
+def cron_handler(function: Handler) -> Handler:
+    """The handler that calls a cron function, with the message if it has a parameter for it. Raises
+    InvalidArgument."""
+    takes_message = _takes_message(function)
+    if takes_message:
+        preparing_for(function)
+
+    def call(message: BaseMessage) -> Any:
+        message.properties.pop(_MODULE, None)
+        return function(message) if takes_message else function()
+
+    async def call_async(message: BaseMessage) -> Any:
+        return await call(message)
+
+    return call_async if is_async(function) else call
+
+
+def _takes_message(function: Handler) -> bool:
+    """Not if its first parameter is an option, as in `def cleanup(dry_run=False)`."""
+    generates = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+    if generates or not inspect.isfunction(function):
+        return True
+    declared = parameters(function)
+    if required := [p for p in declared if p.kind in POSITIONAL and p.default is p.empty]:
+        check_takes_message(function, required[0])
+        return True
+    if any(p.kind is p.KEYWORD_ONLY and p.default is p.empty for p in declared):
+        return True  # to be refused as a handler
+    if not declared or declared[0].kind not in POSITIONAL:
+        return bool(declared) and declared[0].kind is declared[0].VAR_POSITIONAL
+    first = declared[0]
+    return first.default is None and may_be_message(resolved(function, first.annotation))
+
+
+def establish(declared: Sequence[CronFunction]) -> Asking[None]:
     """See to it that there are these schedules, and their queues. Processes may do so at the same
     time. What is there already, and is the same, stays as it is.
 
     A schedule that nobody here declares is named in the log and goes on: another program on the
-    same queue may be the one that declares it."""
+    same queue may be the one that declares it. Raises InvalidArgument, before it changes anything,
+    if a function would overwrite the schedule of another module."""
     listed: list[Schedule] = yield ListSchedules()
     present = {(s.queue, s.name): s for s in listed if s.queue.startswith(PREFIX)}
     queues = {each.name for each in (yield ListQueues())} if declared else set()
-    for create in declared:
-        queue, config = create.queue, create.schedule
+    pairs = [(f, present.pop((PREFIX + f.config.name, f.config.name), None)) for f in declared]
+    for function, known in pairs:
+        if known is not None:
+            _check_owner(known, function)
+    for function, known in pairs:
+        queue, config = PREFIX + function.config.name, function.stored
         if queue not in queues:
             yield create_queue(queue)
-        known = present.pop((queue, config.name), None)
         try:
             if known is None:
-                yield create
-            elif not _same(known, config):
+                yield CreateSchedule(queue=queue, schedule=config)
+            elif (yield from _outdated(known, function)):
                 yield UpdateSchedule(
                     queue=queue, name=config.name, schedule=config, version=known.version
                 )
+                _report_change(known, function)
         except (NameConflict, VersionConflict):
             _log.debug("another process has just set schedule %s", config.name)
     for queue, name in present:
@@ -50,8 +127,56 @@ def establish(declared: Sequence[CreateSchedule]) -> Asking[None]:
         )
 
 
+def _owner(schedule: Schedule) -> str:
+    """Empty for a schedule that an earlier version or a person created."""
+    return schedule.message.properties.get(_MODULE, "")
+
+
+def _check_owner(known: Schedule, function: CronFunction) -> None:
+    """With the same settings it is taken for a function that has moved."""
+    if function.named or _owner(known) in ("", function.module) or _same(known, function.config):
+        return
+    raise InvalidArgument(
+        f"schedule {known.name!r} ({known.cron!r}) belongs to a function in module"
+        f" {_owner(known)!r}, and module {function.module!r} declares it differently; give this"
+        f" function another name with cron(..., name=...), or name={known.name!r} if it has moved"
+    )
+
+
+def _outdated(known: Schedule, function: CronFunction) -> Asking[bool]:
+    if not _same(known, function.config):
+        return True
+    if _owner(known) == function.module:
+        return False
+    # An update skips a run that is due, so recording the module can wait for a later start.
+    now: int = yield READ_CLOCK
+    return known.next_run_at_ms > now + _MARGIN_MS
+
+
+def _report_change(known: Schedule, function: CronFunction) -> None:
+    """The same module name may be that of another program, so a change of times is reported too."""
+    config, owner = function.config, _owner(known)
+    if (known.cron, known.timezone) != (config.cron, config.timezone):
+        change = (
+            f"changed from {known.cron!r} ({known.timezone}) to {config.cron!r} ({config.timezone})"
+        )
+    elif owner not in ("", function.module):
+        change = f"moved from module {owner!r} to {function.module!r}"
+    else:
+        return
+    _log.warning(
+        "schedule %r %s; if two functions share this name, give one another with"
+        " cron(..., name=...)",
+        known.name,
+        change,
+    )
+
+
 def _same(schedule: Schedule, config: ScheduleConfig) -> bool:
+    """Whether the settings are equal, whichever module is recorded."""
+    properties = {k: v for k, v in schedule.message.properties.items() if k != _MODULE}
+    stored = replace(schedule, message=replace(schedule.message, properties=properties))
     return all(
-        getattr(schedule, field) == getattr(config, field)
+        getattr(stored, field) == getattr(config, field)
         for field in ScheduleConfig.__struct_fields__
     )

@@ -14,26 +14,27 @@ from typing import (
     Protocol,
     TypeVar,
     Unpack,
-    get_type_hints,
     overload,
 )
 
 from mqlite.cron import Cron
 from mqlite.decoders import decoder
 from mqlite.durations import Duration, When
+from mqlite.encoders import to_json_for
 from mqlite.errors import InvalidArgument
 from mqlite.jobs import Job, OutJob
 from mqlite.model import MessageFields
 from mqlite.receiver.options import ReceiverOptions, RunOptions, read_options
 from mqlite.receiver.outcomes import H, Handler
-from mqlite.receiver.payloads import annotated_payload, is_async, preparing_for, taking_message
+from mqlite.receiver.payloads import annotated_payload, is_async, preparing_for
 from mqlite.receiver.receivers import AsyncReceiver, Receiver, check_async, check_sync
 from mqlite.receiver.reports import Counts, log
-from mqlite.receiver.schedules import PREFIX, establish
+from mqlite.receiver.schedules import PREFIX, CronFunction, cron_handler, establish, module_of
+from mqlite.receiver.signatures import returned
 from mqlite.receiver.stopping import Begin, run_together, run_together_async
 from mqlite.requests import asking, jobs, sending
 from mqlite.requests.jobs import JobOptions, JobRef
-from mqlite.requests.schedules import CreateSchedule, schedule_config
+from mqlite.requests.schedules import schedule_config
 from mqlite.schedules import ScheduleSettings
 
 if TYPE_CHECKING:
@@ -63,7 +64,8 @@ class CallOptions(MessageFields, total=False):
 class Worker(partial[Any], Generic[T, P, R_co]):
     """A declared handler: the function as it was, which knows its `queue`, and can be sent to.
 
-    What it is sent travels as JSON. `mq` is any handle, also a transaction or an outbox; with an
+    What it is sent travels as JSON. A value that its `type` would reject or change is refused with
+    InvalidArgument. `mq` is any handle, also a transaction or an outbox; with an
     async one the answer is awaited."""
 
     queue: str
@@ -81,7 +83,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     ) -> Awaitable[int]: ...
     def send(self, mq: Any, value: T, /, **options: Unpack[SendOptions]) -> Any:
         """`mq.send` of a value to the queue of this handler, with the same options."""
-        return mq.send(self.queue, json=value, **options)
+        return mq.send(self.queue, json=self._checked(value), **options)
 
     @overload
     def send_batch(
@@ -94,7 +96,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     def send_batch(self, mq: Any, values: Iterable[T], /, **options: Any) -> Any:
         """`send` for several values, in one transaction; the options are those of each."""
         when = {name: options.pop(name) for name in ("at", "delay", "ttl") if name in options}
-        messages = [sending.message(json=value, **options) for value in values]
+        messages = [sending.message(json=self._checked(value), **options) for value in values]
         return mq.send_batch(self.queue, messages, **when)
 
     @overload
@@ -120,7 +122,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     def call(self, mq: Any, value: T, /, **options: Unpack[CallOptions]) -> Any:
         """`mq.call` with a value: sends it, and waits for what the handler returns, which is decoded
         to the type that it is declared to return."""
-        return mq.call(self.queue, json=value, type=self._answer, **options)
+        return mq.call(self.queue, json=self._checked(value), type=self._answer, **options)
 
     @overload
     def enqueue(self, mq: Sending, value: T, /, **options: Unpack[JobOptions]) -> Job: ...
@@ -130,11 +132,11 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     ) -> Awaitable[Job]: ...
     def enqueue(self, mq: Any, value: T, /, **options: Unpack[JobOptions]) -> Any:
         """`mq.enqueue` of a value to the queue of this handler, with the same options."""
-        return mq.enqueue(self.queue, json=value, **options)
+        return mq.enqueue(self.queue, json=self._checked(value), **options)
 
     def job(self, value: T, /, **options: Unpack[JobOptions]) -> OutJob:
         """`mqlite.job` of a value for this handler."""
-        return jobs.job(self.queue, json=value, **options)
+        return jobs.job(self.queue, json=self._checked(value), **options)
 
     @overload
     def wait(
@@ -164,15 +166,24 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         """`mq.wait_job`, whose result is decoded to the type that the handler is declared to return."""
         return mq.wait_job(job, timeout=timeout, type=self._answer)
 
+    def _checked(self, value: T) -> Any:
+        return value if self._decode is None else to_json_for(self._decode, value)
+
+    @cached_property
+    def _decode(self) -> Callable[[bytes], Any] | None:
+        kind = self.options.get("type")
+        return None if kind is None else decoder(kind)
+
     @cached_property
     def _answer(self) -> Any:
         """None where that says nothing that JSON can be decoded to, as the answers to a batch."""
         if "batch" in self.options:
             return None
+        kind = returned(self.func)
+        if kind is Any:
+            return None
         try:
-            kind = get_type_hints(self.func).get("return")
-            if kind is not None:
-                decoder(kind)
+            decoder(kind)
         except (InvalidArgument, NameError, TypeError):
             return None
         return kind
@@ -211,7 +222,7 @@ class Workers:
 
     def __init__(self) -> None:
         self._workers: dict[str, Worker[Any, ..., Any]] = {}
-        self._schedules: list[CreateSchedule] = []
+        self._schedules: list[CronFunction] = []
         self._receivers: dict[str, Receiver | AsyncReceiver] = {}
 
     @overload
@@ -246,20 +257,28 @@ class Workers:
 
         return declare
 
-    def cron(self, cron: str, **settings: Unpack[ScheduleSettings]) -> Callable[[H], H]:
+    def cron(
+        self, cron: str, *, name: str = "", **settings: Unpack[ScheduleSettings]
+    ) -> Callable[[H], H]:
         """Run the decorated function at the times of a cron expression, with the settings of
         `create_schedule`. It gets a message, as every handler does, if it has a parameter for it.
 
-        The schedule has the function's name. It is created, or changed to what stands here, when
-        the workers start; then each time is handled once, however many processes run them. Its
-        messages wait in a queue of their own, `cron.` and the name. Raises InvalidArgument."""
+        The schedule is called `name`, by default as the function is. It is created, or changed to
+        what stands here, when the workers start; then each time is handled once, however many
+        processes run them. Its messages wait in a queue of their own, `cron.` and the name. Raises
+        InvalidArgument."""
         Cron.parse(cron, settings.get("timezone", "UTC"))
 
         def declare(handler: H) -> H:
-            name = getattr(handler, "__name__", "")
-            config = schedule_config(name, cron, settings)
-            update_wrapper(self.worker(PREFIX + name)(taking_message(handler)), handler)
-            self._schedules.append(CreateSchedule(queue=PREFIX + name, schedule=config))
+            config = schedule_config(name or getattr(handler, "__name__", ""), cron, settings)
+            queue = PREFIX + config.name
+            if queue in self._workers:
+                raise InvalidArgument(
+                    f"there is already a cron function called {config.name!r}; give one of them"
+                    " another name with cron(..., name=...)"
+                )
+            update_wrapper(self.worker(queue)(cron_handler(handler)), handler)
+            self._schedules.append(CronFunction(config, module_of(handler), named=bool(name)))
             return handler
 
         return declare

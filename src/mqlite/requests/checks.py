@@ -13,7 +13,8 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from mqlite.durations import Duration, When, to_ms
+from mqlite.durations import Duration, When, read_when, to_ms
+from mqlite.encoders import to_json
 from mqlite.errors import InvalidArgument, MessageTooLarge
 from mqlite.integers import MAX_INT64, MIN_INT64
 from mqlite.jobs import MAX_RESULT_BYTES, MAX_RESULT_DEPTH
@@ -34,6 +35,7 @@ from mqlite.model import (
     ReceiveMode,
     SendFields,
 )
+from mqlite.texts import is_placeholder, unwrapped
 
 T = TypeVar("T")
 M = TypeVar("M", bound=OutMessage)
@@ -58,7 +60,7 @@ def out_message(body: Body, fields: SendFields) -> OutMessage:
     if "json" in fields:
         if body:
             raise InvalidArgument("give either a body or json, not both")
-        body = _json(fields.pop("json"))
+        body = to_json(fields.pop("json"))
         fields.setdefault("content_type", "application/json")
     try:
         message = OutMessage(body=_bytes(body), **fields)  # type: ignore[arg-type, misc]  # properties=None, json
@@ -138,7 +140,7 @@ def bound(value: int, field: str) -> int:
 def visible(at: When | None, delay: Duration | None) -> When | None:
     """When a message becomes visible, as either of them says."""
     if delay is None:
-        return at
+        return None if at is None else read_when(at, "at")
     if at is not None:
         raise InvalidArgument("give either at or delay, not both")
     to_ms(delay, "delay")
@@ -201,10 +203,14 @@ def text(value: str, field: str) -> str:
 
 
 def bearer_token(value: str, field: str) -> str:
-    """A token that a header can carry. Raises InvalidArgument, which does not repeat it."""
-    if not _SENDABLE.fullmatch(text(value, field)):
+    """A token that a header can carry, without whitespace or quotes around it. Raises
+    InvalidArgument, which does not repeat it."""
+    token = unwrapped(text(value, field))
+    if is_placeholder(token):
+        raise InvalidArgument(f"{field}: the token is a variable that was not expanded")
+    if not _SENDABLE.fullmatch(token):
         raise InvalidArgument(f"{field}: a token is printable ASCII without spaces")
-    return value
+    return token
 
 
 def _encoded(value: str, field: str) -> bytes:
@@ -219,7 +225,7 @@ def result(value: Any) -> msgspec.Raw | None:
     MessageTooLarge."""
     if value is None:
         return None
-    encoded = _json(value, "result")
+    encoded = to_json(value, "result")
     if len(encoded) > MAX_RESULT_BYTES:
         raise MessageTooLarge(
             f"result is {len(encoded)} bytes of JSON, the limit is {MAX_RESULT_BYTES} bytes; store"
@@ -245,28 +251,6 @@ def json_text(value: str, field: str) -> Any:
         raise InvalidArgument(
             f'{field} must be JSON, such as 42, "a text" with its quotes, or {{"pages": 3}}'
         ) from None
-
-
-def _json(value: Any, field: str = "json") -> bytes:
-    try:
-        return encode_json(value)
-    except (TypeError, ValueError, OverflowError, RecursionError) as error:
-        raise InvalidArgument(f"{field} cannot be encoded: {error}") from None
-
-
-def _encodable(value: Any) -> Any:
-    """What msgspec does not know: subclasses of builtin types, and pydantic's models, which are
-    written by alias, as pydantic reads them."""
-    if isinstance(value, str):
-        return str.__str__(value)  # `str()` of Django's SafeString is itself
-    if isinstance(value, int | float):
-        return int(value) if isinstance(value, int) else float(value)
-    if hasattr(value, "__pydantic_serializer__"):
-        return msgspec.Raw(value.model_dump_json(by_alias=True).encode())
-    raise TypeError(f"{type(value).__name__} is no type that JSON can be made of")
-
-
-encode_json: Final = msgspec.json.Encoder(enc_hook=_encodable).encode
 
 
 def _bytes(body: Body, otherwise: str = "json=") -> bytes:

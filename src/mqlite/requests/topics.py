@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from mqlite.durations import When, to_epoch_ms
+from mqlite.durations import When, read_when, to_epoch_ms
 from mqlite.model import Body, FilterTest, Int64, OutMessage, SubscriptionInfo, TopicInfo
 from mqlite.requests import checks
 from mqlite.requests.asking import READ_CLOCK, Asking, Fields, Request
@@ -144,8 +144,10 @@ def test_filter(
             **fields,
             enqueued_at_ms=now
             if enqueued_at is None
-            else to_epoch_ms(enqueued_at, "enqueued_at", now),
-            visible_at_ms=0 if visible_at is None else to_epoch_ms(visible_at, "visible_at", now),
+            else to_epoch_ms(read_when(enqueued_at, "enqueued_at"), "enqueued_at", now),
+            visible_at_ms=0
+            if visible_at is None
+            else to_epoch_ms(read_when(visible_at, "visible_at"), "visible_at", now),
         )
     tried: FilterTest = yield TestFilter(expr=expr, message=sample)
     return tried

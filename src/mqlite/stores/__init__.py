@@ -5,12 +5,14 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from typing import TYPE_CHECKING, Any, TypeGuard
+from typing import TYPE_CHECKING, Any, Final, TypeGuard
 
 from mqlite.errors import InvalidArgument
 from mqlite.links import install_hint
+from mqlite.texts import unwrapped
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -18,6 +20,9 @@ if TYPE_CHECKING:
 
     from mqlite.clock import Clock
     from mqlite.stores.store import AsyncJoinedTransaction, JoinedTransaction, Store
+
+_SERVER_URL: Final = re.compile(r"(postgres(?:ql)?)(\+\w+)?://|(libsql|https?)://", re.IGNORECASE)
+_UNEXPANDED: Final = r"\$\{[^}]*\}|[:/=]\$[A-Z_][A-Z0-9_]*(?:[:@&]|$)"
 
 
 def open_store(
@@ -33,12 +38,16 @@ def open_store(
     if on_libsql(database):
         from mqlite.stores.libsql.store import LibsqlStore
 
-        return LibsqlStore(database, clock=clock, synchronous=synchronous, logger=logger)
+        return LibsqlStore(
+            normalized(database), clock=clock, synchronous=synchronous, logger=logger
+        )
     if on_server(database):
         with packages_of_postgres():
             from mqlite.stores.postgres.store import PostgresStore
 
-        return PostgresStore(database, clock=clock, synchronous=synchronous, logger=logger)
+        return PostgresStore(
+            normalized(database), clock=clock, synchronous=synchronous, logger=logger
+        )
     from mqlite.stores.sqlite import SqliteStore
 
     return SqliteStore(database, clock=clock, synchronous=synchronous, logger=logger)
@@ -57,16 +66,33 @@ def packages_of_postgres() -> Iterator[None]:
 
 def on_server(database: str | os.PathLike[str]) -> TypeGuard[str]:
     """Whether a database is one of PostgreSQL or a remote one of libSQL, and no file."""
-    return on_libsql(database) or _begins(database, "postgresql", "postgres")
+    return _scheme(database) is not None
 
 
 def on_libsql(database: str | os.PathLike[str]) -> TypeGuard[str]:
     """Whether a database is a remote one of libSQL."""
-    return _begins(database, "libsql", "https", "http")
+    scheme = _scheme(database)
+    return scheme is not None and bool(scheme[3])
 
 
-def _begins(database: str | os.PathLike[str], *schemes: str) -> TypeGuard[str]:
-    return isinstance(database, str) and database.startswith(tuple(f"{s}://" for s in schemes))
+def _scheme(database: str | os.PathLike[str]) -> re.Match[str] | None:
+    return _SERVER_URL.match(unwrapped(database)) if isinstance(database, str) else None
+
+
+def normalized(database: str) -> str:
+    """A server's URL as its store reads it: without whitespace, quotes or SQLAlchemy's driver name.
+    The name of a file is unchanged. Raises InvalidArgument, which repeats nothing of the URL."""
+    scheme = _scheme(database)
+    if scheme is None:
+        return database
+    rest = scheme.string[scheme.end() :]
+    if re.search(_UNEXPANDED, f"/{rest}"):
+        raise InvalidArgument(
+            "the database URL has a variable that was not expanded; a literal $ is written %24"
+        )
+    if scheme[2] == "+asyncpg":
+        rest = re.sub(r"(?<=[?&])ssl=(?!true)", "sslmode=", rest)
+    return f"{(scheme[1] or scheme[3]).lower()}://{rest}"
 
 
 def examine(database: str) -> list[str]:

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple, Protocol
 from mqlite.engine.migrations import UNFINISHED, migrations
 from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument, SchemaMismatch, Unavailable
-from mqlite.stores import on_libsql, on_server, packages_of_postgres
+from mqlite.stores import normalized, on_libsql, on_server, packages_of_postgres
 
 Rows = Generator[Row, None, None]
 Tell = Callable[[str], object]
@@ -139,12 +139,12 @@ def copy(source: str, target: str, tell: Tell) -> Copied:
     The source stays as it is; nobody can write to it meanwhile. Until all is compared the target
     cannot be opened. Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable.
     """
-    with _kind(source).source(source) as old:
+    with _kind(source).source(normalized(source)) as old:
         if old.execute(_COUNT_APPLIED) != [(len(migrations()),)]:
             raise SchemaMismatch(
                 f"{old.name} is of an earlier version: bring it up to date with 'mqlite migrate'"
             )
-        with _kind(target).target(target) as new:
+        with _kind(target).target(normalized(target)) as new:
             begun, told = _begin(new, old.name), _Source(old, tell)
             if begun:
                 _fill(told, new)

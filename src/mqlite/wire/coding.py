@@ -16,6 +16,7 @@ import msgspec
 from mqlite.errors import InvalidArgument, MessageTooLarge
 from mqlite.model import OutMessage, PeekedMessage
 from mqlite.requests.asking import Request
+from mqlite.texts import decode_text, without_bom
 
 MAX_REQUEST_BYTES: Final = 32 * 1024 * 1024
 R = TypeVar("R", bound=Request[Any])
@@ -50,10 +51,21 @@ def decode(decoder: msgspec.json.Decoder[R], body: bytes | bytearray) -> R:
         kind: Any = decoder.type
         again: R = _decode_leniently(kind, body, problem)
         return again
-    except msgspec.DecodeError as problem:
-        raise InvalidArgument(str(problem)) from None
+    except (msgspec.DecodeError, UnicodeDecodeError) as problem:
+        return decode(decoder, _as_utf8(bytes(body), problem))
     except RecursionError:
         raise _too_deep() from None
+
+
+def _as_utf8(body: bytes, problem: Exception) -> bytes:
+    """A request that had a byte order mark, without it. Raises InvalidArgument for any other."""
+    try:
+        plain = decode_text(body).encode()
+    except ValueError as error:
+        raise InvalidArgument(f"the request cannot be read: {error}") from None
+    if not plain or plain == body or without_bom(plain) != plain:
+        raise InvalidArgument(str(problem)) from None
+    return plain
 
 
 def _decode_leniently(kind: Any, body: bytes | bytearray, problem: Exception) -> Any:
@@ -61,7 +73,11 @@ def _decode_leniently(kind: Any, body: bytes | bytearray, problem: Exception) ->
         return msgspec.convert(_relaxed(msgspec.json.decode(body), kind), kind)
     except msgspec.ValidationError as lasting:
         raise InvalidArgument(_with_known_fields(str(lasting), kind)) from None
-    except (msgspec.DecodeError, RecursionError):  # what follows the first fault is worse
+    except (
+        msgspec.DecodeError,
+        UnicodeDecodeError,
+        RecursionError,
+    ):  # what follows the first fault is worse
         raise InvalidArgument(_with_known_fields(str(problem), kind)) from None
 
 

@@ -107,6 +107,10 @@ def described(prefix: str = "") -> dict[str, Any]:
                 field["type"] = "string"
     for name in msgspec.json.schema_components(bodies)[1]:
         _accept_nulls(components[name])
+    components["RetryPolicy"]["anyOf"] = [  # the range of `jitter` holds unless it is disabled
+        {"properties": {"jitter": {"minimum": 0, "maximum": 1}}},
+        {"properties": {"disable_jitter": {"const": True}}, "required": ["disable_jitter"]},
+    ]
     found = dict(zip(map(str, types), schemas, strict=True))
     paths: dict[str, dict[str, Any]] = {}
     for endpoint in _ENDPOINTS:

@@ -6,6 +6,7 @@ from typing import Final
 
 from mqlite.broker.rest.endpoints import PAGE, Reply, RestRequest, Table, page
 from mqlite.broker.rest.messages import checked_body
+from mqlite.cron import Cron
 from mqlite.durations import rfc3339
 from mqlite.engine import runs, schedules
 from mqlite.engine.schedules import Which
@@ -30,6 +31,7 @@ def _config(given: inputs.ScheduleInput) -> ScheduleConfig:
     """What is to be scheduled. Raises InvalidArgument."""
     if len(given.name.encode()) > fields.MAX_NAME_BYTES:
         raise InvalidArgument(f"name must be at most {fields.MAX_NAME_BYTES} bytes")
+    Cron.parse(given.cron, given.timezone or "UTC", strict=True)
     return ScheduleConfig(
         name=given.name,
         cron=given.cron,

@@ -65,6 +65,8 @@ def settings(
     policy = options.retry_policy
     if not (policy.multiplier == 0 or 1 <= policy.multiplier < float("inf")):
         raise InvalidArgument(f"{field}retry_policy.multiplier must be a number of at least 1")
+    if not (policy.disable_jitter or 0 <= policy.jitter <= 1):
+        raise InvalidArgument(f"{field}retry_policy.jitter must be a number from 0 to 1")
     first = _whole_ms(policy.initial_delay or "1s", f"{field}retry_policy.initial_delay")
     longest = _whole_ms(policy.max_delay or "1h", f"{field}retry_policy.max_delay")
     if longest < first:

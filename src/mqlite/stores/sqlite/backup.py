@@ -15,6 +15,7 @@ from mqlite.stores.sqlite.examination import existing, reading, require_queue, r
 from mqlite.stores.sqlite.location import SqliteLocation
 from mqlite.stores.sqlite.ownership import refuse_other_log
 from mqlite.stores.sqlite.preflight import check_file
+from mqlite.texts import without_bom
 
 _SIDES: Final = ("-wal", "-journal")
 
@@ -136,8 +137,8 @@ def _checksum_file(path: Path) -> Path:
 
 
 def _recorded(path: Path) -> str:
-    line = _checksum_file(path).read_text(encoding="utf-8", errors="replace")
-    return line.partition(" ")[0]
+    words = without_bom(_checksum_file(path).read_bytes()).decode(errors="replace").split()
+    return words[0].lower() if words else ""
 
 
 def _publish(partial: Path, target: Path, digest: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,10 +12,12 @@ from typing import Final
 from urllib.parse import parse_qs, unquote
 
 from mqlite.errors import InvalidArgument
+from mqlite.texts import QUOTES, is_placeholder, unwrapped
 
 # Two characters at least: one is a drive letter.
 _SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):")
-_MEMORY: Final = (":memory:", "file::memory:")
+_MEMORY: Final = (":memory:", "file::memory:", "sqlite://", "sqlite:///:memory:")
+_SQLALCHEMY: Final = re.compile(r"^sqlite(?:\+(?:pysqlite|aiosqlite))?:", re.IGNORECASE)
 _ACCEPTED: Final = (
     "use a path, 'file:./mq.db', ':memory:', 'postgresql://HOST/DATABASE' or 'libsql://HOST'"
 )
@@ -61,32 +64,63 @@ def bytes_on_disk(path: Path) -> int:
 
 
 def parse_location(database: str | os.PathLike[str]) -> SqliteLocation:
-    """The database meant by a path, `file:` URI or `:memory:`. Raises InvalidArgument for
-    everything else; a URL is never taken for a file name."""
+    """The database meant by a path, `file:` URI, SQLAlchemy URL or `:memory:`. Raises
+    InvalidArgument for everything else; a URL is never taken for a file name.
+
+    Whitespace and quotes around the name are dropped and `~` is expanded, unless a file already has
+    exactly that name."""
     if not isinstance(database, str | os.PathLike):
         raise InvalidArgument(
             f"the database must be text or a path, got {type(database).__name__}: {_ACCEPTED}"
         )
-    text = os.fspath(database)
+    text, is_text = os.fspath(database), isinstance(database, str)
+    existing = None
+    with suppress(InvalidArgument):
+        literal = _parse(text, is_text, _file)
+        existing = literal if literal.path is not None and literal.path.exists() else None
+    try:
+        meant = _parse(unwrapped(text), is_text, _typed_file)
+    except InvalidArgument:
+        if existing is None:
+            raise
+        return existing
+    if existing and meant.path and meant.path != existing.path and meant.path.exists():
+        raise InvalidArgument(
+            f"both {existing.shown!r} and {meant.shown!r} exist; correct the database name, or"
+            " rename the file that is not meant"
+        )
+    return existing or meant
+
+
+def _parse(text: str, is_text: bool, file: Callable[[str], SqliteLocation]) -> SqliteLocation:
+    """`is_text`: it was not given as a path object, so it may be a URL."""
     if not text or "\0" in text:
         raise InvalidArgument(f"{text!r} names no database: {_ACCEPTED}")
+    if is_text:
+        text = _SQLALCHEMY.sub("sqlite:", text)
     if text.partition("?")[0] in _MEMORY:
         return SqliteLocation(None)
-    scheme = _SCHEME.match(text) if isinstance(database, str) else None
+    if is_text and text.startswith("sqlite:"):
+        if not text.startswith("sqlite:///"):
+            raise InvalidArgument(
+                "a SQLAlchemy URL is sqlite:///relative/mq.db or sqlite:////absolute/mq.db"
+            )
+        text = "file:" + text.removeprefix("sqlite:///").removeprefix("file:")
+    scheme = _SCHEME.match(text) if is_text else None
     if scheme is None:
-        if isinstance(database, str) and _SERVER.search(text):
+        if is_text and _SERVER.search(text):
             raise InvalidArgument(f"this is no file, but the address of a server: {_ACCEPTED}")
-        return _file(text)
+        return file(text)
     if scheme[1].lower() != "file":
         raise InvalidArgument(f"a database cannot be given as {scheme[1]}: {_ACCEPTED}")
     path, _, query = text[len("file:") :].partition("?")
-    return _with_options(path.partition("#")[0], query.partition("#")[0])
+    return _with_options(path.partition("#")[0], query.partition("#")[0], file)
 
 
-def _with_options(path: str, query: str) -> SqliteLocation:
+def _with_options(path: str, query: str, file: Callable[[str], SqliteLocation]) -> SqliteLocation:
     options = parse_qs(query, keep_blank_values=True)
     mode = options.get("mode", ["rwc"])[-1]
-    if mode == "memory":
+    if mode == "memory" or path == ":memory:":
         return SqliteLocation(None)
     refused = [name for name in _CHANGES_MEANING if name in options]
     if refused or mode not in ("rw", "rwc"):
@@ -98,7 +132,16 @@ def _with_options(path: str, query: str) -> SqliteLocation:
         if host not in ("", "localhost"):
             raise InvalidArgument(f"file://{host}/ names another machine: {_ACCEPTED}")
         path = slash + rest
-    return _file(unquote(path))
+    return file(unquote(path))
+
+
+def _typed_file(text: str) -> SqliteLocation:
+    name = unwrapped(text)
+    if name != name.strip(QUOTES):
+        raise InvalidArgument(f"the database name {name!r} has an unmatched quote")
+    if is_placeholder(os.path.basename(name).partition(".")[0]):
+        raise InvalidArgument(f"the database name {name!r} has a variable that was not expanded")
+    return _file(os.path.expanduser(name))
 
 
 def _file(text: str) -> SqliteLocation:

@@ -49,7 +49,10 @@ class RetryPolicy(_Input):
         ),
     ] = 0
     jitter: Annotated[
-        float, about("The part of a delay that is random. By default 0.2.", ge=0, le=1)
+        float,
+        about(
+            "The part of a delay that is random, from 0 to 1. By default 0.2; ignored with `disable_jitter`."
+        ),
     ] = 0
     disable_jitter: Annotated[bool, about("No part of it is: the only way to say so.")] = False
 
@@ -252,11 +255,13 @@ def read(decoder: msgspec.json.Decoder[T], body: bytes | bytearray) -> T:
         kind: Any = decoder.type
         try:
             given: T = msgspec.convert(_without_nulls(msgspec.json.decode(body)), kind)
-        except (msgspec.MsgspecError, RecursionError) as problem:
+        except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as problem:
             raise InvalidArgument(str(problem)) from None
         return given
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as problem:
-        raise InvalidArgument(f"the body is not one JSON value: {problem}") from None
+        raise InvalidArgument(
+            f"the body is not one JSON value in UTF-8 without a byte order mark: {problem}"
+        ) from None
 
 
 def _values(body: bytes | bytearray) -> int:
