@@ -21,6 +21,7 @@ import msgspec
 
 from mqlite.errors import InvalidArgument
 from mqlite.observation.reporting import ATTRIBUTE
+from mqlite.quoting import safe_json
 from mqlite.stores import on_server
 from mqlite.stores.sqlite.location import parse_location
 
@@ -111,7 +112,7 @@ class DiagnosticHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         fields: dict[str, Any] = getattr(record, ATTRIBUTE)
-        line = msgspec.json.encode(fields) + b"\n"
+        line = safe_json(msgspec.json.encode(fields)).encode() + b"\n"
         try:
             self.file.write(line)
         except OSError as error:

@@ -10,12 +10,12 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, get_type_hints
 
 import msgspec
 from msgspec.structs import replace
 
+from mqlite.cli.files import read_file
 from mqlite.cli.streams import CommandError
 from mqlite.durations import parse_duration
 from mqlite.integers import MAX_INT64
@@ -205,6 +205,7 @@ _BARE_REFERENCE: Final = re.compile(r"\$([A-Z_][A-Z0-9_]*)")
 _LEFT_OVER: Final = (
     r"\$\{.*\}|^\$\{|^(?:\$[A-Z_][A-Z0-9_]*|\$\(\w+\)|\{\{.*\}\}|%[A-Z_][A-Z0-9_]*%)$"
 )
+MAX_FILE_BYTES: Final = 256 * 1024
 _YAML: Final = "tag:yaml.org,2002:"
 
 
@@ -249,7 +250,7 @@ class _File(NamedTuple):
                 f"--config needs the broker extra: {install_hint('broker')}"
             ) from None
         try:
-            text = decode_text(Path(os.path.expanduser(self.path)).read_bytes())
+            text = decode_text(read_file(self.path, MAX_FILE_BYTES))
         except ValueError as error:
             raise CommandError(f"{self.path}: {error}") from None
         try:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import io
 import os
 import sys
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any, Final
 
 import msgspec
@@ -24,7 +24,8 @@ from mqlite.cli.command import (
     several,
     store_command,
 )
-from mqlite.cli.connect import Session
+from mqlite.cli.connect import Session, max_message_bytes
+from mqlite.cli.files import PIPE_BYTES, read_file
 from mqlite.cli.output import Progress, peeked_line
 from mqlite.cli.receive import read_numbers
 from mqlite.cli.streams import CommandError
@@ -34,6 +35,7 @@ from mqlite.model import (
     DEFAULT_PEEK,
     MAX_PEEK,
     MAX_PRIORITY,
+    MAX_SEND,
     STATES,
     MessageFields,
     OutMessage,
@@ -43,6 +45,7 @@ from mqlite.queue import MQ
 from mqlite.texts import decode_text, without_bom
 
 MAX_STDIN_BYTES: Final = 16 * 1024 * 1024
+MAX_BATCH_BYTES: Final = 256 * 1024 * 1024
 PRIORITY: Final = Integer(-MAX_PRIORITY, MAX_PRIORITY)
 
 
@@ -110,9 +113,7 @@ def _send_batch(
     if words or others:
         what = "a body" if words else f"--{others[0].replace('_', '-')}"
         raise CommandError(f"--batch cannot be combined with {what}")
-    messages = read_batch(
-        read_stdin() if batch == "-" else Path(os.path.expanduser(batch)).read_bytes()
-    )
+    messages = read_batch(read_stdin() if batch == "-" else read_file(batch, MAX_BATCH_BYTES))
     with session.connect() as mq:
         seqs = mq.send_batch(queue, messages, ttl=_ttl(given))
     session.out.done(queue=queue, seqs=seqs)
@@ -131,10 +132,13 @@ def read_batch(data: bytes) -> list[OutMessage]:
         data = decode_text(data).encode()
     except ValueError as error:
         raise CommandError(f"the batch cannot be read: {error}") from None
-    messages = []
-    for number, line in enumerate(data.splitlines(), 1):
+    messages: list[OutMessage] = []
+    lines = io.BytesIO(data.replace(b"\r\n", b"\n").replace(b"\r", b"\n"))  # no list of them all
+    for number, line in enumerate(lines, 1):
         if not line.strip():
             continue
+        if len(messages) == MAX_SEND:
+            raise CommandError(f"the batch is over the limit of {MAX_SEND} messages")
         try:
             decoded = decoder.decode(without_bom(line))  # files may have been concatenated
         except (msgspec.DecodeError, RecursionError) as error:
@@ -250,7 +254,7 @@ def read_body(words: tuple[str, ...], file: str | None) -> bytes:
     if file is not None:
         if words:
             raise CommandError("give the body either as words or with --file, not both")
-        return Path(os.path.expanduser(file)).read_bytes()
+        return read_file(file, max(PIPE_BYTES, max_message_bytes()))
     if not words:
         raise CommandError("no body: give it as words, with --file, or '-' for standard input")
     if words == ("-",):

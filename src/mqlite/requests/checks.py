@@ -244,7 +244,9 @@ def result(value: Any) -> msgspec.Raw | None:
 
 
 def json_text(value: str, field: str) -> Any:
-    """What a text says in JSON. Raises InvalidArgument."""
+    """What a text says in JSON, for a result. Raises InvalidArgument, MessageTooLarge."""
+    if len(value) > 16 * MAX_RESULT_BYTES:  # indentation and escapes are not stored
+        raise MessageTooLarge(f"{field} is over the limit of {MAX_RESULT_BYTES} bytes of JSON")
     try:
         return msgspec.json.decode(value)
     except (msgspec.DecodeError, ValueError, RecursionError):
