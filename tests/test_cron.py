@@ -190,6 +190,7 @@ def naively_due(fields: list[Field], walked: list[int], start: int) -> list[int]
     return [start + number * MINUTE for number, shown in enumerate(walked) if shown in matching]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("zone", "year"),
     [

@@ -16,7 +16,6 @@ import external
 SLOW_PATHS = (
     # Servers, browsers and the package index.
     "chaos/*",
-    "cli/test_configuration.py",
     "console/*",
     "docs/test_wheel.py",
     "joins/test_function.py",

@@ -302,6 +302,7 @@ turso: {{url: "{remote.url}?authToken={remote.token}"}}
         assert "MQLITE_DB_AUTH_TOKEN" not in os.environ
 
 
+@pytest.mark.slow
 def test_a_queue_on_a_server(cli: Run, write: Write) -> None:
     """Its words may hold whatever a URL has a meaning for."""
     where = conninfo_to_dict(server())
