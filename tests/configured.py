@@ -2,7 +2,9 @@
 
 Any tests run on one of the profiles with:
 
-    PYTHONPATH=tests python -m configured serializable tests/contract -k postgres
+    PYTHONPATH=tests python -m configured serializable tests/contract -k postgres -m ""
+
+Tests that join a caller's transaction need READ COMMITTED, so two of the profiles refuse them.
 """
 
 from __future__ import annotations
@@ -38,7 +40,8 @@ _UNUSUAL = {
 }
 PROFILES = {
     "repeatable-read": {"default_transaction_isolation": "repeatable read", "published": True},
-    "serializable": {"default_transaction_isolation": "serializable", **_UNUSUAL},
+    "serializable": {"default_transaction_isolation": "serializable"},
+    "unusual": _UNUSUAL,
     "sql-ascii": {"encoding": "SQL_ASCII", "default_transaction_isolation": "read uncommitted"},
 }
 _numbers = count(1)

@@ -27,7 +27,8 @@ pytestmark = pytest.mark.slow
 CONTRACT = Path(__file__).parents[1] / "contract"
 SAMPLES = {
     "repeatable-read": "test_ordering.py",
-    "serializable": "test_batches.py",
+    "serializable": "test_settlement_receipts.py",
+    "unusual": "test_batches.py",
     "sql-ascii": "test_history.py",
 }
 LEVELS = ["read uncommitted", "repeatable read", "serializable"]
@@ -299,11 +300,10 @@ def test_a_callers_client_encoding_neither_limits_text_nor_changes(encoding):
 
 @pytest.mark.parametrize("schema", ["mqlite_app", "user", "x" * 63])
 def test_the_outbox_and_the_function_work_under_unusual_settings(schema):
-    url = configured.database(**configured.PROFILES["serializable"])
+    url = configured.database(**configured.PROFILES["unusual"])
     body = bytes(range(256))
     with mqlite.open(f"{url}&schema={schema}") as mq, psycopg.connect(url) as connection:
         mq.create_queue("q")
-        connection.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
         mqlite.outbox(connection, schema=schema).send("q", body, group_id="a\\'b")
         send = f"""SELECT "{schema}".mqlite_send('q', %s, group_id => %s, ttl => '1 hour')"""
         connection.execute(send, (body, "a\\'b"))
