@@ -77,6 +77,13 @@ def test_it_runs_however_it_is_deployed(tmp_path: Path, form: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
+def test_the_clients_can_be_imported_from_their_package() -> None:
+    from mqlite.client import AsyncClient, Client, connect, connect_async
+
+    assert (Client, connect) == (mqlite.Client, mqlite.connect)
+    assert (AsyncClient, connect_async) == (mqlite.AsyncClient, mqlite.connect_async)
+
+
 def test_broker_status_describes_the_broker() -> None:
     async def ask(url: str) -> Any:
         async with await mqlite.connect_async(url) as client:
