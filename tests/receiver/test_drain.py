@@ -145,12 +145,18 @@ def test_cancelling_run_hands_back_what_is_running(world: World) -> None:
         began.set()
         await asyncio.sleep(60)
 
-    began = threading.Event()
+    async def cancel() -> None:
+        run = asyncio.create_task(receiver.run(handle))
+        await began.wait()
+        run.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await run
+
+    began = asyncio.Event()
     world.mq.send("q", "work")
-    driven = Driven(world, handle)
-    assert began.wait(PATIENCE_S)
-    driven.future.cancel()
-    eventually(lambda: driven.counts.released == 1)
+    receiver = world.mq.inner.receiver("q")
+    world.mq.loop.run(cancel())
+    assert receiver.counts.released == 1
     assert (only(world).state, only(world).delivery_count) == ("active", 0)
 
 
