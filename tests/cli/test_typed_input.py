@@ -242,3 +242,12 @@ def test_postgres_opens_by_a_sqlalchemy_url(ok, monkeypatch):
     ok("create-queue", "orders")
     with mqlite.open(url) as mq:
         assert [queue.name for queue in mq.list_queues()] == ["orders"]
+
+
+@pytest.mark.parametrize("declared", [[], ["--content-type", "application/json"]])
+def test_a_filter_reads_a_file_with_a_byte_order_mark(cli, mq, declared):
+    mq.subscribe("t", "paid", expr='body_json.state == "paid"')
+    Path("body").write_text('{"state": "paid"}', encoding="utf-8-sig")
+    with mq.serving(tokens=["t"]) as url:
+        cli("send", "t", "--file", "body", *declared, "--endpoint", url, "--token", "t")
+    assert mq.stats("paid").total == 1

@@ -23,16 +23,7 @@ ZERO_VALUES["visible_at"] = ZERO_VALUES["enqueued_at"] = Time(0)
 
 def read(name: str) -> list[dict[str, Any]]:
     lines = (FOLDER / name).read_text(encoding="utf-8").split("\n")
-    return [_with_our_differences(json.loads(line)) for line in lines if line]
-
-
-def _with_our_differences(vector: dict[str, Any]) -> dict[str, Any]:
-    """Our `body_json` skips a byte order mark, where the reference sees no JSON."""
-    message = vector.get("message")
-    marked = isinstance(message, dict) and str(message.get("body")).startswith("\ufeff")
-    if marked and vector["expr"] == "body_json.amount == nil":
-        return vector | {"result": False, "matched": False}
-    return vector
+    return [json.loads(line) for line in lines if line]
 
 
 def environment(given: dict[str, Any]) -> dict[str, Any]:

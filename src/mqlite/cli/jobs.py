@@ -51,7 +51,7 @@ def enqueue(
     fields = read_fields(given)
     fields |= {name: given[name] for name in ("id", "after", "unique", "debounce", "ttl", "retain")}
     due = None if at is None else read_time(at, "--at", time.time_ns() // 1_000_000)
-    limit, body = _read_limit(given), read_body(words, given["file"])
+    limit, body = _read_limit(given), read_body(words, given)
     with session.connect() as mq:
         job = mq.enqueue(queue, body, at=due, limit=limit, **fields)
     _done(session, "jobs-enqueue", job)

@@ -6,7 +6,7 @@ import io
 import os
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -94,7 +94,7 @@ def send(
     if batch is not None:
         _send_batch(session, queue, words, batch, given)
         return
-    body, fields = read_body(words, given["file"]), read_fields(given)
+    body, fields = read_body(words, given), read_fields(given)
     with session.connect() as mq:
         seq = mq.send(queue, body, ttl=_ttl(given), **fields)
     session.out.done(queue=queue, seq=seq)
@@ -155,7 +155,7 @@ def read_batch(data: bytes) -> list[OutMessage]:
 @_message_options
 def schedule(session: Session, queue: str, words: tuple[str, ...], at: str, **given: Any) -> None:
     due = read_time(at, "--at", time.time_ns() // 1_000_000)
-    body, fields = read_body(words, given["file"]), read_fields(given)
+    body, fields = read_body(words, given), read_fields(given)
     with session.connect() as mq:
         seq = mq.send(queue, body, at=due, ttl=_ttl(given), **fields)
     session.out.done(queue=queue, seq=seq, at=rfc3339(to_epoch_ms(due, "--at", 0)))
@@ -249,8 +249,14 @@ def _ttl(given: dict[str, Any]) -> str | None:
     return ttl if ttl and parse_duration(ttl) > 0 else None
 
 
-def read_body(words: tuple[str, ...], file: str | None) -> bytes:
-    """The body a command line gives: words, a file, or standard input."""
+def read_body(words: tuple[str, ...], given: Mapping[str, Any]) -> bytes:
+    """The body a command line gives: words, a file, or standard input. One that is declared to be JSON
+    loses its byte order mark, which JSON does not allow."""
+    body = _read_bytes(words, given["file"])
+    return without_bom(body) if "json" in (given.get("content_type") or "").lower() else body
+
+
+def _read_bytes(words: tuple[str, ...], file: str | None) -> bytes:
     if file is not None:
         if words:
             raise CommandError("give the body either as words or with --file, not both")

@@ -284,7 +284,7 @@ def _sample(given: dict[str, Any]) -> OutMessage | None:
         return None
     words = () if given["body"] is None else (given["body"],)
     has_body = bool(words) or given["file"] is not None
-    body = read_body(words, given["file"]) if has_body else b""
+    body = read_body(words, given) if has_body else b""
     return OutMessage(body=body, **read_fields(given))
 
 

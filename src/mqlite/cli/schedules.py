@@ -60,7 +60,7 @@ _settings: Final = several(
 
 
 def _read_settings(words: tuple[str, ...], given: dict[str, Any]) -> ScheduleSettings:
-    body = read_body(words, given["file"]) if words or given["file"] is not None else b""
+    body = read_body(words, given) if words or given["file"] is not None else b""
     return {
         "timezone": given["timezone"],
         "body": body,

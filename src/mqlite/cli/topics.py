@@ -66,7 +66,7 @@ def publish(
     no_wait: bool | None,
     **given: Any,
 ) -> None:
-    body, fields = read_body(words, given["file"]), read_fields(given)
+    body, fields = read_body(words, given), read_fields(given)
     with session.connect() as mq:
         published = mq.publish(
             topic, body, idempotency_key=key, at=at or None, wait=not no_wait, **fields

@@ -111,8 +111,10 @@ class FilterInput:
     def _decoded(self, budget: Budget) -> dict[str, Value]:
         if self.content_type and "json" not in self.content_type.lower():
             return {}
+        # Declared JSON must not have a byte order mark, and the Go program reads it as invalid.
+        body = self.body if self.content_type else without_bom(self.body)
         try:
-            value = decoded(budget, from_bytes(without_bom(self.body)))
+            value = decoded(budget, from_bytes(body))
         except OverBudget:
             raise
         except (ValueError, EvaluationError):
