@@ -66,7 +66,7 @@ def _watch_commands(cli: Any) -> None:
 
 def _watch_what_is_printed(streams: Any) -> None:
     after(streams, "write", _printed)
-    after(streams, "note", _noted)
+    after(streams, "styled", _noted)
 
 
 def _watch_the_choice(connect: Any) -> None:
