@@ -15,7 +15,6 @@ from bench import (
     outbox,
     receiver,
     rest,
-    sharing,
 )
 from bench.harness import print_table
 
@@ -30,7 +29,7 @@ print_table(rest.measure())
 print("\n## Clients\n")
 print_table(client.measure())
 print("\n## One file, several processes\n")
-print_table([*sharing.measure(), *outbox.measure()])
+print_table(outbox.measure())
 print("\n## Receiver\n")
 print_table(receiver.measure())
 print("\n## Cold start\n")

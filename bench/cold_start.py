@@ -20,7 +20,7 @@ import mqlite
 from bench.broker_process import broker
 from bench.harness import Result, print_table
 
-LIBRARIES = "import filelock, hashlib, json, logging, msgspec, pathlib, socket, sqlite3"
+LIBRARIES = "import hashlib, json, logging, msgspec, pathlib, sqlite3"
 SEND = "import mqlite\nwith mqlite.{} as mq: mq.send('q', 'x')"
 
 

@@ -3,8 +3,8 @@
     python -m bench.outbox [--messages 400]
 
 A process that has nothing but a connection of `sqlite3` sends by `mqlite.outbox`; one that has the file
-open sends by `mq.transaction()`. In turns with both, the owner sends to itself. Measured is the time from
-before the send until the message is in the hands of a receiver that waits in the owner's process.
+open sends by `mq.transaction()`. In turns with both, the receiving process sends to itself. Measured is the time from
+before the send until the message is in the hands of a receiver that waits in that process.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ import mqlite
 from bench.harness import Result, print_table
 
 PAUSE_S = 0.02
-"""Between two messages; after each hundredth so long that the owner expects no other."""
+"""Between two messages; after each hundredth so long that the receiver expects no other."""
 LONG_PAUSE_S = 1.1
 
 
@@ -33,7 +33,7 @@ def sender(database: str) -> None:
     """Sends as each line says."""
     own = sqlite3.connect(database, isolation_level=None)
     mqlite.configure(own)
-    own.execute("PRAGMA synchronous = NORMAL")  # as the owner does it
+    own.execute("PRAGMA synchronous = NORMAL")  # as the queue does it
     with closing(own), mqlite.open(database) as mq:
         for line in sys.stdin:
             if line == "outbox\n":
@@ -63,7 +63,7 @@ def measure(messages: int = 400) -> list[Result]:
                     return send
 
                 ways = {
-                    "the owner itself": lambda: mq.send("bench", str(time.monotonic_ns())),
+                    "the same process": lambda: mq.send("bench", str(time.monotonic_ns())),
                     "an outbox in another process": ask("outbox\n"),
                     "a transaction in another process": ask("transaction\n"),
                 }

@@ -8,6 +8,7 @@ Needs git and wrk. Each revision runs in processes of its own, on files of its o
 from __future__ import annotations
 
 import argparse
+import compileall
 import json
 import os
 import statistics
@@ -101,14 +102,22 @@ def compare(theirs: Turn, ours: Turn, turns: int) -> Iterator[Result]:
         yield Result(name, value, "at least 1.0", now >= before)
 
 
-def measure(revision: str, rounds: int) -> list[Result]:
-    results: list[Result] = []
+@contextmanager
+def source_of(revision: str) -> Iterator[Path]:
+    """A folder for PYTHONPATH, with the package as of a revision."""
     with tempfile.TemporaryDirectory() as folder:
         archive = subprocess.check_output(["git", "archive", revision, "src"], cwd=ROOT)
         subprocess.run(["tar", "x"], input=archive, cwd=folder, check=True)
+        compileall.compile_dir(folder, quiet=1)
+        yield Path(folder, "src")
+
+
+def measure(revision: str, rounds: int) -> list[Result]:
+    results: list[Result] = []
+    with source_of(revision) as source:
         for start, turns in ((program, rounds * TURNS), (served, rounds)):
             with ExitStack() as stack:
-                theirs = stack.enter_context(start(Path(folder, "src")))
+                theirs = stack.enter_context(start(source))
                 results += compare(theirs, stack.enter_context(start(ROOT / "src")), turns)
     return results
 

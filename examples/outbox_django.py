@@ -1,5 +1,5 @@
 """A row and the message about it in one commit, with Django: web workers send through the file,
-one process owns the queue.
+one process receives from the queue.
 
     python examples/outbox_django.py
 """

@@ -63,11 +63,6 @@ def closing(client: Any) -> bool:
     return closed
 
 
-def asking(peer: Any) -> bool:
-    """Whether a call is on its way to the process that owns the file."""
-    return bool(peer._peer._connections._running)
-
-
 def destinations(client: Any) -> int:
     """For how many of them, each a queue with options, an async client keeps anything."""
     return len(client._gathering._lanes)

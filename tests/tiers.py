@@ -36,7 +36,7 @@ SLOW_PATHS = (
     "joins/test_self_wait.py",
     "observation/test_guard.py",
     "receiver/test_typing.py",
-    "sharing/*",
+    "processes/*",
     "stores/test_full_disk.py",
     "test_examples.py",
     # Long searches and large databases.

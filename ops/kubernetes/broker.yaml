@@ -12,7 +12,7 @@ spec:
       port: 6754
       targetPort: http
 ---
-# A StatefulSet of one, because the file has one owner: it never starts a pod before the old one
+# A StatefulSet of one, because the file is on one machine: it never starts a pod before the old one
 # of that name is gone. Do not raise the number of replicas.
 apiVersion: apps/v1
 kind: StatefulSet

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import os
 import queue
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from itertools import pairwise
@@ -32,7 +33,7 @@ _BEGINNING: Final = b'{"event":'
 """Of every record."""
 
 _ACCEPTED: Final = "give a new or empty file, or an earlier diagnostic log"
-_PARTS: Final = ("", "-wal", "-shm", "-journal", "-reserve", ".lock", ".owner", ".sock")
+_PARTS: Final = ("", "-wal", "-shm", "-journal", "-reserve", ".lock", ".owner", "-state")
 """The files of a database, by what follows its name."""
 
 _LOGGER: Final = logging.getLogger("mqlite.diagnostics")
@@ -177,8 +178,12 @@ def _is_part(file: Path, database: Path) -> bool:
     """Whether it is one of the database's files, or would become one."""
     parts = [Path(f"{database}{part}") for part in _PARTS]
     names = {os.path.normcase(part) for part in parts}
-    return os.path.normcase(os.path.realpath(file)) in names or any(
-        file.exists() and part.exists() and file.samefile(part) for part in parts
+    name = os.path.normcase(os.path.realpath(file))
+    is_slot = re.fullmatch(rf"{re.escape(os.path.normcase(database))}-p\d+(\.sock)?", name)
+    return (
+        name in names
+        or bool(is_slot)
+        or any(file.exists() and part.exists() and file.samefile(part) for part in parts)
     )
 
 

@@ -201,10 +201,11 @@ class OutcomeUnknown(MqliteError):
 
 
 class DatabaseLocked(MqliteError):
-    """Another owner has this database file open, or it is in use by another of its names."""
+    """Another process has this database file open and does not share it, or has it open by another
+    of its names."""
 
     by_same_name = False
-    """Whether the owner has opened it by the same name, so that it can be asked."""
+    """Whether it is open by the same name."""
 
 
 class SchemaMismatch(MqliteError):

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import ParamSpec, TypeVar
 
-from mqlite.interrupts import Elsewhere, call_elsewhere
+from mqlite.interrupts import Elsewhere
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -31,5 +31,5 @@ class LastingExecutor(ThreadPoolExecutor):
                 except BaseException as error:
                     future.set_exception(error)
 
-        call_elsewhere(Elsewhere(run))
+        Elsewhere(run).start()
         return future

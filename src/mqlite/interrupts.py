@@ -16,16 +16,16 @@ from __future__ import annotations
 
 import _thread
 import logging
-import os
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator
 from contextvars import copy_context
 from functools import cached_property, partial
-from queue import SimpleQueue
 from types import TracebackType
 from typing import Any, Final, Generic, TypeVar
 from weakref import ref
+
+from mqlite.logtext import sanitize
 
 T = TypeVar("T")
 
@@ -76,37 +76,25 @@ class InterruptibleEvent(threading.Event):
         return self._set
 
 
-_calls: Final[SimpleQueue[Callable[[], object]]] = SimpleQueue()
+def detach(call: Callable[[], object]) -> None:
+    """Run `call` in a thread of its own, which no signal handler interrupts.
 
-call_elsewhere: Final = _calls.put
-"""Call a function in a thread of its own, which no signal handler interrupts. This is itself one in
-C: as the first call of a `finally` or an `except` it is made whatever else comes."""
-
-_served = 0
-"""The process in which somebody waits for these calls."""
-
-
-def _serve() -> None:
-    while True:
-        call = _calls.get()
-        try:
-            threading.Thread(target=call, name="mqlite-call", daemon=True).start()
-        except RuntimeError:
-            call()  # the interpreter is on its way out, and starts no threads any more
-        del call  # or all it refers to would live until the next one
+    Use it as `_thread.start_new_thread(detach, (call,))`. That is one call into C, so as the first
+    call of a `finally` or an `except` it happens whatever else interrupts.
+    """
+    try:
+        # A raw thread that logs would stay in `threading.enumerate()` for ever.
+        threading.Thread(target=call, name="mqlite-call", daemon=True).start()
+    except RuntimeError:
+        call()  # the interpreter is shutting down, and starts no more threads
 
 
 class Elsewhere(Generic[T]):
-    """A call for `call_elsewhere`, whose end can be waited for."""
+    """A call in another thread, whose end can be waited for."""
 
     _result: T
 
     def __init__(self, work: Callable[[], T]) -> None:
-        global _served
-        if _served != os.getpid():
-            # Interrupted here, it is started twice, which does no harm.
-            _thread.start_new_thread(_serve, ())
-            _served = os.getpid()
         self.failed = False
         """Whether it has raised something."""
         self._error: BaseException | None = None
@@ -114,6 +102,12 @@ class Elsewhere(Generic[T]):
         self._running.acquire()
         self._context = copy_context()
         self._work = work
+
+    def start(self) -> None:
+        try:
+            _thread.start_new_thread(detach, (self,))
+        except RuntimeError:  # as in `detach`
+            self()
 
     def __call__(self) -> None:
         try:
@@ -147,11 +141,11 @@ def undisturbed(work: Callable[[], T], undo: Callable[[T], object] = lambda _: N
     call = Elsewhere(work)
     undoing = Elsewhere(lambda: undo(call.result()))
     try:
-        call_elsewhere(call)
+        call.start()
         return call.result()
     except BaseException:
         if not call.failed:
-            call_elsewhere(undoing)
+            _thread.start_new_thread(detach, (undoing,))
             undoing.wait()
         raise
 
@@ -170,8 +164,9 @@ class Log(logging.Logger):
         return level > inner.manager.disable and level >= inner.getEffectiveLevel()
 
     def handle(self, record: logging.LogRecord) -> None:
+        sanitize(record)
         writing = Elsewhere(partial(self._inner.handle, record))
-        call_elsewhere(writing)
+        writing.start()
         # Not for ever: the program may itself have been interrupted while it wrote to its log, and
         # this thread still have the lock that the other one waits for.
         writing.wait()

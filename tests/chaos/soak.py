@@ -130,17 +130,12 @@ class Soak:
         return closing(sqlite3.connect(self._folder / "mq.db", timeout=PATIENCE_S))
 
     def restart(self, signal: Signals) -> None:
-        """The peer stands still meanwhile: it would take the file, which a broker has to own."""
         since = monotonic()
-        with self._database() as database:
-            database.execute("BEGIN IMMEDIATE")  # so the peer is not in a transaction
-            self._running["peer"].suspend()
         self._running["broker"].send_signal(signal)
         status = self._running["broker"].wait(PATIENCE_S)
         if signal == Signals.SIGTERM and status != 0:
             self.books.faults.append(f"the broker stopped with status {status}")
         self._serve()
-        self._running["peer"].resume()
         self.outages.append((since, monotonic() + 1))
 
     def sample(self) -> Sample:

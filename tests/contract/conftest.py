@@ -10,9 +10,13 @@ from typing import Any
 
 import pytest
 
+from contract.elsewhere import ROLES
 from contract.ways import SERVERS, WAYS, World
 from mqlite.clock import ManualClock
 from mqlite.queue import MQ
+
+_LOOK_INSIDE = {"monkeypatch", "caplog", "logged", "failed", "counted"}
+"""Fixtures that see only the test's own process."""
 
 
 @pytest.fixture(params=WAYS)
@@ -34,12 +38,16 @@ def nul(way: str) -> str:
 
 
 @pytest.fixture
-def make_world(way: str, tmp_path: Path) -> Iterator[Callable[..., World]]:
+def make_world(
+    way: str, tmp_path: Path, request: pytest.FixtureRequest
+) -> Iterator[Callable[..., World]]:
     """Opens a queue with options of its own."""
     numbers = count()
 
     def make(**options: Any) -> World:
         world = World(way, tmp_path / f"queue{next(numbers)}.db", **options)
+        if _LOOK_INSIDE.intersection(request.fixturenames):
+            world.keep_roles(*ROLES if "monkeypatch" in request.fixturenames else ["sender"])
         ends.callback(world.end)
         ends.callback(check, world)
         return world

@@ -303,7 +303,7 @@ def test_a_poll_does_not_pass_over_to_a_new_queue_of_the_same_name(world: World)
 def test_closing_ends_the_polls(world: World) -> None:
     world.mq.create_queue("q")
     polls = [poll(world) for _ in range(4)]
-    start(world.mq.close if world.way == "peer" else world.core.close).result()
+    start(world.core.close).result()
     for polling in polls:
         if world.way.startswith("http"):
             assert polling.result() == []

@@ -311,6 +311,7 @@ def test_a_message_keeps_the_properties_that_it_was_made_with(mq: MQ) -> None:
     assert [each.properties["n"] for each in mq.peek("q")] == ["1", "2"]
 
 
+@pytest.mark.without("processes", "the test cannot pass its own classes to another process")
 def test_subclasses_of_text_and_numbers_count_as_these(mq: MQ) -> None:
     """As Django's SafeString and numpy's float64."""
 

@@ -1,5 +1,5 @@
-"""The ways into one queue: in-process sync and async, HTTP sync and async, and from another process
-that has the same file open.
+"""The ways into one queue: in-process sync and async, HTTP sync and async, and spread over
+several processes on one file.
 
 Each is seen through the sync `MQ` protocol, so that a test is written once. All share the
 injected clock and leave the database file behind for a look from outside.
@@ -24,6 +24,7 @@ import insight
 import libsql
 import mqlite
 import postgres
+from contract.elsewhere import spread
 from mqlite.clock import ManualClock
 from mqlite.embedded.core import Core
 from mqlite.engine import doctor
@@ -37,7 +38,7 @@ from patience import PATIENCE_S, eventually, start
 T = TypeVar("T")
 
 WAYS = (
-    *("sync", "async", "http", "http_async", "peer", "postgres"),
+    *("sync", "async", "http", "http_async", "processes", "postgres"),
     pytest.param("libsql", marks=pytest.mark.libsql),
 )
 SERVERS = ("postgres", "libsql")
@@ -63,6 +64,7 @@ class World:
             self.database = self._server.enter_context(libsql.turso_server(path)).url
         self.clock = ManualClock()
         self.options = options
+        self._own_roles: tuple[str, ...] = ()
         self._stack = ExitStack()
         self.open()
 
@@ -71,7 +73,14 @@ class World:
         self.mq, self.owner, self.connect = self._stack.enter_context(opened)
         self.handle = self.owner.inner if self.way == "async" else self.owner
         self.core: Core = self.handle.core
+        self.keep_roles()
         return self.mq
+
+    def keep_roles(self, *roles: str) -> None:
+        """Where several processes are at work, have the test's own take these roles too."""
+        self._own_roles += roles
+        if self.way == "processes":
+            self.mq.own_roles = self._own_roles
 
     def close(self) -> None:
         self._stack.close()
@@ -137,6 +146,7 @@ class World:
     def wakes(self, queue: str) -> Iterator[list[int]]:
         """Collects how many receivers of the queue each commit asks to wake."""
         queue_id = self._id(queue)
+        self.keep_roles("sender")
         waiters = self.core.store.waiters
         ready, seen = waiters.ready, []
 
@@ -217,12 +227,9 @@ def _http_async(path: str, **options: Any) -> Opened:
 
 
 @contextmanager
-def _peer(path: str, **options: Any) -> Opened:
-    with (
-        mqlite.open(path, share=True, **options) as owner,
-        mqlite.open(path, share=True, **options) as mq,
-    ):
-        yield mq, owner, lambda: mq
+def _processes(path: str, **options: Any) -> Opened:
+    with spread(path, **options) as mq:
+        yield mq, mq, lambda: mq
 
 
 @contextmanager
@@ -236,7 +243,7 @@ _OPENERS = {
     "async": _async,
     "http": _http,
     "http_async": _http_async,
-    "peer": _peer,
+    "processes": _processes,
     "postgres": _sync,
     "libsql": _sync,
 }

@@ -57,7 +57,8 @@ def in_threads(work: Callable[[int], None]) -> None:
 
 
 def send_from_threads(path: str) -> None:
-    mq = mqlite.open(path)
+    # Threads share commits where those wait for the disk.
+    mq = mqlite.open(path, synchronous="FULL" if HOLD else "NORMAL")
     for text in ("BEGIN", "COMMIT"):
         hold_at_statement(mq, text, 200)
 

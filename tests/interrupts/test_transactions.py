@@ -1,4 +1,4 @@
-"""Interrupted transactions on a database server, and beside the owner of a file."""
+"""Interrupted transactions on a database server, and on a file that others have open."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from patience import eventually, start
 from .points import Interrupt, Interrupts
 
 
-@pytest.fixture(params=["postgres", "libsql", "peer"])
+@pytest.fixture(params=["postgres", "libsql", "shared"])
 def database(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
     path = tmp_path / "mq.db"
     if request.param == "postgres":

@@ -15,7 +15,6 @@ import psycopg
 import pytest
 
 import mqlite
-from mqlite.embedded.sharing.opened import Opened
 from mqlite.stores.sqlite import SqliteStore, transactions
 from patience import start
 
@@ -23,18 +22,13 @@ from . import servers
 from .helpers import Undo, bodies, waiting_receiver
 
 
-@pytest.fixture(params=["file", "peer", "server"])
-def path(
-    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Path | str]:
-    """The database; in the way `peer` somebody else owns the file, whose `core` the tests look at. The
-    callers' own SQL is of the kind that all understand."""
+@pytest.fixture(params=["file", "shared", "server"])
+def path(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path | str]:
+    """The database; a `shared` file is open elsewhere too. The callers' own SQL is of the kind that
+    all understand."""
     file = tmp_path / "app.db"
-    if request.param == "peer":
-        with mqlite.open(file) as owner:
-            monkeypatch.setattr(
-                Opened, "own", lambda opened: opened.refuse_inside() or owner.opened.core
-            )
+    if request.param == "shared":
+        with mqlite.open(file):
             yield file
     else:
         yield file if request.param == "file" else servers.database()

@@ -13,6 +13,7 @@ from mqlite.engine import queues, receive, send, topics
 from mqlite.engine.steps import Operation
 from mqlite.model import OutMessage, QueueConfig
 from mqlite.stores.names import NameCache
+from mqlite.stores.sqlite.ledger import BOOKS
 from mqlite.stores.sqlite.runner import SqliteRunner
 
 from .statements import schema
@@ -146,7 +147,7 @@ def build(rows: int) -> Database:
     what is done with.
     """
     connection = sqlite3.connect(":memory:", isolation_level=None)
-    connection.executescript(schema())
+    connection.executescript(BOOKS + schema())
     database = Database(connection)
     for name, settings in {
         "q": {},

@@ -47,6 +47,7 @@ HOT: Final[dict[str, list[str]]] = {
     "publishing.INTO_PAYLOADS + PAYLOAD": [],
     # Claim
     "receive.CLAIM_ONE": [ROWID, "mqlite_messages_ready (queue_id=?)"],
+    "receive.ANY_READY": ["mqlite_messages_ready (queue_id=?)"],
     "receive.CLAIM": [ROWID, "mqlite_messages_ready (queue_id=?)"],
     "receive.MEASURE": ["mqlite_messages_ready (queue_id=?)", ROWID],
     "receive.TAKE": [
@@ -211,13 +212,18 @@ HOT: Final[dict[str, list[str]]] = {
     "janitor.SELECT_LAST_OF_CHUNK[mqlite_payloads]": ["rowid (rowid>?)"],
     "janitor.SELECT_LAST_OF_CHUNK[mqlite_failures]": ["rowid (rowid>?)"],
     "janitor.SELECT_LAST_OF_CHUNK[mqlite_runs]": ["rowid (rowid>?)"],
-    "janitor.DELETE_ORPHANS[mqlite_failures]": ["rowid (rowid>? AND rowid<?)", ROWID],
-    "janitor.DELETE_ORPHANS[mqlite_runs]": ["rowid (rowid>? AND rowid<?)", ROWID],
-    "janitor.DELETE_ORPHANS[mqlite_payloads]": [
-        "rowid (rowid>? AND rowid<?)",
-        "mqlite_messages_payload (payload_id=?)",
-        "mqlite_finished_payload (payload_id=?)",
-    ],
+    **{
+        f"janitor.{statement}[mqlite_{table}]": ["rowid (rowid>? AND rowid<?)", *references]
+        for statement in ("ANY_ORPHAN", "DELETE_ORPHANS")
+        for table, references in {
+            "failures": [ROWID],
+            "runs": [ROWID],
+            "payloads": [
+                "mqlite_messages_payload (payload_id=?)",
+                "mqlite_finished_payload (payload_id=?)",
+            ],
+        }.items()
+    },
     # Schedules
     "runs.SELECT_NEXT": ["mqlite_schedules_due (next_run_at>?)"],
     "runs.MOVE_ON": [ROWID],
@@ -237,6 +243,7 @@ HOT: Final[dict[str, list[str]]] = {
         "mqlite_messages_id (message_id=?)",
         "mqlite_finished_id (message_id=?)",
     ],
+    "runs.ANY_OLD": ["mqlite_runs_finished (finished_at>? AND finished_at<?)"],
     "runs.FORGET": [ROWID, "mqlite_runs_finished (finished_at>? AND finished_at<?)"],
     "schedules.SELECT_SCHEDULE": [ROWID],
     # Dead letters

@@ -24,6 +24,7 @@ from mqlite.engine import (
 from mqlite.engine.steps import Insert, Last, Many, Operation, Recorded, Statement, Steps
 from mqlite.model import OutMessage
 from mqlite.stores.names import NameCache
+from mqlite.stores.sqlite.ledger import BOOKS
 from mqlite.stores.sqlite.runner import SqliteRunner
 
 from .ballast import FAR, MAX_BYTES, NOW, Database
@@ -37,7 +38,7 @@ Held = list[tuple[int, str]]
 @pytest.fixture
 def database() -> Database:
     connection = sqlite3.connect(":memory:", isolation_level=None)
-    connection.executescript(schema())
+    connection.executescript(BOOKS + schema())
     database = Database(connection)
     database.runner = SqliteRunner(connection.cursor(), database.clock, NameCache(), lambda _: FAR)
     database.run(queues.create_queue("q", "queue", {}))

@@ -9,6 +9,7 @@ import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import mqlite
@@ -113,6 +114,28 @@ def all_but_sends_goes_on() -> None:
         mq.delete_queue("other")
 
 
+def results_and_descriptions_leave_the_reserve() -> None:
+    result = "x" * 60_000
+    with opened() as mq:
+        mq.create_queue("jobs")
+        mq.create_queue("large")
+        mq.enqueue_batch([mqlite.job("jobs") for _ in range(1000)])
+        large = mq.enqueue("large", result * 2)
+        sent = full(mq)
+        held = [each for _ in range(4) for each in mq.receive("jobs", max_messages=250)]
+        for message in held[:400]:
+            assert refused(partial(message.complete, result=result))
+        assert refused(lambda: mq.complete_batch("jobs", held[:100], results=[result] * 100))
+        for message in held[:400]:
+            message.complete(result="small")
+        for message in held[400:]:
+            message.reject("why", result)
+        assert mq.peek("jobs")[0].dead_letter_description.endswith("[truncated]")
+        mq.receive("large")[0].complete(result=result)
+        assert mq.get_job(large).result == result
+        assert drain(mq) == sent
+
+
 def a_crash_can_be_mended() -> None:
     if not (child := os.fork()):
         mq = opened()
@@ -161,6 +184,7 @@ if __name__ == "__main__":
             consumers_go_on,
             sends_come_back_by_what_was_drained,
             all_but_sends_goes_on,
+            results_and_descriptions_leave_the_reserve,
             a_crash_can_be_mended,
             large_messages_can_be_drained,
             a_limit_of_file_sizes_is_a_full_disk,

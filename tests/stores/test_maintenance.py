@@ -26,7 +26,6 @@ from mqlite.engine.steps import (
     Pause,
     Plan,
     Ready,
-    Resolve,
     Statement,
     Steps,
 )
@@ -41,7 +40,7 @@ from mqlite.stores.plans import Stop, drive, drive_async
 from mqlite.stores.sqlite import SqliteStore
 from patience import PATIENCE_S, eventually, start
 
-from .toys import bodies, failing, foreign, put, queue
+from .toys import bodies, failing, foreign, put
 
 INSERT_EFFECTS = "INSERT INTO mqlite_effects (effects) VALUES (CAST(? AS TEXT))"
 
@@ -223,6 +222,7 @@ def test_a_store_with_its_own_clock_maintains_itself(path: Path) -> None:
         ran.set()
 
     store.maintain_with([Pass("sweep", 1000, plan, "lock")])
+    store.start()
     assert ran.wait(PATIENCE_S)
     store.close()
 
@@ -259,23 +259,6 @@ def test_foreign_commits_are_noticed_and_told(
     other.close()
 
 
-def test_a_group_takes_foreign_effects_along(store: SqliteStore, path: Path) -> None:
-    told: list[Event] = []
-    store.events.append(told.extend)
-    store.run(queue())
-
-    def resolve() -> Steps[Any]:
-        return (yield Resolve("q"))
-
-    other = foreign(path)
-    assert store.run(Operation("resolve", resolve)) is not None
-    other.execute("UPDATE mqlite_queues SET paused = 1")
-    other.execute(INSERT_EFFECTS, (encode([Changed("q"), Event("paused", 1)]),))
-    assert asyncio.run(store.run_async(Operation("resolve", resolve))).paused
-    assert told == [Event("paused", 1)]
-    other.close()
-
-
 def test_effects_left_by_a_crash_are_told_on_open(path: Path) -> None:
     SqliteStore(path).close()
     other = foreign(path)
@@ -289,6 +272,7 @@ def test_effects_left_by_a_crash_are_told_on_open(path: Path) -> None:
 def test_a_foreign_commit_is_noticed_by_itself(path: Path) -> None:
     store = SqliteStore(path)
     store.maintain_with([])
+    store.start()
     other = foreign(path)
     with store.waiters.join(1) as place:
         waiting = start(place.wait, 2**62)
@@ -473,6 +457,7 @@ def test_a_long_pass_does_not_hold_up_what_falls_due(path: Path) -> None:
 
     with closing(SqliteStore(path)) as store:
         store.maintain_with([Pass("urgent", 3_600_000, urgent, "lock"), Pass("long", 1, endless)])
+        store.start()
         assert long.wait(PATIENCE_S)
         store.deadlines.note("lock", store.clock.now())
         assert served.wait(PATIENCE_S)

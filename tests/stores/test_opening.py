@@ -18,6 +18,7 @@ import pytest
 
 import mqlite
 from forking import forks
+from mqlite.clock import ManualClock
 from mqlite.errors import (
     DatabaseLocked,
     InvalidArgument,
@@ -25,9 +26,11 @@ from mqlite.errors import (
     Unavailable,
     WrongProcess,
 )
+from mqlite.stores.names import NoNames
 from mqlite.stores.sqlite import SqliteStore, ledger, preflight as preflights
 from mqlite.stores.sqlite.connection import has_log_reset_bug
 from mqlite.stores.sqlite.location import parse_location
+from mqlite.stores.sqlite.runner import SqliteRunner
 from patience import eventually, start
 
 from .toys import bodies, foreign, put
@@ -133,12 +136,12 @@ def test_another_process_is_refused_too(store: SqliteStore, path: Path) -> None:
     assert "DatabaseLocked" in child.stderr
 
 
-def test_the_lock_file_is_private_and_stays(path: Path) -> None:
+def test_the_lock_file_has_the_mode_of_the_database_and_stays(path: Path) -> None:
     SqliteStore(path).close()
     lock = path.with_name("mq.db.lock")
     assert lock.exists()
     if os.name == "posix":
-        assert stat.S_IMODE(lock.stat().st_mode) == 0o600
+        assert stat.S_IMODE(lock.stat().st_mode) == stat.S_IMODE(path.stat().st_mode)
     SqliteStore(path).close()
 
 
@@ -344,9 +347,9 @@ def test_a_file_of_an_earlier_version_is_brought_up_to_date(
     every = ledger.migrations()
     with monkeypatch.context() as earlier:
         earlier.setattr(ledger, "migrations", lambda: every[:1])
-        store = SqliteStore(path)
-        store.run(put(b"kept"))
-        store.close()
+        with closing(foreign(path)) as connection:
+            ledger.migrate(connection, 0)
+            SqliteRunner(connection.cursor(), ManualClock(), NoNames()).run(put(b"kept"))
         assert sorted(applied(path)) == [1]
     store = SqliteStore(path)
     assert store.run(bodies()) == [b"kept"]

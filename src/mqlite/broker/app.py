@@ -96,6 +96,7 @@ class Broker:
         self._ui = ui
         if ui:
             console.pages()  # now: an upgrade may replace the files while the broker runs
+        core.store.start(broker=True)
         core.keep_past()
         self._draining = False
         self.last_caller = 0

@@ -16,10 +16,11 @@ from mqlite.broker.asgi import JSON
 from mqlite.broker.requestlog import Notes
 from mqlite.broker.routes import Contract, DirectRoute, HttpResponse, Route, ServerCall, come_again
 from mqlite.embedded.answering import peek
-from mqlite.embedded.sharing.serving import send_each
+from mqlite.embedded.core import Core
 from mqlite.embedded.watching import watch_async
 from mqlite.engine.receive import ClaimedMessages, receive_deferred, undo
-from mqlite.errors import Closed, MqliteError
+from mqlite.engine.send import SequenceNumbers
+from mqlite.errors import Closed, DedupConflict, MqliteError
 from mqlite.model import MessageData, MoveResult
 from mqlite.requests.asking import Request, WatchRequest
 from mqlite.requests.keys import CreateKey, RevokeKey
@@ -56,7 +57,7 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
             call.quiet = not seen
             return rpc.told(seen)
         case Send(results=True):
-            return await send_each(call.core, request)
+            return await _send_each(call.core, request)
         case Status():
             return await call.monitoring.status()
         case Observe():
@@ -67,6 +68,20 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
     elif isinstance(request, CreateKey | RevokeKey):  # now it is known to be one
         call.notes = ("key", request.id)
     return rpc.told(result)
+
+
+async def _send_each(core: Core, request: Send) -> answers.Sent:
+    """The response in which a dedup conflict concerns only its message, also a single one."""
+    try:
+        sent: SequenceNumbers = await core.do_async(request)
+    except DedupConflict as problem:
+        sent = SequenceNumbers([0])
+        sent.conflicts = {0: problem}
+    slots = [answers.SlotResult(seq) for seq in sent]
+    for index, conflict in sent.conflicts.items():
+        error = answers.ErrorBody.of(conflict)
+        slots[index] = answers.SlotResult(code=error.code, message=error.message)
+    return answers.Sent([*sent], slots)
 
 
 async def _receive(call: ServerCall, request: Receive) -> answers.Claimed:

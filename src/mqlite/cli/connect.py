@@ -129,13 +129,6 @@ def embedded(**options: Unpack[OpenOptions]) -> Iterator[Embedded]:
             raise CommandError(f"{mq.opened.location}: {error}") from None
 
 
-def tell_owner(mq: MQ) -> None:
-    """Say who owns the file, where that is another process."""
-    opened = getattr(mq, "opened", None)
-    if opened is not None and opened.owner is not None:
-        streams.note(f"{opened.location} is open in {opened.owner}")
-
-
 def database() -> str:
     return os.environ.get("MQLITE_DB") or DEFAULT_DATABASE
 

@@ -12,7 +12,7 @@ import msgspec
 import mqlite
 from mqlite.cli import streams
 from mqlite.cli.command import OneOf, command, flag, option, positional, store_command
-from mqlite.cli.connect import Session, database, embedded, tell_owner
+from mqlite.cli.connect import Session, database, embedded
 from mqlite.cli.output import FORMS, Output, Progress
 from mqlite.cli.settings import CONFIG, read_settings
 from mqlite.cli.streams import CommandError
@@ -49,11 +49,11 @@ def vacuum(session: Session, full: bool | None) -> None:
     if session.target.endpoint:
         raise CommandError(_LOCAL_ONLY.format("vacuum"))
     with embedded() as mq, Progress() as progress:
-        store, shared = mq.status(), mq.remote
+        store = mq.status()
         progress.show(f"vacuuming {_mib(store.db_size_bytes)}")
         mq.vacuum(full=bool(full))
         after = mq.status().db_size_bytes
-    if not (store.remote or shared):  # only closing folds the write-ahead log back into the file
+    if not store.remote:  # only closing folds the write-ahead log back into the file
         after = _footprint(store.location)
     before = store.db_size_bytes
     freed, grew = max(before - after, 0), max(after - before, 0)
@@ -194,7 +194,6 @@ def _report(session: Session) -> BrokerStatus:
             assert isinstance(report, BrokerStatus)
             return report
     with embedded() as mq:
-        tell_owner(mq)
         report = mq.status()
     if isinstance(report, BrokerStatus):
         return report

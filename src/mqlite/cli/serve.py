@@ -10,7 +10,6 @@ import shlex
 import shutil
 import signal
 import sys
-import time
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
@@ -30,7 +29,6 @@ if TYPE_CHECKING:
 
 DEFAULT_ADDR: Final = ":6754"
 
-_LOOK_S: Final = 0.05
 _OFF: Final = ("off", "false", "0", "no")
 _ON: Final = ("on", "true", "1", "yes")
 
@@ -95,24 +93,8 @@ def serve(
             _stop_on_hang_up(stack)
             _keep_diagnostics(stack, diagnostic_log)
             mq = stack.enter_context(connect.embedded(**(connect.retention() | settings.options)))
-            _take_over(mq)
             _run(mq, address, auth, options, settings.path)
         logging.getLogger("mqlite.broker").info("database closed")
-
-
-def _take_over(mq: Embedded) -> None:
-    """Wait until this process owns the file. Raises CommandError where another broker does."""
-    told = None
-    while mq.remote:
-        owner = mq.opened.owner
-        if owner is not None and owner.pid != told and mq.remote:
-            told, held = owner.pid, f"{mq.opened.location} is open in {owner}"
-            if owner.program == "mqlite serve":
-                raise CommandError(f"{held}; a file has one broker")
-            streams.note(
-                f"{held}; waiting until it is free. Stop the programs that use it for a moment"
-            )
-        time.sleep(_LOOK_S)
 
 
 def _run(mq: Embedded, address: str, auth: Auth, options: ServeOptions, configuration: str) -> None:

@@ -37,7 +37,7 @@ class ClientCall(Generic[T]):
     __slots__ = ("request", "rpc", "undo", "wait_ms")
 
     def __init__(self, request: Request[T]) -> None:
-        self.rpc: Rpc = contract.RPCS[type(request)]
+        self.rpc: Rpc = contract.BY_REQUEST[type(request)]
         self.request = request
         self.wait_ms = 0
         self.undo: ClientCall[None] | None = None

@@ -3,7 +3,7 @@ a time on each."""
 
 from __future__ import annotations
 
-import os
+import _thread
 import socket
 import threading
 import time
@@ -13,12 +13,13 @@ from contextlib import suppress
 from typing import Any, Final, Protocol, Self, TypeVar, Unpack, cast
 from weakref import WeakSet
 
+from mqlite import forks
 from mqlite.client.call import ClientCall
 from mqlite.client.discipline import Attempt, BrokenOff, closed, exchange, is_unheard, last_word
 from mqlite.client.target import BrokerHandle, ClientOptions, Remote, Target
 from mqlite.clock import Clock
 from mqlite.errors import Closed
-from mqlite.interrupts import Elsewhere, InterruptibleEvent, call_elsewhere
+from mqlite.interrupts import Elsewhere, InterruptibleEvent, detach
 from mqlite.queue import MQ
 from mqlite.requests.asking import Request
 from mqlite.transport import (
@@ -67,7 +68,7 @@ class RemoteQueue(MQ):
             return hand(self._exchange(call))
         except BaseException as error:
             why = error  # asked elsewhere: here the question itself could be interrupted
-            call_elsewhere(undoing)
+            _thread.start_new_thread(detach, (undoing,))
             undoing.wait()
             raise
         finally:
@@ -175,6 +176,7 @@ class Connections(ABC):
     def attempt(self, attempt: Attempt) -> AttemptResult:
         """What came of it. Raises Closed for a new one after `close`, and for one that
         `close` broke off."""
+        forks.check()
         running = _Running(attempt.breakable)
         outcome: AttemptResult | None = None
         try:
@@ -210,6 +212,7 @@ class Connections(ABC):
     def close(self) -> None:
         """Refuse new attempts, break off long polls and renewals, and wait for what else is
         under way in other threads."""
+        forks.check()
         with self._lock:
             self._closed.set()
             idle, self._idle = self._idle, []
@@ -344,5 +347,4 @@ def _forget_all() -> None:
         connections.forget()
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget_all)
+forks.on_fork(_forget_all)

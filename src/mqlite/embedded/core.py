@@ -7,7 +7,7 @@ import os
 import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
-from typing import Any, TypedDict, TypeVar
+from typing import Any, Final, TypedDict, TypeVar
 
 from mqlite.clock import Clock, ManualClock
 from mqlite.deferred import asyncio
@@ -31,7 +31,11 @@ from mqlite.interrupts import InterruptibleEvent, undisturbed
 from mqlite.model import MAX_MESSAGE_BYTES, Published
 from mqlite.requests import checks
 from mqlite.requests.asking import Request
+from mqlite.requests.jobs import Enqueue
 from mqlite.requests.publishing import Publish
+from mqlite.requests.queues import CreateQueue
+from mqlite.requests.receiving import ReceiveDeferred
+from mqlite.requests.schedules import CreateSchedule, ResumeSchedule, UpdateSchedule
 from mqlite.requests.sending import Send
 from mqlite.stores import open_store
 from mqlite.stores.plans import Stop, drive, drive_async
@@ -39,6 +43,10 @@ from mqlite.stores.store import Store
 from mqlite.stores.tickets import Waiter
 
 T = TypeVar("T")
+
+_PRODUCING: Final = frozenset((Send, Publish, Enqueue, CreateQueue))
+"""Requests that do not depend on what has fallen due."""
+_NEED_THREADS: Final = frozenset((ReceiveDeferred, CreateSchedule, UpdateSchedule, ResumeSchedule))
 
 
 class OpenOptions(TypedDict, total=False):
@@ -106,6 +114,7 @@ class Core:
             clock=options.get("clock"),
             synchronous=options.get("synchronous", "NORMAL"),
             logger=options.get("logger"),
+            share=options.get("share", options.get("clock") is None),
         )
         try:
             return cls(store, bounds, retain_runs_ms, max_message_bytes, pending)
@@ -133,6 +142,10 @@ class Core:
         """The engine's answer to a request, other than those that wait. Raises what its
         operation raises, Unavailable, Closed, InTransaction, WrongProcess."""
         kind = type(request)
+        if kind in _NEED_THREADS:
+            self.store.start()
+        elif kind not in _PRODUCING:
+            self.store.catch_up()
         if (operation := self._operations.get(kind)) is not None:
             return self.store.run(operation(request), abandoned=self._abandoned)
         if isinstance(request, Outgoing):

@@ -84,7 +84,10 @@ class SendBatch:
         says, and tell each sender. For `alone` see `Store.submit`."""
         size = weight([single.message for single in self.sends])
         several = len(self.sends) > 1
-        operation = Operation("send", self._start, size=size, several=several, brief=True)
+        optimistic = isinstance(self._request, Send) and self.sends[0].routes is None
+        operation = Operation(
+            "send", self._start, size=size, several=several, brief=True, optimistic=optimistic
+        )
         try:
             self._gathering.store.submit(operation, self, alone=alone)
         except Exception as error:  # whatever it is, they wait

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 import os
 from collections.abc import Callable, Generator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
@@ -13,8 +14,8 @@ from mqlite.clock import Clock
 from mqlite.deferred import asyncio
 from mqlite.embedded.core import Core, OpenOptions
 from mqlite.embedded.joining import AsyncConnection, AsyncJoined, Joined, join
+from mqlite.embedded.opened import Opened
 from mqlite.embedded.receiving import Waits
-from mqlite.embedded.sharing.opened import Opened, open_database
 from mqlite.embedded.transaction import (
     AsyncTransaction,
     Transaction,
@@ -25,7 +26,7 @@ from mqlite.embedded.watching import watch, watch_async
 from mqlite.engine.receive import ClaimedMessages
 from mqlite.engine.settle_batch import Renewals
 from mqlite.errors import MqliteError
-from mqlite.interrupts import Block, Elsewhere, call_elsewhere, undisturbed
+from mqlite.interrupts import Block, Elsewhere, detach, undisturbed
 from mqlite.model import Received
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.requests import upkeep
@@ -35,7 +36,6 @@ from mqlite.requests.receiving import Receive
 if TYPE_CHECKING:
     from mqlite.broker.auth import Tokens
     from mqlite.broker.serve import ServeOptions
-    from mqlite.embedded.sharing.peer import PeerClient
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -69,13 +69,12 @@ class Embedded(Block["Embedded"], Upkeep, MQ):
     def __init__(self, opened: Opened) -> None:
         self.opened = opened
         self._waits = Waits()
-        self._peer = opened.ask()
         self._closing = Elsewhere(self._end)
 
     @property
     def core(self) -> Core:
-        """The queue in this process. Raises DatabaseLocked where another one owns the file."""
-        return self.opened.own()
+        """The queue in this process."""
+        return self.opened.core
 
     @property
     def clock(self) -> Clock:
@@ -84,8 +83,8 @@ class Embedded(Block["Embedded"], Upkeep, MQ):
 
     @property
     def remote(self) -> bool:
-        """Whether another process owns the file."""
-        return self.opened.core is None
+        """False: no broker is in between."""
+        return False
 
     def blocking(self) -> Embedded:
         """Another handle on this open queue. Closing it ends its own long polls, which
@@ -94,26 +93,15 @@ class Embedded(Block["Embedded"], Upkeep, MQ):
 
     def do(self, request: Request[T], /) -> T:
         """What the queue answers to a request."""
-        core = self.opened.core
-        if core is None:
-            return self._asked().do(request)
         if isinstance(request, Receive):
             return self._claim(request, _itself)  # type: ignore[return-value]
+        core = self.opened.core
         if isinstance(request, WatchRequest):
             return watch(core.store, request, self._waits)  # type: ignore[no-any-return]
         return _with_deadlines(core.do(request), core.clock)  # type: ignore[no-any-return]
 
-    def _asked(self) -> PeerClient:
-        self.opened.refuse_inside()
-        if self._peer is None:  # it was the owner's handle before a fork
-            self._peer = self.opened.ask()
-        assert self._peer is not None
-        return self._peer
-
     def _claim(self, request: Request[T], hand: Callable[[T], R]) -> R:
         core = self.opened.core
-        if core is None:
-            return self._asked()._claim(request, hand)
         if not isinstance(request, Receive):
             return hand(self.do(request))
         return core.receiving.receive(
@@ -129,7 +117,7 @@ class Embedded(Block["Embedded"], Upkeep, MQ):
             except MqliteError:
                 raise
             except BaseException:  # perhaps before it began
-                call_elsewhere(self._closing)
+                _thread.start_new_thread(detach, (self._closing,))
                 self._closing.wait()
                 raise
 
@@ -140,7 +128,7 @@ class Embedded(Block["Embedded"], Upkeep, MQ):
         and in this context every call that is not made through the transaction raises
         InTransaction.
         """
-        return transaction(*self.opened.transactional())
+        return transaction(self.core.store, self.core.sender)
 
     @overload
     def join(self, connection: AsyncConnection) -> AsyncJoined: ...
@@ -156,7 +144,7 @@ class Embedded(Block["Embedded"], Upkeep, MQ):
         InvalidArgument for a connection to another database or without a transaction,
         TransactionNotWritable, and TransactionConflict.
         """
-        return join(*self.opened.transactional(), connection)
+        return join(self.core.store, self.core.sender, connection)
 
     def serve(
         self,
@@ -186,10 +174,6 @@ class Embedded(Block["Embedded"], Upkeep, MQ):
         self._end()
 
     def _end(self) -> None:
-        self.opened.refuse_inside()
-        if self._peer is not None:
-            self._end_runs()  # they have connections of their own
-            self._peer.close()
         self.opened.close()
 
     def __repr__(self) -> str:
@@ -200,8 +184,6 @@ class Guest(Embedded):
     """A handle on a queue that is not its own to close."""
 
     def _end(self) -> None:
-        if self._peer is not None:
-            self._peer.close()
         self._waits.end()
 
 
@@ -215,12 +197,11 @@ class AsyncEmbedded(AsyncUpkeep, AsyncMQ):
     def __init__(self, opened: Opened) -> None:
         self.opened = opened
         self._waits = Waits()
-        self._peers = opened.ask_async()
 
     @property
     def core(self) -> Core:
         """See `Embedded.core`."""
-        return self.opened.own()
+        return self.opened.core
 
     @property
     def clock(self) -> Clock:
@@ -229,8 +210,8 @@ class AsyncEmbedded(AsyncUpkeep, AsyncMQ):
 
     @property
     def remote(self) -> bool:
-        """Whether another process owns the file."""
-        return self.opened.core is None
+        """False: no broker is in between."""
+        return False
 
     def blocking(self) -> Embedded:
         """A handle on this open queue for sync callers. Closing it ends its own long polls
@@ -240,12 +221,6 @@ class AsyncEmbedded(AsyncUpkeep, AsyncMQ):
     async def do(self, request: Request[T], /) -> T:
         """What the queue answers to a request."""
         core = self.opened.core
-        if core is None:
-            self.opened.refuse_inside()
-            if self._peers is None:  # it was the owner's handle before a fork
-                self._peers = self.opened.ask_async()
-            assert self._peers is not None
-            return await self._peers.here().do(request)
         if isinstance(request, Receive):
             answer: Any = await core.receiving.receive_async(request, self._waits)
         elif isinstance(request, WatchRequest):
@@ -261,7 +236,7 @@ class AsyncEmbedded(AsyncUpkeep, AsyncMQ):
         and in this context every call that is not made through the transaction raises
         InTransaction.
         """
-        return transaction_async(*self.opened.transactional())
+        return transaction_async(self.core.store, self.core.sender)
 
     @overload
     def join(self, connection: AsyncConnection) -> AsyncJoined: ...
@@ -270,14 +245,10 @@ class AsyncEmbedded(AsyncUpkeep, AsyncMQ):
     def join(self, connection: Any) -> Joined | AsyncJoined:
         """See `Embedded.join`. What it answers is sync or async as the connection is, not as this
         queue."""
-        return join(*self.opened.transactional(), connection)
+        return join(self.core.store, self.core.sender, connection)
 
     async def close(self) -> None:
-        self.opened.refuse_inside()
         await self._end_calls()
-        if self._peers is not None:
-            self._end_runs()
-            await self._peers.close()
         await asyncio.to_thread(self.opened.close)
 
     def __repr__(self) -> str:
@@ -325,15 +296,21 @@ def open_queue(
     - `logger`: where to log; `logging.getLogger("mqlite")` by default.
     - `share`: whether other processes can open the file, too; by default, unless there is a `clock`.
 
-    Any process of the machine may open the file. The first one owns it, with its options, and answers
-    the others; when it ends, one of them takes over. Raises DatabaseLocked where that is not possible,
-    SchemaMismatch, InvalidArgument, Unavailable.
+    Any number of processes on the machine may open the file, and each writes to it directly, with its
+    own options. Raises DatabaseLocked where another process does not share it, SchemaMismatch,
+    InvalidArgument, Unavailable.
     """
-    return undisturbed(lambda: Embedded(open_database(database, options)), Embedded.close)
+    return undisturbed(lambda: Embedded(Opened(database, options)), Embedded.close)
 
 
 async def open_async(
     database: str | os.PathLike[str] = "file:./mq.db", **options: Unpack[OpenOptions]
 ) -> AsyncEmbedded:
     """`open` for async callers: the event loop does not wait for the file."""
-    return AsyncEmbedded(await asyncio.to_thread(lambda: open_database(database, options)))
+
+    def open_started() -> Opened:
+        opened = Opened(database, options)
+        opened.core.store.start()
+        return opened
+
+    return AsyncEmbedded(await asyncio.to_thread(open_started))

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from typing import Any, Protocol, TypeVar, overload
 
-from mqlite import stores
+from mqlite import forks, stores
 from mqlite.clock import Clock, SystemClock
 from mqlite.embedded.answering import in_transaction
 from mqlite.embedded.sending import Sender
-from mqlite.embedded.sharing.address import knock
 from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.queue import AsyncSending, AsyncSettling, Sending, Settling
 from mqlite.requests.asking import Request
-from mqlite.stores.store import AsyncJoinedTransaction, JoinedTransaction, Transactional
+from mqlite.stores.store import AsyncJoinedTransaction, JoinedTransaction, Store
 
 T = TypeVar("T")
 
@@ -58,8 +57,8 @@ class AsyncJoined(AsyncSettling, AsyncOutbox):
     """`Joined` on a connection whose methods are awaited, as these are."""
 
 
-def join(store: Transactional, sender: Sender, connection: Any) -> Joined | AsyncJoined:
-    """The queue inside the caller's transaction. Raises what `Transactional.join` raises."""
+def join(store: Store, sender: Sender, connection: Any) -> Joined | AsyncJoined:
+    """The queue inside the caller's transaction. Raises what `Store.join` raises."""
     joined = store.join(connection)
     if isinstance(joined, AsyncJoinedTransaction):
         return AsyncJoined(joined, sender, store.clock)
@@ -78,8 +77,8 @@ def outbox(
     """Send inside the caller's transaction, from any process.
 
     `connection` is a SQLAlchemy `Connection` or `Session`, Django's connection, or one of `sqlite3`
-    or aiosqlite, on the file of a queue that some process has created; the process that owns the
-    queue notices the commit within 100 ms. Or one of these, of psycopg or asyncpg, to a PostgreSQL
+    or aiosqlite, on the file of a queue that some process has created; waiting
+    receivers notice the commit within 100 ms. Or one of these, of psycopg or asyncpg, to a PostgreSQL
     database that has a queue in `schema`; receivers wake with the commit. For an async
     connection or session the sends are awaited. Rolled back, nothing was sent.
 
@@ -87,8 +86,9 @@ def outbox(
     another name of the file, SchemaMismatch where there is no queue of this version, Unavailable;
     for an async connection, and on PostgreSQL, the first send does.
     """
+    forks.check()
     clock = SystemClock()
-    joined = stores.join(connection, clock, schema, knock)
+    joined = stores.join(connection, clock, schema)
     sender = Sender(clock, max_message_bytes)
     if isinstance(joined, AsyncJoinedTransaction):
         return AsyncOutbox(joined, sender, clock)

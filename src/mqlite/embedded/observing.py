@@ -37,7 +37,7 @@ class Observer:
         self._store = store
         self._last_success = 0
         self._live: dict[int, str] = {}
-        self._past = Past()
+        self._past = Past(store.recorder.started_at_ms)
         self._sampling = threading.Lock()
 
     def status(self) -> StoreStatus:
@@ -99,6 +99,7 @@ class Observer:
         found: Inventory | None = None
         code = ""
         effects = self._store.recorder.effects
+        self._store.recorder.merge_others()
         used = effects.queues()  # before the look, which misses what is created meanwhile
         try:
             found = self._store.run(inventory.count_messages())
@@ -109,7 +110,7 @@ class Observer:
         else:
             self._last_success = found.at
             self._live = {queue.id: queue.name for queue in found.queues}
-            # On PostgreSQL nothing else tells of the queues that other processes delete.
+            # Nothing else tells of the queues that other processes delete.
             for queue_id in sorted(used.difference(queue.id for queue in found.queues)):
                 effects.gone(queue_id)
         return found, CollectionStatus(

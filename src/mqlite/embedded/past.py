@@ -43,7 +43,8 @@ Writes = tuple[int, float]
 class Past:
     """The samples of all queues together, and of some alone. One thread at a time."""
 
-    def __init__(self) -> None:
+    def __init__(self, counted_since: int) -> None:
+        self._counted_since = counted_since
         self._all = _Series(_KEPT)
         self._queues: dict[int, _Series] = {}
         self._names: dict[str, int] = {}
@@ -63,8 +64,10 @@ class Past:
         by the id of their queue, 0 for those that are gone."""
         number, seconds = writes[0] - self._writes[0], writes[1] - self._writes[1]
         self._writes = writes
+        # What was counted over a long time before the first sample did not happen in its minute.
+        late = not self._all.at and now - self._counted_since > 2 * INTERVAL_MS
         write_us = round(1e6 * seconds / number) if number else _UNKNOWN
-        self._all.add(now, None if found is None else found.queues, events.values(), write_us)
+        self._all.add(now, None if found is None else found.queues, events.values(), write_us, late)
         if found is None:
             for id_, series in self._queues.items():
                 series.add(now, None, [events[id_]] if id_ in events else [])
@@ -74,7 +77,7 @@ class Past:
         busy = (id_ for id_ in there if id_ in events and id_ not in kept)
         kept |= {id_: _Series(_KEPT_OF_QUEUE) for id_ in islice(busy, _QUEUES - len(kept))}
         for id_, series in kept.items():
-            series.add(now, [there[id_]], [events[id_]])
+            series.add(now, [there[id_]], [events[id_]], late=late)
         self._queues = kept
         self._names = {there[id_].name: id_ for id_ in kept}
 
@@ -101,12 +104,13 @@ class _Series:
         queues: Collection[QueueCounts] | None,
         events: Collection[Events],
         write_us: int = _UNKNOWN,
+        late: bool = False,
     ) -> None:
         sample = dict.fromkeys(self._columns, _UNKNOWN) | {"write_us": write_us}
         for name, summed in _EVENTS.items():
             total = sum(each[event] for each in events for event in summed)
             # A queue that is deleted has no counts of its own any more.
-            sample[name] = max(total - self._counted[name], 0)
+            sample[name] = _UNKNOWN if late else max(total - self._counted[name], 0)
             self._counted[name] = total
         if queues is not None:
             for name, state in _GAUGES.items():

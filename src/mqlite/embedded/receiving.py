@@ -3,6 +3,7 @@ never gets to see is undone."""
 
 from __future__ import annotations
 
+import _thread
 import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
@@ -15,7 +16,7 @@ from mqlite.engine.content import Room
 from mqlite.engine.receive import ClaimedMessages, Taker
 from mqlite.engine.sizes import size_of
 from mqlite.engine.steps import Operation
-from mqlite.interrupts import UNDOING_S, call_elsewhere, taken
+from mqlite.interrupts import UNDOING_S, detach, taken
 from mqlite.model import MAX_BATCH, MAX_WAIT_MS
 from mqlite.requests.receiving import RECEIVE_AND_DELETE, Receive
 from mqlite.stores.store import Store
@@ -90,12 +91,14 @@ class Receiving:
             taker=taker,
         )
         claim.brief = limit <= _FEW
+        claim.claims_from = request.queue
         return claim
 
     def receive(self, request: Receive, waits: Waits, hand: Callable[[ClaimedMessages], T]) -> T:
         """Claim, waiting for the first message until `waits` end, and `hand` the messages over.
         When that is interrupted, at whatever point, what was claimed is given back with the
         delivery uncounted. Raises Closed."""
+        self.store.start()
         claim = _Held(self)
         operation = self._claim(request, taker=claim.note)
         try:
@@ -116,7 +119,7 @@ class Receiving:
             return hand(claimed)
         except BaseException:
             if claim.place is not None or claim.claimed:
-                call_elsewhere(claim.undo)
+                _thread.start_new_thread(detach, (claim.undo,))
                 taken(claim.undone, UNDOING_S)
             if claim.place is not None:
                 waits.discard(claim.place.event)

@@ -20,7 +20,7 @@ from mqlite.stores.store import (
     HeldAsyncTransaction,
     HeldTransaction,
     Parameters,
-    Transactional,
+    Store,
 )
 
 T = TypeVar("T")
@@ -90,7 +90,7 @@ class AsyncTransaction(AsyncSettling):
 class transaction(Block[Transaction]):
     """Commits at the end of the block; an exception rolls everything back and goes on."""
 
-    def __init__(self, store: Transactional, sender: Sender) -> None:
+    def __init__(self, store: Store, sender: Sender) -> None:
         self._store = store
         self._sender = sender
 
@@ -110,9 +110,7 @@ class transaction(Block[Transaction]):
 
 
 @asynccontextmanager
-async def transaction_async(
-    store: Transactional, sender: Sender
-) -> AsyncGenerator[AsyncTransaction]:
+async def transaction_async(store: Store, sender: Sender) -> AsyncGenerator[AsyncTransaction]:
     """`transaction` for a task."""
     held = await store.begin_async()
     try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -9,7 +10,7 @@ from mqlite.embedded.receiving import Waits
 from mqlite.engine import job_tracking, jobs
 from mqlite.engine.steps import Operation, Signal
 from mqlite.errors import Closed
-from mqlite.interrupts import call_elsewhere
+from mqlite.interrupts import detach
 from mqlite.model import MAX_WAIT_MS
 from mqlite.requests.asking import WatchRequest
 from mqlite.requests.jobs import CanceledJobs, GetJob
@@ -40,6 +41,10 @@ def watch(store: Store, request: WatchRequest[Any], waits: Waits) -> Any:
     raises, and Closed when `waits` end."""
     (look, signal, suffices), clock = _watched(request), store.clock
     end = clock.elapsed() + min(request.wait_time_ms, MAX_WAIT_MS)
+    if request.wait_time_ms > 0:
+        store.start()
+    else:
+        store.catch_up()
     place = Place(store.waiters, clock, signal.channel)
 
     def leave() -> None:
@@ -53,7 +58,8 @@ def watch(store: Store, request: WatchRequest[Any], waits: Waits) -> Any:
             place.wait(until)
         leave()
     except BaseException:
-        call_elsewhere(leave)  # the end of a `with` block can itself be interrupted
+        # The end of a `with` block can itself be interrupted.
+        _thread.start_new_thread(detach, (leave,))
         raise
     return found
 

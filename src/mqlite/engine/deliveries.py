@@ -123,7 +123,7 @@ def _finished(rows: Sequence[Row]) -> Found | None:
     return Found(*rows[0]) if rows else None
 
 
-@operation()
+@operation(optimistic=True)
 def claim(
     topic: str, subscription: str, limit: int, lease_ms: int = 0, room: Room | None = None
 ) -> Steps[ClaimedMessages]:

@@ -77,7 +77,7 @@ def forget(limit: int = CHUNK) -> Steps[int]:
     """Delete those that were retained for as long as their queue says; answers how many."""
     now: int = yield NOW
     rows = yield Statement(SELECT_RETAINED_TOO_LONG, (now, limit))
-    return (yield from _delete(rows))
+    return (yield from _delete(rows)) if rows else 0
 
 
 def clear(queue_id: int, limit: int) -> Steps[int]:

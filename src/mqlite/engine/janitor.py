@@ -6,7 +6,7 @@ from typing import Final
 
 from mqlite.engine import content, finished, leaving
 from mqlite.engine.lines import IN_STATE, REF, MessageRef
-from mqlite.engine.steps import NOW, Many, Plan, Statement, Steps, operation
+from mqlite.engine.steps import NOW, UNLOCKED, Many, Plan, Statement, Steps, operation
 
 CHUNK: Final = 1000
 
@@ -64,6 +64,10 @@ DELETE_ORPHANS: Final = {
     table: f"""
     DELETE FROM {table} WHERE id > ? AND id <= ? AND {orphaned}
     """
+    for table, orphaned in _ORPHANS.items()
+}
+ANY_ORPHAN: Final = {
+    table: f"SELECT 1 FROM {table} WHERE id > ? AND id <= ? AND {orphaned} LIMIT 1"
     for table, orphaned in _ORPHANS.items()
 }
 SELECT_LAST_OF_CHUNK: Final = {
@@ -154,5 +158,6 @@ def drop_orphans_of(table: str, after: int, limit: int = CHUNK) -> Steps[int]:
     last = (yield Statement(SELECT_LAST_OF_CHUNK[table], (after, limit)))[0][0]
     if last is None:
         return 0
-    yield Statement(DELETE_ORPHANS[table], (after, last))
+    if not (yield UNLOCKED) or (yield Statement(ANY_ORPHAN[table], (after, last))):
+        yield Statement(DELETE_ORPHANS[table], (after, last))
     return int(last)

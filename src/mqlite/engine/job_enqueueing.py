@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from typing import Final, NamedTuple
@@ -20,6 +21,7 @@ from mqlite.engine.steps import (
     EXPIRY_DUE,
     NOW,
     REPEATABLE,
+    UNLOCKED,
     Due,
     Event,
     Many,
@@ -27,7 +29,7 @@ from mqlite.engine.steps import (
     Statement,
     Steps,
 )
-from mqlite.errors import InvalidArgument, MessageTooLarge
+from mqlite.errors import GroupRequired, InvalidArgument, MessageTooLarge, NotFound
 from mqlite.jobs import (
     DEFAULT_RETAIN_MS,
     MAX_DEPENDENCIES,
@@ -119,7 +121,8 @@ def enqueue(wanted: Sequence[OutJob], max_bytes: int) -> Operation[list[Job]]:
     """Enqueue jobs in one transaction; answers each, or the one that stands in for it. Raises
     InvalidArgument, MessageTooLarge, NotFound, GroupRequired."""
     size = send.weight([job.message for job in wanted])
-    return Operation("enqueue", partial(_enqueue, wanted, max_bytes), size=size)
+    plain = len(wanted) == 1 and not (wanted[0].unique or wanted[0].limit or wanted[0].after)
+    return Operation("enqueue", partial(_enqueue, wanted, max_bytes), size=size, optimistic=plain)
 
 
 def _enqueue(wanted: Sequence[OutJob], max_bytes: int) -> Steps[list[Job]]:
@@ -128,6 +131,9 @@ def _enqueue(wanted: Sequence[OutJob], max_bytes: int) -> Steps[list[Job]]:
         yield REPEATABLE
     now: int = yield NOW
     wanted = [job if job.id else replace(job, id=new_message_id(now)) for job in wanted]
+    if (yield UNLOCKED):
+        with suppress(NotFound, GroupRequired):  # a job of this id may exist, which is the answer
+            return [(yield from _append(wanted[0], now))]
     known = yield from job_tracking.find([job.id for job in wanted])
     stand_ins: dict[str, str] = {}
     new: list[OutJob] = []
@@ -145,6 +151,24 @@ def _enqueue(wanted: Sequence[OutJob], max_bytes: int) -> Steps[list[Job]]:
     found = yield from job_tracking.find([stand_ins.get(job.id, job.id) for job in wanted])
     found |= {id_: replace(found[holder], duplicate=True) for id_, holder in stand_ins.items()}
     return [found.get(job.id) or known[job.id] for job in wanted]
+
+
+def _append(job: OutJob, now: int) -> Steps[Job]:
+    """Write a job without key, limit or dependencies by a single statement."""
+    queue = yield from existing_queue(job.queue)
+    send.check_groups(queue, [job.message])
+    shape, subject = _shape(job, now), job.message.subject[:_SUBJECT_CHARS]
+    tracked = job.id, subject, job.retain_ms or DEFAULT_RETAIN_MS
+    later = shape.visible_at > now
+    return Job(
+        id=job.id,
+        queue=job.queue,
+        seq_number=(yield from send.append(queue, job.message, shape, tracked)),
+        state="scheduled" if later else "queued",
+        subject=subject,
+        enqueued_at_ms=now,
+        due_at_ms=shape.visible_at if later else 0,
+    )
 
 
 def _insert(new: Sequence[OutJob], now: int) -> Steps[None]:

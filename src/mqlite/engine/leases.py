@@ -30,9 +30,8 @@ from mqlite.model import Lease
 CHUNK: Final = 500
 
 _IN_PROCESS: Final = "own-"
-"""How a token begins whose holder lives, and dies, with the process that owns the database."""
-_remote: Final = Randoms(32)
-_own: Final = Randoms(28, _IN_PROCESS.__add__)
+"""The start of a token whose holder has the database open itself. The holder's mark follows."""
+_random: Final = Randoms(32)
 
 SELECT_EXPIRED: Final = f"""
     SELECT queue_id, {failing.COLUMNS} FROM mqlite_messages
@@ -44,7 +43,7 @@ NEXT_EXPIRY: Final = """
 SELECT_ORPHANED: Final = f"""
     SELECT m.queue_id, {", ".join("m." + column for column in failing.COLUMNS.split(", "))}
       FROM mqlite_messages AS m JOIN mqlite_queues AS q ON q.id = m.queue_id
-     WHERE m.state = 'locked' AND m.lock_token LIKE '{_IN_PROCESS}%' AND q.keep_leases = 0
+     WHERE m.state = 'locked' AND m.lock_token LIKE ? AND q.keep_leases = 0
      LIMIT ?
 """
 RELEASE: Final = """
@@ -66,10 +65,11 @@ RELEASE_SEVERAL: Final = """
 """
 
 
-def new_token(*, remote: bool) -> str:
-    """The token of a new lease. A `remote` holder is a client in another process, whose lease
-    outlives the process that owns the database."""
-    return _remote() if remote else _own()
+def new_token(holder: str | None) -> str:
+    """The token of a new lease. `holder` is what `HOLDER` answers, or None for a remote client,
+    whose lease outlives this process."""
+    token = _random()
+    return token if holder is None else f"{_IN_PROCESS}{holder}{token}"[: len(token)]
 
 
 @operation()
@@ -87,12 +87,12 @@ def expire(limit: int = CHUNK) -> Steps[int]:
 
 
 @operation()
-def recover(limit: int = CHUNK) -> Steps[int]:
-    """On open: reclaim the leases that were held in the previous owner's process, by the same
-    rule, except in queues that keep leases; answers how many. Those of remote holders last
-    until they run out."""
+def recover(holder: str = "", limit: int = CHUNK) -> Steps[int]:
+    """Reclaim the leases of a process that has ended, or without a `holder` those of all processes,
+    except in queues that keep leases; answers how many. Those of remote clients last until they run
+    out."""
     now: int = yield NOW
-    rows: list[Row] = yield Statement(SELECT_ORPHANED, (limit,))
+    rows: list[Row] = yield Statement(SELECT_ORPHANED, (f"{_IN_PROCESS}{holder}%", limit))
     yield from _reclaim(rows, now, "recovered")
     return len(rows)
 

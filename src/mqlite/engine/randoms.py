@@ -11,6 +11,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
+from mqlite import forks
+
 _AT_ONCE: Final = 256
 
 
@@ -22,10 +24,10 @@ class Randoms:
         self._digits = digits
         self._form = form
         self._drawn: deque[str] = deque()
-        if hasattr(os, "register_at_fork"):
-            os.register_at_fork(after_in_child=self._drawn.clear)
+        forks.on_fork(self._drawn.clear)
 
     def __call__(self) -> str:
+        forks.check()
         try:
             return self._drawn.popleft()
         except IndexError:

@@ -19,9 +19,11 @@ from mqlite.engine.restoring import Taken
 from mqlite.engine.sizes import SIZE, page, portions, size_of
 from mqlite.engine.steps import (
     EXPIRY_DUE,
+    HOLDER,
     LOCK_DUE,
     NOW,
     REPEATABLE,
+    UNLOCKED,
     Due,
     Earliest,
     Event,
@@ -42,6 +44,7 @@ _READY: Final = """
     queue_id = ? AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > ?)
     ORDER BY priority DESC, sort_at, seq
 """
+ANY_READY: Final = f"SELECT 1 FROM mqlite_messages WHERE {_READY} LIMIT 1"
 _MORE: Final = """
     EXISTS (SELECT 1 FROM mqlite_messages AS other INDEXED BY mqlite_messages_ready
              WHERE other.queue_id = mqlite_messages.queue_id AND other.state = 'active'
@@ -153,7 +156,7 @@ Taker = Callable[[ClaimedMessages], object]
 """Is told what was claimed for it, before that is committed; perhaps more than once."""
 
 
-@operation()
+@operation(optimistic=True)
 def claim(
     queue_name: str,
     limit: int,
@@ -186,6 +189,8 @@ def claim(
         return claimed
     if (yield Earliest(EXPIRY_DUE)) <= now:
         yield from expire_active(queue, now)
+    if (yield UNLOCKED) and not (yield Statement(ANY_READY, (queue.id, now))):
+        return claimed
     if mode == "receive_and_delete":
         yield from _take(queue, claimed, limit, now, room)
     else:
@@ -205,7 +210,8 @@ def _lock_one(
     queue: Queue, claimed: ClaimedMessages, now: int, until: int, room: Room | None, remote: bool
 ) -> Steps[None]:
     """Reads the body before there is room for it: one is not much."""
-    claim = Statement(CLAIM_ONE, (until, leases.new_token(remote=remote), queue.id, now))
+    token = leases.new_token(None if remote else (yield HOLDER))
+    claim = Statement(CLAIM_ONE, (until, token, queue.id, now))
     undone = room is not None or claimed.attempt_id
     found: list[Row] = yield claim if undone else Last(claim)
     if found:
@@ -233,7 +239,7 @@ def _lock_several(
     first = (queue.id, now, limit, RESPONSE_BODY_BYTES)
     if room is not None:
         room(int((yield Statement(MEASURE, first))[0][0]))
-    token = leases.new_token(remote=remote)[:-8]
+    token = leases.new_token(None if remote else (yield HOLDER))[:-8]
     claim = Statement(CLAIM, (until, token, *first))
     found: list[Row] = yield claim if claimed.attempt_id else Last(claim)
     if found:
@@ -258,7 +264,7 @@ def _lock(
     """Claim these messages, in this order."""
     if not seqs:
         return
-    token = leases.new_token(remote=remote)[:-8]
+    token = leases.new_token(None if remote else (yield HOLDER))[:-8]
     found = yield Statement(LOCK, (until, token, json.dumps(seqs)))
     locked = {message.seq_number: message for message in map(columns.message, found)}
     claimed.extend(locked[seq] for seq in seqs)
@@ -315,7 +321,7 @@ def undo(claimed: ClaimedMessages) -> Operation[int] | None:
     if claimed.attempt_id:
         return undo_attempt(claimed.queue_id, claimed.attempt_id, claimed.batch_id)
     if claimed.taken:
-        putting = put_back(claimed.queue_id, claimed.taken, leases.new_token(remote=False))
+        putting = put_back(claimed.queue_id, claimed.taken, leases.new_token(""))
         putting.size = sum(map(size_of, claimed))
         return putting
     return give_back(claimed.queue_id, claimed.leases(), deferred=claimed.deferred)

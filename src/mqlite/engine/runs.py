@@ -20,6 +20,7 @@ from mqlite.engine.schedules import Which
 from mqlite.engine.steps import (
     NOW,
     RUN_DUE,
+    UNLOCKED,
     Due,
     Operation,
     Plan,
@@ -127,6 +128,7 @@ SELECT_AHEAD: Final = """
          WHERE r.schedule_id = s.id ORDER BY scheduled_for DESC LIMIT 1))
 """
 """Those that were changed, or have last run, later than it is: the clock was set back since."""
+ANY_OLD: Final = "SELECT 1 FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= ? LIMIT 1"
 FORGET: Final = """
     DELETE FROM mqlite_runs WHERE id IN (
         SELECT id FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= ? LIMIT ?)
@@ -414,4 +416,6 @@ def complete_after(
 def forget(retained_ms: int, limit: int = CHUNK) -> Steps[int]:
     """Delete a chunk of old runs; answers how many."""
     now: int = yield NOW
+    if (yield UNLOCKED) and not (yield Statement(ANY_OLD, (now - retained_ms,))):
+        return 0
     return len((yield Statement(FORGET, (now - retained_ms, limit))))

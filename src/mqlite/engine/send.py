@@ -23,6 +23,8 @@ from mqlite.engine.steps import (
     EXPIRY_DUE,
     NOW,
     REPEATABLE,
+    UNLOCKED,
+    Append,
     Due,
     Event,
     Insert,
@@ -52,12 +54,9 @@ _REPEATED_MS: Final = 10_000
 ROW_BYTES: Final = 512
 """What a message weighs besides its content."""
 
-INTO_MESSAGES: Final = f"""
-    INSERT INTO mqlite_messages (
-        queue_id, state, sort_at, visible_at, enqueued_at, ttl_ms, expires_at, {columns.SENT},
-        line, head
-    ) VALUES
-"""
+PLACED: Final = "queue_id, state, sort_at, visible_at, enqueued_at, ttl_ms, expires_at"
+"""The columns that say where and when a new message waits."""
+INTO_MESSAGES: Final = f"INSERT INTO mqlite_messages ({PLACED}, {columns.SENT}, line, head) VALUES "
 OUTSIDE_LINES: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, NULL, 1)"
 IN_LINE: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, ?, ?)"
 SELECT_CANCELABLE: Final = f"""
@@ -103,7 +102,7 @@ def send(
     GroupRequired; DedupConflict for a single message.
     """
     steps = partial(_send, target, messages, at, ttl_ms, max_bytes, routes)
-    return Operation("send", steps, size=weight(messages))
+    return Operation("send", steps, size=weight(messages), optimistic=routes is None)
 
 
 def weight(messages: Sequence[OutMessage]) -> int:
@@ -137,7 +136,11 @@ def _send(
         return (yield from _send_to_topic(found, messages, shape, routes))
     check_groups(found, messages)
     if not found.config.dedup_window_ms:
-        contents = content.inline(messages) or (yield from content.place(messages))
+        contents = content.inline(messages)
+        plain = contents and found.line_of(messages[0].group_id) is None
+        if not plain and len(messages) == 1 and (yield UNLOCKED):
+            return SequenceNumbers([(yield from append(found, messages[0], shape))])
+        contents = contents or (yield from content.place(messages))
         return SequenceNumbers((yield from insert(found, messages, contents, shape, last=True)))
     if found.config.dedup_window_ms >= _REPEATED_MS:
         yield REPEATABLE  # a repeat finds what the first has remembered
@@ -261,11 +264,7 @@ def insert(
     answers their sequence numbers."""
     if not messages:
         return []
-    ttl_ms, expires_at = _expiry(queue, shape)
-    now, visible_at = shape.now, shape.visible_at
-    later = visible_at > now  # what is published may be for a time that is past
-    state = "scheduled" if later else "active"
-    common = (queue.id, state, queue.sort_at(visible_at), visible_at, now, ttl_ms, expires_at)
+    common = _placed(queue, shape, queue.sort_at(shape.visible_at))
     rows: list[Row] = []
     in_lines = queue.strict
     for index, message in enumerate(messages):
@@ -280,18 +279,43 @@ def insert(
         rows = [
             row + place for row, place in zip(rows, zip(places, heads, strict=True), strict=True)
         ]
+    yield from _effects(queue, len(rows), ready, shape, expires_at=common[-1])
     insert = Insert(INTO_MESSAGES, IN_LINE if in_lines else OUTSIDE_LINES, rows)
     keys: list[int] = yield Last(insert) if last else insert
-    yield Event("enqueued", queue.id, len(keys))
+    return keys
+
+
+def append(
+    queue: Queue, message: OutMessage, shape: Shape, job: tuple[str, str, int] | None = None
+) -> Steps[int]:
+    """`insert` for one message of an operation that is `UNLOCKED`. A `job` is given by its id, its
+    subject and how long it is retained."""
+    placed = _placed(queue, shape, shape.visible_at if job else queue.sort_at(shape.visible_at))
+    properties = content.encode_properties(message.properties)
+    row = placed + columns.sent(message, (None, properties, message.body))
+    apart = len(message.body) + len(properties) > content.INLINE_BYTES
+    yield from _effects(queue, 1, 1, shape, expires_at=placed[-1])
+    seq: int = yield Append(row, apart, queue.line_of(message.group_id), *job or ())
+    return seq
+
+
+def _placed(queue: Queue, shape: Shape, sort_at: int) -> Row:
+    """The values of `PLACED`."""
+    later = shape.visible_at > shape.now  # what is published may be for a time that is past
+    state = "scheduled" if later else "active"
+    return (queue.id, state, sort_at, shape.visible_at, shape.now, *_expiry(queue, shape))
+
+
+def _effects(queue: Queue, number: int, ready: int, shape: Shape, expires_at: int) -> Steps[None]:
+    """Before the write, which may be a statement that commits by itself."""
+    yield Event("enqueued", queue.id, number)
     if expires_at:
         yield Due(EXPIRY_DUE, expires_at)
-    if later:
-        yield Event("scheduled", queue.id, len(keys))
-        yield Due(ACTIVATION_DUE, visible_at)
-        return keys
-    if ready:
+    if shape.visible_at > shape.now:
+        yield Event("scheduled", queue.id, number)
+        yield Due(ACTIVATION_DUE, shape.visible_at)
+    elif ready:
         yield Ready(queue.id, ready)
-    return keys
 
 
 def _conflict(message: OutMessage) -> DedupConflict:

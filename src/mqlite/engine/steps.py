@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Hashable, Sequence
 from functools import partial, wraps
-from typing import Any, Final, Generic, Literal, NamedTuple, ParamSpec, TypeVar
+from typing import Any, ClassVar, Final, Generic, Literal, NamedTuple, ParamSpec, TypeVar
 from zlib import crc32
 
 import msgspec
@@ -74,6 +74,22 @@ class Insert(_Step, frozen=True):
     rows: Sequence[Sequence[Any]]
 
 
+class Append(_Step, frozen=True):
+    """One message with all that belongs to it, written by a single statement; answered with its
+    sequence number. Only for an operation that is `Unlocked`, and only as its last step.
+
+    `row` has the values of `send.OUTSIDE_LINES`, with body and properties in place. `apart` moves
+    those to a payload. A `Ready` that came before is dropped unless the message heads its `line`.
+    """
+
+    row: Row
+    apart: bool
+    line: str | None
+    job_id: str = ""
+    job_subject: str = ""
+    job_retain_ms: int = 0
+
+
 def key_column(into: str) -> str:
     """The key of the table that an `Insert` writes to."""
     return "seq" if "INTO mqlite_messages" in into else "id"
@@ -107,6 +123,14 @@ class HasSpace(_Step, frozen=True):
     with a bool."""
 
     size: int
+
+
+class Unlocked(_Step, frozen=True):
+    """Whether the operation runs before the write lock is taken: see `Operation.optimistic`."""
+
+
+class Holder(_Step, frozen=True):
+    """What marks this process in its lease tokens; "" where the store cannot tell that it died."""
 
 
 class Repeatable(_Step, frozen=True):
@@ -147,13 +171,15 @@ class HeldBack(_Effect, frozen=True):
 class Signal(_Effect, frozen=True):
     """Something has happened that may be waited for: whoever waits on this channel looks again."""
 
+    FIRST: ClassVar[int] = 2**32
+
     channel: int
 
     @classmethod
     def of(cls, name: str) -> Signal:
         """The signal for a name. Channels share the waiters of queues, with numbers above any queue
         id. A hash collision only causes a spurious wake-up."""
-        return cls(2**32 + crc32(name.encode()))
+        return cls(cls.FIRST + crc32(name.encode()))
 
 
 class Changed(_Effect, frozen=True):
@@ -192,12 +218,15 @@ class Last(_Step, frozen=True):
 
 
 NOW: Final = Now()
+UNLOCKED: Final = Unlocked()
+HOLDER: Final = Holder()
 REPEATABLE: Final = Repeatable()
 LOCK_DUE: Final = "lock"
 ACTIVATION_DUE: Final = "schedule"  # as processes of earlier versions write it, too
 EXPIRY_DUE: Final = "expiry"
 RUN_DUE: Final = "run"
 SLOT_DUE: Final = "slot"
+DUE_KINDS: Final = (LOCK_DUE, ACTIVATION_DUE, EXPIRY_DUE, RUN_DUE, SLOT_DUE)
 
 Effect = Due | Ready | Gone | HeldBack | Signal | Changed | Event | Unrouted
 Step = (
@@ -207,6 +236,9 @@ Step = (
     | Counted
     | Recorded
     | Insert
+    | Append
+    | Unlocked
+    | Holder
     | Now
     | Resolve
     | QueueById
@@ -239,6 +271,9 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
     - `several`: it serves several callers. A store may raise Contended instead of making all of
       them wait for a lock that one of them needs.
     - `brief`: it touches a few rows, so the thread of an event loop may run it.
+    - `optimistic`: it often writes nothing, or by one insert. A file's store first runs it without
+      the write lock, and again with the lock if it turns out to need that.
+    - `claims_from`: the queue of a claim, which takes the lock at once if messages are known to wait.
     """
 
     name: str
@@ -250,6 +285,8 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
     merge: Merge | None = None
     several: bool = False
     brief: bool = False
+    optimistic: bool = False
+    claims_from: str = ""
 
     @property
     def repeatable(self) -> bool:
@@ -261,7 +298,12 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
 
 
 def operation(
-    *, settles: bool = False, reads: bool = False, once: bool = False, brief: bool = False
+    *,
+    settles: bool = False,
+    reads: bool = False,
+    once: bool = False,
+    brief: bool = False,
+    optimistic: bool = False,
 ) -> Callable[[Callable[P, Steps[T]]], Callable[P, Operation[T]]]:
     """Turn a generator function into one that answers the `Operation` to be run."""
 
@@ -270,7 +312,13 @@ def operation(
         def prepared(*args: P.args, **kwargs: P.kwargs) -> Operation[T]:
             start = partial(function, *args, **kwargs)
             return Operation(
-                function.__name__, start, settles=settles, reads=reads, once=once, brief=brief
+                function.__name__,
+                start,
+                settles=settles,
+                reads=reads,
+                once=once,
+                brief=brief,
+                optimistic=optimistic,
             )
 
         return prepared

@@ -65,9 +65,9 @@ def passes(bounds: Bounds, retain_runs_ms: int) -> Sequence[Pass]:
     )
 
 
-def recover() -> Plan[None]:
-    """What an owner does first: reclaim the locks of the previous one."""
-    return _exhaust(leases.recover, leases.CHUNK)
+def recover(holder: str = "") -> Plan[None]:
+    """Reclaim the leases of a process that has ended; without a `holder`, of all processes."""
+    return _exhaust(lambda: leases.recover(holder), leases.CHUNK)
 
 
 def _forget_requests() -> Plan[None]:

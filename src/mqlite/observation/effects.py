@@ -33,8 +33,7 @@ class EventCount(Protocol):
 
 
 class EffectMeter:
-    """Counts committed effects by queue. The holder of the writer's turn counts; any thread
-    reads."""
+    """Counts committed effects by queue. Safe to share between threads."""
 
     def __init__(self, name_of: Callable[[int], str | None]) -> None:
         """`name_of` tells the name of a queue if that takes no look into the database."""
@@ -131,7 +130,7 @@ class EffectMeter:
                 self._unnamed.add(effect.queue_id)
             else:
                 self._names[effect.queue_id] = name
-            self._cells[effect.queue_id] = cell
+            cell = self._cells.setdefault(effect.queue_id, cell)
         # Last, and by no call: what is interrupted is counted again if it was not counted.
         cell[effect.event] += effect.number
 

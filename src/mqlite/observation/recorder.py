@@ -24,6 +24,8 @@ class Recorder:
         that takes no look into the database. Failures are told to the `logger`."""
         log = FailureLog(logger)
         self.started_at_ms = now()
+        self.merge_others: Callable[[], None] = lambda: None
+        """Adds what other processes have counted, where the store knows that."""
         self.effects = EffectMeter(name_of)
         self.storage = StorageMeter(now, log)
         self.maintenance = MaintenanceMeter(now, log)

@@ -6,7 +6,7 @@ import threading
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Sequence
-from itertools import accumulate
+from itertools import accumulate, product
 from time import perf_counter
 from types import TracebackType
 from typing import Any, Final, Protocol
@@ -95,9 +95,10 @@ class MeasuredWaiter:
 class _Cell:
     """Operations of one kind that ended in the same way."""
 
-    __slots__ = ("durations", "last_error", "retries", "waiting")
+    __slots__ = ("durations", "last_error", "number", "retries", "waiting")
 
-    def __init__(self) -> None:
+    def __init__(self, number: int) -> None:
+        self.number = number
         self.durations = Durations(STORAGE_BOUNDS)
         self.retries = 0
         self.last_error: ErrorDetail | None = None
@@ -114,12 +115,15 @@ class StorageMeter:
     """Counts logical operations, not statements. Any thread may use it."""
 
     def __init__(self, now: Callable[[], int], log: FailureLog) -> None:
+        self.mirror: Callable[[int, float], None] = lambda kind, seconds: None
+        """Counts an operation for other processes, which pass it to their `add`."""
         self._now = now
         self._log = log
         self._lock = threading.Lock()
         self._pending_retries = 0
         self._cells: dict[tuple[OperationKind, StorageOutcome, str], _Cell] = {
-            (operation, *result): _Cell() for operation in OPERATIONS for result in STORAGE_RESULTS
+            (operation, *result): _Cell(number)
+            for number, (operation, result) in enumerate(product(OPERATIONS, STORAGE_RESULTS))
         }
         self._succeeded = {operation: self._cells[operation, "ok", ""] for operation in OPERATIONS}
 
@@ -127,7 +131,9 @@ class StorageMeter:
         """An operation is done that was asked for at `started` (seconds, `perf_counter`)."""
         cell = self._succeeded[operation]
         waiting = cell.waiting
-        waiting.append(perf_counter() - started)
+        seconds = perf_counter() - started
+        waiting.append(seconds)
+        self.mirror(cell.number, seconds)
         if len(waiting) >= _FOLD or self._pending_retries:
             self._ended(operation, cell)
 
@@ -139,12 +145,21 @@ class StorageMeter:
         found = detail(error, fault, step, self._now())
         cell = self._cells[operation, fault.outcome, fault.code]
         cell.last_error = found
-        cell.waiting.append(perf_counter() - started)
+        seconds = perf_counter() - started
+        cell.waiting.append(seconds)
+        self.mirror(cell.number, seconds)
         self._ended(operation, cell)
         if fault.interrupted:
             self._log.interrupted("storage.interrupted", found, operation=operation)
         elif fault.outcome != "rejected":
             self._log.failed("storage.failure", found, error, operation=operation)
+
+    def add(self, kind: int, buckets: Sequence[int], seconds: float) -> None:
+        """Count operations of another process: how many fell into each bucket, and their sum."""
+        with self._lock:
+            for cell in self._cells.values():
+                if cell.number == kind:
+                    cell.durations.merge(buckets, seconds)
 
     def retried(self) -> None:
         """What was refused for the moment is tried again. Counted with the next operation
@@ -197,6 +212,10 @@ class Durations:
 
     def add(self, seconds: float) -> None:
         self._counts[bisect_left(self._bounds, seconds)] += 1
+        self._sum += seconds
+
+    def merge(self, buckets: Sequence[int], seconds: float) -> None:
+        self._counts = [own + more for own, more in zip(self._counts, buckets, strict=True)]
         self._sum += seconds
 
     @property

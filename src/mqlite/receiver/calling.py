@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 import re
 import secrets
@@ -14,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
+from mqlite import forks
 from mqlite.clock import Clock
 from mqlite.decoders import decoder
 from mqlite.durations import Duration, to_ms
@@ -241,5 +241,4 @@ def _reset_all() -> None:
         inbox.reset()
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_reset_all)
+forks.on_fork(_reset_all)

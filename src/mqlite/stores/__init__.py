@@ -15,9 +15,6 @@ from mqlite.links import install_hint
 from mqlite.texts import unwrapped
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
     from mqlite.clock import Clock
     from mqlite.stores.store import AsyncJoinedTransaction, JoinedTransaction, Store
 
@@ -31,6 +28,7 @@ def open_store(
     clock: Clock | None = None,
     synchronous: str = "NORMAL",
     logger: logging.Logger | None = None,
+    share: bool = False,
 ) -> Store:
     """The store for a database, which is a path, `file:` URI, `:memory:`, or a URL of PostgreSQL or of
     libSQL, with its schema up to date. With a `clock` no background thread runs. Raises InvalidArgument,
@@ -50,7 +48,7 @@ def open_store(
         )
     from mqlite.stores.sqlite import SqliteStore
 
-    return SqliteStore(database, clock=clock, synchronous=synchronous, logger=logger)
+    return SqliteStore(database, clock=clock, synchronous=synchronous, logger=logger, share=share)
 
 
 @contextmanager
@@ -133,12 +131,9 @@ def on_postgres(connection: Any) -> bool:
     return not packages.isdisjoint(("psycopg", "psycopg2", "asyncpg"))
 
 
-def join(
-    connection: Any, clock: Clock, schema: str, knock: Callable[[Path], None]
-) -> JoinedTransaction | AsyncJoinedTransaction:
-    """The transaction that the caller has open on the database of a queue, which any process may
-    own; `schema` is where it is on PostgreSQL. `knock` tells who owns a file that something will be
-    committed to it. Raises InvalidArgument, DatabaseLocked,
+def join(connection: Any, clock: Clock, schema: str) -> JoinedTransaction | AsyncJoinedTransaction:
+    """The transaction that the caller has open on the database of a queue, which need not be
+    open in this process; `schema` is where it is on PostgreSQL. Raises InvalidArgument, DatabaseLocked,
     SchemaMismatch, Unavailable."""
     if on_postgres(connection):
         from mqlite.stores.postgres import joined as postgres_joined
@@ -146,7 +141,7 @@ def join(
         return postgres_joined.join(connection, clock, schema)
     from mqlite.stores.sqlite import joined
 
-    return joined.join(connection, clock, wrote=lambda caller: knock(caller.file))
+    return joined.join(connection, clock)
 
 
 def configure(connection: Any) -> None:

@@ -19,6 +19,7 @@ from mqlite.engine.steps import (
     Gone,
     HasSpace,
     HeldBack,
+    Holder,
     Insert,
     Last,
     Many,
@@ -33,6 +34,7 @@ from mqlite.engine.steps import (
     Signal,
     Statement,
     Steps,
+    Unlocked,
     Unrouted,
 )
 from mqlite.stores.deadlines import UNKNOWN
@@ -51,13 +53,19 @@ class Driver(ABC):
     one, and publishes the `effects` after the commit."""
 
     def __init__(
-        self, clock: Clock, names: Names, earliest: Callable[[str], int] = know_nothing
+        self,
+        clock: Clock,
+        names: Names,
+        earliest: Callable[[str], int] = know_nothing,
+        effects: list[Effect] | None = None,
     ) -> None:
-        self.effects: list[Effect] = []
+        self.effects: list[Effect] = [] if effects is None else effects
         self.repeatable = False
         """Whether the operation has said that it may be run again."""
         self.has_space: Callable[[int], bool] = lambda size: True
         """Answers `HasSpace`; a store that keeps a disk reserve replaces it."""
+        self.unlocked = False
+        self.holder = ""
         self._clock = clock
         self._names = names
         self._earliest = earliest
@@ -71,6 +79,8 @@ class Driver(ABC):
             Insert: self._insert,
             Last: self._last,
             Now: self._now,
+            Unlocked: lambda _: self.unlocked,
+            Holder: lambda _: self.holder,
             Repeatable: self._may_repeat,
             Resolve: self._resolve,
             QueueById: self._queue_by_id,

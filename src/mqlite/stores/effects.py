@@ -43,6 +43,8 @@ class Publisher:
         self, waiters: Waiters, deadlines: Deadlines, meter: EffectMeter, logger: logging.Logger
     ) -> None:
         self.listeners: list[Callable[[Sequence[Event]], None]] = []
+        self.mirror: Callable[[Event], None] | None = None
+        """Counts an event for other processes."""
         self._waiters = waiters
         self._deadlines = deadlines
         self._meter = meter
@@ -76,6 +78,8 @@ class Publisher:
         for event in events[self._counted :]:
             self._meter.count(event)
             self._counted += 1
+            if self.mirror is not None:
+                self.mirror(event)
         self._counted = 0
 
     def _tell(self, events: Sequence[Event]) -> None:

@@ -41,7 +41,7 @@ def refuse_inside(transaction: Holdable | None) -> None:
 
 def check_process(process: int) -> None:
     """Raises WrongProcess for a transaction that was begun in another process than this."""
-    if forks.pid != process:
+    if forks.check() != process:
         raise WrongProcess(
             "this transaction was open before a fork, and belongs to the parent: begin another one here"
         )

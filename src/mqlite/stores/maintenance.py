@@ -18,6 +18,8 @@ from mqlite.stores.plans import Stop, drive
 _MIN_GAP_S: Final = 0.005
 """Between two runs of a pass: one that leaves due work behind must not spin."""
 _LONG_S: Final = 0.05
+_DEFERRED_MS: Final = 100
+_DEFERRED_CADENCE: Final = 5
 _URGENT_MS: Final = 1000
 """A pass that runs this often, like the checkpoint, cannot wait for the end of a long one."""
 
@@ -42,14 +44,21 @@ class Maintenance:
         self._stop = Stop(InterruptibleEvent())
         self._alone = threading.RLock()
         self._thread: threading.Thread | None = None
-        self._ran: dict[str, float] = {}
+        # What is due is unknown until a pass has looked: those look at once.
+        self._ran = {each.name: float("-inf") if each.due else monotonic() for each in passes}
         self._asked: set[str] = set()
+        self.defers: Callable[[], bool] = lambda: False
+        """Whether another process goes first. Passes then run late, and mostly find nothing to do."""
         meter.declare([each.name for each in passes])
+
+    def enable(self) -> None:
+        """Report that the passes run without being asked for."""
+        self._meter.enable([each.name for each in self._passes])
 
     def start(self) -> None:
         """Run the passes in a thread of their own from here on."""
+        self.enable()
         self._deadlines.on_sooner = self._stop.event.set
-        self._meter.enable([each.name for each in self._passes])
         self._thread = threading.Thread(target=self._loop, name="mqlite-maintenance", daemon=True)
         self._thread.start()
 
@@ -57,6 +66,12 @@ class Maintenance:
         """Every pass once, in order."""
         for each in self._passes:
             self._run(each)
+
+    def run_due(self) -> None:
+        """The passes whose work may have fallen due, for a process without the thread."""
+        for each in self._passes:
+            if each.due is not None and self._deadlines.earliest(each.due) <= self._clock.now():
+                self._run(each)
 
     def ask(self, name: str) -> None:
         """Run the pass of this name soon. Any thread may ask."""
@@ -70,10 +85,6 @@ class Maintenance:
             self._thread.join()
 
     def _loop(self) -> None:
-        started = monotonic()
-        for each in self._passes:
-            # What is due is unknown until a pass has looked: those look at once.
-            self._ran[each.name] = float("-inf") if each.due else started
         urgent = [each for each in self._passes if each.due or each.every_ms <= _URGENT_MS]
         while not self._stop.requested:
             for each in self._passes:
@@ -87,14 +98,18 @@ class Maintenance:
     def _wait_ms(self, each: Pass) -> int:
         """How long from now until the pass is to run."""
         since = monotonic() - self._ran[each.name]
-        if since >= each.every_ms / 1000 or each.name in self._asked:
+        defers = self.defers()
+        every_ms = each.every_ms * (
+            _DEFERRED_CADENCE if defers and each.every_ms > _URGENT_MS else 1
+        )
+        if since >= every_ms / 1000 or each.name in self._asked:
             return 0
-        cadence = int(each.every_ms - since * 1000) + 1
+        cadence = int(every_ms - since * 1000) + 1
         earliest = UNKNOWN if each.due is None else self._deadlines.earliest(each.due)
         if earliest == UNKNOWN:
             return cadence
         gap = int((_MIN_GAP_S - since) * 1000)
-        return min(cadence, max(earliest - self._clock.now(), gap))
+        return min(cadence, max(earliest + _DEFERRED_MS * defers - self._clock.now(), gap))
 
     def _run(self, each: Pass, urgent: Sequence[Pass] = ()) -> None:
         """Run a pass. If it takes long, the `urgent` ones that fall due run between its operations."""

@@ -198,6 +198,13 @@ class RemoteStore(ABC, Generic[TransactionT]):
         if self._background:
             self._maintenance.start()
 
+    def start(self, *, broker: bool = False) -> None:
+        """The threads run since it was opened."""
+        self.admit()
+
+    def catch_up(self) -> None:
+        self.admit()
+
     def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
         return Maintenance(
             passes, self._run_admitted, self.clock, self._deadlines, self.recorder.maintenance

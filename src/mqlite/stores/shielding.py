@@ -6,15 +6,16 @@ which the server's locks cannot be released. So the main thread only waits, and 
 
 from __future__ import annotations
 
+import _thread
+import queue
 import sys
 from collections.abc import Callable, Generator, Iterable
 from functools import partial
-from queue import SimpleQueue
 from typing import Any, Final, Protocol, TypeVar
 
 from mqlite.engine.steps import Operation
 from mqlite.errors import TransactionClosed
-from mqlite.interrupts import UNDOING_S, Elsewhere, InterruptibleEvent, call_elsewhere
+from mqlite.interrupts import UNDOING_S, Elsewhere, InterruptibleEvent, detach
 from mqlite.stores.holding import Holdable, hold
 from mqlite.stores.store import WAIT_S, HeldTransaction, Parameters
 
@@ -37,7 +38,7 @@ class ShieldedTransaction:
     _inner: ServerTransaction
 
     def __init__(self) -> None:
-        self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         """None is the last."""
         self._begun = self._given_back = self._interrupted = False
         self._ended = InterruptibleEvent()
@@ -53,7 +54,7 @@ class ShieldedTransaction:
 
         serving = Elsewhere(self._serve)
         try:
-            call_elsewhere(serving)
+            serving.start()
             self._call(open_inner)
             self.belongs_to_context()
         except BaseException:
@@ -104,7 +105,7 @@ class ShieldedTransaction:
             self._given_back = True
             self._calls.put(None)
             if self._interrupted and self._begun:
-                call_elsewhere(self._hurry)
+                _thread.start_new_thread(detach, (self._hurry,))
 
     def _serve(self) -> None:
         try:

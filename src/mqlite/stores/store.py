@@ -44,9 +44,12 @@ class Contended(Unavailable):
         super().__init__("somebody else holds what is needed", reason="database_locked")
 
 
-class Transactional(Protocol):
-    """What has transactions with operations of the engine in them. What is asked of it raises Closed,
-    WrongProcess after a fork, InTransaction where the calling context has one open, and Unavailable."""
+class Store(Protocol):
+    """Runs engine operations on one database. Safe to share between threads and event loops.
+
+    What is asked of it raises Closed, WrongProcess after a fork, InTransaction where the calling
+    context has a transaction open, and Unavailable, with nothing written.
+    """
 
     @property
     def clock(self) -> Clock: ...
@@ -65,14 +68,6 @@ class Transactional(Protocol):
         """The transaction that the caller has open on the same database. Raises InvalidArgument
         where it is none, or of a library that cannot be joined."""
 
-
-class Store(Transactional, Protocol):
-    """Runs engine operations on one database. Safe to share between threads and event loops.
-
-    What is asked of it raises Closed, WrongProcess after a fork, InTransaction where the calling
-    context has a transaction open, and Unavailable, with nothing written.
-    """
-
     @property
     def waiters(self) -> Waiters:
         """Where receivers wait."""
@@ -89,8 +84,8 @@ class Store(Transactional, Protocol):
 
     @property
     def sole_owner(self) -> bool:
-        """Whether nobody else uses the database: then leases that were held in another process
-        are over when it is opened."""
+        """Whether no other process can use the database, so that the leases of earlier ones must be
+        reclaimed when it is opened. A file's store sees to that itself."""
 
     @property
     def merges(self) -> bool:
@@ -145,7 +140,14 @@ class Store(Transactional, Protocol):
 
     def maintain_with(self, passes: Sequence[Pass]) -> None:
         """Take over the engine's passes, before the store's own. Called once; without an
-        injected clock they run in the background from here on."""
+        injected clock they run in the background, from `start` on at the latest."""
+
+    def start(self, *, broker: bool = False) -> None:
+        """This process receives, waits or serves: run the threads that this needs, and do what is
+        due now. A `broker` goes first in maintenance."""
+
+    def catch_up(self) -> None:
+        """Before a request that should see the present state: do what is due, unless threads do."""
 
     def maintain(self) -> None:
         """Every pass once, in order, after a look for what others have committed."""

@@ -59,6 +59,11 @@ class Turn:
         (self.held,) = map(self.lock.acquire, (False,))
         return self.held
 
+    def take_within(self, seconds: float) -> bool:
+        """Whether it came free in time."""
+        (self.held,) = map(self.lock.acquire, (True,), (seconds,))
+        return self.held
+
     def take_back(self) -> None:
         """For the thread that has handed it over to somebody who is gone."""
         if self.held:
@@ -67,24 +72,28 @@ class Turn:
 
 
 class TransactionTurn(Turn):
-    """`give_back` ends it for good. It is one function in C: as the first call of a `finally` it
+    """`give_back` ends it for good, after `undo`. It is one function in C: as the first call of a `finally` it
     is made whatever else interrupts."""
 
     __slots__ = ("give_back",)
 
-    def __init__(self, lock: threading.Lock) -> None:
+    def __init__(self, lock: threading.Lock, undo: Callable[[], None] | None = None) -> None:
         super().__init__(lock)
-        ending = self._ending()
+        ending = self._ending(undo)
         next(ending)
         self.give_back = ending.close
 
-    def _ending(self) -> Generator[None]:
+    def _ending(self, undo: Callable[[], None] | None) -> Generator[None]:
         try:
             yield
         finally:
             if self.held:
-                self.held = False
-                self.lock.release()
+                try:
+                    if undo is not None:
+                        undo()
+                finally:
+                    self.held = False
+                    self.lock.release()
 
 
 class Ticket:
@@ -405,11 +414,18 @@ class Backlog:
                 self._idle = True
             self._bell.acquire()
 
-    def take(self, room: int) -> Ticket | None:
-        """The next operation, if it weighs no more than `room` bytes."""
+    def first(self) -> Ticket | None:
+        """The next ticket, which stays in the backlog."""
+        with self._lock:
+            return next(iter(self._tickets), None)
+
+    def take(self, room: int, only: Ticket | None = None) -> Ticket | None:
+        """The next operation, if it weighs no more than `room` bytes, and is the `only` one wanted."""
         with self._lock:
             ticket = next(iter(self._tickets), None)
             if ticket is None or ticket.operation is None or ticket.size > room:
+                return None
+            if only is not None and ticket is not only:
                 return None
             self._remove_first(ticket)
             return ticket

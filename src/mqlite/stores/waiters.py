@@ -29,6 +29,8 @@ class Waiters:
         self.closed = False
         self.elsewhere: Callable[[int], None] | None = None
         """Told of a queue with more messages than receivers that could be woken here."""
+        self.on_wait: Callable[[int], None] | None = None
+        """Told of a queue each time a receiver begins to wait on it."""
         self._clock = clock
         self._lock = threading.Lock()
         self._tickets = count()
@@ -118,6 +120,8 @@ class Waiters:
             self._sleeping[place.queue_id] = [place]
         else:
             insort(line, place, key=_ticket)
+        if self.on_wait is not None:
+            self.on_wait(place.queue_id)
 
     def _remove(self, place: _Place) -> None:
         """From the line, if it is there. An interrupted sender can leave it there, woken."""

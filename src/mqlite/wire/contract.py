@@ -36,7 +36,6 @@ from mqlite.requests import (
     sending,
     settling,
     topics,
-    upkeep,
 )
 from mqlite.requests.asking import Request
 from mqlite.schedules import Schedule, ScheduleRun
@@ -201,15 +200,5 @@ TABLE: Final = (
 )
 """In the order in which the discovery card lists them: upstream's, then the newer ones."""
 
-_upkeep: Final = partial(_rpc, "UpkeepService", right="manage", work_ms=3_600_000)
-UPKEEP: Final = (
-    _upkeep(upkeep.Vacuum, answers.Done, REPEATABLE),
-    _upkeep(upkeep.Examine, holding("found", list[str]), READ),
-    _upkeep(upkeep.Repair, answers.Done, REPEATABLE),
-    _upkeep(upkeep.Maintain, answers.Done, REPEATABLE),
-)
-"""What processes that share a file ask its owner besides."""
-
 BY_REQUEST: Final = {rpc.request: rpc for rpc in TABLE}
-RPCS: Final = {**BY_REQUEST, **{rpc.request: rpc for rpc in UPKEEP}}
 BY_PATH: Final = {rpc.path: rpc for rpc in TABLE}

@@ -94,7 +94,7 @@ def read_job(alias: str, schema: str, job_id: str) -> StoredJob:
     except InvalidArgument as error:
         raise NotFound(str(error)) from None
     with advising_migrate(SchemaMismatch), in_transaction(alias) as connection:
-        joined = stores.join(connection, SystemClock(), schema, knock=lambda file: None)
+        joined = stores.join(connection, SystemClock(), schema)
         assert not isinstance(joined, AsyncJoinedTransaction)
         return joined.run(_read_job(job_id))
 

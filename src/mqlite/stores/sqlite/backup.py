@@ -1,4 +1,4 @@
-"""Snapshots of a queue's file: taken while its owner works, verified, with a checksum."""
+"""Snapshots of a queue's file: taken while it is in use, verified, with a checksum."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 from mqlite.errors import InvalidArgument, Unavailable
 from mqlite.stores.sqlite.examination import existing, reading, require_queue, require_whole
 from mqlite.stores.sqlite.location import SqliteLocation
-from mqlite.stores.sqlite.ownership import refuse_other_log
 from mqlite.stores.sqlite.preflight import check_file
+from mqlite.stores.sqlite.processes.access import refuse_other_log
 from mqlite.texts import without_bom
 
 _SIDES: Final = ("-wal", "-journal")
@@ -34,7 +34,7 @@ def take(source: SqliteLocation, target: SqliteLocation) -> Snapshot:
     """Write what is committed in `source` to the new file `target`, and its SHA-256 to a file
     beside it, in the form of `sha256sum`. Both can be read by their owner only.
 
-    Takes no ownership, writes nothing to `source` and checkpoints nothing, so another
+    Takes no lock, writes nothing to `source` and checkpoints nothing, so another
     process may own it and work on; its log only grows while the snapshot is read. `target`
     appears whole and verified, or not at all. Raises InvalidArgument, DatabaseLocked,
     SchemaMismatch, Unavailable, and OSError.

@@ -212,6 +212,7 @@ def same_file(caller: Caller, path: Path) -> None:
             f"connection's main database is {main}, the queue is in {path}: connect to that path; "
             "an attached database cannot be joined"
         )
+    caller.file = path
 
 
 class Known:

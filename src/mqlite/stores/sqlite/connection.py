@@ -68,14 +68,9 @@ def open_writer(location: SqliteLocation, synchronous: str) -> sqlite3.Connectio
 
 def _prepare(connection: sqlite3.Connection, location: SqliteLocation, synchronous: str) -> None:
     _set(connection, busy_timeout=_SLICE_MS)
-    if not connection.execute("SELECT 1 FROM sqlite_master LIMIT 1").fetchall():
+    if not patiently(lambda: connection.execute("SELECT 1 FROM sqlite_master LIMIT 1").fetchall()):
         _set(connection, auto_vacuum="INCREMENTAL")
     _use_log(connection, location)
-    _set_up(connection, synchronous)
-
-
-def _set_up(connection: sqlite3.Connection, synchronous: str) -> None:
-    """As every connection is that writes what callers ask for."""
     _set(
         connection,
         synchronous=synchronous,
@@ -97,20 +92,8 @@ def end_waiting(connection: sqlite3.Connection) -> None:
 def open_reader(location: SqliteLocation) -> sqlite3.Connection:
     """A connection to an open file that cannot write."""
     connection = _connect(location.uri(mode="ro"))
-    _set(connection, busy_timeout=_SLICE_MS, temp_store="MEMORY")
-    return connection
-
-
-def open_beside(location: SqliteLocation, synchronous: str) -> sqlite3.Connection:
-    """A connection that may write to a file that another process owns, who sees to the log. Raises
-    sqlite3.Error."""
-    check_usable(location.path)
-    connection = _connect(location.uri(mode="rw"))
-    try:
-        _set_up(connection, synchronous)
-    except BaseException:
-        connection.close()
-        raise
+    # A reader waits only while SQLite recovers the log after a writer was killed.
+    _set(connection, busy_timeout=int(_OPEN_S * 1000), temp_store="MEMORY")
     return connection
 
 

@@ -15,8 +15,9 @@ from mqlite.stores.sqlite import connection as connections, ledger, upstream
 from mqlite.stores.sqlite.examination import existing, require_queue
 from mqlite.stores.sqlite.failures import refuse
 from mqlite.stores.sqlite.location import SqliteLocation, parse_location
-from mqlite.stores.sqlite.ownership import Ownership
 from mqlite.stores.sqlite.preflight import GoFile, check_file, check_library
+from mqlite.stores.sqlite.processes.access import FileAccess
+from mqlite.stores.sqlite.processes.board import Board
 
 if TYPE_CHECKING:
     from mqlite.stores.copying import CopiedTable, Rows
@@ -123,7 +124,9 @@ def _is_foreign(location: SqliteLocation) -> bool:
 def _owned(path: Path) -> Iterator[ExitStack]:
     """The file is nobody else's. Raises DatabaseLocked, and Unavailable for what SQLite refuses."""
     with ExitStack() as held:
-        held.callback(Ownership(path).release)
+        access = FileAccess(path, Board(), share=False)
+        held.callback(access.release)
+        access.enter(0)
         try:
             yield held
         except sqlite3.Error as error:

@@ -59,7 +59,7 @@ def reading(uri: str, shown: str) -> Iterator[sqlite3.Connection]:
 def examine(location: SqliteLocation) -> list[str]:
     """What does not hold in the file, a line each; empty when it is sound.
 
-    Reads all of it and changes nothing; its owner may work on meanwhile. Raises Unavailable
+    Reads all of it and changes nothing; others may work on meanwhile. Raises Unavailable
     for a damaged file, InvalidArgument, SchemaMismatch.
     """
     path = existing(location)

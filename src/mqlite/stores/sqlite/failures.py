@@ -7,10 +7,11 @@ from typing import Final
 
 from mqlite.errors import Unavailable
 
-_BUSY: Final = frozenset({sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED})
+_BUSY: Final = frozenset({sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_PROTOCOL})
 _REASONS: Final = {
     sqlite3.SQLITE_BUSY: ("database_locked", "another connection holds {file}"),
     sqlite3.SQLITE_LOCKED: ("database_locked", "another connection holds {file}"),
+    sqlite3.SQLITE_PROTOCOL: ("database_locked", "another connection holds {file}"),
     sqlite3.SQLITE_FULL: ("disk_full", "the disk, or the room the database may take, is full"),
     # What SQLite makes of a quota, and of a limit of the size of files.
     sqlite3.SQLITE_IOERR_WRITE: (

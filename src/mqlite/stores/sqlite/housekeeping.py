@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, suppress
 from functools import partial
 from io import FileIO
 from pathlib import Path
-from time import monotonic
+from time import monotonic, time_ns
 from typing import Final
 
 from mqlite.engine.steps import Pause, Plan
@@ -18,9 +18,11 @@ from mqlite.errors import Unavailable
 from mqlite.interrupts import pass_over
 from mqlite.stores.sqlite.committer import Committer
 from mqlite.stores.sqlite.connection import pragma
+from mqlite.stores.sqlite.crowding import is_crowded
 from mqlite.stores.sqlite.failures import refuse
 from mqlite.stores.sqlite.location import log_of
 from mqlite.stores.sqlite.presence import Presence
+from mqlite.stores.sqlite.processes.board import CHECKPOINT_AT, CHECKPOINTS, JOINED, Board
 from mqlite.stores.sqlite.reader import Reader
 from mqlite.stores.sqlite.reserve import Reserve
 from mqlite.stores.store import WAIT_S
@@ -32,6 +34,8 @@ RECLAIM_PAGES: Final = 256
 
 _CHUNK_PAGES: Final = 512
 _RETRY_S: Final = 1.0
+_CROWDED_BYTES: Final = 4 * CHECKPOINT_BYTES
+_UNDER_WAY_MS: Final = 250
 READERS_S: Final = 0.05
 """For so long a checkpoint, and with it all writers, waits for each of our own readers. Where one read
 always follows the other, there is hardly a moment without a snapshot, and the log would only grow."""
@@ -56,6 +60,7 @@ class Housekeeper:
         committer: Committer,
         presence: Presence,
         reserve: Reserve,
+        board: Board,
         exclusive: Callable[[float], AbstractContextManager[None]],
     ) -> None:
         self._file = path
@@ -67,7 +72,8 @@ class Housekeeper:
         self._reserve = reserve
         self._exclusive = exclusive
         self.readers: Sequence[Reader] = ()
-        self._seen = 0
+        self._board = board
+        self._seen = self._checkpoints = 0
         self._complete = True
         self._tried = float("-inf")
 
@@ -79,26 +85,37 @@ class Housekeeper:
             pass_over(error)
             return 0
 
-    def pressing(self) -> bool:
-        """Whether the log is so large that a checkpoint should not wait. Where a foreign
-        snapshot pins it, trying again at once would only hold up the writer."""
-        return self._rested() and _has_reached(self._log, CHECKPOINT_BYTES)
+    def pressing(self, size: int = 0) -> bool:
+        """Whether the log has this `size`, by default so much that a checkpoint should not wait. Where
+        a foreign snapshot pins it, trying again at once would only hold up the writer."""
+        if not (self._rested() and has_reached(self._log, size or CHECKPOINT_BYTES)):
+            return False
+        if abs(_now() - self._board.numbers[CHECKPOINT_AT]) < _UNDER_WAY_MS:
+            return False
+        return not self._would_delay_others() or has_reached(self._log, _CROWDED_BYTES)
+
+    def _would_delay_others(self) -> bool:
+        return bool(self._board.numbers[JOINED]) and is_crowded()
 
     def _rested(self) -> bool:
         return self._complete or monotonic() - self._tried >= _RETRY_S
 
-    def checkpoint(self) -> bool:
+    def checkpoint(self, wait_s: float = WAIT_S) -> bool:
         """Copy the log into the file; False where a reader's snapshot or a full disk is in the way.
         Raises Unavailable."""
+        self._board.numbers[CHECKPOINT_AT] = _now()
         self._committer.flushing = True
         try:
             _flush(self._log)
         finally:
             self._committer.flushing = False
-        with self._exclusive(monotonic() + WAIT_S):
-            return self._copy_log()
+        with self._exclusive(monotonic() + wait_s):
+            complete = self._copy_log(wait_s)
+        if complete:
+            self._board.numbers[CHECKPOINT_AT] = 0
+        return complete
 
-    def _copy_log(self) -> bool:
+    def _copy_log(self, wait_s: float = WAIT_S) -> bool:
         """`checkpoint` for the holder of the writer's turn. False, too, where the file cannot grow
         by as much as it must: to try would take what room is left, for nothing."""
         growth = self._growth_bytes()
@@ -106,33 +123,34 @@ class Housekeeper:
         try:
             self._tried, self._complete = monotonic(), False
             if growth <= self._reserve.growable_bytes:
-                self._complete = self._try_to_copy_log()
+                self._complete = self._try_to_copy_log(wait_s)
         finally:
             if lent:
                 self._reserve.keep()
         return self._complete
 
-    def _try_to_copy_log(self) -> bool:
+    def _try_to_copy_log(self, wait_s: float) -> bool:
+        # What somebody else has written to the log must not get into the file. And what they write
+        # to the file shows only where nothing else has changed it since the last look.
+        self._presence.look()
         # Nobody can write or reset the log while the writer connection holds this:
         # that is what makes a second connection safe on a SQLite with the WAL-reset bug.
-        self._committer.begin(monotonic() + WAIT_S)
-        written = self._committer.written
         try:
-            # What somebody else has written to the log must not get into the file. And what they write
-            # to the file shows only where nothing else has changed it since the last look.
-            self._presence.look()
-            self._presence.check()
+            self._committer.begin(monotonic() + wait_s)
+            written = self._committer.written
             copy = partial(self._second.execute, "PRAGMA wal_checkpoint(PASSIVE)")
             for reader in self.readers:
                 copy = partial(reader.between, copy, READERS_S)
             row = copy().fetchone()
-            self._presence.look()
+            self._board.numbers[CHECKPOINTS] += row[1] == row[2]
         except sqlite3.Error as error:
             refuse(error)
             raise
         finally:
+            self._committer.release_file()
             self._committer.rollback()
-        if row[1] != row[2]:  # frames in the log, frames copied
+        self._presence.look()
+        if row[0] or row[1] != row[2]:  # busy, frames in the log, frames copied
             return False
         self._committer.copied = written
         self._reserve.watch(0)
@@ -188,8 +206,17 @@ class Housekeeper:
         written = self._committer.written
         quiet = written == self._seen
         self._seen = written
-        if written != self._committer.copied and (quiet or self.pressing()):
-            self.checkpoint()
+        checkpoints = self._board.numbers[CHECKPOINTS]
+        if not quiet:
+            self._checkpoints = checkpoints
+        elif checkpoints != self._checkpoints:  # another process has copied all of it
+            self._committer.copied = written
+        if written != self._committer.copied:
+            if quiet and self._would_delay_others():
+                _flush(self._log)  # as durable, without the lock
+                self._committer.copied = written
+            elif quiet or self.pressing():
+                self.checkpoint()
         yield from ()
 
     def reclaim_if_due(self) -> Plan[None]:
@@ -243,7 +270,7 @@ class Housekeeper:
         return False
 
     def leave(self) -> None:
-        """At the end. What SQLite copies of the log when it closes the file, and cannot finish, is
+        """For the last process. What SQLite copies of the log when it closes the file, and cannot finish, is
         room that is lost to consumers."""
         if self._growth_bytes() > self._reserve.growable_bytes:
             self._reserve.give_up()
@@ -264,7 +291,11 @@ class Housekeeper:
             return free
 
 
-def _has_reached(log: Path, size: int) -> bool:
+def _now() -> int:
+    return time_ns() // 1_000_000
+
+
+def has_reached(log: Path, size: int) -> bool:
     """Whether about so many bytes were written to the log since it last began anew. The size of its
     file does not tell: SQLite writes over what is there."""
     try:

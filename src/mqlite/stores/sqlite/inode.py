@@ -15,8 +15,11 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
+from zlib import crc32
 
+from mqlite import forks
 from mqlite.interrupts import pass_over
+from mqlite.stores.sqlite.processes.companions import open_descriptor
 
 if sys.platform == "linux":
     import fcntl
@@ -25,9 +28,11 @@ Identity = tuple[int, int]
 """The device of a file, and its number there."""
 
 _OPEN_FILES: Final = "/proc/self/fd"
-_STANDARD_ERROR: Final = 2
+_FLOCK: Final = struct.Struct("hhqqi0q")
 _BYTE: Final = 0x40000000 + 512
 """The first after those that SQLite locks."""
+_NAMES: Final = _BYTE + 1
+"""From here on there is a byte for each name by which the file may be open."""
 _IN_USE: Final = {"": 0x40000000 + 2, "-shm": 128}
 """Bytes of a database and of its log's index that SQLite has locked while it uses them."""
 
@@ -59,7 +64,7 @@ class InodeLock:
     """Held from the beginning. The system releases it when the process ends."""
 
     def __init__(self, path: Path, byte: int = _BYTE, kind: str = "F_WRLCK") -> None:
-        """Lock the file at `path`, which is made if there is none. Raises BlockingIOError
+        """Lock the file at `path`. Raises BlockingIOError
         where somebody has it, NotImplementedError where there is no such lock, and OSError."""
         if sys.platform != "linux":
             raise NotImplementedError
@@ -80,8 +85,12 @@ class InodeLock:
     def size(self) -> int:
         return os.fstat(self._descriptor).st_size
 
+    def has_other_holders(self) -> bool:
+        """Whether the same byte is locked through another open file."""
+        return _is_locked(self._descriptor, self._byte, 1)
+
     def release(self) -> None:
-        _lock(self._descriptor, "F_UNLCK", self._byte)
+        _lock(self._descriptor, "F_UNLCK", 0, 0)
         self._put_away()
 
     def _put_away(self) -> None:
@@ -89,6 +98,21 @@ class InodeLock:
             _used.remove(self._descriptor)
             _kept.add(self._descriptor)
             _close_kept()
+
+
+def lock_by_name(database: Path, *, shared: bool) -> InodeLock:
+    """Lock a database, `shared` with those who opened it by the same name. Raises as `InodeLock`."""
+    name = _NAMES + 1 + crc32(repr((identity(database.parent), database.name)).encode())
+    lock = InodeLock(database, _BYTE, "F_RDLCK" if shared else "F_WRLCK")
+    try:
+        descriptor = lock._descriptor
+        _lock(descriptor, "F_RDLCK", name)
+        if _is_locked(descriptor, _NAMES, name - _NAMES) or _is_locked(descriptor, name + 1, 0):
+            raise BlockingIOError(errno.EAGAIN, "open by another name")
+    except BaseException:
+        lock.release()
+        raise
+    return lock
 
 
 def mark_in_use(database: Path) -> dict[str, InodeLock]:
@@ -103,15 +127,26 @@ def mark_in_use(database: Path) -> dict[str, InodeLock]:
     return held
 
 
-def _lock(descriptor: int, kind: str, byte: int) -> None:
-    if sys.platform == "linux":
-        wanted = struct.pack("hhqqi", getattr(fcntl, kind), os.SEEK_SET, byte, 1, 0)
-        try:
-            fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, wanted)
-        except OSError as error:
-            if error.errno == errno.EINVAL:  # a system that only looks like Linux
-                raise NotImplementedError from error
-            raise
+def _lock(descriptor: int, kind: str, start: int, length: int = 1) -> None:
+    _control(descriptor, "F_OFD_SETLK", kind, start, length)
+
+
+def _is_locked(descriptor: int, start: int, length: int) -> bool:
+    """Whether any of these bytes is locked through another open file; a `length` of 0 has no end."""
+    return _control(descriptor, "F_OFD_GETLK", "F_WRLCK", start, length)
+
+
+def _control(descriptor: int, command: str, kind: str, start: int, length: int) -> bool:
+    if sys.platform != "linux":
+        raise NotImplementedError
+    wanted = _FLOCK.pack(getattr(fcntl, kind), os.SEEK_SET, start, length, 0)
+    try:
+        found = fcntl.fcntl(descriptor, getattr(fcntl, command), wanted)
+    except OSError as error:
+        if error.errno == errno.EINVAL:  # a system that only looks like Linux
+            raise NotImplementedError from error
+        raise
+    return bool(_FLOCK.unpack(found)[0] != fcntl.F_UNLCK)
 
 
 def _open(path: Path) -> int:
@@ -121,11 +156,7 @@ def _open(path: Path) -> int:
             if identity(descriptor) == wanted:
                 _kept.remove(descriptor)
                 return descriptor
-    # In the place of a closed standard stream, the file would get what is printed there.
-    while (descriptor := os.open(os.devnull, os.O_RDONLY)) <= _STANDARD_ERROR:
-        pass
-    os.close(descriptor)
-    return os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
+    return open_descriptor(path, os.O_RDWR)
 
 
 def _close_kept() -> None:
@@ -153,5 +184,4 @@ def _leave_to_parent() -> None:
     _kept.clear()
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_leave_to_parent)
+forks.on_fork(_leave_to_parent)

@@ -18,6 +18,7 @@ from mqlite.engine.steps import Operation
 from mqlite.errors import InvalidArgument, SchemaMismatch, TransactionNotWritable, Unavailable
 from mqlite.stores import effects, is_async
 from mqlite.stores.names import NoNames
+from mqlite.stores.sqlite import outbox
 from mqlite.stores.sqlite.callers import (
     AUTOCOMMIT_FIX,
     DEFERRED_FIX,
@@ -32,7 +33,7 @@ from mqlite.stores.sqlite.callers import (
 )
 from mqlite.stores.sqlite.failures import unavailable
 from mqlite.stores.sqlite.foreign import PREPARED
-from mqlite.stores.sqlite.ownership import refuse_other_log
+from mqlite.stores.sqlite.processes.access import refuse_other_log
 from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.stores.store import AsyncJoinedTransaction
 
@@ -59,13 +60,11 @@ class SqliteJoined:
         self,
         caller: Caller,
         clock: Clock,
-        wrote: Callable[[Caller], None] = lambda _: None,
         admit: Callable[[], None] = lambda: None,
     ) -> None:
         self._caller = caller
         self._connection = caller.connection
         self._clock = clock
-        self._wrote = wrote
         self._admit = admit
 
     def run(self, operation: Operation[T]) -> T:
@@ -76,7 +75,8 @@ class SqliteJoined:
                 result = with_text(self._connection, str, lambda: self._run(operation))
         except sqlite3.Error as error:
             raise _explained(error, self._caller.library) from error
-        self._wrote(self._caller)
+        if not operation.reads:
+            outbox.wrote(self._caller)
         return result
 
     def _run(self, operation: Operation[T]) -> T:
@@ -145,13 +145,11 @@ class AsyncSqliteJoined(AsyncJoinedTransaction):
         connection: Any,
         look: Callable[[Caller], None],
         clock: Clock,
-        wrote: Callable[[Caller], None],
         admit: Callable[[], None],
     ) -> None:
         self._connection = connection
         self._look = look
         self._clock = clock
-        self._wrote = wrote
         self._admit = admit
         self._found: tuple[Any, Caller] | None = None
 
@@ -163,7 +161,7 @@ class AsyncSqliteJoined(AsyncJoinedTransaction):
             self._found = driver, caller
         driver, caller = self._found
         caller.check()
-        joined = SqliteJoined(caller, self._clock, self._wrote)
+        joined = SqliteJoined(caller, self._clock)
         return await post(driver, lambda _: joined.run(operation))
 
 
@@ -200,21 +198,19 @@ def join(
     clock: Clock,
     look: Callable[[Caller], None] | None = None,
     *,
-    wrote: Callable[[Caller], None],
     admit: Callable[[], None] = lambda: None,
 ) -> SqliteJoined | AsyncSqliteJoined:
-    """The caller's transaction on the file of a queue that any process may own, unless `look` accepts
-    only that of one. `admit` is called before every operation, and raises where the queue takes no work;
-    `wrote` after each, so that the commit is looked for. Raises InvalidArgument, DatabaseLocked,
-    SchemaMismatch, Unavailable; for an async connection the first operation does."""
+    """The caller's transaction on the file of a queue that any process may have open, unless `look` accepts
+    only that of one. `admit` is called before every operation, and raises where the queue takes no work.
+    Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable; for an async connection the first operation does."""
     look = look or check_schema
     if is_async(connection):
         check_async(connection)
-        return AsyncSqliteJoined(connection, look, clock, wrote, admit)
+        return AsyncSqliteJoined(connection, look, clock, admit)
     caller = recognise(connection)
     with remember(caller.connection).lock:
         look(caller)
-    return SqliteJoined(caller, clock, wrote, admit)
+    return SqliteJoined(caller, clock, admit)
 
 
 def check_schema(caller: Caller) -> None:
@@ -238,7 +234,7 @@ def check_schema(caller: Caller) -> None:
         row = None
     if row is None:
         raise SchemaMismatch(
-            f"{path} holds no queue yet: start first who owns it, with mqlite.open({str(path)!r}) and "
+            f"{path} holds no queue yet: create one with mqlite.open({str(path)!r}) and "
             f"create_queue, or run 'MQLITE_DB=file:{path} mqlite create-queue NAME' once"
         )
     if row[1]:

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 import sqlite3
 from functools import cache
 from typing import Final
 
+from mqlite.clock import Clock
 from mqlite.engine.migrations import SCHEMA_VERSION, Migration, migrations
+from mqlite.errors import DatabaseLocked
+from mqlite.stores.sqlite.connection import patiently
+from mqlite.stores.sqlite.failures import refuse
 
 BOOKS: Final = """
 CREATE TABLE IF NOT EXISTS mqlite_ledger (
@@ -31,13 +36,41 @@ INSERT_VERSION: Final = (
 _SELECT_SCHEMA: Final = "SELECT name, sql FROM sqlite_master WHERE name LIKE 'mqlite\\_%' ESCAPE '\\' AND sql IS NOT NULL"
 
 
+def upgrade(
+    connection: sqlite3.Connection, where: object, clock: Clock, alone: bool, logger: logging.Logger
+) -> tuple[Migration, ...]:
+    """`migrate` at opening. Raises Unavailable, and DatabaseLocked where there is something to apply
+    and the process is not `alone`."""
+    try:
+        if not alone and patiently(lambda: _missing(connection)):
+            raise DatabaseLocked(
+                f"an older version of mqlite has {where} open, and it must be upgraded: stop all of "
+                "that version's processes first"
+            )
+        applied = patiently(lambda: migrate(connection, clock.now()))
+    except sqlite3.Error as error:
+        refuse(error, str(where))
+        raise
+    if applied and (had := applied[0].version - 1):
+        logger.warning(
+            "%s was upgraded from migration %d to %d: earlier versions no longer open it",
+            where,
+            had,
+            applied[-1].version,
+        )
+    return applied
+
+
+def _missing(connection: sqlite3.Connection) -> tuple[Migration, ...]:
+    if "mqlite_ledger" not in schema(connection):
+        return migrations()
+    return migrations()[len(connection.execute(SELECT_APPLIED).fetchall()) :]
+
+
 def migrate(connection: sqlite3.Connection, now: int) -> tuple[Migration, ...]:
     """Apply what is missing, and answer that. All of it is one transaction, so that after a failure
     the earlier version can still open the file. Raises sqlite3.Error."""
-    have = 0
-    if "mqlite_ledger" in schema(connection):
-        have = len(connection.execute(SELECT_APPLIED).fetchall())
-    missing = migrations()[have:]
+    missing = _missing(connection)
     if not missing:
         return ()
     try:

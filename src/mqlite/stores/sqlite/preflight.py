@@ -56,14 +56,16 @@ def check_library() -> None:
         connection.close()
 
 
-def check_file(location: SqliteLocation, *, unfinished: bool = False) -> None:
+def check_file(location: SqliteLocation, *, unfinished: bool = False, in_use: bool = False) -> None:
     """Raises SchemaMismatch for a file that must not be opened, Unavailable where it
-    cannot be looked at. Writes nothing. An `unfinished` copy may be opened to end it."""
+    cannot be looked at. Writes nothing. An `unfinished` copy may be opened to end it. `in_use`: other
+    processes may be writing to it."""
     path = location.path
     if path is None or not path.exists() or path.stat().st_size == 0:
         return
     try:
-        connection = sqlite3.connect(_reading(location, path), uri=True, isolation_level=None)
+        uri = location.uri(mode="ro") if in_use else _reading(location, path)
+        connection = sqlite3.connect(uri, uri=True, isolation_level=None)
         try:
             _check(connection, path, unfinished)
         finally:

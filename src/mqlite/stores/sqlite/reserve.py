@@ -17,12 +17,14 @@ from typing import Final
 from mqlite.deferred import shutil
 from mqlite.errors import Unavailable
 from mqlite.interrupts import pass_over
+from mqlite.stores.sqlite.processes.companions import Companion, companion_of
 
 if sys.platform != "win32":
     import resource
 
 RESERVE_BYTES: Final = 16 * 1024 * 1024
 
+_SUFFIX: Final = "-reserve"
 _SHARE: Final = 8
 """Of a small disk only this part is kept."""
 _SPARE_BYTES: Final = 256 * 1024
@@ -37,18 +39,18 @@ class Reserve:
     says why no file can keep any, where that is not for want of room.
     """
 
-    def __init__(self, database: Path | None) -> None:
+    def __init__(self, database: Path | None, *, alone: bool = True) -> None:
+        """`alone`: no other process has the database open. They all share the file."""
         self.problem = ""
         self._database = database
-        self._file = database and database.with_name(f"{database.name}-reserve")
+        self._file = database and companion_of(database, _SUFFIX)
         self.wished_bytes = 0
         """The room that sends were refused for since the last `keep`."""
-        self._held = 0
         self._spent = False
         self._changing = threading.Lock()
         # What was left there may be just what it takes to open the database; `keep` is due
         # as soon as that is done.
-        self.was_left = self._free_file()
+        self.was_left = alone and self._free_file()
         self._largest = _largest_file()
         self._size = min(RESERVE_BYTES, min(self._disk()[0], self._largest) // _SHARE)
         self.watch(0)
@@ -110,13 +112,14 @@ class Reserve:
         """Hold all that is to be kept, or what there is."""
         self.wished_bytes = 0
         with self._changing:
-            wanted = min(self._size, self._held + self._disk()[1] - _SPARE_BYTES)
-            if self._file is not None and wanted > self._held:
+            held = self._held
+            wanted = min(self._size, held + self._disk()[1] - _SPARE_BYTES)
+            self._spent &= held < self._size  # another process may have filled it again
+            if self._database is not None and wanted > held:
                 try:
-                    _allocate(self._file, wanted)
-                    self._held, self._spent, self.problem = wanted, False, ""
+                    _allocate(self._database, wanted)
+                    self._spent, self.problem = False, ""
                 except OSError as error:
-                    self._held = 0
                     self._free_file()
                     full = error.errno in (errno.ENOSPC, errno.EDQUOT)
                     self.problem = "" if full else str(error)
@@ -125,17 +128,24 @@ class Reserve:
     def give_up(self) -> bool:
         """Free what is held, for consumers until `keep`; False where that is nothing."""
         with self._changing:
-            held, self._held = self._held, 0
-            self._free_file()
-            self._spent |= held > 0
-            return held > 0
+            freed = self._held > 0 and self._free_file()
+            self._spent |= freed
+            return freed
 
     def leave(self) -> None:
-        """At the end. Where the disk is full the file stays, for whoever opens the database next."""
+        """For the last process. Where the disk is full the file stays, for whoever opens the database next."""
         if self._disk()[1] >= self._size:
-            self.give_up()
+            self._free_file()
         else:
             self.keep()
+
+    @property
+    def _held(self) -> int:
+        try:
+            return 0 if self._file is None else os.stat(self._file).st_size
+        except OSError as error:
+            pass_over(error)
+            return 0
 
     def _free_file(self) -> bool:
         """Whether there was one."""
@@ -172,14 +182,11 @@ def _largest_file() -> int:
     return sys.maxsize if limit < 0 else limit
 
 
-def _allocate(file: Path, size: int) -> None:
+def _allocate(database: Path, size: int) -> None:
     """Make the file so that its room is really taken. Raises OSError."""
-    handle = os.open(file, os.O_WRONLY | os.O_CREAT, 0o600)
-    try:
+    with Companion(database, _SUFFIX) as file:
         if hasattr(os, "posix_fallocate"):
-            os.posix_fallocate(handle, 0, size)
+            os.posix_fallocate(file.descriptor, 0, size)
         else:
-            while size > 0:
-                size -= os.write(handle, bytes(min(size, _LARGE_BYTES)))
-    finally:
-        os.close(handle)
+            for at in range(file.size, size, _LARGE_BYTES):
+                file.write(bytes(min(size - at, _LARGE_BYTES)), at)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sqlite3
 import sys
 from collections.abc import Callable, Sequence
@@ -10,11 +11,12 @@ from itertools import chain
 from typing import Any, Final
 
 from mqlite.clock import Clock
-from mqlite.engine.steps import Counted, Insert, Last, Many, Row, Statement
+from mqlite.engine.steps import Changed, Counted, Effect, Insert, Last, Many, Row, Statement
 from mqlite.stores.driving import Driver, know_nothing
 from mqlite.stores.names import Names
+from mqlite.stores.sqlite.names import SET_VERSION, FileNames
 
-_ROWS: Final = 64
+MAX_ROWS: Final = 64
 """Rows in one INSERT. Each statement gives up the interpreter's lock, and beside a busy
 thread waits for it; one for 32 rows also costs a third less than 32. Sends gathered over
 HTTP are at most 64: one statement, no savepoint (3 % of the broker's rate)."""
@@ -32,6 +34,7 @@ class SqliteRunner(Driver):
         clock: Clock,
         names: Names,
         earliest: Callable[[str], int] = know_nothing,
+        effects: list[Effect] | None = None,
     ) -> None:
         self.before_write: Callable[[], None] | None = None
         """Called once, before the first write that may not be the operation's only one."""
@@ -46,7 +49,7 @@ class SqliteRunner(Driver):
         self._fetchall = cursor.fetchall
         self._cursor = cursor
         self._connection = cursor.connection
-        super().__init__(clock, names, earliest)
+        super().__init__(clock, names, earliest, effects)
 
     def _statement(self, step: Statement) -> list[Row]:
         if self.before_write is not None and not _only_reads(step.sql):
@@ -76,6 +79,13 @@ class SqliteRunner(Driver):
             self._announce_write()
         self._executemany(step.sql, step.rows)
 
+    def _changed(self, step: Changed) -> None:
+        super()._changed(step)
+        version = os.urandom(7).hex()
+        self._statement(Statement(SET_VERSION, (version,)))
+        if isinstance(self._names, FileNames) and self._names.catalog is not None:
+            self._names.catalog = version
+
     def _announce_write(self) -> None:
         announce, self.before_write = self.before_write, None
         if announce is not None:
@@ -88,8 +98,8 @@ class SqliteRunner(Driver):
             self._execute(_insert_sql(step.into, step.values, 1), step.rows[0])
             return [self._cursor.lastrowid or 0]
         keys: list[int] = []
-        for at in range(0, len(step.rows), _ROWS):
-            rows = step.rows[at : at + _ROWS]
+        for at in range(0, len(step.rows), MAX_ROWS):
+            rows = step.rows[at : at + MAX_ROWS]
             sql = _insert_sql(step.into, step.values, len(rows))
             self._execute(sql, [*chain.from_iterable(rows)])
             # One statement takes the next keys in a row: nobody else writes.
@@ -107,7 +117,7 @@ def _execute_by_name(cursor: sqlite3.Cursor, sql: str, params: Sequence[Any]) ->
 def _is_one_write(step: Statement | Many | Insert) -> bool:
     """Whether a failure leaves nothing of it behind."""
     return isinstance(step, Statement) or len(step.rows) <= (
-        _ROWS if isinstance(step, Insert) else 1
+        MAX_ROWS if isinstance(step, Insert) else 1
     )
 
 

@@ -6,20 +6,20 @@ import logging
 import os
 import sqlite3
 import threading
-import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
+from pathlib import Path
 from time import monotonic, perf_counter
 from typing import Any, Final, TypeVar
 
 from mqlite import forks
 from mqlite.clock import Clock, SystemClock
-from mqlite.engine import doctor
+from mqlite.engine import doctor, sweeps
 from mqlite.engine.migrations import SCHEMA_VERSION
 from mqlite.engine.steps import Operation, Pass
 from mqlite.errors import Closed, InTransaction, InvalidArgument, Unavailable, WrongProcess
-from mqlite.interrupts import InterruptibleEvent, Log
+from mqlite.interrupts import InterruptibleEvent, Log, undisturbed
 from mqlite.model import StoreStatus
 from mqlite.observation.recorder import Recorder
 from mqlite.observation.schema import Pool
@@ -28,25 +28,26 @@ from mqlite.stores.deadlines import Deadlines
 from mqlite.stores.effects import Publisher
 from mqlite.stores.holding import refuse_inside
 from mqlite.stores.maintenance import Maintenance
-from mqlite.stores.names import NameCache
 from mqlite.stores.plans import Stop, drive
 from mqlite.stores.sqlite import connection as connections, examination, ledger, probing
 from mqlite.stores.sqlite.callers import same_file
 from mqlite.stores.sqlite.committer import Committer, WouldWait
 from mqlite.stores.sqlite.failures import refuse
 from mqlite.stores.sqlite.foreign import ForeignCommits
-from mqlite.stores.sqlite.forking import ForkGuard
+from mqlite.stores.sqlite.forking import ForkGuard, check_usable, no_fork
 from mqlite.stores.sqlite.housekeeping import Housekeeper
-from mqlite.stores.sqlite.inode import InodeLock, mark_in_use
+from mqlite.stores.sqlite.inode import mark_in_use
 from mqlite.stores.sqlite.joined import AsyncSqliteJoined, SqliteJoined, join
 from mqlite.stores.sqlite.location import parse_location
-from mqlite.stores.sqlite.ownership import Ownership
+from mqlite.stores.sqlite.names import FileNames
 from mqlite.stores.sqlite.preflight import check_file, check_library
 from mqlite.stores.sqlite.presence import Presence
+from mqlite.stores.sqlite.processes.companions import companion_of, copy_permissions
+from mqlite.stores.sqlite.processes.membership import Membership
 from mqlite.stores.sqlite.reader import Reader
 from mqlite.stores.sqlite.reserve import Reserve
-from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.stores.sqlite.transactions import SqliteTransaction, Transactions
+from mqlite.stores.sqlite.upkeep import FileUpkeep
 from mqlite.stores.sqlite.watch import Watch
 from mqlite.stores.sqlite.writer import Writer
 from mqlite.stores.store import WAIT_S, HeldAsyncTransaction, Probe, parse_synchronous
@@ -57,6 +58,8 @@ T = TypeVar("T")
 
 CLOSE_S: Final = 30.0
 
+_CATCH_UP_S: Final = 0.05
+"""How often a process without threads looks for others' work, and how long it waits for the lock."""
 _CHECKPOINT: Final = "checkpoint"
 _CHECKPOINT_EVERY_MS: Final = 1_000
 _TRANSACTIONS_EVERY_MS: Final = 1_000
@@ -66,7 +69,7 @@ _RESERVE_EVERY_MS: Final = 1_000
 
 
 class SqliteStore:
-    """The `Store` on a SQLite file that it owns, or in memory; not to be shared between processes.
+    """The `Store` on a SQLite file, which other processes may write to as well, or in memory.
 
     Beyond what every store has: `presence`, whether the file is still there; `reserve`, the room
     that is kept for consumers; `deadlines`; `migrated`, what opening has changed in the schema;
@@ -75,7 +78,7 @@ class SqliteStore:
     """
 
     schema_version: Final = SCHEMA_VERSION
-    sole_owner: Final = True
+    sole_owner: Final = False
     merges: Final = False
 
     def __init__(
@@ -85,12 +88,14 @@ class SqliteStore:
         clock: Clock | None = None,
         synchronous: str = "NORMAL",
         logger: logging.Logger | None = None,
+        share: bool = False,
         max_pending: int = MAX_PENDING,
         max_pending_bytes: int = MAX_PENDING_BYTES,
     ) -> None:
         """Open a path, `file:` URI or `:memory:` and bring its schema up to date.
 
-        With a `clock` no background thread runs: see `maintain`. At most `max_pending`
+        No thread runs before `start`, and with a `clock` none in the background: see `maintain`.
+        Without `share` no other process can have the file open. At most `max_pending`
         operations, weighing `max_pending_bytes`, wait for the writer. Raises
         InvalidArgument, DatabaseLocked, SchemaMismatch, and Unavailable.
         """
@@ -101,112 +106,129 @@ class SqliteStore:
         self.closing = False
         self.waiters = Waiters(self.clock)
         self.deadlines = Deadlines()
-        self.names = NameCache()
         self._logger = Log(logger or logging.getLogger("mqlite"))
         self.recorder = Recorder(self.clock.now, self._name_of, self._logger)
         self._meter = self.recorder.storage
+        self._membership = Membership(self.location.path, self.clock, self.recorder)
+        self.names = FileNames(self._membership.board)
         self._background = clock is None
-        self._pid = forks.pid
+        self._shared = share
+        self._pid = forks.check()
+        self._started = False
+        self._starting = threading.Lock()
+        self._catch_up_at = 0.0
         self._closing = threading.Lock()
         self._closed = False
         self._resources = ExitStack()
-        with ExitStack() as undo:
-            self._open(undo, synchronous, Backlog(max_pending, max_pending_bytes))
+        with no_fork(), ExitStack() as undo:
+            self._open(undo, synchronous, share, Backlog(max_pending, max_pending_bytes))
             self._resources = undo.pop_all()
 
-    def _open(self, undo: ExitStack, synchronous: str, backlog: Backlog) -> None:
-        path = self.location.path
-        file: InodeLock | None = None
-        if path is not None:
-            ownership = Ownership(path)
-            undo.callback(ownership.release)
-            file = ownership.file
-        self.reserve = Reserve(path)
-        check_file(self.location)
-        connection = connections.open_writer(self.location, synchronous)
+    def _open(self, undo: ExitStack, synchronous: str, share: bool, backlog: Backlog) -> None:
+        path, membership = self.location.path, self._membership
+        check_usable(path)
+        access = None if path is None else membership.open(undo, share=share)
+        alone = access is None or access.alone
+        self.reserve = Reserve(path, alone=alone)
+        check_file(self.location, in_use=not alone)
+        connection = self._connection = connections.open_writer(self.location, synchronous)
         undo.callback(connection.close)
-        try:
-            self.migrated = connections.patiently(
-                lambda: ledger.migrate(connection, self.clock.now())
-            )
-        except sqlite3.Error as error:
-            refuse(error, str(self.location))
-            raise
-        if self.migrated and (had := self.migrated[0].version - 1):
-            self._logger.warning(
-                "%s was upgraded from migration %d to %d: earlier versions no longer open it",
-                self.location,
-                had,
-                self.migrated[-1].version,
-            )
+        self.migrated = ledger.upgrade(connection, self.location, self.clock, alone, self._logger)
         connections.end_waiting(connection)
         marks = {} if path is None else mark_in_use(path)
         for mark in marks.values():
             undo.callback(mark.release)
-        self._connection = connection
-        self.presence = Presence(path, file, marks.get("-shm"))
+        self.presence = Presence(path, None if access is None else access.file, marks.get("-shm"))
         self._pragmas = connections.settings(connection)
+        self._open_writer(undo, backlog, quick=path is None or synchronous in ("OFF", "NORMAL"))
+        self._reader: Reader | None = None
+        self._seeker: Reader | None = None
+        self._house: Housekeeper | None = None
+        if path is not None:
+            self._open_file(undo, path)
+        exclusive = self._writer.exclusive
+        self._upkeep = FileUpkeep(
+            self.location,
+            self.presence,
+            membership,
+            self._house,
+            self.reserve,
+            exclusive,
+            self.waiters.wake,
+            self._logger,
+        )
+        self._watch = Watch(
+            membership,
+            self._committer,
+            exclusive,
+            self._upkeep.check_files,
+            self.waiters,
+            self.deadlines,
+            self.clock,
+            self._logger,
+        )
+        self._committer.earliest = self._watch.earliest
+        self._maintenance = self._maintained_by(())
+        if access is not None:
+            if alone:
+                drive(sweeps.recover(), self._run_now, self.clock, Stop(InterruptibleEvent()))
+                self._watch.look()
+            if self.reserve.was_left:
+                self.reserve.keep()
+            access.registry.admit_others()
+
+    def _open_writer(self, undo: ExitStack, backlog: Backlog, *, quick: bool) -> None:
         publisher = Publisher(self.waiters, self.deadlines, self.recorder.effects, self._logger)
         self.events = publisher.listeners
-        self._foreign = ForeignCommits(connection, self._logger)
-        runner = SqliteRunner(connection.cursor(), self.clock, self.names, self.deadlines.earliest)
+        if self.location.path is not None:
+            publisher.mirror = self._membership.counters.count
+            self.waiters.elsewhere = self._membership.bell.ring_channel
+        self._foreign = ForeignCommits(self._connection, self.names, self._logger)
         self._committer = Committer(
-            connection,
-            runner,
+            self._connection,
             self.names,
             publisher,
             self._foreign,
+            self._membership,
             self.presence,
             self.reserve,
             self.clock,
         )
         self._committer.on_retry = self._meter.retried
         self._backlog = backlog
-        quick = path is None or synchronous in ("OFF", "NORMAL")
-        self._writer = Writer(self._committer, backlog, self._foreign, self._logger, quick=quick)
+        self._writer = Writer(self._committer, backlog, self._logger, quick=quick)
         undo.callback(backlog.close)  # which ends the writer's thread
         self._transactions = Transactions(
-            self._committer, connection, self._writer, self._meter, self._logger
+            self._committer, self._connection, self._writer, self._meter, self._logger
         )
-        self._watch = Watch(
-            self.presence,
-            self._moved,
-            self._foreign,
+
+    def _open_file(self, undo: ExitStack, path: Path) -> None:
+        for suffix in ("-wal", "-shm"):  # SQLite gives them the group only under root
+            copy_permissions(path, companion_of(path, suffix))
+        self._membership.enter()
+        second = connections.open_second(self.location)
+        undo.callback(second.close)
+        house = self._house = Housekeeper(
+            path,
+            self._connection,
+            second,
             self._committer,
+            self.presence,
+            self.reserve,
+            self._membership.board,
             self._writer.exclusive,
-            self._logger,
         )
-        self._reader: Reader | None = None
-        self._seeker: Reader | None = None
-        self._house: Housekeeper | None = None
-        if path is not None:
-            second = connections.open_second(self.location)
-            undo.callback(second.close)
-            self._house = Housekeeper(
-                path,
-                connection,
-                second,
-                self._committer,
-                self.presence,
-                self.reserve,
-                self._writer.exclusive,
-            )
-            self._committer.make_room = self._house.make_room
-            undo.callback(self._house.leave)
-            self._reader = self._open_reader(undo)
-            self._seeker = self._open_reader(undo)
-            readers = self._reader, self._seeker
-            self._house.readers = readers
-            guard = ForkGuard(
-                path,
-                (connection, second, *(reader.connection for reader in readers)),
-                (self._writer.lock, *(reader.lock for reader in readers)),
-            )
-            undo.callback(guard.forget)
-        self._maintenance = self._maintained_by(())
-        self._watch.look()
-        if self.reserve.was_left:
-            self.reserve.keep()
+        self._committer.make_room = house.make_room
+        undo.callback(lambda: house.leave() if self._membership.is_last() else None)
+        self._reader, self._seeker = self._open_reader(undo), self._open_reader(undo)
+        readers = house.readers = self._reader, self._seeker
+        guard = ForkGuard(
+            path,
+            (self._connection, second, *(reader.connection for reader in readers)),
+            (*(reader.lock for reader in readers), self._writer.lock),
+            lambda: self._committer.wait.sleeping,
+        )
+        undo.callback(guard.forget)
 
     def _open_reader(self, undo: ExitStack) -> Reader:
         connection = connections.open_reader(self.location)
@@ -220,6 +242,8 @@ class SqliteStore:
         abandoned: Callable[[T], object] | None = None,
     ) -> T:
         self.admit()
+        if monotonic() >= self._upkeep.due_at:
+            self._upkeep.run()
         deadline = monotonic() + timeout
         if operation.reads:
             with Measured(self._meter, operation):
@@ -240,6 +264,8 @@ class SqliteStore:
         abandoned: Callable[[T], object] | None = None,
     ) -> T:
         self.admit()
+        if not self._started:
+            self._start_threads()
         deadline = monotonic() + timeout
         with Measured(self._meter, operation):
             if operation.reads and self._reader is not None:
@@ -248,6 +274,8 @@ class SqliteStore:
 
     def submit(self, operation: Operation[Any], waiter: Waiter, *, alone: bool = False) -> None:
         self.admit()
+        if not self._started:
+            self._start_threads()
         if not (alone and self._answered_at_once(operation, waiter)):
             measured = MeasuredWaiter(self._meter, operation, waiter)
             self._writer.submit(operation, monotonic() + WAIT_S, measured)
@@ -280,21 +308,59 @@ class SqliteStore:
 
     def begin(self, timeout: float = WAIT_S) -> SqliteTransaction:
         self.admit()
+        if monotonic() >= self._upkeep.due_at:
+            self._upkeep.run()
         return self._transactions.begin(monotonic() + timeout)
 
     async def begin_async(self, timeout: float = WAIT_S) -> HeldAsyncTransaction:  # noqa: ASYNC109
         self.admit()
+        if not self._started:
+            self._start_threads()
         return await self._transactions.begin_async(monotonic() + timeout)
 
     def maintain_with(self, passes: Sequence[Pass]) -> None:
         self._maintenance = self._maintained_by(passes)
         if self._background:
-            if self.reserve.in_use:
-                self._maintenance.ask(_RESERVE)
-            self._maintenance.start()
-            if self._house is not None:
-                self._committer.on_progress = self._look_at_log
+            self._maintenance.enable()
+            self._upkeep.by_callers(True)
+            self._writer.threadless = self._writer.quick
+            self._committer.on_progress = self._look_at_log
+
+    def start(self, *, broker: bool = False) -> None:
+        self._membership.broker |= broker
+        if not self._started:
+            self.admit()
+            undisturbed(self._start)
+
+    def _start(self) -> None:
+        self.catch_up()
+        self._start_threads()
+
+    def _start_threads(self) -> None:
+        with self._starting:
+            if self._started or self.closing:
+                return
+            self._committer.runner.holder = self._membership.hold_leases()
+            if self._background:
+                self._writer.start()
+                self._writer.threadless = False
+                self._upkeep.by_callers(False)
+                self._maintenance.defers = self._membership.defers_to_broker
+                if self.reserve.in_use:
+                    self._maintenance.ask(_RESERVE)
+                self._maintenance.start()
+            if self._house is not None and (self._background or self._shared):
                 self._watch.start()
+            self._started = True
+
+    def catch_up(self) -> None:
+        if self._background and not self._started:
+            self.admit()
+            if monotonic() >= self._catch_up_at:
+                self._catch_up_at = monotonic() + _CATCH_UP_S
+                with suppress(Unavailable):  # the request itself may need no lock
+                    self._watch.look(_CATCH_UP_S)
+            self._maintenance.run_due()
 
     def maintain(self) -> None:
         self.admit()
@@ -315,17 +381,14 @@ class SqliteStore:
             connection,
             self.clock,
             partial(same_file, path=path),
-            wrote=lambda _: self.expect(),
             admit=self._admit_joined,
         )
 
     def _admit_joined(self) -> None:
         self.admit()
+        if monotonic() >= self._upkeep.due_at:
+            self.presence.look()
         self.check_present()
-
-    def expect(self) -> None:
-        """Another connection has committed, or soon will: that is noticed within milliseconds."""
-        self._watch.expect()
 
     def check_present(self) -> None:
         try:
@@ -376,35 +439,16 @@ class SqliteStore:
         )
 
     def _run_now(self, operation: Operation[T]) -> T:
+        """An operation of the maintenance, which takes the write lock only if it finds work."""
+        operation.optimistic = True
+        wait_s = WAIT_S if self._started or not self._catch_up_at else _CATCH_UP_S
         with Measured(self._meter, operation):
-            return self._writer.run(operation, monotonic() + WAIT_S)
+            return self._writer.run(operation, monotonic() + wait_s)
 
     def _look_at_log(self) -> None:
-        if self._house is not None:
-            self._house.watch_log()
-            if self._house.pressing():
-                self._maintenance.ask(_CHECKPOINT)
-
-    def _moved(self) -> None:
-        """The files are no longer where they were opened, or are back."""
-        if not self.presence.lost:
-            self._logger.warning("%s is back in its place, and in use again", self.location)
-            return
-        self._logger.error(
-            "%s is not where it was opened: %s. Everything is refused until it is back, or the queue "
-            "is opened anew; 'The database is gone' in docs/operations.md says how to go on",
-            self.location,
-            self.presence.lost,
-        )
-        self.waiters.wake()
-        # What was acknowledged goes into the file, wherever that is; and a log must not lie
-        # beside another file, to which SQLite would apply it.
-        until = monotonic() + WAIT_S
-        while self._house is not None and monotonic() < until:
-            with self._writer.exclusive(until):
-                if self._house.empty_log():
-                    return
-            time.sleep(connections.SLICE_S)
+        self._upkeep.watch_log()
+        if self._started and self._house is not None and self._house.pressing():
+            self._maintenance.ask(_CHECKPOINT)
 
     def status(self, queues: int = 0, subscriptions: int = 0) -> StoreStatus:
         self.admit()
@@ -483,7 +527,8 @@ class SqliteStore:
         with self._closing:
             if self._closed:
                 return
-            self._maintenance.stop()
+            with self._starting:
+                self._maintenance.stop()
             self._watch.stop()
             for reader in (self._reader, self._seeker):
                 if reader is not None:
@@ -494,7 +539,9 @@ class SqliteStore:
                 )
             self._transactions.shutdown()
             self._closed = True
-            self._resources.close()
+            self._membership.close()
+            with no_fork():
+                self._resources.close()
 
     def admit(self) -> None:
         if self.closing:

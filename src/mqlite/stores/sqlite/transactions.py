@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import logging
 import sqlite3
-from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from time import monotonic, perf_counter
@@ -27,25 +26,38 @@ T = TypeVar("T")
 LONG_S: Final = 1.0
 
 
-class HeldSqlite(ABC):
-    """What every transaction has that a caller holds open: the caller's own SQL."""
+class SqliteTransaction:
+    """A `HeldTransaction` on the writer connection; nobody else writes meanwhile.
 
-    def __init__(self, connection: sqlite3.Connection, logger: logging.Logger) -> None:
+    It has the writer's turn until its end. `give_back` ends that whatever else happens; it is one
+    function in C (see `TransactionTurn`).
+    """
+
+    def __init__(
+        self,
+        committer: Committer,
+        connection: sqlite3.Connection,
+        deadline: float,
+        meter: StorageMeter,
+        logger: logging.Logger,
+        turn: TransactionTurn,
+    ) -> None:
         self.connection = connection
         self._cursors: list[sqlite3.Cursor] = []
         self._savepoints = Savepoints()
         self._started = monotonic()
         self._reported = False
         self._logger = logger
-
-    @property
-    @abstractmethod
-    def open(self) -> bool:
-        """Whether it has neither been committed nor rolled back."""
-
-    @abstractmethod
-    def check(self) -> None:
-        """Raises TransactionClosed where it has ended, by whatever."""
+        self._asked = perf_counter()
+        self._committer = committer
+        self._meter = meter
+        self._turn = turn
+        self.give_back = turn.give_back
+        try:
+            committer.begin(deadline)
+        except BaseException as error:
+            self._roll_back(error)
+            raise
 
     def belongs_to_context(self) -> None:
         hold(self)
@@ -85,35 +97,6 @@ class HeldSqlite(ABC):
             self._logger.warning(
                 "a transaction has been open for %.1f s; nothing else can be written", self.held_s
             )
-
-
-class SqliteTransaction(HeldSqlite):
-    """A `HeldTransaction` on the writer connection; nobody else writes meanwhile.
-
-    It has the writer's turn until its end. `give_back` ends that whatever else happens; it is one
-    function in C (see `TransactionTurn`).
-    """
-
-    def __init__(
-        self,
-        committer: Committer,
-        connection: sqlite3.Connection,
-        deadline: float,
-        meter: StorageMeter,
-        logger: logging.Logger,
-        turn: TransactionTurn,
-    ) -> None:
-        super().__init__(connection, logger)
-        self._asked = perf_counter()
-        self._committer = committer
-        self._meter = meter
-        self._turn = turn
-        self.give_back = turn.give_back
-        try:
-            committer.begin(deadline)
-        except BaseException as error:
-            self._roll_back(error)
-            raise
 
     @property
     def open(self) -> bool:

@@ -3,7 +3,8 @@
 One *turn*: whoever holds it is alone on the connection. A thread that finds it free, with
 nobody in the backlog, runs its own operation; that of an event loop only where there is nothing
 to wait for, and no other came in the same round. All others line up; the writer thread serves
-them in groups, or hands the turn over to one that wants the connection for itself.
+them in groups, or hands the turn over to one that wants the connection for itself. That thread starts
+when it is first needed; in a process that only produces, callers simply wait for the turn instead.
 
 A holder that an exception interrupts gives the turn back in any case; what it leaves on the
 connection is ended by the next one, if it does not come to that itself (`Committer.settle`).
@@ -21,8 +22,8 @@ from typing import Any, Final, TypeVar
 
 from mqlite.engine.steps import Operation
 from mqlite.errors import MqliteError, Unavailable
+from mqlite.interrupts import taken, undisturbed
 from mqlite.stores.sqlite.committer import Committer, WouldWait, locked
-from mqlite.stores.sqlite.foreign import ForeignCommits
 from mqlite.stores.sqlite.stalls import Stalls
 from mqlite.stores.tickets import (
     AsyncTicket,
@@ -42,6 +43,7 @@ T = TypeVar("T")
 
 _AT_ONCE: Final = (False,)
 _GIVE_WAY_S: Final = 0.001
+_UNFAIR_S: Final = 0.01
 _BRIEF_BYTES: Final = 64 * 1024
 
 
@@ -55,7 +57,6 @@ class Writer:
         self,
         committer: Committer,
         backlog: Backlog,
-        foreign: ForeignCommits,
         logger: logging.Logger,
         *,
         quick: bool,
@@ -63,15 +64,31 @@ class Writer:
         """`quick` says that a commit does not wait for the disk, as a rule."""
         self._committer = committer
         self._backlog = backlog
-        self._foreign = foreign
         self._logger = logger
-        self._quick = quick
+        self.quick = quick
         self._stalls = Stalls()
         self.lock = self._turn = threading.Lock()
         """Held by whoever has the turn."""
         self._tasks = LoopsTasks(backlog.drop, self._late)
-        self._thread = threading.Thread(target=self._serve, name="mqlite-writer", daemon=True)
-        self._thread.start()
+        self.threadless = False
+        """Whether threads wait for the turn, and share no commits."""
+        self._next = threading.Lock()
+        """Held by a thread that has waited long for the turn, and gets it next."""
+        self._starting = threading.Lock()
+        self._thread: threading.Thread | None = None
+
+    def _join(self, ticket: Ticket) -> None:
+        if self._thread is None:
+            undisturbed(self.start)
+        self._backlog.join(ticket)
+
+    def start(self) -> None:
+        """Start the writer's thread, unless it runs."""
+        with self._starting:
+            if self._thread is None:
+                thread = threading.Thread(target=self._serve, name="mqlite-writer", daemon=True)
+                thread.start()
+                self._thread = thread
 
     def run(
         self,
@@ -81,19 +98,29 @@ class Writer:
     ) -> T:
         """The operation's result, committed; `abandoned` is called with one whose caller
         has gone. Raises what the operation raises."""
-        if not self._backlog.waiting:
+        if not (self._backlog.waiting or self._next.locked()):
             # As `taken` does it, without its call.
             (free,) = map(self._turn.acquire, _AT_ONCE)
             if free:
                 try:
                     return self._committer.run_alone(operation, deadline)
                 finally:
-                    self._turn.release()
+                    try:
+                        self._committer.release_file()
+                    finally:
+                        self._turn.release()
+        if self.threadless:
+            turn = self.turn()
+            try:
+                self._wait_for_turn(turn, deadline)
+                return self._committer.run_alone(operation, deadline)
+            finally:
+                turn.give_back()
         result: T = self._wait(SyncTicket(operation, deadline, abandoned))
         return result
 
     def _wait(self, ticket: SyncTicket) -> Any:
-        return ticket.wait(self._backlog.join, self._backlog.drop, self._late)
+        return ticket.wait(self._join, self._backlog.drop, self._late)
 
     async def run_async(
         self,
@@ -133,7 +160,7 @@ class Writer:
     def _enter(self, ticket: AsyncTicket) -> None:
         assert ticket.operation is not None
         if not self._can_run_at_once(ticket.operation):
-            self._backlog.join(ticket)
+            self._join(ticket)
             return
         tasks = self._tasks.of(ticket.loop)
         if not tasks.round:
@@ -149,7 +176,7 @@ class Writer:
         for ticket in tickets:
             if ticket.wanted:
                 try:
-                    self._backlog.join(ticket)
+                    self._join(ticket)
                 except MqliteError as error:
                     ticket.error = error
                     ticket.settle()
@@ -171,14 +198,16 @@ class Writer:
         return (
             operation.brief
             and operation.size <= _BRIEF_BYTES
-            and not (self._backlog.waiting or self._turn.locked() or self._foreign.near)
-            and self._quick
+            and not (self._backlog.waiting or self._turn.locked())
+            and self.quick
             and not self._stalls.expected
         )
 
     def post(self, operation: Operation[Any], deadline: float) -> None:
         """Run an operation that admitted work left behind, for nobody who waits. Raises
         Closed."""
+        if self._thread is None:
+            undisturbed(self.start)
         self._backlog.follow_up(Ticket(operation, deadline))
 
     def exclusive(self, deadline: float) -> Exclusive:
@@ -187,17 +216,32 @@ class Writer:
 
     def turn(self) -> TransactionTurn:
         """One for a transaction, not held yet."""
-        return TransactionTurn(self._turn)
+        return TransactionTurn(self._turn, self._committer.release_file)
 
     def take(self, turn: Turn, deadline: float) -> None:
         """Wait for the turn. Interrupted, it may or may not be held."""
-        if self._backlog.waiting or not turn.take_at_once():
+        if self.threadless:
+            self._wait_for_turn(turn, deadline)
+        elif self._backlog.waiting or not turn.take_at_once():
             self._wait(SyncTicket(None, deadline, turn=turn))
+
+    def _wait_for_turn(self, turn: Turn, deadline: float) -> None:
+        """A lock is unfair: the thread that releases it usually takes it again. That saves thread
+        switches, so it may for a moment."""
+        if not self._next.locked() and turn.take_within(_UNFAIR_S):
+            return
+        if not taken(self._next, max(deadline - monotonic(), 0)):
+            raise self._late()
+        try:
+            if not turn.take_within(max(deadline - monotonic(), 0)):
+                raise self._late()
+        finally:
+            self._next.release()
 
     async def take_async(self, turn: Turn, deadline: float) -> None:
         """`take` for a task; not held when it is cancelled."""
         ticket = AsyncTicket(None, deadline, turn=turn)
-        self._backlog.join(ticket)
+        self._join(ticket)
         await self._tasks.wait(ticket)
 
     @property
@@ -210,10 +254,18 @@ class Writer:
         where somebody still has it after `timeout` seconds: call again."""
         self._backlog.close()
         deadline = monotonic() + timeout
-        self._thread.join(timeout)
-        if self._thread.is_alive():
-            return False
-        return self._turn.acquire(timeout=max(0.0, deadline - monotonic()))
+        if self._thread is None:
+            self._backlog.wait()  # which ends it, unless a thread is just being started
+        if self._thread is not None:
+            self._thread.join(timeout)
+            if self._thread.is_alive():
+                return False
+        self.threadless = False
+        # Behind those who wait for the turn.
+        turn = Turn(self._turn)
+        with suppress(Unavailable):
+            self._wait_for_turn(turn, deadline)
+        return turn.held
 
     def _late(self) -> Unavailable:
         return locked() if self._committer.contended else too_late()
@@ -234,7 +286,7 @@ class Writer:
                 self._turn.release()
             # Only now: who has its answer may ask for more, and is to find the connection free.
             hand_out(done)
-            if self._foreign.recent:
+            if self._backlog.waiting and self._committer.foreign.recent:
                 time.sleep(_GIVE_WAY_S)
 
     def _serve_group(self, done: list[Ticket]) -> None:

@@ -1,10 +1,10 @@
-"""Processes that share a file send, receive, renew and settle, while whoever owns it is killed.
+"""Processes that share a file send, receive, renew and settle, while some are killed or suspended.
 
-    PYTHONPATH=tests .venv/bin/python -m sharing.storm --kills 200 --processes 8 --seed 7
+    PYTHONPATH=tests .venv/bin/python -m processes.storm --signals 500 --processes 8 --seed 7
 
 Each process writes down what it is about to do, and what it was told. In the end that must fit together:
-nothing acknowledged is lost or done twice, groups keep their order, and no message is handed out while
-somebody else holds it.
+nothing acknowledged is lost or done twice, groups keep their order, no message is handed out while
+somebody else holds it, and no call fails.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ import argparse
 import json
 import os
 import random
-import statistics
+import signal
+import sqlite3
 import subprocess
 import sys
 import tempfile
@@ -27,7 +28,6 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import mqlite
-from mqlite.embedded.sharing.address import owner_of
 from patience import eventually
 
 _LINE: Final = 100
@@ -35,15 +35,13 @@ _LINE: Final = 100
 
 
 class Fact(NamedTuple):
-    """What a process has written down; the time is the machine's. `until` is the end of a lease,
-    `owned` whether it may end with the process, which owned the file."""
+    """What a process has written down; the time is the machine's. `until` is the end of a lease."""
 
     at: float
     pid: int
     what: str
     body: str
     until: float = 0.0
-    owned: bool = False
 
 
 # -- one of the processes -------------------------------------------------------------------
@@ -54,14 +52,13 @@ def work(database: str, log: str) -> None:
     written = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     mq = mqlite.open(database)
 
-    def say(what: str, body: str, until: float = 0.0, owned: bool = False) -> None:
-        fact = Fact(time.monotonic(), os.getpid(), what, body, until, owned)
+    def say(what: str, body: str, until: float = 0.0) -> None:
+        fact = Fact(time.monotonic(), os.getpid(), what, body, until)
         os.write(written, json.dumps(fact).encode() + b"\n")
 
     def consume(wait: int) -> None:
-        owned = not mq.remote
         for message in mq.receive("q", max_messages=2, wait=wait):
-            say("got", message.text, message.lease_deadline, owned or not mq.remote)
+            say("got", message.text, message.lease_deadline)
             if message.seq_number % 5 == 0:
                 say("renewed", message.text, message.renew().lease_deadline)
             say("settling", message.text)
@@ -98,34 +95,36 @@ class Storm:
     def __init__(self, folder: Path, processes: int) -> None:
         self.database = folder / "mq.db"
         self.deaths: dict[int, float] = {}
-        self.gone: list[float] = []
-        """When each could answer no more, which is a little later."""
         self._folder = folder
         self._running: dict[int, subprocess.Popen[bytes]] = {}
         with mqlite.open(self.database) as mq:
-            settings = {"ordering_mode": "group_fifo", "lock_duration": "10s"}
+            settings = {"ordering_mode": "group_fifo", "lock_duration": "10m"}
             mq.create_queue("q", max_delivery_count=1000, **settings)  # type: ignore[arg-type]
         for _ in range(processes):
             self._start()
 
     def _start(self) -> None:
         log = self._folder / f"{len(self.deaths) + len(self._running)}.log"
-        command = [sys.executable, "-m", "sharing.storm", "--work", str(self.database), str(log)]
+        command = [sys.executable, "-m", "processes.storm", "--work", str(self.database), str(log)]
         process = subprocess.Popen(
             command, env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
         )
         self._running[process.pid] = process
 
-    def kill_owner(self, facts: int) -> None:
-        """Once so much more was written, kill who owns the file, and start another process."""
-        enough = self._written() + facts * _LINE
-        eventually(lambda: self._written() >= enough and self._owner() in self._running)
-        self._kill(self._owner())
-        self._start()
-
-    def _owner(self) -> int:
-        owner = owner_of(self.database)
-        return 0 if owner is None else owner.pid
+    def strike(self, chance: random.Random) -> None:
+        """Once some more was written, kill a process and start another, or suspend one for a while."""
+        enough = self._written() + chance.randrange(1, 400) * _LINE
+        eventually(lambda: self._written() >= enough)
+        assert all(process.poll() is None for process in self._running.values())
+        pid = chance.choice([*self._running])
+        if chance.random() < 0.5:
+            self._kill(pid)
+            self._start()
+        else:
+            # Short, since it may be inside a transaction, for which others wait only 5 s.
+            os.kill(pid, signal.SIGSTOP)
+            time.sleep(chance.uniform(0, 0.5))
+            os.kill(pid, signal.SIGCONT)
 
     def _written(self) -> int:
         return sum(log.stat().st_size for log in self._folder.glob("*.log"))
@@ -135,7 +134,6 @@ class Storm:
         self.deaths[pid] = time.monotonic()
         process.kill()
         process.wait()
-        self.gone.append(time.monotonic())
 
     def close(self) -> None:
         for pid in list(self._running):
@@ -151,12 +149,16 @@ class Storm:
 
 def check(database: Path, facts: list[Fact], deaths: dict[int, float]) -> None:
     """What was written fits together, and with what is in the file."""
+    with closing(sqlite3.connect(database)) as connection:
+        assert connection.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
     with mqlite.open(database) as mq:
         assert mq.examine() == []
         left = {message.text for message in _peek(mq)}
     said: dict[str, set[str]] = defaultdict(set)
     for fact in facts:
         said[fact.what].add(fact.body)
+    errors = {what: texts for what, texts in said.items() if what[0].isupper()}
+    assert not errors, errors
     assert not said["sent"] - said["settling"] - left, "an acknowledged message is lost"
     done = Counter(fact.body for fact in facts if fact.what == "done")
     assert done.total() == len(done), f"completed twice: {done.most_common(1)}"
@@ -172,8 +174,7 @@ def check(database: Path, facts: list[Fact], deaths: dict[int, float]) -> None:
         elif fact.what == "got":
             assert fact.body <= min(waiting[group], default=fact.body), f"{fact} is out of order"
             if (before := held.get(fact.body)) is not None:
-                gone = before.owned and before.pid in deaths
-                until = min(before.until, deaths[before.pid]) if gone else before.until
+                until = min(before.until, deaths[before.pid])
                 assert until <= fact.at, f"{before} still held it at {fact}"
             held[fact.body] = fact
         elif fact.what == "renewed":
@@ -192,36 +193,20 @@ def _peek(mq: mqlite.Embedded) -> list[mqlite.PeekedMessage]:
     return found
 
 
-def storm(folder: Path, kills: int, processes: int, chance: random.Random) -> Storm:
+def storm(folder: Path, signals: int, processes: int, chance: random.Random) -> Storm:
     """Run one, and check it."""
     with closing(Storm(folder, processes)) as running:
-        for _ in range(kills):
-            running.kill_owner(chance.randrange(1, 400))
+        for _ in range(signals):
+            running.strike(chance)
     check(running.database, running.facts(), running.deaths)
     return running
-
-
-def report(ended: Storm, kills: int) -> str:
-    """What happened, and for how long nobody was answered after each death."""
-    facts = ended.facts()
-    asked = {fact.body: fact.at for fact in facts if fact.what == "sending"}
-    sends = [(asked[fact.body], fact.at) for fact in facts if fact.what == "sent"]
-    # What was asked before a death may still have been answered by who died.
-    silent = [
-        next((answered for began, answered in sends if began > end), end) - end
-        for end in ended.gone[:kills]
-    ]
-    return (
-        f"{dict(Counter(fact.what for fact in facts))}\n"
-        f"silent after a death: median {statistics.median(silent):.3f} s, longest {max(silent):.3f} s"
-    )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("--kills", type=int, default=200)
+    parser.add_argument("--signals", type=int, default=500)
     parser.add_argument("--processes", type=int, default=8)
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(2**32))
     parser.add_argument("--work", nargs=2, help=argparse.SUPPRESS)
@@ -232,8 +217,8 @@ def main() -> None:
     print(f"--seed {arguments.seed}", flush=True)
     with tempfile.TemporaryDirectory() as folder:
         chance = random.Random(arguments.seed)
-        ended = storm(Path(folder), arguments.kills, arguments.processes, chance)
-        print(report(ended, arguments.kills))
+        ended = storm(Path(folder), arguments.signals, arguments.processes, chance)
+        print(f"{len(ended.deaths)} processes:", dict(Counter(each.what for each in ended.facts())))
 
 
 if __name__ == "__main__":

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sqlite3
+import signal
 import subprocess
 import sys
 import threading
 import traceback
 from collections.abc import Callable
-from contextlib import closing
 from pathlib import Path
 from subprocess import PIPE
 
@@ -19,7 +18,7 @@ import pytest
 import mqlite
 from forking import forks
 from mqlite.stores.sqlite import forking
-from patience import PATIENCE_S, start
+from patience import PATIENCE_S, eventually, start
 
 
 def forked(work: Callable[[], object]) -> int:
@@ -48,27 +47,21 @@ def patient_forks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forking, "_WAIT_S", PATIENCE_S)
 
 
-@pytest.fixture
-def path(tmp_path: Path) -> Path:
-    return tmp_path / "mq.db"
-
-
 @forks
-@pytest.mark.parametrize("peer", [False, True])
-def test_the_childs_handle_works(path: Path, peer: bool) -> None:
+@pytest.mark.parametrize("second", [False, True])
+def test_the_childs_handle_works(path: Path, second: bool) -> None:
     def work() -> None:
         [message] = mq.receive("q")
         with mq.transaction() as tx:
             tx.complete("q", message.seq_number, message.lock_token)
             tx.send("q", "from the child")
-        assert mq.remote
         mq.close()
         with pytest.raises(mqlite.Closed):
             mq.send("q", "never")
 
-    with mqlite.open(path) as owner, mqlite.open(path) as other:
-        mq = other if peer else owner
-        owner.create_queue("q")
+    with mqlite.open(path) as first, mqlite.open(path) as other:
+        mq = other if second else first
+        first.create_queue("q")
         mq.send("q", "from the parent")
         in_child(work)
         [message] = mq.receive("q")
@@ -79,53 +72,77 @@ def test_the_childs_handle_works(path: Path, peer: bool) -> None:
 
 @forks
 def test_an_async_one_too(path: Path) -> None:
-    with mqlite.open(path) as owner:
-        owner.create_queue("q")
+    with mqlite.open(path) as first:
+        first.create_queue("q")
         mq = asyncio.run(mqlite.open_async(path))
         in_child(lambda: asyncio.run(mq.send("q", "from the child")))
         asyncio.run(mq.close())
-        assert owner.stats("q").total == 1
+        assert first.stats("q").total == 1
 
 
 PARENT = """
-import os, signal, sys, time, mqlite
-from mqlite.stores.sqlite import forking
-forking._WAIT_S = 60
+import ctypes, os, signal, sys, mqlite
 mq = mqlite.open(sys.argv[1])
 mq.create_queue("q")
-if os.fork():
-    signal.pause()
-mq.send("q", "forked")
-print("ready", flush=True)
-while mq.remote:
-    time.sleep(0.01)
-print("took over", flush=True)
-sys.stdin.read()
-with mq.transaction() as tx:
-    tx.send("q", "by its owner")
+first = mq.enqueue("q", "parent").id
+fork = ctypes.PyDLL(None).fork if sys.argv[2] == "C" else os.fork
+if fork():
+    print(mq.enqueue("q", "parent").id[-12:], flush=True)
+    sys.stdin.readline()
+    mq.close() if sys.argv[3] == "closes" else os.kill(os.getpid(), signal.SIGKILL)
+    os._exit(0)
+with open(sys.argv[1] + ".go") as go:
+    go.read()
+print(mq.enqueue("q", "child").id[-12:], flush=True)
 mq.close()
-print("closed", flush=True)
 """
 
 
 @forks
-def test_a_child_takes_over_from_a_parent_that_was_killed(path: Path) -> None:
-    """And SQLite has locks on the file again, without which another process would spoil its log."""
-    command = [sys.executable, "-c", PARENT, str(path)]
+@pytest.mark.parametrize("parent", ["closes", "dies"])
+@pytest.mark.parametrize("fork", ["Python", "C"])
+def test_a_child_whose_parent_is_gone_spoils_nobodys_log(path, other, fork, parent) -> None:
+    """A fork in C, as uWSGI makes, runs no hook: the child has the parent's connections until its
+    first call, and must not take them for the last ones then."""
+    os.mkfifo(go := f"{path}.go")
+    command = [sys.executable, "-c", PARENT, str(path), fork, parent]
     with subprocess.Popen(command, stdin=PIPE, stdout=PIPE, text=True) as process:
-        assert process.stdin is not None
-        assert process.stdout is not None
-        assert process.stdout.readline() == "ready\n"
-        process.kill()
-        assert process.stdout.readline() == "took over\n"
-        with mqlite.open(path) as mq:
-            assert mq.remote
-            assert mq.stats("q").total == 1
-            with closing(sqlite3.connect(path)) as connection, connection:
-                mqlite.outbox(connection).send("q", "beside it")
-            process.stdin.close()
-            assert process.stdout.readline() == "closed\n"
-            assert mq.stats("q").total == 3
+        parents_id = process.stdout.readline()
+        process.stdin.close()
+        process.wait()
+        crashing = other().open()
+        crashing.run("mq.send('q', 'only in the log')")
+        crashing.kill()
+        Path(go).write_text("")
+        assert process.stdout.read() not in ("", parents_id)
+    with mqlite.open(path) as mq:
+        texts = [message.text for message in mq.peek("q")]
+        assert (texts, mq.examine()) == (["parent", "parent", "only in the log", "child"], [])
+
+
+@forks
+def test_a_child_does_not_keep_its_parents_leases_alive(mq, other) -> None:
+    parent = other().open()
+    parent.run("mq.send('q', 'x'); mq.receive('q')")
+    child = parent.value("os.fork() or time.sleep(100)")
+    try:
+        parent.process.kill()
+        assert len(mq.receive("q", wait="20s")) == 1
+    finally:
+        os.kill(child, signal.SIGKILL)
+        parent.kill()
+
+
+@forks
+def test_a_fork_while_a_thread_waits_for_the_write_lock(mq, other, monkeypatch) -> None:
+    monkeypatch.setattr(forking, "_WAIT_S", 0.2)
+    locker = other().open()
+    locker.run("transaction = mq.transaction(); transaction.__enter__()")
+    sending = start(mq.send, "q", "x")
+    eventually(lambda: mq.core.store._committer.contended)
+    child = forked(lambda: mq.stats("q"))
+    locker.kill()
+    assert (os.waitpid(child, 0)[1], sending.result()) == (0, 1)
 
 
 @forks
@@ -161,12 +178,8 @@ def test_an_open_transaction_stays_with_the_parent(
     def work() -> None:
         with pytest.raises(mqlite.WrongProcess, match="begin another"):
             tx.send("q", "never")
-        mq.list_queues()
-        with (
-            pytest.raises(mqlite.WrongProcess, match="end transactions before a fork"),
-            mq.transaction(),
-        ):
-            pass
+        with pytest.raises(mqlite.WrongProcess, match="end transactions before a fork"):
+            mq.list_queues()
 
     with mqlite.open(path) as mq:
         mq.create_queue("q")
@@ -186,36 +199,6 @@ def test_a_queue_in_memory_stays_with_the_parent() -> None:
     with mqlite.open(":memory:") as mq:
         mq.create_queue("q")
         in_child(work)
-
-
-WHILE_IMPORTING = """
-import os, signal, sys, threading, mqlite
-from mqlite.embedded.sharing.address import knock
-mq = mqlite.open(sys.argv[1])
-importing, forking = threading.Event(), threading.Event()
-
-def hold_up(event, arguments):
-    if event == "exec" and getattr(arguments[0], "co_filename", "").endswith("frames.py"):
-        importing.set()
-        forking.wait()
-
-sys.addaudithook(hold_up)
-knock(mq.opened.location.path)
-importing.wait()
-os.register_at_fork(before=forking.set)
-if not os.fork():
-    signal.alarm(50)
-    mq.create_queue("q")
-    os._exit(0)
-sys.exit(os.wait()[1] != 0)
-"""
-
-
-@forks
-def test_a_fork_while_the_owner_prepares_for_its_first_peer(path: Path) -> None:
-    """As gunicorn's second worker is forked when the first one knocks."""
-    command = [sys.executable, "-c", WHILE_IMPORTING, str(path)]
-    subprocess.run(command, check=True, timeout=PATIENCE_S)
 
 
 @forks

@@ -1,4 +1,4 @@
-"""Transactions on a file that another process owns. What a transaction promises is in `tests/joins`."""
+"""Transactions on a file that others have open too. What a transaction promises is in `tests/joins`."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from patience import start
 
 @pytest.fixture
 def path(tmp_path: Path) -> Iterator[Path]:
-    """A file that somebody owns."""
-    with mqlite.open(tmp_path / "mq.db") as owner:
-        owner.create_queue("q")
+    """A file that is open already."""
+    with mqlite.open(tmp_path / "mq.db") as first:
+        first.create_queue("q")
         yield tmp_path / "mq.db"
 
 
@@ -70,17 +70,17 @@ def transaction(_: Path, mq: mqlite.Embedded) -> None:
 
 
 @pytest.mark.parametrize("send", [outbox, joined, transaction])
-def test_the_owner_is_told_of_a_commit(
+def test_a_receiver_is_told_of_a_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, send: Callable[[Path, mqlite.Embedded], None]
 ) -> None:
     """It does not wait until it looks by itself."""
     monkeypatch.setattr(watch, "FAR_S", 1_000)
     path = tmp_path / "mq.db"
-    with mqlite.open(path) as owner:
-        owner.create_queue("q")
+    with mqlite.open(path) as first:
+        first.create_queue("q")
         with mqlite.open(path) as mq:
             for _ in range(2):
-                waiting = start(owner.receive, "q", wait="20s")
+                waiting = start(first.receive, "q", wait="20s")
                 send(path, mq)
                 assert [message.text for message in waiting.result()] == ["x"]
 
@@ -91,10 +91,11 @@ def test_one_is_never_made_on_a_file_that_is_gone(path: Path) -> None:
             tx.send("q", "kept")
         del tx
         path.rename(path.with_name("moved.db"))
+        mq.maintain()
         with pytest.raises(mqlite.Unavailable), mq.transaction():
             pass
         path.with_name("moved.db").rename(path)
-        mq.maintain()  # the owner may have missed the file, and looks again
+        mq.maintain()
         assert mq.stats("q").total == 1
 
 

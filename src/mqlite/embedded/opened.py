@@ -1,0 +1,83 @@
+"""An open queue, which opens itself again in a forked child."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+from contextlib import suppress
+from typing import Final
+
+from mqlite import forks
+from mqlite.embedded.background import BackgroundPublisher
+from mqlite.embedded.core import Core, OpenOptions
+from mqlite.errors import Closed, MqliteError
+from mqlite.interrupts import undisturbed
+
+_all: Final[set[Opened]] = set()
+"""Those that are not closed. Messages and brokers may outlive the handle."""
+_inherited: Final[list[Core]] = []
+"""Kept for ever: a child must not end what belongs to its parent."""
+
+
+class Opened:
+    """What handles stand on."""
+
+    def __init__(self, database: str | os.PathLike[str], options: OpenOptions) -> None:
+        """Raises what `Core.open` does."""
+        self._options = options
+        self._closed = False
+        self._reopening: dict[object, threading.Lock] = {}
+        self._open(database)
+        self.location = self._core.store.location
+        # The program may go to another directory. A queue in memory cannot be opened again.
+        self._database: str | os.PathLike[str] | None = getattr(self.location, "path", database)
+        _all.add(self)
+
+    def _open(self, database: str | os.PathLike[str]) -> None:
+        pid = forks.check()
+        self._core = Core.open(database, self._options)
+        self.clock = self._core.clock
+        self._pid, self._locks = pid, threading.Lock
+
+    @property
+    def core(self) -> Core:
+        """The queue in this process."""
+        # gevent replaces `threading.Lock` when it patches: earlier locks would block all greenlets.
+        if os.getpid() != self._pid or threading.Lock is not self._locks:
+            self._reopen()
+        return self._core
+
+    def _reopen(self) -> None:
+        here = forks.check(), threading.Lock
+        if self._database is None:
+            return
+        if self._closed:
+            raise Closed
+        with self._reopening.setdefault(here, threading.Lock()):
+            if here != (self._pid, self._locks):
+                undisturbed(self._replace)
+
+    def _replace(self) -> None:
+        assert self._database is not None
+        if self._pid != forks.pid:
+            _inherited.append(self._core)
+        else:
+            with suppress(MqliteError):
+                self._core.close()
+        self._open(self._database)
+
+    def close(self) -> None:
+        """See `Core.close`."""
+        if self._pid == forks.check() or self._database is None:
+            self._core.close()
+        else:
+            _inherited.append(self._core)
+        self._closed = True
+        _all.discard(self)
+
+
+@atexit.register
+def _at_exit() -> None:
+    forks.check()  # or the interpreter would close a parent's connections without precautions
+    BackgroundPublisher.finish_all()

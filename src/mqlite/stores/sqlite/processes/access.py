@@ -1,0 +1,216 @@
+"""The right to use a database file, shared or exclusive.
+
+Every process locks `<database>.lock`, shared or exclusive. Earlier versions lock it exclusively, so
+they never have the file open at the same time as this one, and nobody migrates it under them.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from time import monotonic
+from typing import Final
+
+from mqlite.errors import DatabaseLocked, Unavailable
+from mqlite.interrupts import pass_over
+from mqlite.stores.sqlite.inode import InodeLock, lock_by_name, same
+from mqlite.stores.sqlite.location import log_of
+from mqlite.stores.sqlite.processes import announcement
+from mqlite.stores.sqlite.processes.board import STATE, Board
+from mqlite.stores.sqlite.processes.companions import Companion, open_descriptor, remove
+from mqlite.stores.sqlite.processes.registry import Registry
+
+_LOCK: Final = ".lock"
+"""It stays when it is released: removing it would let two processes lock two files of one name."""
+_NAME: Final = "user.mqlite.name"
+"""An extended attribute: the path by which the file was opened last."""
+_BUSY_S: Final = 1.0
+"""How long a newcomer waits for an exclusive holder, which may be a short command, or being killed."""
+_RETRY_S: Final = 0.02
+
+
+class FileAccess:
+    """Holds the locks on a database, which is created empty if there is none.
+
+    `alone` says that no other process had it open: this one may then migrate it and reclaim all
+    leases, while newcomers wait for `registry.admit_others`. `file` is the lock on the database file
+    itself, None where the system has no such lock.
+    """
+
+    def __init__(self, database: Path, board: Board, *, share: bool) -> None:
+        """Raises DatabaseLocked, Unavailable."""
+        self._database = database
+        self._share = share
+        self._last: bool | None = None
+        self.alone = False
+        self.file: InodeLock | None = None
+        with ExitStack() as held:
+            try:
+                self._acquire(held, board)
+            except OSError as error:
+                pass_over(error)
+                raise Unavailable(
+                    f"{database} and the files next to it cannot be written or locked ({error})",
+                    reason="read_only",
+                ) from error
+            self._held = held.pop_all()
+
+    def _acquire(self, held: ExitStack, board: Board) -> None:
+        database = self._database
+        with suppress(FileExistsError):
+            os.close(open_descriptor(database, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o644))
+        self._lock = _lock_path(database, share=self._share)
+        held.callback(lambda: self._lock.close())
+        self.registry = Registry(database, board)
+        held.callback(self._leave)
+        try:
+            self.file = _lock_file(database, share=self._share)
+            held.callback(self.file.release)
+        except NotImplementedError:
+            _refuse_other_names(database)
+        refuse_other_log(database)
+        self.alone = self.registry.first and not (self.file and self.file.has_other_holders())
+        announcement.refuse_other_kernel(database, in_use=not self.alone)
+        with suppress(OSError, AttributeError):
+            os.setxattr(database, _NAME, os.fsencode(database))
+
+    def enter(self, now: int) -> None:
+        """Register this process. Raises Unavailable."""
+        try:
+            self.registry.enter(now, alone=self.alone)
+        except OSError as error:
+            pass_over(error)
+            raise Unavailable(
+                f"no file can be created next to {self._database} ({error})", reason="read_only"
+            ) from error
+        if self.alone:
+            announcement.write(self._database, share=self._share)
+
+    def restore(self, now: int) -> bool:
+        """Replace companion files that somebody has deleted; whether this process has a new slot."""
+        with suppress(OSError, DatabaseLocked):
+            if not self._lock.in_place:
+                lost, self._lock = self._lock, _lock_path(self._database, share=self._share)
+                lost.close()
+            announcement.renew(self._database, share=self._share)
+            return self.registry.restore(now)
+        return False
+
+    def is_last(self) -> bool:
+        """Begin to leave: whether no other process has the file open. Newcomers then wait."""
+        if self._last is None:
+            self._last = False
+            with suppress(OSError):
+                others = self.file is not None and self.file.has_other_holders()
+                self._last = not others and self.registry.exclude_others()
+        return self._last
+
+    def release(self) -> None:
+        self.is_last()
+        self._held.close()
+
+    def _leave(self) -> None:
+        if self._last:
+            remove(self._database, announcement.SUFFIX)
+        self.registry.leave(last=self.registry.first if self._last is None else self._last)
+
+
+def _lock_path(database: Path, *, share: bool) -> Companion:
+    until = monotonic() + _BUSY_S
+    while True:
+        late = monotonic() >= until
+        try:
+            lock = Companion(database, _LOCK)
+        except PermissionError:
+            # Earlier versions made it for their user only. Without a log nobody has the file open.
+            if late and (log_of(database).exists() or not remove(database, _LOCK)):
+                if log_of(database).exists():
+                    raise _closed_to_user(database) from None
+                raise
+        else:
+            with ExitStack() as undo:
+                undo.callback(lock.close)
+                if lock.try_lock(shared=share):
+                    undo.pop_all()
+                    return lock
+                ours = (not share and lock.try_lock(shared=True)) or _is_registered(database)
+                if late or (ours and not share):
+                    refusal = _in_use(database, share=share) if ours else _older_version(database)
+                    refusal.by_same_name = True
+                    raise refusal
+        time.sleep(_RETRY_S)
+
+
+def _is_registered(database: Path) -> bool:
+    """Whether a process of this version has the file open."""
+    with suppress(OSError), Companion(database, STATE, create=False) as state:
+        return not state.try_lock()
+    return False
+
+
+def _in_use(database: Path, *, share: bool) -> DatabaseLocked:
+    if share:
+        return DatabaseLocked(
+            f"{database} is open in {announcement.read(database) or 'a process'}, which does not "
+            "share it: it has opened the file with share=False, or with a clock"
+        )
+    return DatabaseLocked(
+        f"{database} is already open in this or another process, and this needs the file for "
+        "itself: close it there first"
+    )
+
+
+def _older_version(database: Path) -> DatabaseLocked:
+    found = announcement.read(database)
+    where = f", in {found}" if found and not found.alone else ""
+    return DatabaseLocked(
+        f"an older version of mqlite has {database} open{where}: stop all of its processes before "
+        "you start this version"
+    )
+
+
+def _closed_to_user(database: Path) -> DatabaseLocked:
+    return DatabaseLocked(
+        f"{database}{_LOCK} belongs to another user, whose older version of mqlite may have the "
+        "database open: stop it, or give that file the mode and group of the database"
+    )
+
+
+def _lock_file(database: Path, *, share: bool) -> InodeLock:
+    """SQLite keeps a write-ahead log for each name of a file, and two logs damage it."""
+    try:
+        return lock_by_name(database, shared=share)
+    except BlockingIOError:
+        raise DatabaseLocked(
+            f"{database} is already open under another name, by a hard link or a mount, or because "
+            "it was moved: all processes must open it by one name"
+        ) from None
+
+
+def _refuse_other_names(database: Path) -> None:
+    """Where the file cannot be locked itself, nobody can tell whether it is open under
+    another name."""
+    if database.stat().st_nlink > 1:
+        raise DatabaseLocked(
+            f"{database} has other names (hard links), by which it could be open too: remove them"
+        )
+
+
+def refuse_other_log(database: Path) -> None:
+    """Raises DatabaseLocked where the file was opened by another of its names, and not closed:
+    the latest messages are in the log beside that name. Whatever reads without it misses
+    them, and whatever writes damages the file. Known only where files have attributes."""
+    try:
+        name = Path(os.fsdecode(os.getxattr(database, _NAME)))
+        log = log_of(name)
+        if log.exists() and same(name, database) and not same(log, log_of(database)):
+            raise DatabaseLocked(
+                f"{database} is in use as {name}, or was not closed there, and its log is beside that "
+                "name: use that name"
+            )
+    except AttributeError:  # of `os`, on such a system
+        pass
+    except OSError as error:
+        pass_over(error)

@@ -1,0 +1,139 @@
+"""Counters that cover all processes of a file.
+
+Each process adds to records in the mapped file of its slot, which stay when it ends. A process that
+is asked for metrics reads the other slots, and adds what is new to its own meters.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import threading
+from array import array
+from bisect import bisect_left
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from mqlite.engine.steps import Event
+from mqlite.observation.recorder import Recorder
+from mqlite.observation.vocabulary import EVENTS, FILTER_EVENTS, STORAGE_BOUNDS
+from mqlite.stores.sqlite.processes.companions import Companion
+from mqlite.stores.sqlite.processes.registry import slot_suffix, slots
+
+_WIDTH: Final = 32
+"""Numbers in a record. The first is its key: a queue's id, or the negated number, from 1, of a kind
+of storage operation. Record 0 belongs to the registry."""
+_BYTES: Final = 8 * _WIDTH
+_FIRST_RECORDS: Final = 16
+_MOST_RECORDS: Final = 16_384
+"""Then the oldest are reused: a program may create and delete queues for ever."""
+_EVENTS: Final = (*EVENTS, *FILTER_EVENTS)
+_COLUMNS: Final = {event: column for column, event in enumerate(_EVENTS, 1)}
+_NANOSECONDS: Final = 1
+_BUCKETS: Final = 2
+
+
+class SharedCounters:
+    """Safe to share between threads. On a full disk other processes miss this one's counts."""
+
+    def __init__(self, database: Path, recorder: Recorder) -> None:
+        self._database = database
+        self._recorder = recorder
+        self._lock = threading.Lock()
+        self._slot = -1
+        self._records: dict[int, memoryview] = {}
+        self._numbers: memoryview = memoryview(b"").cast("q")
+        self._next = 1
+        self._seen: dict[tuple[int, int], array[int]] = {}
+        """What was merged, by the file's inode and the record's number."""
+
+    def attach(self, slot: int) -> None:
+        """Count in this slot from here on, after what its earlier processes have counted."""
+        with self._lock, suppress(OSError):
+            self.detach()
+            self._slot = slot
+            with Companion(self._database, slot_suffix(slot), create=False) as file:
+                self._merge(file)
+                if (records := file.size // _BYTES) > 1:
+                    self._map(file, records)
+            keys = self._numbers[_WIDTH::_WIDTH]
+            self._records = {key: self._record(at) for at, key in enumerate(keys, 1) if key}
+            self._next = len(self._records) + 1
+
+    def detach(self) -> None:
+        self._slot = -1
+        self._records = {}
+        self._numbers = memoryview(b"").cast("q")
+        self._next = 1
+
+    def count(self, event: Event) -> None:
+        if column := _COLUMNS.get(event.event):
+            record = self._records.get(event.queue_id) or self._allocate(event.queue_id)
+            record[column] += event.number
+
+    def time(self, kind: int, seconds: float) -> None:
+        record = self._records.get(~kind) or self._allocate(~kind)
+        record[_BUCKETS + bisect_left(STORAGE_BOUNDS, seconds)] += 1
+        record[_NANOSECONDS] += int(seconds * 1e9)
+
+    def _allocate(self, key: int) -> memoryview:
+        with self._lock:
+            if key not in self._records:
+                try:
+                    record = self._next_record()
+                except (OSError, ValueError):
+                    record = memoryview(bytearray(_BYTES)).cast("q")
+                self._records.pop(record[0], None)
+                record[0] = 0
+                record[:] = memoryview(bytes(_BYTES)).cast("q")
+                record[0] = key
+                self._records[key] = record
+            return self._records[key]
+
+    def _next_record(self) -> memoryview:
+        if self._next >= _MOST_RECORDS:
+            self._next = 1
+        if self._next * _WIDTH >= len(self._numbers):
+            records = min(max(2 * self._next, _FIRST_RECORDS), _MOST_RECORDS)
+            with Companion(self._database, slot_suffix(self._slot), create=False) as file:
+                # Written, not just extended: a mapped page without a block kills on a full disk.
+                start = max(file.size, _BYTES)
+                file.write(bytes(max(records * _BYTES - start, 0)), start)
+                self._map(file, records)
+        self._next += 1
+        return self._record(self._next - 1)
+
+    def _map(self, file: Companion, records: int) -> None:
+        self._numbers = memoryview(mmap.mmap(file.descriptor, records * _BYTES)).cast("q")
+
+    def _record(self, number: int) -> memoryview:
+        return self._numbers[number * _WIDTH : (number + 1) * _WIDTH]
+
+    def merge(self) -> None:
+        """Add what other processes have counted since the last call to the meters."""
+        with self._lock, suppress(OSError):
+            for slot, file in slots(self._database):
+                if slot != self._slot and self._slot >= 0:
+                    self._merge(file)
+
+    def _merge(self, file: Companion) -> None:
+        data, inode = file.read(), os.fstat(file.descriptor).st_ino
+        for number in range(1, len(data) // _BYTES):
+            record = array("q", data[number * _BYTES : (number + 1) * _BYTES])
+            seen = self._seen.get((inode, number))
+            if not record[0] or record == seen:
+                continue
+            if seen is None or seen[0] != record[0]:
+                seen = array("q", bytes(_BYTES))
+            self._add(record[0], [max(new - old, 0) for new, old in zip(record, seen, strict=True)])
+            self._seen[inode, number] = record
+
+    def _add(self, key: int, grown: list[int]) -> None:
+        if key < 0:
+            buckets = grown[_BUCKETS : _BUCKETS + len(STORAGE_BOUNDS) + 1]
+            self._recorder.storage.add(~key, buckets, grown[_NANOSECONDS] / 1e9)
+            return
+        for event, column in _COLUMNS.items():
+            if grown[column]:
+                self._recorder.effects.count(Event(event, key, grown[column]))

@@ -1,0 +1,113 @@
+"""One store's place among the processes of a file."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+from mqlite.clock import Clock
+from mqlite.engine.steps import Due, Effect, Gone, HeldBack, Signal
+from mqlite.observation.recorder import Recorder
+from mqlite.stores.sqlite.processes import board, wakeups
+from mqlite.stores.sqlite.processes.access import FileAccess
+from mqlite.stores.sqlite.processes.board import Board
+from mqlite.stores.sqlite.processes.counters import SharedCounters
+from mqlite.stores.sqlite.processes.wakeups import Bell, Listener
+
+_SOON_MS: Final = 2_000
+"""Other processes find work that falls due later than this by their own regular look."""
+_BROKER_MS: Final = 1_000
+
+
+class Membership:
+    """Locks, wake-ups and counters together. Without `open`, as for a database in memory, there are
+    no other processes."""
+
+    def __init__(self, database: Path | None, clock: Clock, recorder: Recorder) -> None:
+        self.board = Board()
+        self.broker = False
+        """Whether this process serves the file, and so goes first in maintenance."""
+        self.access: FileAccess | None = None
+        self._database = database = database or Path()
+        self.bell = Bell(database, self.board)
+        self.listener = Listener(database, self.board)
+        self.counters = SharedCounters(database, recorder)
+        self._clock = clock
+        self._recorder = recorder
+        self._listening = False
+
+    def open(self, undo: ExitStack, *, share: bool) -> FileAccess:
+        """Take the locks. Raises DatabaseLocked, Unavailable."""
+        access = self.access = FileAccess(self._database, self.board, share=share)
+        undo.callback(access.release)
+        undo.callback(self.counters.detach)
+        undo.callback(self.bell.close)
+        undo.callback(self.listener.close, tidy=True)
+        return access
+
+    def enter(self) -> None:
+        """Take a slot. Raises Unavailable."""
+        assert self.access is not None
+        self.access.enter(self._clock.now())
+        self._use_slot(self.access.registry.slot)
+        self._recorder.started_at_ms = self.board.numbers[board.OPENED_AT]
+        self._recorder.merge_others = self.counters.merge
+        self._recorder.storage.mirror = self.counters.time
+
+    def _use_slot(self, slot: int) -> None:
+        self.bell.own = slot
+        self.counters.attach(slot)
+
+    def listen(self) -> None:
+        if self.access is not None:
+            self._listening = True
+            self.listener.listen(self.access.registry.slot)
+
+    def interrupt_listener(self) -> None:
+        if self.listener.slot < board.SLOTS:
+            self.bell.poke(self.listener.slot)
+
+    def restore(self) -> None:
+        """Replace companion files that somebody has deleted."""
+        if self.access is not None:
+            moved = self.access.restore(self._clock.now())
+            if moved:
+                self._use_slot(self.access.registry.slot)
+            if self._listening and (moved or not self.listener.in_place):
+                self.listen()
+
+    def hold_leases(self) -> str:
+        """The mark for this process's lease tokens."""
+        return "" if self.access is None else self.access.registry.hold_leases()
+
+    def close(self) -> None:
+        """A process that joined others keeps its leases: a command may receive a message next to a
+        running application, and another command complete it."""
+        if self.access is not None and not self.access.alone:
+            self.access.registry.keep_leases()
+
+    def is_last(self) -> bool:
+        """See `FileAccess.is_last`."""
+        return self.access is None or self.access.is_last()
+
+    def dead_holders(self, *, thorough: bool) -> Iterable[str]:
+        """See `Registry.dead_holders`."""
+        return () if self.access is None else self.access.registry.dead_holders(thorough=thorough)
+
+    def defers_to_broker(self) -> bool:
+        """Whether another process serves the file, and is not suspended."""
+        seen_at = self.board.numbers[board.BROKER_AT]
+        return not self.broker and abs(self._clock.now() - seen_at) < _BROKER_MS
+
+    def announce(self, effects: Sequence[Effect]) -> None:
+        """Wake the processes that a commit concerns. `Waiters` does so for ready messages."""
+        for effect in effects:
+            if isinstance(effect, Due):
+                if effect.at < self._clock.now() + _SOON_MS and effect.kind in wakeups.DUE:
+                    self.bell.ring(wakeups.DUE[effect.kind])
+            elif isinstance(effect, Signal):
+                self.bell.ring_channel(effect.channel)
+            elif isinstance(effect, Gone | HeldBack):
+                self.bell.ring_channel(effect.queue_id)

@@ -1,0 +1,228 @@
+"""Which processes have a file open, and which have died.
+
+Each holds a shared lock on `<database>-state`, and the exclusive lock of a slot: a file
+`<database>-p<number>`. A process that takes leases writes its mark into its slot and into its lease
+tokens. A mark in a slot that is not locked therefore proves that its holder has ended.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from time import monotonic
+from typing import Final
+
+from mqlite.errors import DatabaseLocked
+from mqlite.stores.sqlite.processes import board
+from mqlite.stores.sqlite.processes.board import STATE, Board
+from mqlite.stores.sqlite.processes.companions import Companion, companion_of, remove
+
+MARK_BYTES: Final = 8
+
+_OPENING_S: Final = 60.0
+"""How long a newcomer waits for the first process, which may be migrating a large file."""
+_UNEXPLAINED_S: Final = 0.5
+_RETRY_S: Final = 0.004
+_NO_MARK: Final = bytes(MARK_BYTES)
+
+
+def slot_suffix(slot: int) -> str:
+    return f"-p{slot}"
+
+
+def socket_suffix(slot: int) -> str:
+    return f"-p{slot}.sock"
+
+
+def slots(database: Path) -> Iterator[tuple[int, Companion]]:
+    """Each slot's file, open until the next one is asked for."""
+    for slot in count():
+        try:
+            file = Companion(database, slot_suffix(slot), create=False)
+        except PermissionError:
+            continue
+        except FileNotFoundError:
+            return
+        with file:
+            yield slot, file
+
+
+class Registry:
+    """This process's entry. Create it, `enter`, prepare the file if `first`, then `admit_others`."""
+
+    def __init__(self, database: Path, shared: Board) -> None:
+        """Raises DatabaseLocked, OSError."""
+        self.board = shared
+        self.slot = 0
+        self.mark = ""
+        self.first = False
+        """Whether no other process is registered. Others then wait until `admit_others`."""
+        self._database = database
+        self._file: Companion | None = None
+        self._exclusive = False
+        self._state = self._lock_state(_OPENING_S)
+
+    def _lock_state(self, timeout: float) -> Companion:
+        started = monotonic()
+        while True:
+            waited = monotonic() - started
+            try:
+                state = Companion(self._database, STATE)
+            except PermissionError:  # its creator may not have set the mode yet
+                if waited > _UNEXPLAINED_S and not self._remove_unused():
+                    raise
+            else:
+                try:
+                    if self._try_state(state, waited) and state.in_place:
+                        return state
+                except BaseException:
+                    state.close()
+                    raise
+                state.close()
+            if waited > timeout:
+                raise DatabaseLocked(
+                    f"another process has been opening or closing {self._database} for {waited:.0f} s"
+                )
+            time.sleep(random.uniform(0.5, 1.5) * min(_RETRY_S + waited / 8, 0.1))
+
+    def _remove_unused(self) -> bool:
+        """Delete another user's leftovers, if the missing write-ahead log shows that they are such."""
+        unused = not companion_of(self._database, "-wal").exists()
+        return unused and remove(self._database, STATE)
+
+    def _try_state(self, state: Companion, waited: float) -> bool:
+        self._exclusive = state.try_lock()
+        if not self._exclusive and not state.try_lock(shared=True):
+            return False
+        occupied = any(not file.try_lock(shared=True) for _, file in slots(self._database))
+        self.first = self._exclusive and not occupied
+        # Sharing it with nobody who has a slot, two newcomers would both leave the file unprepared.
+        return self._exclusive or occupied or waited > _UNEXPLAINED_S
+
+    def enter(self, now: int, *, alone: bool) -> None:
+        """Take a slot. A process that is `alone` clears what earlier ones left. Raises OSError."""
+        if alone:
+            self._remove_slots()
+        if alone or (self._exclusive and self._state.size < board.SIZE):
+            with suppress(OSError):  # on a full disk the processes do without hints
+                self._state.write(bytes(board.SIZE))
+        self.board.attach(self._database)
+        numbers = self.board.numbers
+        numbers[board.OPENED_AT] = numbers[board.OPENED_AT] or now
+        numbers[board.JOINED] = not alone
+        for slot in count():
+            if self._take(slot):
+                return
+
+    def _take(self, slot: int) -> bool:
+        try:
+            file = Companion(self._database, slot_suffix(slot))
+        except PermissionError:
+            if companion_of(self._database, slot_suffix(slot)).exists():
+                return False
+            raise
+        if not file.try_lock() or _mark_of(file):
+            file.close()
+            return False
+        self.slot, self._file = slot, file
+        return True
+
+    def admit_others(self) -> None:
+        while not self._state.try_lock(shared=True):
+            time.sleep(_RETRY_S)
+        self._exclusive = False
+
+    def hold_leases(self) -> str:
+        """The mark for this process's lease tokens."""
+        self.mark = self.mark or os.urandom(MARK_BYTES // 2).hex()
+        if self._file is not None:
+            if self.slot < board.SLOTS:
+                self.board.numbers[board.HOLDING + self.slot] = 1
+            with suppress(OSError):  # on a full disk: if it dies, its leases run out instead
+                self._file.write(self.mark.encode())
+        return self.mark
+
+    def keep_leases(self) -> None:
+        """Let this process's leases outlive it."""
+        if self._file is not None and self.mark:
+            self._forget(self.slot, self._file)
+
+    def dead_holders(self, *, thorough: bool) -> Iterator[str]:
+        """The marks of processes that have ended. Each is forgotten when the next is asked for, so
+        the caller must have reclaimed its leases by then. Unless `thorough`, this trusts the hints."""
+        hints = self.board.numbers[board.HOLDING : board.HOLDING + board.SLOTS]
+        if thorough or self.slot >= board.SLOTS or hints[-1]:
+            suspects = [slot for slot, file in slots(self._database) if _mark_of(file)]
+        else:
+            suspects = [slot for slot, holding in enumerate(hints) if holding]
+        for slot in suspects:
+            if slot == self.slot:
+                continue
+            with (
+                suppress(FileNotFoundError, PermissionError),
+                Companion(self._database, slot_suffix(slot), create=False) as file,
+            ):
+                if file.try_lock(shared=True) and (mark := _mark_of(file)):
+                    file.unlock()  # or suspending this process would keep others from the work
+                    yield mark
+                    if file.try_lock() and _mark_of(file) == mark:
+                        self._forget(slot, file)
+
+    def _forget(self, slot: int, file: Companion) -> None:
+        with suppress(OSError):
+            file.write(_NO_MARK)
+        if slot < board.SLOTS:
+            self.board.numbers[board.HOLDING + slot] = 0
+
+    def restore(self, now: int) -> bool:
+        """Register again if somebody has deleted the files; whether that was so. Raises
+        DatabaseLocked, OSError."""
+        if self._file is None or (self._state.in_place and self._file.in_place):
+            return False
+        state, file = self._state, self._file
+        self._state = self._lock_state(_UNEXPLAINED_S * 2)
+        state.close()
+        try:
+            self.enter(now, alone=False)
+        finally:
+            self.admit_others()
+        if self.mark:
+            self._forget(board.SLOTS, file)
+            self.hold_leases()
+        file.close()
+        return True
+
+    def exclude_others(self) -> bool:
+        """Begin to leave. True if no other process is registered: newcomers then wait for `leave`."""
+        self._exclusive = self._exclusive or (self._state.try_lock() and self._state.in_place)
+        others = (file for slot, file in slots(self._database) if slot != self.slot)
+        self._exclusive = self._exclusive and all(file.try_lock(shared=True) for file in others)
+        return self._exclusive
+
+    def leave(self, *, last: bool) -> None:
+        """The `last` process deletes the files."""
+        self.board.detach()
+        if self._file is not None:
+            self._file.close()
+        if last:
+            self._remove_slots()
+            remove(self._database, STATE)
+        self._state.close()
+
+    def _remove_slots(self) -> None:
+        found = 0
+        while companion_of(self._database, slot_suffix(found)).exists():
+            found += 1
+        for slot in reversed(range(found)):  # a crash meanwhile must leave no gap
+            remove(self._database, socket_suffix(slot))
+            remove(self._database, slot_suffix(slot))
+
+
+def _mark_of(file: Companion) -> str:
+    mark = file.read(MARK_BYTES)
+    return mark.decode() if len(mark) == MARK_BYTES and mark.isalnum() else ""

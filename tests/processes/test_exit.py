@@ -1,0 +1,42 @@
+"""A program that ends without closing its queue."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import mqlite
+from patience import PATIENCE_S
+
+PUBLISH_AND_DROP = """
+import gc, sys, mqlite
+mq = mqlite.open(sys.argv[1], share=False)
+mq.subscribe("t", "s")
+for _ in range(5):
+    mq.publish_batch("t", [b""] * 1000, wait=False)
+del mq
+gc.collect()
+"""
+
+
+def test_what_a_dropped_handle_has_published_is_written_at_exit(path):
+    subprocess.run([sys.executable, "-c", PUBLISH_AND_DROP, path], check=True, timeout=PATIENCE_S)
+    with mqlite.open(path) as mq:
+        assert mq.stats("s").active == 5000
+
+
+PUBLISH_LATE = """
+import atexit, sys, mqlite
+@atexit.register  # before the queue's own hook, so it runs after it
+def goodbye():
+    mq.publish("t", wait=False)
+mq = mqlite.open(sys.argv[1])
+mq.subscribe("t", "s")
+mq.publish("t", wait=False)
+"""
+
+
+def test_an_exit_hook_of_the_program_can_publish(path):
+    subprocess.run([sys.executable, "-c", PUBLISH_LATE, path], check=True, timeout=PATIENCE_S)
+    with mqlite.open(path) as mq:
+        assert mq.stats("s").active == 2

@@ -1,0 +1,86 @@
+"""Processes wake each other directly. The regular looks are switched off, since they hide faults."""
+
+from __future__ import annotations
+
+import pytest
+
+import mqlite
+from mqlite.stores.sqlite import watch
+from patience import eventually, start
+
+
+@pytest.fixture(params=["unix socket", "loopback port"])
+def path(request, tmp_path):
+    folder = tmp_path if request.param == "unix socket" else tmp_path / ("long" * 30)
+    folder.mkdir(exist_ok=True)
+    return folder / "mq.db"
+
+
+@pytest.fixture
+def no_polling(monkeypatch):
+    monkeypatch.setattr(watch, "FAR_S", 1_000)
+    monkeypatch.setattr(watch, "FALLBACK_S", 1_000)
+
+
+def waiting(mq, call, *arguments, **options):
+    """The call, once it sleeps."""
+    before = sum(map(mq.core.store.waiters.waiting, mq.core.store.waiters.queues()))
+    running = start(call, *arguments, **options)
+    waiters = mq.core.store.waiters
+    eventually(lambda: sum(map(waiters.waiting, waiters.queues())) > before)
+    return running
+
+
+def test_each_send_wakes_a_receiver(no_polling, mq, other):
+    sender = other().open()
+    for number in range(20):
+        receiving = waiting(mq, mq.receive, "q", wait="20s")
+        sender.run(f"mq.send('q', '{number}')")
+        assert [message.text for message in receiving.result(15)] == [str(number)]
+
+
+def test_a_batch_wakes_as_many_receivers(no_polling, mq, other):
+    receivers = [waiting(mq, mq.receive, "q", wait="20s") for _ in range(5)]
+    other().open().run("mq.send_batch('q', list('abcde'))")
+    assert sorted(each.result(15)[0].text for each in receivers) == list("abcde")
+
+
+def test_a_short_time_to_live_is_heard_of(no_polling, mq, other):
+    """Its pass runs only every 10 s by itself."""
+    mq.receive("q")
+    eventually(lambda: mq.core.store.deadlines.earliest("expiry"))
+    other().open().run("mq.send('q', ttl='10ms')")
+    eventually(lambda: mq.stats("q").dead_lettered == 1, 8)
+
+
+def test_the_end_of_a_job_wakes_its_caller(no_polling, mq, other):
+    job = mq.enqueue("q", json=1)
+    result = waiting(mq, mq.get_job, job.id, wait="20s")
+    other().open().run("mq.receive('q')[0].complete(result=7)")
+    assert result.result(15).result == 7
+
+
+def test_deleting_a_queue_wakes_all_of_its_receivers(no_polling, mq, other):
+    receivers = [waiting(mq, mq.receive, "q", wait="20s") for _ in range(3)]
+    other().open().run("mq.delete_queue('q')")
+    for each in receivers:
+        with pytest.raises(mqlite.NotFound):
+            each.result(15)
+
+
+def test_a_suspended_receiver_holds_up_neither_senders_nor_receivers(no_polling, mq, other):
+    suspended, sender = other().open(), other().open()
+    suspended.run("threading.Thread(target=lambda: mq.receive('q', wait=20), daemon=True).start()")
+    eventually(lambda: suspended.value("len(mq.core.store.waiters.queues())"))
+    suspended.suspend()
+    receiving = waiting(mq, mq.receive, "q", wait="20s")
+    sender.run("for _ in range(2000): mq.send('q', 'x')")
+    assert len(receiving.result(15)) == 1
+
+
+def test_a_lost_wake_up_is_made_up_for(mq, other):
+    sender = other().open()
+    sender.run("mq.core.store.waiters.elsewhere = None")
+    receiving = waiting(mq, mq.receive, "q", wait="20s")
+    sender.run("mq.send('q', 'x')")
+    assert len(receiving.result(15)) == 1

@@ -1,1 +1,0 @@
-"""One file that many processes have open."""
