@@ -26,6 +26,7 @@ from mqlite.engine.steps import (
     UNLOCKED,
     Append,
     Due,
+    Effect,
     Event,
     Insert,
     Last,
@@ -137,7 +138,7 @@ def _send(
     check_groups(found, messages)
     if not found.config.dedup_window_ms:
         contents = content.inline(messages)
-        plain = contents and found.line_of(messages[0].group_id) is None
+        plain = contents and not (messages[0].group_id or found.strict)
         if not plain and len(messages) == 1 and (yield UNLOCKED):
             return SequenceNumbers([(yield from append(found, messages[0], shape))])
         contents = contents or (yield from content.place(messages))
@@ -279,7 +280,7 @@ def insert(
         rows = [
             row + place for row, place in zip(rows, zip(places, heads, strict=True), strict=True)
         ]
-    yield from _effects(queue, len(rows), ready, shape, expires_at=common[-1])
+    yield from _effects(queue, len(rows), ready, shape, common[-1])
     insert = Insert(INTO_MESSAGES, IN_LINE if in_lines else OUTSIDE_LINES, rows)
     keys: list[int] = yield Last(insert) if last else insert
     return keys
@@ -306,16 +307,16 @@ def _placed(queue: Queue, shape: Shape, sort_at: int) -> Row:
     return (queue.id, state, sort_at, shape.visible_at, shape.now, *_expiry(queue, shape))
 
 
-def _effects(queue: Queue, number: int, ready: int, shape: Shape, expires_at: int) -> Steps[None]:
-    """Before the write, which may be a statement that commits by itself."""
-    yield Event("enqueued", queue.id, number)
+def _effects(queue: Queue, number: int, ready: int, shape: Shape, expires_at: int) -> list[Effect]:
+    """They come before the write, which may be a statement that commits by itself."""
+    effects: list[Effect] = [Event("enqueued", queue.id, number)]
     if expires_at:
-        yield Due(EXPIRY_DUE, expires_at)
+        effects.append(Due(EXPIRY_DUE, expires_at))
     if shape.visible_at > shape.now:
-        yield Event("scheduled", queue.id, number)
-        yield Due(ACTIVATION_DUE, shape.visible_at)
+        effects += Event("scheduled", queue.id, number), Due(ACTIVATION_DUE, shape.visible_at)
     elif ready:
-        yield Ready(queue.id, ready)
+        effects.append(Ready(queue.id, ready))
+    return effects
 
 
 def _conflict(message: OutMessage) -> DedupConflict:

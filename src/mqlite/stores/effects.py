@@ -56,9 +56,9 @@ class Publisher:
         events: list[Event] = []
         ready: dict[int, int] = {}
         for effect in effects:
-            if isinstance(effect, Event):
+            if type(effect) is Event:
                 events.append(effect)
-            elif isinstance(effect, Ready):
+            elif type(effect) is Ready:
                 ready[effect.queue_id] = ready.get(effect.queue_id, 0) + effect.number
             elif isinstance(effect, Due):
                 self._deadlines.note(effect.kind, effect.at)

@@ -23,7 +23,7 @@ from mqlite.stores.sqlite.foreign import ForeignCommits
 from mqlite.stores.sqlite.lockwait import LockWait
 from mqlite.stores.sqlite.names import FileNames
 from mqlite.stores.sqlite.presence import Presence
-from mqlite.stores.sqlite.processes.board import JOINED
+from mqlite.stores.sqlite.processes.board import JOINED, WAITING_UNTIL
 from mqlite.stores.sqlite.processes.membership import Membership
 from mqlite.stores.sqlite.reserve import Reserve
 from mqlite.stores.sqlite.runner import SqliteRunner
@@ -107,6 +107,7 @@ class Committer:
         runner.has_space = reserve.has_space
         self._execute = runner.execute
         self._membership = membership
+        self._board = membership.board
         self._hurry = Hurry()
         self.wait = LockWait(membership.board)
         self._names = names
@@ -196,7 +197,7 @@ class Committer:
     def _run_unlocked(self, operation: Operation[T]) -> T:
         """The result, published; or `_BUSY` or `_NEEDS_LOCK`, with nothing written."""
         sends = bool(operation.size)
-        if sends and self.wait.must_yield():
+        if sends and self._board.numbers[WAITING_UNTIL] and self.wait.must_yield():
             return _BUSY  # type: ignore[no-any-return]
         while True:
             self._prepare()
@@ -395,12 +396,12 @@ class Committer:
         effects = self.runner.effects
         if effects:
             for effect in effects:
-                if isinstance(effect, Ready):
+                if type(effect) is Ready:
                     self._names.stocked.add(effect.queue_id)
-                elif isinstance(effect, Changed):
+                elif type(effect) is Changed:
                     self._names.announce()
             self._publisher.publish(effects)
-            if announce and self._membership.board.numbers[JOINED]:
+            if announce and self._board.numbers[JOINED]:
                 self._membership.announce(effects)
             effects.clear()
         self._changes_before = None
@@ -422,10 +423,10 @@ class Committer:
 
     def _begun(self) -> Any:
         """Open a transaction, with current names; or answer `_BUSY`."""
-        if self.wait.must_yield():
+        if self._board.numbers[WAITING_UNTIL] and self.wait.must_yield():
             return _BUSY
         self._prepare()
-        if self._membership.board.numbers[JOINED] and not self._membership.broker:
+        if self._board.numbers[JOINED] and not self._membership.broker:
             self._hurry.begin()
         try:
             self._execute("BEGIN IMMEDIATE")

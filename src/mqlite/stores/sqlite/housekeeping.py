@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import sqlite3
 import struct
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
-from functools import partial
+from functools import cache, partial
 from io import FileIO
 from pathlib import Path
 from time import monotonic, time_ns
@@ -35,6 +36,7 @@ RECLAIM_PAGES: Final = 256
 _CHUNK_PAGES: Final = 512
 _RETRY_S: Final = 1.0
 _CROWDED_BYTES: Final = 4 * CHECKPOINT_BYTES
+_SYNC_FILE_RANGE_WRITE: Final = 2
 _UNDER_WAY_MS: Final = 250
 READERS_S: Final = 0.05
 """For so long a checkpoint, and with it all writers, waits for each of our own readers. Where one read
@@ -93,6 +95,15 @@ class Housekeeper:
         if abs(_now() - self._board.numbers[CHECKPOINT_AT]) < _UNDER_WAY_MS:
             return False
         return not self._would_delay_others() or has_reached(self._log, _CROWDED_BYTES)
+
+    def start_flush(self) -> None:
+        """Have the system begin to write the log to the disk, where it can be asked to. That shortens
+        the next checkpoint, for which a process without threads makes a caller wait."""
+        if (sync_file_range := _sync_file_range()) is not None:
+            with suppress(OSError):
+                (file,) = map(FileIO, (self._log,))  # as in `has_reached`
+                with file:
+                    sync_file_range(file.fileno(), 0, 0, _SYNC_FILE_RANGE_WRITE)
 
     def _would_delay_others(self) -> bool:
         return bool(self._board.numbers[JOINED]) and is_crowded()
@@ -309,6 +320,20 @@ def has_reached(log: Path, size: int) -> bool:
     except OSError as error:
         pass_over(error)
         return not isinstance(error, FileNotFoundError)  # it must not grow unseen
+
+
+@cache
+def _sync_file_range() -> Callable[[int, int, int, int], int] | None:
+    if sys.platform != "linux":
+        return None
+    try:
+        import ctypes
+
+        call = ctypes.CDLL(None).sync_file_range
+    except (ImportError, OSError, AttributeError):
+        return None
+    call.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
+    return call
 
 
 def _flush(log: Path) -> None:

@@ -242,9 +242,10 @@ class SqliteStore:
         abandoned: Callable[[T], object] | None = None,
     ) -> T:
         self.admit()
-        if monotonic() >= self._upkeep.due_at:
+        now = monotonic()
+        if now >= self._upkeep.due_at:
             self._upkeep.run()
-        deadline = monotonic() + timeout
+        deadline = now + timeout
         if operation.reads:
             with Measured(self._meter, operation):
                 return (self._reader or self._writer).run(operation, deadline)

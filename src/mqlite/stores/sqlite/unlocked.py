@@ -70,8 +70,8 @@ class UnlockedRunner(SqliteRunner):
             raise NeedsLock
         number = len(insert.rows)
         sql = appending.guarded_insert(insert.into, insert.values, number)
-        values = (*chain.from_iterable(insert.rows), self._file_names.catalog)
-        if not self.execute(sql, values).rowcount:
+        values = insert.rows[0] if number == 1 else chain.from_iterable(insert.rows)
+        if not self.execute(sql, (*values, self._file_names.catalog)).rowcount:
             raise StaleNames
         last = self._cursor.lastrowid or 0
         return [last] if number == 1 else [*range(last - number + 1, last + 1)]

@@ -61,8 +61,10 @@ class FileUpkeep:
         """For the holder of the writer's turn, after many writes."""
         if self._house is not None:
             self._house.watch_log()
-            if self._inline and self._house.pressing(_PRODUCER_BYTES):
-                self.due_at = 0
+            if self._inline:
+                self._house.start_flush()
+                if self._house.pressing(_PRODUCER_BYTES):
+                    self.due_at = 0
 
     def run(self) -> None:
         """For a caller. What fails here is tried again, and does not fail the caller's operation."""

@@ -18,7 +18,15 @@ from typing import Final
 from mqlite.engine.steps import DUE_KINDS
 from mqlite.interrupts import pass_over
 from mqlite.stores.sqlite.inode import Identity, identity
-from mqlite.stores.sqlite.processes.board import ADDRESSES, BUCKETS, FLAGS, SLOTS, STATE, Board
+from mqlite.stores.sqlite.processes.board import (
+    ADDRESSES,
+    BUCKETS,
+    FLAGS,
+    JOINED,
+    SLOTS,
+    STATE,
+    Board,
+)
 from mqlite.stores.sqlite.processes.companions import companion_of, copy_permissions, remove
 from mqlite.stores.sqlite.processes.registry import socket_suffix
 
@@ -50,7 +58,8 @@ class Bell:
         self._sockets: dict[int, _socket.socket] = {}
 
     def ring_channel(self, channel: int) -> None:
-        self.ring(_FIXED + channel % (BUCKETS - _FIXED))
+        if self._board.numbers[JOINED]:
+            self.ring(bucket_of(channel))
 
     def ring(self, bucket: int) -> None:
         memory, start = self._board.memory, FLAGS + bucket * SLOTS
