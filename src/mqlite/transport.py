@@ -44,10 +44,6 @@ class Unreached(NamedTuple):
     reason: str
 
 
-class Moved(Unreached):
-    """And who was asked has said so: another one takes over from him."""
-
-
 AttemptResult = Response | Lost | Unreached
 
 CUT_OFF: Final = Lost("the answer was cut off, or does not say where it ends")

@@ -15,7 +15,7 @@ from mqlite.clock import ManualClock
 from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.requests import deadletters, receiving, sending, settling
 from mqlite.requests.asking import Request
-from mqlite.transport import Lost, Moved, Response, Unreached
+from mqlite.transport import Lost, Response, Unreached
 
 OK = Response(200, {}, b'{"ok":true}')
 LOST = Lost("cut off")
@@ -139,15 +139,6 @@ def test_a_send_is_not_repeated_once_it_may_have_arrived() -> None:
     tried.again(UNREACHED)
     with pytest.raises(OutcomeUnknown):
         tried.go(LOST)
-
-
-def test_what_has_moved_is_asked_again_at_once_and_as_often_as_it_moves() -> None:
-    exchange = Exchange(send)
-    for _ in range(discipline.CONNECT_ATTEMPTS + 1):
-        exchange.clock.advance(PATIENCE.connect_ms)
-        exchange.go(Moved("it has ended"))
-        assert exchange.attempt
-    assert exchange.again(UNREACHED)
 
 
 def test_pauses_grow_and_spread(monkeypatch: pytest.MonkeyPatch) -> None:

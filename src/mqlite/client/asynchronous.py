@@ -6,7 +6,6 @@ import asyncio
 import os
 import ssl
 import time
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
@@ -16,7 +15,7 @@ from mqlite.client.call import ClientCall
 from mqlite.client.discipline import FIRST_PAUSE, Attempt, BrokenOff, closed, exchange, is_unheard
 from mqlite.client.gathering import RequestGathering
 from mqlite.client.sync import Client
-from mqlite.client.target import BrokerHandle, ClientOptions, Remote, Target
+from mqlite.client.target import BrokerHandle, ClientOptions, Target
 from mqlite.clock import Clock
 from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.queue import AsyncMQ
@@ -40,18 +39,33 @@ from mqlite.wire.answers import BrokerStatus
 T = TypeVar("T")
 
 
-class AsyncRemoteQueue(AsyncMQ):
-    """`RemoteQueue` for the tasks of one event loop."""
+class AsyncClient(BrokerHandle, AsyncMQ):
+    """The operations of `AsyncMQ` on a running broker; see `connect_async`.
 
-    def __init__(self, remote: Remote, connections: AsyncConnections) -> None:
-        self._remote = remote
-        self._connections = connections
+    Share it between the tasks of one event loop, the one that first calls it; another loop
+    needs a client of its own. Raises what `Client` raises. Single sends of tasks that send at
+    the same time travel in one request: each succeeds or fails alone, and what one task sends
+    after another arrives after it. A send that is cancelled may have been done; a receive is undone.
+    """
+
+    def __init__(self, endpoint: str, *, token: str = "", **options: Unpack[ClientOptions]) -> None:
+        self._target = Target(endpoint, token, options)
+        self._connections = AsyncConnections(self._target)
         self._gathering = RequestGathering(self._exchange)
+
+    async def broker_status(self) -> BrokerStatus:
+        """`status()`, with the broker's `version`, `uptime_ms` and `auth` in its type."""
+        return cast(BrokerStatus, await self.status())
+
+    def blocking(self) -> Client:
+        """A client of the same broker for threads, with connections of its own; closing either
+        does not close the other."""
+        return Client.of(self._target)
 
     @property
     def clock(self) -> Clock:
         """The clock by which leases end (`lease_deadline`)."""
-        return self._remote.clock
+        return self._target.clock
 
     async def do(self, request: Request[T], /) -> T:
         """What the broker answers to a request."""
@@ -76,8 +90,8 @@ class AsyncRemoteQueue(AsyncMQ):
             raise
 
     async def _attempts(self, call: ClientCall[T]) -> T:
-        remote = self._remote
-        steps = exchange(call, remote.patience, remote.clock, remote.peer)
+        target = self._target
+        steps = exchange(call, target.patience, target.clock, target.peer)
         came_of_it: Any = None
         try:
             while True:
@@ -97,29 +111,6 @@ class AsyncRemoteQueue(AsyncMQ):
         await self._connections.close()
 
 
-class AsyncClient(BrokerHandle, AsyncRemoteQueue):
-    """The operations of `AsyncMQ` on a running broker; see `connect_async`.
-
-    Share it between the tasks of one event loop, the one that first calls it; another loop
-    needs a client of its own. Raises what `Client` raises. Single sends of tasks that send at
-    the same time travel in one request: each succeeds or fails alone, and what one task sends
-    after another arrives after it. A send that is cancelled may have been done; a receive is undone.
-    """
-
-    def __init__(self, endpoint: str, *, token: str = "", **options: Unpack[ClientOptions]) -> None:
-        self._target = Target(endpoint, token, options)
-        super().__init__(self._target, HttpAsyncConnections(self._target))
-
-    async def broker_status(self) -> BrokerStatus:
-        """`status()`, with the broker's `version`, `uptime_ms` and `auth` in its type."""
-        return cast(BrokerStatus, await self.status())
-
-    def blocking(self) -> Client:
-        """A client of the same broker for threads, with connections of its own; closing either
-        does not close the other."""
-        return Client.of(self._target)
-
-
 async def connect_async(
     endpoint: str, *, token: str = "", **options: Unpack[ClientOptions]
 ) -> AsyncClient:
@@ -134,10 +125,13 @@ _QUIET: Final = 0.05
 _LEFT_BEHIND_SECONDS: Final = 5.0
 
 
-class AsyncConnections(ABC):
+class AsyncConnections:
     """Carries attempts to one broker. Belongs to the event loop that first uses it."""
 
-    def __init__(self) -> None:
+    def __init__(self, target: Target) -> None:
+        self._connect_seconds = target.connect_seconds
+        self._origin = target.origin()
+        self._idle: list[HttpAsyncConnection] = []
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -232,38 +226,6 @@ class AsyncConnections(ABC):
             await self._quiet.wait()
         await self.tidy()
 
-    @abstractmethod
-    async def close(self) -> None:
-        """Close the connections."""
-
-    @abstractmethod
-    async def _post(self, attempt: Attempt) -> AttemptResult:
-        """What came of it."""
-
-    async def _poll(self, attempt: Attempt) -> AttemptResult:
-        if self._closed:
-            raise closed()
-        poll = asyncio.ensure_future(self._post(attempt))
-        self._polls.add(poll)
-        try:
-            return await poll
-        except asyncio.CancelledError:
-            if self._closed and poll.cancelled() and not _cancelling():
-                raise BrokenOff("this client is closed") from None
-            raise
-        finally:
-            self._polls.discard(poll)
-
-
-class HttpAsyncConnections(AsyncConnections):
-    """`AsyncConnections` over HTTP."""
-
-    def __init__(self, target: Target) -> None:
-        super().__init__()
-        self._connect_seconds = target.connect_seconds
-        self._origin = target.origin()
-        self._idle: list[HttpAsyncConnection] = []
-
     async def close(self) -> None:
         for connection in self._idle:
             connection.abort()
@@ -289,6 +251,20 @@ class HttpAsyncConnections(AsyncConnections):
                 self._idle.append(connection)
             else:
                 connection.abort()
+
+    async def _poll(self, attempt: Attempt) -> AttemptResult:
+        if self._closed:
+            raise closed()
+        poll = asyncio.ensure_future(self._post(attempt))
+        self._polls.add(poll)
+        try:
+            return await poll
+        except asyncio.CancelledError:
+            if self._closed and poll.cancelled() and not _cancelling():
+                raise BrokenOff("this client is closed") from None
+            raise
+        finally:
+            self._polls.discard(poll)
 
 
 class HttpAsyncConnection(asyncio.Protocol):

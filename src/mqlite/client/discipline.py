@@ -24,7 +24,7 @@ from mqlite.client.call import (
 from mqlite.clock import Clock
 from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.requests.jobs import GetJob
-from mqlite.transport import AttemptResult, Lost, Moved, Response, Unreached
+from mqlite.transport import AttemptResult, Lost, Response, Unreached
 from mqlite.wire.arrival import Arrival
 from mqlite.wire.contract import Safety
 
@@ -66,8 +66,8 @@ Exchange = Generator[Attempt | Sleep, Any, T]
 """Yields what is to be done, receives what came of it, and returns the call's result."""
 
 
-def exchange(call: ClientCall[T], patience: Patience, clock: Clock, peer: object) -> Exchange[T]:
-    """Drive one call to the `peer`, whose text errors name him by. Raises what he answered,
+def exchange(call: ClientCall[T], patience: Patience, clock: Clock, peer: str) -> Exchange[T]:
+    """Drive one call to the `peer`, the broker's name in errors. Raises its refusal,
     Unavailable where nothing was done or a read got no answer, OutcomeUnknown, Closed."""
     began = clock.elapsed()
     give_up = began + patience.connect_ms
@@ -78,9 +78,6 @@ def exchange(call: ClientCall[T], patience: Patience, clock: Clock, peer: object
         body = call.encoded(sent - began)
         timeout = (call.wait_ms + call.rpc.work_ms + patience.answer_ms) / 1000
         outcome: AttemptResult = yield Attempt(call.rpc.path, body, timeout, call.breakable)
-        if isinstance(outcome, Moved):
-            give_up, failures = clock.elapsed() + patience.connect_ms, 0
-            continue
         if isinstance(outcome, Response):
             if outcome.status == 200 or (still_open := _left_open(call, outcome, lost)) is None:
                 return _result(call, outcome, sent, repeated=lost is not None)
@@ -137,7 +134,7 @@ def _result(call: ClientCall[T], answer: Response, sent: int, *, repeated: bool)
 
 
 def _given_up(
-    call: ClientCall[Any], lost: Lost | None, last: Lost | Unreached, peer: object
+    call: ClientCall[Any], lost: Lost | None, last: Lost | Unreached, peer: str
 ) -> MqliteError:
     if lost is None:
         return unreachable(peer, last.reason)
@@ -148,7 +145,7 @@ def _given_up(
     )
 
 
-def unreachable(peer: object, reason: str) -> MqliteError:
+def unreachable(peer: str, reason: str) -> MqliteError:
     return Unavailable(f"cannot reach {peer}: {reason}", reason="unreachable")
 
 

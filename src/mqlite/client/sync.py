@@ -7,16 +7,15 @@ import _thread
 import socket
 import threading
 import time
-from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, Protocol, Self, TypeVar, Unpack, cast
+from typing import Any, Final, Self, TypeVar, Unpack, cast
 from weakref import WeakSet
 
 from mqlite import forks
 from mqlite.client.call import ClientCall
 from mqlite.client.discipline import Attempt, BrokenOff, closed, exchange, is_unheard, last_word
-from mqlite.client.target import BrokerHandle, ClientOptions, Remote, Target
+from mqlite.client.target import BrokerHandle, ClientOptions, Target
 from mqlite.clock import Clock
 from mqlite.errors import Closed
 from mqlite.interrupts import Elsewhere, InterruptibleEvent, detach
@@ -37,16 +36,41 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 
-class RemoteQueue(MQ):
-    """A queue that somebody else answers for, over `Connections`."""
+class Client(BrokerHandle, MQ):
+    """The operations of `MQ` on a running broker, for sync callers; see `connect`.
 
-    _remote: Remote
-    _connections: Connections
+    Share it between threads. Beyond what `MQ` says, calls raise Unavailable where the broker
+    cannot be reached and nothing was done, OutcomeUnknown where that is not known, Unsupported
+    where the broker is older than the operation, Unauthenticated and PermissionDenied. A
+    client that was made before a fork works in the child, over connections of its own.
+    """
+
+    def __init__(self, endpoint: str, *, token: str = "", **options: Unpack[ClientOptions]) -> None:
+        self._attach(Target(endpoint, token, options))
+
+    def _attach(self, target: Target) -> None:
+        self._target = target
+        self._connections = Connections(target)
+
+    @classmethod
+    def of(cls, target: Target) -> Self:
+        """A client of an endpoint that has been read already."""
+        client = cls.__new__(cls)
+        client._attach(target)
+        return client
+
+    def broker_status(self) -> BrokerStatus:
+        """`status()`, with the broker's `version`, `uptime_ms` and `auth` in its type."""
+        return cast(BrokerStatus, self.status())
+
+    def blocking(self) -> Self:
+        """Another client of the same broker, to be closed by itself."""
+        return self.of(self._target)
 
     @property
     def clock(self) -> Clock:
         """The clock by which leases end (`lease_deadline`)."""
-        return self._remote.clock
+        return self._target.clock
 
     def do(self, request: Request[T], /) -> T:
         """What the broker answers to a request."""
@@ -75,8 +99,8 @@ class RemoteQueue(MQ):
             why = None
 
     def _exchange(self, call: ClientCall[T]) -> T:
-        remote = self._remote
-        steps = exchange(call, remote.patience, remote.clock, remote.peer)
+        target = self._target
+        steps = exchange(call, target.patience, target.clock, target.peer)
         came_of_it: Any = None
         try:
             while True:
@@ -92,38 +116,6 @@ class RemoteQueue(MQ):
         self._end_calls()
         self._end_runs()
         self._connections.close()
-
-
-class Client(BrokerHandle, RemoteQueue):
-    """The operations of `MQ` on a running broker, for sync callers; see `connect`.
-
-    Share it between threads. Beyond what `MQ` says, calls raise Unavailable where the broker
-    cannot be reached and nothing was done, OutcomeUnknown where that is not known, Unsupported
-    where the broker is older than the operation, Unauthenticated and PermissionDenied. A
-    client that was made before a fork works in the child, over connections of its own.
-    """
-
-    def __init__(self, endpoint: str, *, token: str = "", **options: Unpack[ClientOptions]) -> None:
-        self._attach(Target(endpoint, token, options))
-
-    def _attach(self, target: Target) -> None:
-        self._target = self._remote = target
-        self._connections = HttpConnections(target)
-
-    @classmethod
-    def of(cls, target: Target) -> Self:
-        """A client of an endpoint that has been read already."""
-        client = cls.__new__(cls)
-        client._attach(target)
-        return client
-
-    def broker_status(self) -> BrokerStatus:
-        """`status()`, with the broker's `version`, `uptime_ms` and `auth` in its type."""
-        return cast(BrokerStatus, self.status())
-
-    def blocking(self) -> Self:
-        """Another client of the same broker, to be closed by itself."""
-        return self.of(self._target)
 
 
 def connect(endpoint: str, *, token: str = "", **options: Unpack[ClientOptions]) -> Client:
@@ -145,22 +137,13 @@ def connect(endpoint: str, *, token: str = "", **options: Unpack[ClientOptions])
 _TOO_LARGE: Final = 413
 
 
-class ClientConnection(Protocol):
-    """One that is made when it is first used, and can be made anew after `close`."""
-
-    sock: Any
-    timeout: float | None
-
-    def connect(self) -> None: ...
-    def close(self) -> None: ...
-
-
-class Connections(ABC):
+class Connections:
     """Carries attempts to one broker. Safe to share between threads: each attempt has a
     connection to itself, and idle ones are used again. A forked child makes its own."""
 
-    def __init__(self, connect_seconds: float) -> None:
-        self._connect_seconds = connect_seconds
+    def __init__(self, target: Target) -> None:
+        self._target = target
+        self._origin = target.origin()
         self._renew(closed=False)
         _all.add(self)
 
@@ -168,7 +151,7 @@ class Connections(ABC):
         self._closed = InterruptibleEvent()
         if closed:
             self._closed.set()
-        self._idle: list[tuple[ClientConnection, float]] = []
+        self._idle: list[tuple[HttpClientConnection, float]] = []
         """Each with the time since when."""
         self._running: set[_Running] = set()
         self._lock = threading.Lock()
@@ -181,7 +164,7 @@ class Connections(ABC):
         outcome: AttemptResult | None = None
         try:
             connection = self._take(running)
-            outcome = self._send(connection, attempt) or self._read(connection)
+            outcome = self._send(connection, attempt) or connection.read_answer()
         finally:
             # First, and in one call: `close` waits for it.
             running.ended.release()
@@ -194,12 +177,12 @@ class Connections(ABC):
     def last_word(self, attempt: Attempt) -> None:
         """Send it for a caller that is leaving, on a connection of its own, also after `close`;
         what comes of it is not told."""
-        connection = self._new()
+        connection = HttpClientConnection(self._origin)
         connection.timeout = attempt.timeout
         try:
             connection.connect()
             self._request(connection, attempt)
-            self._read(connection)
+            connection.read_answer()
         except OSError:
             return
         finally:
@@ -238,7 +221,7 @@ class Connections(ABC):
             if connection is not None:
                 connection.close()
 
-    def _take(self, running: _Running) -> ClientConnection:
+    def _take(self, running: _Running) -> HttpClientConnection:
         with self._lock:
             if self._closed.is_set():
                 raise closed()
@@ -250,21 +233,10 @@ class Connections(ABC):
                 else:
                     found.close()
             if running.connection is None:
-                running.connection = self._new()
+                running.connection = HttpClientConnection(self._origin)
             return running.connection
 
-    @abstractmethod
-    def _new(self) -> ClientConnection: ...
-
-    @abstractmethod
-    def _hand_over(self, connection: Any, attempt: Attempt) -> None:
-        """Send the whole request."""
-
-    @abstractmethod
-    def _read(self, connection: Any) -> AttemptResult:
-        """What comes of a request that was handed over."""
-
-    def _send(self, connection: ClientConnection, attempt: Attempt) -> AttemptResult | None:
+    def _send(self, connection: HttpClientConnection, attempt: Attempt) -> AttemptResult | None:
         """Hand over the whole request; None if that was done. Until all of it is handed over
         the broker cannot act on it."""
         try:
@@ -275,26 +247,28 @@ class Connections(ABC):
             return self._early_answer(connection, error) or Unreached(reason(error))
         return None
 
-    def _request(self, connection: ClientConnection, attempt: Attempt) -> None:
+    def _request(self, connection: HttpClientConnection, attempt: Attempt) -> None:
         if connection.sock is None:
-            connection.timeout = self._connect_seconds
+            connection.timeout = self._target.connect_seconds
             connection.connect()
         assert connection.sock is not None
         if attempt.breakable and self._closed.is_set():
             raise closed()  # `close` found no connection yet that it could have broken off
         if connection.sock.gettimeout() != attempt.timeout:  # to set it is a system call
             connection.sock.settimeout(attempt.timeout)
-        self._hand_over(connection, attempt)
+        connection.hand_over(attempt.path, attempt.body)
 
-    def _early_answer(self, connection: ClientConnection, error: Exception) -> AttemptResult | None:
+    def _early_answer(
+        self, connection: HttpClientConnection, error: Exception
+    ) -> AttemptResult | None:
         """The refusal of a request that is too large, before all of it was sent: what stands before
         a broker may answer like that."""
         if not isinstance(error, BrokenPipeError | ConnectionResetError) or connection.sock is None:
             return None
-        answer = self._read(connection)
+        answer = connection.read_answer()
         return answer if isinstance(answer, Response) and answer.status == _TOO_LARGE else None
 
-    def _give_back(self, connection: ClientConnection | None, *, usable: bool) -> None:
+    def _give_back(self, connection: HttpClientConnection | None, *, usable: bool) -> None:
         if connection is None:
             return
         with self._lock:
@@ -305,35 +279,18 @@ class Connections(ABC):
             connection.close()
 
 
-class HttpConnections(Connections):
-    """`Connections` over HTTP."""
-
-    def __init__(self, target: Target) -> None:
-        super().__init__(target.connect_seconds)
-        self._origin = target.origin()
-
-    def _new(self) -> HttpClientConnection:
-        return HttpClientConnection(self._origin)
-
-    def _hand_over(self, connection: HttpClientConnection, attempt: Attempt) -> None:
-        connection.hand_over(attempt.path, attempt.body)
-
-    def _read(self, connection: HttpClientConnection) -> AttemptResult:
-        return connection.read_answer()
-
-
 class _Running:
     """An attempt; `with ended:` waits for its end."""
 
     def __init__(self, breakable: bool) -> None:
-        self.connection: ClientConnection | None = None
+        self.connection: HttpClientConnection | None = None
         self.breakable = breakable
         self.thread = threading.get_ident()
         self.ended = threading.Lock()
         self.ended.acquire()
 
 
-def _shut(connection: ClientConnection) -> None:
+def _shut(connection: HttpClientConnection) -> None:
     if (sock := connection.sock) is not None:
         with suppress(OSError):
             sock.shutdown(socket.SHUT_RDWR)

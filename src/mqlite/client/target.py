@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Protocol, TypedDict
+from typing import TYPE_CHECKING, Final, TypedDict
 from urllib.parse import urlsplit
 
 from mqlite import __version__
@@ -75,17 +75,6 @@ class Target:
 
     def __repr__(self) -> str:
         return f"<Target {self.base_url!r}>"
-
-
-class Remote(Protocol):
-    """Whom a client asks: how patiently, by which clock, and how errors name him."""
-
-    @property
-    def peer(self) -> object: ...
-    @property
-    def patience(self) -> Patience: ...
-    @property
-    def clock(self) -> Clock: ...
 
 
 class BrokerHandle:

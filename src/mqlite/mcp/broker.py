@@ -15,7 +15,7 @@ from mcp.server.mcpserver.exceptions import ToolError
 
 from mqlite.client.call import envelope_of, from_a_gateway
 from mqlite.client.discipline import Attempt
-from mqlite.client.sync import Connections, HttpConnections
+from mqlite.client.sync import Connections
 from mqlite.client.target import Target
 from mqlite.errors import InvalidArgument
 from mqlite.transport import AttemptResult, Lost, Response, Unreached
@@ -70,7 +70,7 @@ class BrokerClient:
         raise _failure(outcome, self.target.base_url, rpc.safety is Safety.READ)
 
     async def _exchange(self, path: str, body: bytes) -> AttemptResult:
-        connections = HttpConnections(self.target)
+        connections = Connections(self.target)
         timeout = self.target.patience.answer_ms / 1000
         attempt = Attempt(path, body, timeout, breakable=True)
         try:
