@@ -26,6 +26,7 @@ from typing import Any, Final, Generic, TypeVar
 from weakref import ref
 
 from mqlite.logtext import sanitize
+from mqlite.threads import daemon
 
 T = TypeVar("T")
 
@@ -84,7 +85,7 @@ def detach(call: Callable[[], object]) -> None:
     """
     try:
         # A raw thread that logs would stay in `threading.enumerate()` for ever.
-        threading.Thread(target=call, name="mqlite-call", daemon=True).start()
+        daemon(call, "mqlite-call").start()
     except RuntimeError:
         call()  # the interpreter is shutting down, and starts no more threads
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
@@ -52,7 +52,8 @@ class Broker:
     """Answers contracts from one queue. Serves one event loop.
 
     `cors` is the allowed origin, None for none. The first of the `contracts` is that of every path
-    which is no other's.
+    which is no other's. `current` returns the queue of the calling process, which after a fork is
+    not `core`.
     """
 
     def __init__(
@@ -68,39 +69,54 @@ class Broker:
         allowed_hosts: Sequence[str] = (),
         retain_completed: Duration = RETAINED_MS / 1000,
         contracts: Sequence[Contract] = (),
+        current: Callable[[], Core] | None = None,
     ) -> None:
         """Raises InvalidArgument for unusable tokens, origin or hosts, and for metrics without
         authentication."""
-        self.core = core
+        self._current = current or (lambda: core)
         self.cors = Cors(cors)
         pages = CrossOriginProtection(self.cors, allowed_hosts)
         self.auth = Authenticator(tokens, monitor_tokens, pages)
-        self.keys = ManagedKeys(core)
         self.limits = limits or Limits()
         self.budget = RequestBudget(self.limits)
         self.polls = Polls(self.budget, self.limits.polls)
         self._first, *self._others = contracts = contracts or (rpc.CONTRACT, rest.CONTRACT)
+        self._metrics = metrics
+        self._retain_completed_ms = to_ms(retain_completed, "retain_completed")
+        self.log = RequestLog()
+        self._ui = ui
+        if ui:
+            console.pages()  # now: an upgrade may replace the files while the broker runs
+        self._attach(core)
+        self._draining = False
+        self.last_caller = 0
+        """The `id` of the connection whose request was the latest to be answered without a task."""
+
+    def _attach(self, core: Core) -> None:
         more = [label for contract in self._others for label in contract.labels]
         self.monitoring = Monitoring(
-            core, self._first.labels, more, auth=self.auth.on, metrics=metrics
+            core, self._first.labels, more, auth=self.auth.on, metrics=self._metrics
         )
+        self.keys = ManagedKeys(core)
         self.call = partial(
             ServerCall,
             core,
             self.budget,
             self.polls,
             self.monitoring,
-            retain_completed_ms=to_ms(retain_completed, "retain_completed"),
+            retain_completed_ms=self._retain_completed_ms,
         )
-        self.log = RequestLog()
-        self._ui = ui
-        if ui:
-            console.pages()  # now: an upgrade may replace the files while the broker runs
         core.store.start(broker=True)
         core.keep_past()
-        self._draining = False
-        self.last_caller = 0
-        """The `id` of the connection whose request was the latest to be answered without a task."""
+        self.core = core
+
+    def _follow_fork(self) -> None:
+        """Where the queue cannot be opened again, requests are refused and the next one retries."""
+        try:
+            if (core := self._current()) is not self.core:
+                self._attach(core)
+        except MqliteError as error:
+            LOGGER.error("could not open the queue after a fork: %s", error)
 
     @property
     def closed(self) -> bool:
@@ -119,6 +135,8 @@ class Broker:
         self.polls.waits.end()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if RESPOND not in scope:  # our own server never forks
+            self._follow_fork()
         if scope["type"] == "http":
             await self._http(scope, receive, send)
         elif scope["type"] == "lifespan":

@@ -30,6 +30,7 @@ from mqlite.durations import Duration
 from mqlite.errors import InvalidArgument
 from mqlite.links import install_hint
 from mqlite.requests.checks import check_known
+from mqlite.threads import daemon
 
 if TYPE_CHECKING:
     from mqlite.broker.server import BrokerServer
@@ -73,7 +74,7 @@ def asgi(mq: Open, *, tokens: Tokens, **options: Unpack[BrokerOptions]) -> Broke
         raise InvalidArgument(
             f"mq must be a queue of mqlite.open or mqlite.open_async, got {type(mq).__name__}"
         )
-    return Broker(mq.core, tokens, **options)
+    return Broker(mq.core, tokens, current=lambda: mq.core, **options)
 
 
 def serve(
@@ -129,7 +130,7 @@ def serving(
             finally:
                 ready.set()
 
-        thread = threading.Thread(target=run, name="mqlite-broker", daemon=True)
+        thread = daemon(run, "mqlite-broker")
         thread.start()
         ready.wait()
         try:

@@ -142,6 +142,7 @@ class Connections:
     connection to itself, and idle ones are used again. A forked child makes its own."""
 
     def __init__(self, target: Target) -> None:
+        forks.check()
         self._target = target
         self._origin = target.origin()
         self._renew(closed=False)
@@ -214,12 +215,17 @@ class Connections:
                     each.connection.close()  # its end may have been interrupted
 
     def forget(self) -> None:
-        """Let go of the connections of the process that this one was forked from."""
+        """Drop the connections and locks from before a fork or a patch."""
         idle, running = self._idle, self._running
         self._renew(self._closed.is_set())
         for connection in (*(each for each, _ in idle), *(r.connection for r in running)):
             if connection is not None:
                 connection.close()
+
+    def cooperate(self) -> None:
+        """gevent has patched: an earlier TLS context would still make blocking sockets."""
+        self._origin = self._target.origin()
+        self.forget()
 
     def _take(self, running: _Running) -> HttpClientConnection:
         with self._lock:
@@ -304,4 +310,10 @@ def _forget_all() -> None:
         connections.forget()
 
 
+def _cooperate_all() -> None:
+    for connections in list(_all):
+        connections.cooperate()
+
+
 forks.on_fork(_forget_all)
+forks.on_patch(_cooperate_all)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
+import queue
 import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import groupby
-from queue import Empty, SimpleQueue
 from time import monotonic
 from typing import ClassVar, Final, NamedTuple
 from weakref import WeakSet
@@ -30,6 +30,7 @@ from mqlite.logtext import get_logger
 from mqlite.model import Publication, Published
 from mqlite.stores.store import Store
 from mqlite.stores.tickets import Waiter
+from mqlite.threads import daemon
 
 LOGGER: Final = get_logger("mqlite.publishing")
 _AT_ONCE: Final = 1000
@@ -87,7 +88,7 @@ class BackgroundPublisher:
         self._max_message_bytes = max_message_bytes
         self._most = most
         self._lock = threading.Lock()
-        self._waiting: SimpleQueue[Admitted | None] = SimpleQueue()
+        self._waiting: queue.SimpleQueue[Admitted | None] = queue.SimpleQueue()
         """None is the last."""
         self._finished = False
         self._give_up_at = math.inf
@@ -137,6 +138,7 @@ class BackgroundPublisher:
         store.admit()
         answers = accept(topic, messages, self._max_message_bytes, store.clock.now())
         most, size = self._most, weight(messages)
+        inline = forks.in_master()
         with self._lock:
             if self._finished:
                 raise Closed
@@ -147,11 +149,14 @@ class BackgroundPublisher:
                     reason="overloaded",
                     retry_after=1,
                 )
-            if self._thread is None:
+            if self._thread is None and not inline:
                 undisturbed(self._start)
             admitted = Admitted(topic, messages, routes, size, single)
             self.messages, self.bytes = number, whole  # no exception can come before the next call
-            self._waiting.put(admitted)
+            if not inline:
+                self._waiting.put(admitted)
+        if inline:
+            self._write([admitted])
         return answers
 
     def finish(self) -> None:
@@ -175,7 +180,7 @@ class BackgroundPublisher:
                 publisher.finish()
 
     def _start(self) -> None:
-        thread = threading.Thread(target=self._work, name="mqlite-publisher", daemon=True)
+        thread = daemon(self._work, "mqlite-publisher")
         thread.start()
         self._thread = thread
         _started.add(self)
@@ -185,7 +190,7 @@ class BackgroundPublisher:
         while following is not None and monotonic() < self._give_up_at:
             batch = [following]
             number = len(following.messages)
-            with suppress(Empty):
+            with suppress(queue.Empty):
                 while number < _AT_ONCE and (following := self._waiting.get_nowait()) is not None:
                     batch.append(following)
                     number += len(following.messages)

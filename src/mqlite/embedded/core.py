@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from typing import Any, Final, TypedDict, TypeVar
@@ -41,6 +40,7 @@ from mqlite.stores import open_store
 from mqlite.stores.plans import Stop, drive, drive_async
 from mqlite.stores.store import Store
 from mqlite.stores.tickets import Waiter
+from mqlite.threads import daemon
 
 T = TypeVar("T")
 
@@ -260,7 +260,7 @@ class Core:
             with suppress(MqliteError):
                 self.drive(plan())
 
-        threading.Thread(target=keep, name="mqlite-past", daemon=True).start()
+        daemon(keep, "mqlite-past").start()
 
     @contextmanager
     def _stopped_by_close(self, stop: Callable[[], object]) -> Generator[None]:

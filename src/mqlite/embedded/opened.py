@@ -1,4 +1,4 @@
-"""An open queue, which opens itself again in a forked child."""
+"""An open queue, which opens itself again in a forked child, and after gevent has patched."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ class Opened:
         self._options = options
         self._closed = False
         self._reopening: dict[object, threading.Lock] = {}
+        self._locks: object = None
         self._open(database)
         self.location = self._core.store.location
         # The program may go to another directory. A queue in memory cannot be opened again.
@@ -67,6 +68,13 @@ class Opened:
                 self._core.close()
         self._open(self._database)
 
+    def suspend(self) -> None:
+        """End its threads. The next call opens the queue again."""
+        if self._database is not None and self._pid == forks.pid:
+            with suppress(MqliteError):
+                self._core.close()
+                self._locks = None
+
     def close(self) -> None:
         """See `Core.close`."""
         if self._pid == forks.check() or self._database is None:
@@ -75,6 +83,14 @@ class Opened:
             _inherited.append(self._core)
         self._closed = True
         _all.discard(self)
+
+
+def _suspend_all() -> None:
+    for opened in list(_all):
+        opened.suspend()
+
+
+forks.before_patch(_suspend_all)
 
 
 @atexit.register

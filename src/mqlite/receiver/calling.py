@@ -93,6 +93,8 @@ def call(mq: MQ, queue: str, body: Body, timeout: Duration, kind: Any, fields: S
         mq.send(queue, body, reply_to=replies or undisturbed(mq._inbox.open), **options)
         while asked.answer is None and mq.clock.elapsed() < asked.until:
             wait_until(mq.clock, asked.until, came)
+    if forks.in_master():
+        mq._inbox.close()
     return asked.result()
 
 
@@ -126,6 +128,7 @@ class Inbox:
     who finds such a queue empty knows that a crash has left it behind, and deletes it."""
 
     def __init__(self, mq: MQ | AsyncMQ) -> None:
+        forks.check()
         self._handle = mq
         self.reset()
         _inboxes.add(self)
@@ -143,6 +146,7 @@ class Inbox:
     @contextmanager
     def expecting(self, call: Question) -> Generator[str]:
         """Have the answer told to this call; yields the name of the queue, if there is one."""
+        forks.check()
         with self._lock:
             self._calls[call.id] = call
             self._used = True
@@ -167,6 +171,7 @@ class Inbox:
 
     def close(self) -> None:
         """The handle is being closed. Waits a moment for the queue to be deleted."""
+        forks.check()
         if self._queue and self._receiver is not None:
             self._receiver.abandon()
             self._gone.wait(1)
@@ -241,4 +246,11 @@ def _reset_all() -> None:
         inbox.reset()
 
 
+def _close_all() -> None:
+    for inbox in list(_inboxes):
+        inbox.close()
+
+
 forks.on_fork(_reset_all)
+forks.before_patch(_close_all)
+forks.on_patch(_reset_all)

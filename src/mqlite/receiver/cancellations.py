@@ -14,6 +14,7 @@ from mqlite.receiver.leases import Held
 from mqlite.receiver.reports import Reporter
 from mqlite.receiver.waiting import lasting, pause_ms, wait_until
 from mqlite.requests.jobs import CanceledJobs
+from mqlite.threads import daemon
 
 if TYPE_CHECKING:
     from mqlite.queue import MQ
@@ -32,7 +33,7 @@ class Cancellations:
         self._polls: MQ | None = None
         self._stopped = False
         self._poke = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="mqlite cancellations", daemon=True)
+        self._thread = daemon(self._run, "mqlite cancellations")
 
     def look_after(self, claims: Iterable[Claim]) -> None:
         """These are held from now on. The news may have overtaken them."""
@@ -46,7 +47,7 @@ class Cancellations:
         self._poke.set()
         if self._polls is not None:
             # Closing waits for the end of what it breaks off, such as an attempt to connect.
-            threading.Thread(target=self._polls.close, daemon=True).start()
+            daemon(self._polls.close, "mqlite closing").start()
             self._thread.join(timeout)
 
     def _run(self) -> None:

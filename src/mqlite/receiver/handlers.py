@@ -33,6 +33,7 @@ from mqlite.receiver.replies import reply_of
 from mqlite.receiver.reports import HANDLER_FAILED, Reporter
 from mqlite.receiver.waiting import NEVER
 from mqlite.requests import checks
+from mqlite.threads import daemon
 
 Began = Callable[[Batch], bool]
 """Told that a handler is about to be called; false where no message is left for it."""
@@ -113,7 +114,7 @@ class Threads:
         """Raises RuntimeError where the system grants not even the first one."""
         name = f"mqlite handler {self._threads + 1}"
         try:
-            threading.Thread(target=self._serve, name=name, daemon=True).start()
+            daemon(self._serve, name).start()
         except RuntimeError:
             if not self._threads:
                 raise

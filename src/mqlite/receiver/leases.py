@@ -21,6 +21,7 @@ from mqlite.model import MAX_RENEW_BATCH, Lease, RenewResult
 from mqlite.receiver.claims import AsyncDelivery, Batch, Claim, ClaimState, Delivery, give
 from mqlite.receiver.reports import OnError, Reporter
 from mqlite.receiver.waiting import NEVER, lasting, wait_until
+from mqlite.threads import daemon
 
 if TYPE_CHECKING:
     from mqlite.queue import MQ, AsyncMQ
@@ -48,7 +49,7 @@ class Rounds(ABC):
         self._next = NEVER
         self._poke = threading.Event()
         self._stopped = False
-        self._thread = threading.Thread(target=self._run, name=f"mqlite {name}", daemon=True)
+        self._thread = daemon(self._run, f"mqlite {name}")
 
     def start(self) -> None:
         self._thread.start()
@@ -235,7 +236,7 @@ def keeping_async(
             yield deliveries
     finally:
         # In a thread: closing waits for calls under way.
-        threading.Thread(target=calls.close, daemon=True).start()
+        daemon(calls.close, "mqlite closing").start()
 
 
 @contextmanager

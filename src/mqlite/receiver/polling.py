@@ -15,6 +15,7 @@ from mqlite.messages import Message
 from mqlite.receiver.options import ReceiverSettings
 from mqlite.receiver.reports import Reporter
 from mqlite.receiver.waiting import lasting, pause_ms, wait_until
+from mqlite.threads import daemon
 
 if TYPE_CHECKING:
     from mqlite.queue import MQ
@@ -51,7 +52,7 @@ class Poller:
             return
         self._stopped = True
         self._poke.set()
-        threading.Thread(target=self._break_off, daemon=True).start()
+        daemon(self._break_off, "mqlite closing").start()
 
     def _break_off(self) -> None:
         """Not on the thread that stops: a client waits for the end of what it breaks off, such

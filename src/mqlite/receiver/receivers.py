@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import threading
 from collections.abc import Callable
 from contextvars import copy_context
 from functools import partial
@@ -20,6 +19,7 @@ from mqlite.receiver.polling import Source
 from mqlite.receiver.reports import Counts, Reporter
 from mqlite.receiver.running import HARD_STOP_MS, Run
 from mqlite.receiver.stopping import run_together, run_together_async
+from mqlite.threads import daemon
 
 if TYPE_CHECKING:
     from mqlite.queue import MQ, AsyncMQ, Handle
@@ -175,7 +175,7 @@ class AsyncReceiver(_Receiver):
 
         def done() -> None:
             # It waits for calls under way, of which one may hang.
-            closing = threading.Thread(target=calls.close, daemon=True)
+            closing = daemon(calls.close, "mqlite closing")
             closing.start()
             closing.join(HARD_STOP_MS / 1000)
             finished()

@@ -23,6 +23,7 @@ from mqlite.receiver.polling import Poller, Source
 from mqlite.receiver.reports import Reporter, log
 from mqlite.receiver.settling import Settler
 from mqlite.receiver.waiting import wait_until
+from mqlite.threads import daemon
 
 HARD_STOP_MS: Final = 1000
 """How long a cancelled handler has to end, and after that the last settlements have."""
@@ -58,7 +59,7 @@ class Run:
         self._inflight = InFlight(settings.concurrency, settings.prefetch, clock, self._poke.set)
         self._poller = Poller(source, settings, reporter)
         name = f"mqlite claims {settings.queue}"
-        self._claiming = threading.Thread(target=self._claim, name=name, daemon=True)
+        self._claiming = daemon(self._claim, name)
         self._watch = LeaseWatch(self._inflight.held, clock, self._lost)
         self._handlers = HandlerWatch(
             self._inflight.batches, clock, settings.timeout_ms, self._overdue, self._in_vain
@@ -85,7 +86,7 @@ class Run:
             self._handlers.start()
         self._claiming.start()
         name = f"mqlite receiver {self._settings.queue}"
-        threading.Thread(target=self._conduct, name=name, daemon=True).start()
+        daemon(self._conduct, name).start()
 
     def stop(self) -> None:
         """Claim nothing more; what is running may finish."""

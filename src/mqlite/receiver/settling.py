@@ -18,6 +18,7 @@ from mqlite.receiver.outcomes import Complete, Release, settle
 from mqlite.receiver.replies import failure_of, send_replies
 from mqlite.receiver.reports import Reporter
 from mqlite.receiver.waiting import NEVER, lasting, pause_ms, wait_until
+from mqlite.threads import daemon
 
 if TYPE_CHECKING:
     from mqlite.queue import MQ
@@ -53,7 +54,7 @@ class Settler:
         self._failed: list[Claim] = []
         self._poke = threading.Event()
         self._stopped = False
-        self._thread = threading.Thread(target=self._run, name="mqlite settling", daemon=True)
+        self._thread = daemon(self._run, "mqlite settling")
 
     def start(self) -> None:
         self._thread.start()

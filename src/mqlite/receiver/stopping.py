@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
+import queue
 import signal
 import threading
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from enum import Enum
 from functools import partial
-from queue import Empty, SimpleQueue
 from types import FrameType
 from typing import Any, Final
 
@@ -84,7 +84,7 @@ def run_together(begins: Sequence[Begin], *, handle_signals: bool) -> bool:
     finish. Raises the first failure."""
     group = _Group()
     # Putting into this queue is safe within a signal handler; stopping a run is not.
-    news: SimpleQueue[_News] = SimpleQueue()
+    news: queue.SimpleQueue[_News] = queue.SimpleQueue()
     with caught(partial(news.put, _News.SIGNAL)) if handle_signals else nullcontext():
         try:
             # Interrupted in between, it would leave a run going that nobody knows of, or one that
@@ -98,9 +98,9 @@ def run_together(begins: Sequence[Begin], *, handle_signals: bool) -> bool:
     return group.result()
 
 
-def _listen(group: _Group, news: SimpleQueue[_News]) -> None:
+def _listen(group: _Group, news: queue.SimpleQueue[_News]) -> None:
     while group.live:
-        with suppress(Empty):
+        with suppress(queue.Empty):
             undisturbed(partial(group.hear, news.get(timeout=_LOOK_UP)))
 
 

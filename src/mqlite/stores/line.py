@@ -9,11 +9,11 @@ to others.
 
 from __future__ import annotations
 
+import queue
 import threading
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Sequence
-from queue import SimpleQueue
 from time import monotonic
 from typing import Any, Final
 
@@ -21,6 +21,7 @@ from mqlite.engine.steps import Operation
 from mqlite.errors import Closed, OutcomeUnknown, Unavailable
 from mqlite.stores.store import Contended
 from mqlite.stores.tickets import Admission, Ticket, hand_out
+from mqlite.threads import daemon
 
 MERGED: Final = 128
 """The most operations that are merged into one."""
@@ -79,7 +80,7 @@ class Line:
         self._ready: dict[bool, deque[_Lane]] = {False: deque(), True: deque()}
         """Lanes in which something can begin; those of settlements apart."""
         self._under_way = {False: 0, True: 0}
-        self._bell: SimpleQueue[None] = SimpleQueue()
+        self._bell: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._idle = 0
         self._closed = False
         self._threads: list[threading.Thread] = []
@@ -162,7 +163,7 @@ class Line:
 
     def _start_worker(self) -> None:
         number = len(self._threads) + 1
-        thread = threading.Thread(target=self._work, name=f"mqlite-store-{number}", daemon=True)
+        thread = daemon(self._work, f"mqlite-store-{number}")
         self._threads.append(thread)
         thread.start()
 

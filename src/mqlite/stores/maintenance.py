@@ -14,6 +14,7 @@ from mqlite.interrupts import InterruptibleEvent
 from mqlite.observation.maintenance import MaintenanceMeter
 from mqlite.stores.deadlines import NEVER, UNKNOWN, Deadlines
 from mqlite.stores.plans import Stop, drive
+from mqlite.threads import daemon
 
 _MIN_GAP_S: Final = 0.005
 """Between two runs of a pass: one that leaves due work behind must not spin."""
@@ -59,7 +60,7 @@ class Maintenance:
         """Run the passes in a thread of their own from here on."""
         self.enable()
         self._deadlines.on_sooner = self._stop.event.set
-        self._thread = threading.Thread(target=self._loop, name="mqlite-maintenance", daemon=True)
+        self._thread = daemon(self._loop, "mqlite-maintenance")
         self._thread.start()
 
     def run_all(self) -> None:

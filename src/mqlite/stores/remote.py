@@ -20,7 +20,7 @@ from mqlite.engine import doctor
 from mqlite.engine.migrations import SCHEMA_VERSION
 from mqlite.engine.steps import Effect, Operation, Pass
 from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable, WrongProcess
-from mqlite.interrupts import Log
+from mqlite.interrupts import Log, undisturbed
 from mqlite.model import StoreStatus
 from mqlite.observation.recorder import Recorder
 from mqlite.observation.storage import Measured, MeasuredWaiter
@@ -88,7 +88,10 @@ class RemoteStore(ABC, Generic[TransactionT]):
         self._publishing = threading.Lock()
         self.events = self._publisher.listeners
         self._background = clock is None
-        self._pid = forks.pid
+        self._pid = forks.check()
+        self._deferred = False
+        """Whether the background threads are yet to start: see `forks.in_master`."""
+        self._starting = threading.Lock()
         self._closed = False
         self._tasks = LoopsTasks(lambda ticket: self._line_of(ticket).drop(ticket), too_late)
         self.transactions: WeakSet[Holdable] = WeakSet()
@@ -104,6 +107,8 @@ class RemoteStore(ABC, Generic[TransactionT]):
             raise Closed
         if forks.pid != self._pid:
             raise WrongProcess
+        if self._deferred and not forks.in_master():
+            undisturbed(self._start_deferred)  # without a master, the loader becomes a worker
         self._refuse_inside()
 
     def _refuse_inside(self) -> None:
@@ -195,15 +200,29 @@ class RemoteStore(ABC, Generic[TransactionT]):
 
     def maintain_with(self, passes: Sequence[Pass]) -> None:
         self._maintenance = self._maintained_by(passes)
-        if self._background:
-            self._maintenance.start()
+        if self._background and forks.in_master():
+            self._deferred = True
+            self.waiters.poll = self.catch_up
+        elif self._background:
+            self._start_threads()
+
+    def _start_deferred(self) -> None:
+        with self._starting:
+            if self._deferred and not self.closing:
+                self._deferred, self.waiters.poll = False, None
+                self._start_threads()
+
+    def _start_threads(self) -> None:
+        self._maintenance.start()
 
     def start(self, *, broker: bool = False) -> None:
-        """The threads run since it was opened."""
-        self.admit()
+        self.catch_up()
 
     def catch_up(self) -> None:
         self.admit()
+        if self._deferred:
+            self._deadlines.doubt(self.clock.now())
+            self._maintenance.run_due()
 
     def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
         return Maintenance(
@@ -254,7 +273,8 @@ class RemoteStore(ABC, Generic[TransactionT]):
         self.waiters.close()
         if self._closed:
             return
-        self._maintenance.stop()
+        with self._starting:
+            self._maintenance.stop()
         self._finish()
         self._closed = True
 

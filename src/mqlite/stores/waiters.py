@@ -14,12 +14,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
 from types import TracebackType
-from typing import Self
+from typing import Final, Self
 
 from mqlite.clock import Clock
 from mqlite.deferred import asyncio
 from mqlite.errors import Closed
 from mqlite.interrupts import InterruptibleEvent
+
+_POLL_MS: Final = 50
 
 
 class Waiters:
@@ -31,6 +33,8 @@ class Waiters:
         """Told of a queue with more messages than receivers that could be woken here."""
         self.on_wait: Callable[[int], None] | None = None
         """Told of a queue each time a receiver begins to wait on it."""
+        self.poll: Callable[[], None] | None = None
+        """Set where no thread may listen for other processes: who waits calls this every 50 ms."""
         self._clock = clock
         self._lock = threading.Lock()
         self._tickets = count()
@@ -199,6 +203,9 @@ class Place(_Place):
     def wait(self, until: int) -> None:
         """Return when there may be something to claim or at `until` (epoch ms). Raises
         Closed."""
+        if (poll := self._waiters.poll) is not None:
+            poll()
+            until = min(until, self._clock.now() + _POLL_MS)
         if not self.woken:
             self._clock.wait(until, self.event)
         self._resume()

@@ -11,18 +11,22 @@ import re
 import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import cache
+from importlib import reload
 from math import ceil
 from socket import gethostname
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
 import psycopg
+import psycopg.waiting
 from psycopg import IsolationLevel, RawCursor
 from psycopg.adapt import AdaptersMap, Dumper, Loader
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq import TransactionStatus
 from psycopg.types.numeric import Int8Dumper
 
+from mqlite import forks
 from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument
 
@@ -163,6 +167,8 @@ def connect(
     }
     if timeout is not None and "PGCONNECT_TIMEOUT" not in os.environ:
         parameters["connect_timeout"] = max(1, ceil(timeout))  # 0 would be for ever
+    if forks.patched("select"):
+        _wait_cooperatively()
     parameters.update(location.parameters, client_encoding="UTF8")
     connection = (psycopg.Connection if flushed else _Unflushed).connect(
         **parameters,
@@ -173,6 +179,13 @@ def connect(
     )
     connection.isolation_level = IsolationLevel.READ_COMMITTED
     return connection
+
+
+@cache
+def _wait_cooperatively() -> None:
+    """psycopg chooses how to wait when it is imported. If that was before gevent patched, it waits in
+    C and blocks all greenlets, also one that holds the lock it waits for. So it must choose again."""
+    reload(psycopg.waiting)
 
 
 def is_direct(connection: Connection) -> bool:

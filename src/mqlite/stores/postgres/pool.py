@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import queue
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from queue import Empty, SimpleQueue
 from time import monotonic
 from typing import Final
 
@@ -34,7 +34,7 @@ class ConnectionPool:
         self._closed = False
         self._counting = threading.Lock()
         self._idle: deque[tuple[float, Connection]] = deque()
-        self._permits: SimpleQueue[None] = SimpleQueue()
+        self._permits: queue.SimpleQueue[None] = queue.SimpleQueue()
         for _ in range(size):
             self._permits.put(None)
 
@@ -66,12 +66,12 @@ class ConnectionPool:
             raise
 
     def _enter(self, timeout: float) -> None:
-        with suppress(Empty):
+        with suppress(queue.Empty):
             return self._permits.get(block=False)
         asked = monotonic()
         try:
             self._permits.get(timeout=max(0.0, timeout))
-        except Empty:
+        except queue.Empty:
             raise Unavailable(
                 "no connection to the database came free in time",
                 reason="overloaded",

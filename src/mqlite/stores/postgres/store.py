@@ -92,8 +92,10 @@ class PostgresStore(RemoteStore[PostgresTransaction]):
         self._wakeups = Wakeups(
             self.location.schema, self._connect, self._server_clock, self.waiters, self._logger
         )
-        if self._background:
-            self._wakeups.start()
+
+    def _start_threads(self) -> None:
+        self._wakeups.start()
+        super()._start_threads()
 
     def _connect(self, timeout: float) -> Connection:
         connection = connect(self.location, timeout, flushed=self._synchronous != "OFF")

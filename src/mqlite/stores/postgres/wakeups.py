@@ -8,6 +8,7 @@ import secrets
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from hashlib import blake2b
 from time import monotonic
 from typing import Final
@@ -20,6 +21,7 @@ from mqlite.stores.postgres.clock import ASK_EVERY_S, DatabaseClock
 from mqlite.stores.postgres.connections import Connection, is_direct
 from mqlite.stores.postgres.runner import qualified
 from mqlite.stores.waiters import Waiters
+from mqlite.threads import daemon
 
 _EVERY_S: Final = 0.02
 """At most so often: each notification is a commit that all others wait for."""
@@ -92,7 +94,7 @@ class Wakeups:
         self._something = threading.Event()
         self._stopped = threading.Event()
         self._threads = [
-            threading.Thread(target=self._keep, args=(work,), name="mqlite-wakeups", daemon=True)
+            daemon(partial(self._keep, work), "mqlite-wakeups")
             for work in (self._speak, self._listen)
         ]
 
