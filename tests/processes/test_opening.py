@@ -109,6 +109,8 @@ def test_a_deleted_file_is_refused_in_every_process(mq, path, other):
     path.unlink()
     for each in (producer, consumer):
         eventually(lambda each=each: "not where it was" in str(each.value("mq.send('q', 'x')")))
+    with pytest.raises(mqlite.Unavailable, match="while other processes have it open"):
+        mqlite.open(path)
     assert not path.exists()
 
 

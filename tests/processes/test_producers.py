@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sqlite3
-from contextlib import closing
+import sys
+from contextlib import closing, suppress
 from itertools import cycle
 
 import psutil
@@ -160,3 +161,16 @@ def test_nothing_takes_the_write_lock_without_work(mq, path):
 def test_a_process_without_threads_sees_what_has_fallen_due(mq):
     mq.send("q", "x", delay="20ms")
     eventually(lambda: mq.stats("q").active == 1)
+
+
+def test_the_switch_interval_is_short_only_while_the_write_lock_is_held(mq, other):
+    other().open()
+    usual = sys.getswitchinterval()
+    with suppress(ZeroDivisionError), mq.transaction():
+        assert sys.getswitchinterval() < usual / 100
+        raise ZeroDivisionError
+    for _ in range(3):
+        mq.send("q", "x")
+        mq.receive("q")[0].complete()
+    mq.close()
+    assert sys.getswitchinterval() == usual

@@ -77,6 +77,7 @@ class Housekeeper:
         self._board = board
         self._seen = self._checkpoints = 0
         self._complete = True
+        self._retry_s = _RETRY_S
         self._tried = float("-inf")
 
     def log_bytes(self) -> int:
@@ -109,7 +110,7 @@ class Housekeeper:
         return bool(self._board.numbers[JOINED]) and is_crowded()
 
     def _rested(self) -> bool:
-        return self._complete or monotonic() - self._tried >= _RETRY_S
+        return self._complete or monotonic() - self._tried >= self._retry_s
 
     def checkpoint(self, wait_s: float = WAIT_S) -> bool:
         """Copy the log into the file; False where a reader's snapshot or a full disk is in the way.
@@ -120,11 +121,11 @@ class Housekeeper:
             _flush(self._log)
         finally:
             self._committer.flushing = False
-        with self._exclusive(monotonic() + wait_s):
-            complete = self._copy_log(wait_s)
-        if complete:
+        try:
+            with self._exclusive(monotonic() + wait_s):
+                return self._copy_log(wait_s)
+        finally:
             self._board.numbers[CHECKPOINT_AT] = 0
-        return complete
 
     def _copy_log(self, wait_s: float = WAIT_S) -> bool:
         """`checkpoint` for the holder of the writer's turn. False, too, where the file cannot grow
@@ -132,6 +133,8 @@ class Housekeeper:
         growth = self._growth_bytes()
         lent = growth > self._reserve.growable_bytes and self._reserve.give_up()
         try:
+            # Mostly a short read of another process is in the way, and gone a moment later.
+            self._retry_s = _RETRY_S / 32 if self._complete else min(2 * self._retry_s, _RETRY_S)
             self._tried, self._complete = monotonic(), False
             if growth <= self._reserve.growable_bytes:
                 self._complete = self._try_to_copy_log(wait_s)

@@ -14,7 +14,7 @@ from mqlite.stores.sqlite.processes.board import WAITING_SINCE, WAITING_UNTIL, B
 
 RETRY_S: Final = 0.0005
 _SLOWEST_S: Final = 0.004
-_STARVING_MS: Final = 50
+_STARVING_MS: Final = 150
 _PRECEDENCE_MS: Final = 3
 
 

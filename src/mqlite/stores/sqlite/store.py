@@ -334,8 +334,10 @@ class SqliteStore:
             undisturbed(self._start)
 
     def _start(self) -> None:
-        self.catch_up()
-        self._start_threads()
+        if self._background:
+            self._do_what_is_due()
+        with suppress(RuntimeError):  # an exit hook cannot start threads since Python 3.12
+            self._start_threads()
 
     def _start_threads(self) -> None:
         with self._starting:
@@ -355,13 +357,16 @@ class SqliteStore:
             self._started = True
 
     def catch_up(self) -> None:
-        if self._background and not self._started:
+        if self._background and not self._started and not self._membership.is_maintained():
             self.admit()
-            if monotonic() >= self._catch_up_at:
-                self._catch_up_at = monotonic() + _CATCH_UP_S
-                with suppress(Unavailable):  # the request itself may need no lock
-                    self._watch.look(_CATCH_UP_S)
-            self._maintenance.run_due()
+            self._do_what_is_due()
+
+    def _do_what_is_due(self) -> None:
+        if monotonic() >= self._catch_up_at:
+            self._catch_up_at = monotonic() + _CATCH_UP_S
+            with suppress(Unavailable):  # the request itself may need no lock
+                self._watch.look(_CATCH_UP_S)
+        self._maintenance.run_due()
 
     def maintain(self) -> None:
         self.admit()

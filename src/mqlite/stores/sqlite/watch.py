@@ -121,6 +121,8 @@ class Watch:
         """Listen for wake-ups and look again and again, in a thread of its own."""
         self._membership.listen()
         self._waiters.on_wait = self._listener.arm
+        for channel in self._waiters.queues():
+            self._listener.arm(channel)
         self._thread = threading.Thread(target=self._loop, name="mqlite-watch", daemon=True)
         self._thread.start()
 
@@ -129,6 +131,7 @@ class Watch:
         if self._thread is not None:
             self._membership.interrupt_listener()
             self._thread.join()
+            self._membership.report_running(False)
 
     def _loop(self) -> None:
         looked = monotonic()
@@ -137,8 +140,7 @@ class Watch:
             try:
                 self._relay()
                 if monotonic() >= looked + self._pause() and not self._stopped:
-                    if self._membership.broker:
-                        self._membership.board.numbers[board.BROKER_AT] = self._clock.now()
+                    self._membership.report_running()
                     looked = monotonic()
                     self.look(_TURN_S, thorough=False)
             except MqliteError as error:

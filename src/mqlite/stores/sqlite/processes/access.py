@@ -18,7 +18,7 @@ from mqlite.interrupts import pass_over
 from mqlite.stores.sqlite.inode import InodeLock, lock_by_name, same
 from mqlite.stores.sqlite.location import log_of
 from mqlite.stores.sqlite.processes import announcement
-from mqlite.stores.sqlite.processes.board import STATE, Board
+from mqlite.stores.sqlite.processes.board import INODE, STATE, Board
 from mqlite.stores.sqlite.processes.companions import Companion, open_descriptor, remove
 from mqlite.stores.sqlite.processes.registry import Registry
 
@@ -59,12 +59,17 @@ class FileAccess:
 
     def _acquire(self, held: ExitStack, board: Board) -> None:
         database = self._database
+        created = False
         with suppress(FileExistsError):
             os.close(open_descriptor(database, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o644))
+            created = True
         self._lock = _lock_path(database, share=self._share)
         held.callback(lambda: self._lock.close())
         self.registry = Registry(database, board)
         held.callback(self._leave)
+        self._inode = database.stat().st_ino % 2**63
+        if not self.registry.first and board.attach(database):
+            self._refuse_replaced(board.numbers[INODE], created)
         try:
             self.file = _lock_file(database, share=self._share)
             held.callback(self.file.release)
@@ -76,6 +81,17 @@ class FileAccess:
         with suppress(OSError, AttributeError):
             os.setxattr(database, _NAME, os.fsencode(database))
 
+    def _refuse_replaced(self, inode: int, created: bool) -> None:
+        """Another file in the place of an open one would get that one's write-ahead log."""
+        if inode not in (0, self._inode):
+            if created:
+                self._database.unlink()
+            raise Unavailable(
+                f"{self._database} was deleted or replaced while other processes have it open: stop "
+                "them first; 'The database is gone' in docs/operations.md says how to go on",
+                reason="database_gone",
+            )
+
     def enter(self, now: int) -> None:
         """Register this process. Raises Unavailable."""
         try:
@@ -85,6 +101,7 @@ class FileAccess:
             raise Unavailable(
                 f"no file can be created next to {self._database} ({error})", reason="read_only"
             ) from error
+        self.registry.board.numbers[INODE] = self._inode
         if self.alone:
             announcement.write(self._database, share=self._share)
 

@@ -30,6 +30,10 @@ CHECKPOINTS: Final = 5
 WAITING_SINCE: Final = 6
 WAITING_UNTIL: Final = 7
 """The writer that has waited longest for the lock: see `LockWait`."""
+MAINTAINED_AT: Final = 8
+"""When any process was last seen running its maintenance threads."""
+INODE: Final = 9
+"""The number of the database file that the processes have open."""
 ADDRESSES: Final = 16
 """For each slot, where its process receives wake-ups."""
 HOLDING: Final = ADDRESSES + SLOTS

@@ -18,7 +18,7 @@ from mqlite.stores.sqlite.processes.wakeups import Bell, Listener
 
 _SOON_MS: Final = 2_000
 """Other processes find work that falls due later than this by their own regular look."""
-_BROKER_MS: Final = 1_000
+_SEEN_MS: Final = 1_000
 
 
 class Membership:
@@ -96,10 +96,21 @@ class Membership:
         """See `Registry.dead_holders`."""
         return () if self.access is None else self.access.registry.dead_holders(thorough=thorough)
 
+    def report_running(self, running: bool = True) -> None:
+        """For a process with maintenance threads, again and again; with False when they stop."""
+        now = self._clock.now() * running
+        self.board.numbers[board.MAINTAINED_AT] = now
+        if self.broker:
+            self.board.numbers[board.BROKER_AT] = now
+
+    def is_maintained(self) -> bool:
+        """Whether some process runs its maintenance threads, and is not suspended."""
+        return abs(self._clock.now() - self.board.numbers[board.MAINTAINED_AT]) < _SEEN_MS
+
     def defers_to_broker(self) -> bool:
         """Whether another process serves the file, and is not suspended."""
         seen_at = self.board.numbers[board.BROKER_AT]
-        return not self.broker and abs(self._clock.now() - seen_at) < _BROKER_MS
+        return not self.broker and abs(self._clock.now() - seen_at) < _SEEN_MS
 
     def announce(self, effects: Sequence[Effect]) -> None:
         """Wake the processes that a commit concerns. `Waiters` does so for ready messages."""

@@ -44,9 +44,9 @@ def slots(database: Path) -> Iterator[tuple[int, Companion]]:
     for slot in count():
         try:
             file = Companion(database, slot_suffix(slot), create=False)
-        except PermissionError:
-            continue
-        except FileNotFoundError:
+        except (PermissionError, FileNotFoundError):
+            if os.path.lexists(companion_of(database, slot_suffix(slot))):
+                continue
             return
         with file:
             yield slot, file
