@@ -15,7 +15,7 @@ import pytest
 import mqlite
 from broker.support import TOKEN, connect, post_bytes
 from patience import PATIENCE_S, eventually
-from sharing.others import stop
+from processes.others import stop
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs signals")
 

@@ -59,8 +59,7 @@ class Other:
     def suspend(self) -> None:
         """Stop it, but not inside a transaction."""
         while True:
-            self.process.send_signal(signal.SIGSTOP)
-            os.waitpid(self.process.pid, os.WUNTRACED)
+            stop(self.process)
             if not is_write_locked(self.process.args[-1]):
                 return
             self.process.send_signal(signal.SIGCONT)
@@ -68,6 +67,12 @@ class Other:
     def kill(self) -> None:
         self.process.kill()
         self.process.communicate()
+
+
+def stop(process: subprocess.Popen[str]) -> None:
+    """Return once it is suspended."""
+    process.send_signal(signal.SIGSTOP)
+    os.waitpid(process.pid, os.WUNTRACED)
 
 
 def is_write_locked(path: Path | str) -> bool:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
+from math import inf
 from time import monotonic
 from typing import Any, Final
 
 from mqlite.clock import Clock
 from mqlite.engine.steps import Operation, Pass
+from mqlite.errors import Canceled
 from mqlite.interrupts import InterruptibleEvent
 from mqlite.observation.maintenance import MaintenanceMeter
 from mqlite.stores.deadlines import NEVER, UNKNOWN, Deadlines
@@ -18,6 +20,7 @@ from mqlite.threads import daemon
 
 _MIN_GAP_S: Final = 0.005
 """Between two runs of a pass: one that leaves due work behind must not spin."""
+_CALLER_S: Final = 1.0
 _LONG_S: Final = 0.05
 _DEFERRED_MS: Final = 100
 _DEFERRED_CADENCE: Final = 5
@@ -69,10 +72,12 @@ class Maintenance:
             self._run(each)
 
     def run_due(self) -> None:
-        """The passes whose work may have fallen due, for a process without the thread."""
+        """The passes whose work may have fallen due, for a caller in a process without the thread.
+        What takes longer than a moment is left for the next call."""
+        until = monotonic() + _CALLER_S
         for each in self._passes:
             if each.due is not None and self._deadlines.earliest(each.due) <= self._clock.now():
-                self._run(each)
+                self._run(each, until=until)
 
     def ask(self, name: str) -> None:
         """Run the pass of this name soon. Any thread may ask."""
@@ -112,13 +117,15 @@ class Maintenance:
         gap = int((_MIN_GAP_S - since) * 1000)
         return min(cadence, max(earliest + _DEFERRED_MS * defers - self._clock.now(), gap))
 
-    def _run(self, each: Pass, urgent: Sequence[Pass] = ()) -> None:
+    def _run(self, each: Pass, urgent: Sequence[Pass] = (), until: float = inf) -> None:
         """Run a pass. If it takes long, the `urgent` ones that fall due run between its operations."""
         self._asked.discard(each.name)
         others = [other for other in urgent if other is not each]
         long_from = monotonic() + _LONG_S
 
         def run_operation(operation: Operation[Any]) -> Any:
+            if monotonic() >= until:
+                raise Canceled("a caller waits")
             if monotonic() >= long_from:
                 for other in others:
                     if self._wait_ms(other) <= 0 and not self._stop.requested:

@@ -336,8 +336,12 @@ class SqliteStore:
     def _start(self) -> None:
         if self._background:
             self._do_what_is_due()
-        with suppress(RuntimeError):  # an exit hook cannot start threads since Python 3.12
-            self._start_threads()
+        if forks.in_master():
+            self._committer.runner.holder = self._membership.hold_leases()
+            self.waiters.poll = self.catch_up
+        else:
+            with suppress(RuntimeError):  # an exit hook cannot start threads since Python 3.12
+                self._start_threads()
 
     def _start_threads(self) -> None:
         with self._starting:
@@ -354,7 +358,7 @@ class SqliteStore:
                 self._maintenance.start()
             if self._house is not None and (self._background or self._shared):
                 self._watch.start()
-            self._started = True
+            self._started, self.waiters.poll = True, None
 
     def catch_up(self) -> None:
         if self._background and not self._started and not self._membership.is_maintained():

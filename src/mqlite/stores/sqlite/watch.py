@@ -20,6 +20,7 @@ from mqlite.stores.sqlite.processes import board, wakeups
 from mqlite.stores.sqlite.processes.membership import Membership
 from mqlite.stores.store import WAIT_S
 from mqlite.stores.waiters import Waiters
+from mqlite.threads import daemon
 
 SOON_S: Final = 0.0005
 NEAR_S: Final = 0.005
@@ -123,7 +124,7 @@ class Watch:
         self._waiters.on_wait = self._listener.arm
         for channel in self._waiters.queues():
             self._listener.arm(channel)
-        self._thread = threading.Thread(target=self._loop, name="mqlite-watch", daemon=True)
+        self._thread = daemon(self._loop, "mqlite-watch")
         self._thread.start()
 
     def stop(self) -> None:

@@ -38,6 +38,7 @@ from mqlite.stores.tickets import (
     hand_out,
     too_late,
 )
+from mqlite.threads import daemon
 
 T = TypeVar("T")
 
@@ -86,7 +87,7 @@ class Writer:
         """Start the writer's thread, unless it runs."""
         with self._starting:
             if self._thread is None:
-                thread = threading.Thread(target=self._serve, name="mqlite-writer", daemon=True)
+                thread = daemon(self._serve, "mqlite-writer")
                 thread.start()
                 self._thread = thread
 
