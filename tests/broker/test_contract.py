@@ -474,7 +474,7 @@ def test_what_nobody_foresaw_is_logged_and_not_told(
     async def broken(*_: object) -> None:
         raise ZeroDivisionError("a secret of the house")
 
-    monkeypatch.setattr(mq.core, "do_async", broken)
+    monkeypatch.setattr(mq.core.store, "run_async", broken)
     reply = api.post("Stats", {"queue": "q"})
     failed(reply, 500, "internal")
     assert reply.json["message"] == "internal server error"

@@ -14,11 +14,12 @@ from mqlite.broker.app import Broker
 from mqlite.broker.asgi import TEXT
 from mqlite.broker.routes import Contract, HttpResponse, Route, ServerCall
 from mqlite.embedded import Embedded
+from mqlite.embedded.dispatch import dispatch_async
 from mqlite.requests.receiving import Stats
 
 
 async def answer(call: ServerCall, queue: Any) -> HttpResponse:
-    found = await call.core.do_async(Stats(queue))
+    found = await dispatch_async(call.core, Stats(queue))
     return HttpResponse(202, b"%d" % found.active, TEXT, ((b"location", call.path.encode()),))
 
 

@@ -21,7 +21,7 @@ from contract.looks import bodies, counts
 from contract.ways import World
 from mqlite import OutMessage
 from mqlite.embedded import sending
-from mqlite.embedded.answering import in_transaction
+from mqlite.embedded.dispatch import in_transaction
 from mqlite.embedded.transaction import transaction, transaction_async
 from mqlite.engine import routing
 from mqlite.engine.steps import Event

@@ -18,6 +18,7 @@ import pytest
 
 import mqlite
 import postgres
+from mqlite.embedded.dispatch import dispatch_async
 from mqlite.errors import OutcomeUnknown, Unavailable
 from mqlite.requests.publishing import Publish
 from patience import eventually, start
@@ -225,7 +226,7 @@ def test_a_full_disk_is_told_and_over_when_there_is_room(tmp_path: Path) -> None
 def test_publications_that_were_gathered_are_not_repeated(mq: Any, wire: Wire) -> None:
     async def publish() -> list[Any]:
         requests = [Publish(topic="t", messages=[mqlite.Publication()]) for _ in range(3)]
-        sends = [mq.core.do_async(request) for request in requests]
+        sends = [dispatch_async(mq.core, request) for request in requests]
         return await asyncio.gather(*sends, return_exceptions=True)
 
     mq.subscribe("t", "s")

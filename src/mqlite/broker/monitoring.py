@@ -14,6 +14,7 @@ from mqlite.broker import metrics as prometheus
 from mqlite.broker.asgi import Header
 from mqlite.broker.auth import EXEMPT, MONITOR, CredentialRefused, Rights
 from mqlite.broker.exposition import CONTENT_TYPE
+from mqlite.embedded.dispatch import dispatch_async
 from mqlite.errors import InvalidArgument, MqliteError, PermissionDenied
 from mqlite.model import StoreStatus
 from mqlite.observation.requests import RequestMeter
@@ -71,7 +72,7 @@ class Monitoring:
 
     async def status(self) -> BrokerStatus:
         """For an operator."""
-        status: StoreStatus = await self._core.do_async(Status())
+        status: StoreStatus = await dispatch_async(self._core, Status())
         return BrokerStatus(
             **msgspec.structs.asdict(status),
             version=__version__,
@@ -81,7 +82,7 @@ class Monitoring:
 
     async def observe(self, rights: Rights) -> Observation:
         """Everything, for somebody with these rights."""
-        found: Observation = await self._core.do_async(Observe())
+        found: Observation = await dispatch_async(self._core, Observe())
         found.access = self._access(rights)
         found.http = self._meter.snapshot()
         return found

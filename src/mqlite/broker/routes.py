@@ -14,6 +14,9 @@ from mqlite.broker.budget import RequestBudget, Reservation, Share
 from mqlite.broker.monitoring import Monitoring
 from mqlite.broker.polls import Polls
 from mqlite.broker.requestlog import Notes
+from mqlite.embedded.receiving import Waits
+from mqlite.engine import receive as claims
+from mqlite.engine.content import Room
 from mqlite.engine.steps import Operation
 from mqlite.errors import Canceled, MessageTooLarge, MqliteError, Unavailable
 from mqlite.stores.tickets import Waiter
@@ -109,6 +112,22 @@ class ServerCall(msgspec.Struct):
         if self.answering is None:
             self.answering = Reservation(self.budget)
         return self.answering
+
+    @property
+    def waits(self) -> Waits:
+        """This and the next three make it a `CallContext`."""
+        return self.polls.waits
+
+    @property
+    def reserve(self) -> Room:
+        return self.room.reserve
+
+    @property
+    def remote(self) -> bool:
+        return True
+
+    def claimed(self, messages: claims.ClaimedMessages) -> None:
+        self.undo = claims.undo(messages)
 
     def leave(self) -> None:
         """It is worked on no more."""

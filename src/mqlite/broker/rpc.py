@@ -6,7 +6,7 @@ way in alike.
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Awaitable
 from functools import partial
 from typing import Any, Final
 
@@ -15,10 +15,9 @@ import msgspec
 from mqlite.broker.asgi import JSON
 from mqlite.broker.requestlog import Notes
 from mqlite.broker.routes import Contract, DirectRoute, HttpResponse, Route, ServerCall, come_again
-from mqlite.embedded.answering import peek
 from mqlite.embedded.core import Core
-from mqlite.embedded.watching import watch_async
-from mqlite.engine.receive import ClaimedMessages, receive_deferred, undo
+from mqlite.embedded.dispatch import dispatch_async, submit
+from mqlite.engine.receive import ClaimedMessages
 from mqlite.engine.send import SequenceNumbers
 from mqlite.errors import Closed, DedupConflict, MqliteError
 from mqlite.model import MessageData, MoveResult
@@ -37,23 +36,13 @@ from mqlite.wire.contract import PREFIX, TABLE, Rpc
 
 
 async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec.Struct:
-    """Do what a request asks, and answer it. Raises what the queue raises, and NoRoom."""
+    """Run a request and build its response. Raises the queue's errors, and NoRoom."""
     call.notes = notes(request)
-    core = call.core
     match request:
         case Receive():
             return await _receive(call, request)
-        case ReceiveDeferred():
-            return await _receive_deferred(call, request)
-        case Peek():
-            found = await core.drive_async(peek(request, call.room.reserve))
-            call.notes += ("msgs", len(found))
-            return answers.Peeked.of(found)
         case WatchRequest():
-            watch = partial(watch_async, core.store, request, call.polls.waits)
-            seen = await (
-                call.polls.run(watch, call.receive) if request.wait_time_ms > 0 else watch()
-            )
+            seen = await _poll(call, request)
             call.quiet = not seen
             return rpc.told(seen)
         case Send(results=True):
@@ -62,18 +51,28 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
             return await call.monitoring.status()
         case Observe():
             return await call.monitoring.observe(call.rights)
-    result = await core.do_async(request, rpc.work_ms or None)
-    if isinstance(result, MoveResult):
+    result = await dispatch_async(call.core, request, call, rpc.work_ms or None)
+    if isinstance(request, Peek | ReceiveDeferred):
+        call.notes += ("msgs", len(result))
+    elif isinstance(result, MoveResult):
         call.notes += ("n", result.count)
-    elif isinstance(request, CreateKey | RevokeKey):  # now it is known to be one
+    elif isinstance(request, CreateKey | RevokeKey):  # only now is the id known to be no secret
         call.notes = ("key", request.id)
+    if isinstance(result, ClaimedMessages):
+        return answers.Undeferred(result, result.truncated)
     return rpc.told(result)
+
+
+def _poll(call: ServerCall, request: Receive | WatchRequest[Any]) -> Awaitable[Any]:
+    """Run a request that may wait; the wait ends when the client disconnects."""
+    run = partial(dispatch_async, call.core, request, call)
+    return call.polls.run(run, call.receive) if request.wait_time_ms > 0 else run()
 
 
 async def _send_each(core: Core, request: Send) -> answers.Sent:
     """The response in which a dedup conflict concerns only its message, also a single one."""
     try:
-        sent: SequenceNumbers = await core.do_async(request)
+        sent: SequenceNumbers = await dispatch_async(core, request)
     except DedupConflict as problem:
         sent = SequenceNumbers([0])
         sent.conflicts = {0: problem}
@@ -85,38 +84,17 @@ async def _send_each(core: Core, request: Send) -> answers.Sent:
 
 
 async def _receive(call: ServerCall, request: Receive) -> answers.Claimed:
-    clock = call.core.clock
+    clock, waits = call.core.clock, request.wait_time_ms > 0
     began = clock.elapsed()
-
-    async def poll() -> ClaimedMessages:
-        """What is claimed is undone unless the answer reaches the client."""
-        claimed = await call.core.receiving.receive_async(
-            request, call.polls.waits, call.room.reserve, remote=True
-        )
-        call.undo = undo(claimed)
-        return claimed
-
     claimed: list[MessageData] = []
-    waits = request.wait_time_ms > 0
-    if not waits:
-        claimed = await poll()
-    else:
-        with suppress(Closed):  # to a client that was admitted and has waited, the wait is over
-            claimed = await call.polls.run(poll, call.receive)
+    try:
+        claimed = await _poll(call, request)
+    except Closed:  # at shutdown a long poll returns empty
+        if not waits:
+            raise
     call.notes += ("msgs", len(claimed))
     call.quiet = not claimed
     return answers.Claimed(claimed, clock.elapsed() - began if claimed and waits else 0)
-
-
-async def _receive_deferred(call: ServerCall, request: ReceiveDeferred) -> answers.Undeferred:
-    core = call.core
-    claimed = await core.store.run_async(
-        receive_deferred(request.queue, request.seq_numbers, call.room.reserve, remote=True),
-        abandoned=core.receiving.give_back,
-    )
-    call.undo = undo(claimed)
-    call.notes += ("msgs", len(claimed))
-    return answers.Undeferred(claimed, claimed.truncated)
 
 
 def notes(request: Any) -> Notes:
@@ -151,17 +129,7 @@ def notes(request: Any) -> Notes:
 
 def _begin(call: ServerCall, request: Request[Any], waiter: Waiter) -> bool:
     call.notes = notes(request)
-    return call.core.submit(request, waiter, call.alone)
-
-
-def _begin_receiving(call: ServerCall, request: Receive, waiter: Waiter) -> bool:
-    """What is there is claimed without a task."""
-    core = call.core
-    if core.store.merges:  # what is claimed together is not known to be whose
-        return False
-    call.notes = notes(request)
-    core.receiving.submit(request, call.room.reserve, waiter, call.alone)
-    return True
+    return submit(call.core, request, call, waiter, call.alone)
 
 
 def _told(rpc: Rpc, call: ServerCall, request: Request[Any], result: Any) -> HttpResponse:
@@ -171,7 +139,7 @@ def _told(rpc: Rpc, call: ServerCall, request: Request[Any], result: Any) -> Htt
 def _received(call: ServerCall, request: Receive, claimed: ClaimedMessages) -> HttpResponse | None:
     if request.wait_time_ms > 0 and not (claimed or claimed.replayed):
         return None
-    call.undo = undo(claimed)
+    call.claimed(claimed)
     call.notes += ("msgs", len(claimed))
     call.quiet = not claimed
     return HttpResponse(200, encode(answers.Claimed(claimed, 0)))
@@ -194,9 +162,7 @@ def _route(rpc: Rpc) -> Route:
     about: dict[str, Any] = {"takes_body": rpc.takes_fields, "settles": rpc.settles}
     read, answer = partial(_read, rpc), partial(_answer, rpc)
     if rpc.request is Receive:
-        return DirectRoute(
-            rpc.name, rpc.right, read, answer, **about, begin=_begin_receiving, told=_received
-        )
+        return DirectRoute(rpc.name, rpc.right, read, answer, **about, begin=_begin, told=_received)
     if rpc.settles or rpc.request is Send:
         return DirectRoute(
             rpc.name, rpc.right, read, answer, **about, begin=_begin, told=partial(_told, rpc)

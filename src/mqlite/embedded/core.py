@@ -6,12 +6,11 @@ import logging
 import os
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
-from typing import Any, Final, TypedDict, TypeVar
+from typing import Any, TypedDict, TypeVar
 
 from mqlite.clock import Clock, ManualClock
 from mqlite.deferred import asyncio
 from mqlite.durations import Duration, to_ms
-from mqlite.embedded.answering import MERGEABLE, OPERATIONS, PLANS
 from mqlite.embedded.background import BackgroundPublisher, Pending
 from mqlite.embedded.gathering import Gathering
 from mqlite.embedded.observing import Observer
@@ -19,7 +18,6 @@ from mqlite.embedded.past import INTERVAL_MS
 from mqlite.embedded.receiving import Receiving
 from mqlite.embedded.sending import Outgoing, Sender, as_told, target_of
 from mqlite.engine import catalog, sweeps
-from mqlite.engine.receive import ClaimedMessages
 from mqlite.engine.retention import Bounds
 from mqlite.engine.routing import Routes
 from mqlite.engine.send import SequenceNumbers
@@ -27,14 +25,9 @@ from mqlite.engine.steps import Pause, Plan, Work
 from mqlite.errors import Closed, InvalidArgument, MqliteError, OutcomeUnknown
 from mqlite.integers import MAX_INT64
 from mqlite.interrupts import InterruptibleEvent, undisturbed
-from mqlite.model import MAX_MESSAGE_BYTES, Published
+from mqlite.model import MAX_MESSAGE_BYTES, Publication, Published
 from mqlite.requests import checks
-from mqlite.requests.asking import Request
-from mqlite.requests.jobs import Enqueue
 from mqlite.requests.publishing import Publish
-from mqlite.requests.queues import CreateQueue
-from mqlite.requests.receiving import ReceiveDeferred
-from mqlite.requests.schedules import CreateSchedule, ResumeSchedule, UpdateSchedule
 from mqlite.requests.sending import Send
 from mqlite.stores import open_store
 from mqlite.stores.plans import Stop, drive, drive_async
@@ -43,10 +36,6 @@ from mqlite.stores.tickets import Waiter
 from mqlite.threads import daemon
 
 T = TypeVar("T")
-
-_PRODUCING: Final = frozenset((Send, Publish, Enqueue, CreateQueue))
-"""Requests that do not depend on what has fallen due."""
-_NEED_THREADS: Final = frozenset((ReceiveDeferred, CreateSchedule, UpdateSchedule, ResumeSchedule))
 
 
 class OpenOptions(TypedDict, total=False):
@@ -84,7 +73,6 @@ class Core:
         self.background = BackgroundPublisher(store, max_message_bytes, pending)
         self.receiving = Receiving(store)
         self.observer = Observer(store)
-        self._operations = MERGEABLE if store.merges else OPERATIONS
         self._keeps_past = False
         self._stops: set[Callable[[], object]] = set()
         if store.sole_owner:
@@ -138,44 +126,17 @@ class Core:
         self.check_open()
         self.store.check_present()
 
-    def do(self, request: Request[Any]) -> Any:
-        """The engine's answer to a request, other than those that wait. Raises what its
-        operation raises, Unavailable, Closed, InTransaction, WrongProcess."""
-        kind = type(request)
-        if kind in _NEED_THREADS:
-            self.store.start()
-        elif kind not in _PRODUCING:
-            self.store.catch_up()
-        if (operation := self._operations.get(kind)) is not None:
-            return self.store.run(operation(request), abandoned=self._abandoned)
-        if isinstance(request, Outgoing):
-            return self._send(request)
-        return self.drive(PLANS[kind](self, request))
-
-    async def do_async(self, request: Request[Any], budget_ms: int | None = None) -> Any:
-        """`do` for a task. After `budget_ms` of real time what takes several operations is
-        asked to end with what it has done."""
-        kind = type(request)
-        if (operation := self._operations.get(kind)) is not None:
-            return await self.store.run_async(operation(request), abandoned=self._abandoned)
-        if isinstance(request, Outgoing):
-            return await self._send_async(request)
-        return await self.drive_async(PLANS[kind](self, request), budget_ms)
-
-    def submit(self, request: Request[Any], waiter: Waiter, alone: bool) -> bool:
-        """`do_async` for a send or a settlement whose caller has no task; for `alone` see
-        `Store.submit`. False, with nothing done, where it takes a task: for other sends than those
-        of one message to a queue."""
+    def submit_send(self, request: Send, waiter: Waiter, alone: bool) -> bool:
+        """Start a send without a task; for `alone` see `Store.submit`. Returns False, with nothing
+        done, unless it is one message to a known queue."""
         store = self.store
-        if not isinstance(request, Send):
-            store.submit(self._operations[type(request)](request), waiter, alone=alone)
-        elif (
+        if (
             request.results
             or len(request.messages) != 1
             or not isinstance(store.names.known(request.queue), catalog.Queue)
         ):
             return False
-        elif alone:
+        if alone:
             operation = self.sender.operation(request, request.messages, None)
             operation.brief = True
             store.submit(operation, waiter, alone=True)
@@ -183,12 +144,19 @@ class Core:
             self.gathering.add(asyncio.get_running_loop(), request, None, waiter)
         return True
 
-    def _abandoned(self, answer: Any) -> None:
-        """It is committed, and nobody hears of it."""
-        if isinstance(answer, ClaimedMessages):
-            self.receiving.give_back(answer)
+    def submit_publish(
+        self, topic: catalog.Topic, message: Publication, waiter: Waiter, *, wait: bool
+    ) -> None:
+        """Start publishing to a topic that has no filters, without a task. Without `wait` the
+        `waiter` gets its result before the commit."""
+        loop = asyncio.get_running_loop()
+        if wait:
+            self.gathering.add(loop, Publish(topic=topic.name, messages=[message]), None, waiter)
+        else:
+            self.background.add(loop, topic, message, waiter)
 
-    def _send(self, request: Outgoing) -> Any:
+    def send(self, request: Outgoing) -> Any:
+        """Send, schedule or publish messages."""
         name = target_of(request)
         target = self.store.names.known(name) or self.store.run(catalog.look_up(name))
         routes = self.sender.routes(request, target) if isinstance(target, catalog.Topic) else None
@@ -209,7 +177,8 @@ class Core:
             raise catalog.no_topic(request.topic, topic)
         return self.background.admit(topic, request.messages, routes if topic.filtered else None)
 
-    async def _send_async(self, request: Outgoing) -> Any:
+    async def send_async(self, request: Outgoing) -> Any:
+        """`send` in a task."""
         name = target_of(request)
         target = self.store.names.known(name) or await self.store.run_async(catalog.look_up(name))
         if isinstance(target, catalog.Topic):

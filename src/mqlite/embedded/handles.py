@@ -6,23 +6,22 @@ import _thread
 import os
 from collections.abc import Callable, Generator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack, overload
 
 import msgspec
 
 from mqlite.clock import Clock
 from mqlite.deferred import asyncio
 from mqlite.embedded.core import Core, OpenOptions
+from mqlite.embedded.dispatch import LocalContext, dispatch, dispatch_async
 from mqlite.embedded.joining import AsyncConnection, AsyncJoined, Joined, join
 from mqlite.embedded.opened import Opened
-from mqlite.embedded.receiving import Waits
 from mqlite.embedded.transaction import (
     AsyncTransaction,
     Transaction,
     transaction,
     transaction_async,
 )
-from mqlite.embedded.watching import watch, watch_async
 from mqlite.engine.receive import ClaimedMessages
 from mqlite.engine.settle_batch import Renewals
 from mqlite.errors import MqliteError
@@ -30,8 +29,7 @@ from mqlite.interrupts import Block, Elsewhere, detach, undisturbed
 from mqlite.model import Received
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.requests import upkeep
-from mqlite.requests.asking import Request, WatchRequest, awaited, blocking
-from mqlite.requests.receiving import Receive
+from mqlite.requests.asking import Request, awaited, blocking
 
 if TYPE_CHECKING:
     from mqlite.broker.auth import Tokens
@@ -39,6 +37,8 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 T = TypeVar("T")
+
+_LEASED: Final = (ClaimedMessages, Renewals)
 
 
 class Upkeep:
@@ -59,17 +59,12 @@ class AsyncUpkeep:
     maintain = awaited(upkeep.maintain)
 
 
-class Embedded(Block["Embedded"], Upkeep, MQ):
-    """A queue in this process, for sync callers.
-
-    Share it between threads. Close it, or use it as a context manager. After a fork it opens the
-    queue again at the child's first call.
-    """
+class _Handle:
+    """What the sync and the async handle have in common."""
 
     def __init__(self, opened: Opened) -> None:
         self.opened = opened
-        self._waits = Waits()
-        self._closing = Elsewhere(self._end)
+        self._context = LocalContext()
 
     @property
     def core(self) -> Core:
@@ -78,7 +73,7 @@ class Embedded(Block["Embedded"], Upkeep, MQ):
 
     @property
     def clock(self) -> Clock:
-        """What the queue measures time by."""
+        """The queue's source of time."""
         return self.opened.clock
 
     @property
@@ -87,25 +82,42 @@ class Embedded(Block["Embedded"], Upkeep, MQ):
         return False
 
     def blocking(self) -> Embedded:
-        """Another handle on this open queue. Closing it ends its own long polls, which
-        answer what they have, and leaves the queue open."""
+        """Another handle on this open queue, for sync callers. Closing it ends its own long polls,
+        which return what they have, and leaves the queue open."""
         return Guest(self.opened)
 
+    def _with_deadlines(self, result: Any) -> Any:
+        """The engine's result, with lease deadlines on the monotonic clock."""
+        if not isinstance(result, _LEASED):
+            return result
+        clock = self.opened.clock
+        ahead = clock.elapsed() - clock.now()
+        if isinstance(result, ClaimedMessages):
+            return Received(result, [_deadline(each.locked_until_ms, ahead) for each in result])
+        return [
+            msgspec.structs.replace(each, lease_deadline=_deadline(each.locked_until_ms, ahead))
+            for each in result
+        ]
+
+
+class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
+    """A queue in this process, for sync callers.
+
+    Share it between threads. Close it, or use it as a context manager. After a fork it opens the
+    queue again at the child's first call.
+    """
+
+    def __init__(self, opened: Opened) -> None:
+        super().__init__(opened)
+        self._closing = Elsewhere(self._end)
+
     def do(self, request: Request[T], /) -> T:
-        """What the queue answers to a request."""
-        if isinstance(request, Receive):
-            return self._claim(request, _itself)  # type: ignore[return-value]
-        core = self.opened.core
-        if isinstance(request, WatchRequest):
-            return watch(core.store, request, self._waits)  # type: ignore[no-any-return]
-        return _with_deadlines(core.do(request), core.clock)  # type: ignore[no-any-return]
+        """Run a request and return its result."""
+        return dispatch(self.opened.core, request, self._context, self._with_deadlines)  # type: ignore[no-any-return]
 
     def _claim(self, request: Request[T], hand: Callable[[T], R]) -> R:
-        core = self.opened.core
-        if not isinstance(request, Receive):
-            return hand(self.do(request))
-        return core.receiving.receive(
-            request, self._waits, lambda claimed: hand(_with_deadlines(claimed, core.clock))
+        return dispatch(
+            self.opened.core, request, self._context, lambda got: hand(self._with_deadlines(got))
         )
 
     def _block(self) -> Generator[Embedded]:
@@ -184,50 +196,19 @@ class Guest(Embedded):
     """A handle on a queue that is not its own to close."""
 
     def _end(self) -> None:
-        self._waits.end()
+        self._context.waits.end()
 
 
-class AsyncEmbedded(AsyncUpkeep, AsyncMQ):
+class AsyncEmbedded(_Handle, AsyncUpkeep, AsyncMQ):
     """A queue in this process, for async callers.
 
     Share it between tasks, of several event loops too. Close it, or use it as a context
     manager. After a fork it opens the queue again at the child's first call.
     """
 
-    def __init__(self, opened: Opened) -> None:
-        self.opened = opened
-        self._waits = Waits()
-
-    @property
-    def core(self) -> Core:
-        """See `Embedded.core`."""
-        return self.opened.core
-
-    @property
-    def clock(self) -> Clock:
-        """What the queue measures time by."""
-        return self.opened.clock
-
-    @property
-    def remote(self) -> bool:
-        """False: no broker is in between."""
-        return False
-
-    def blocking(self) -> Embedded:
-        """A handle on this open queue for sync callers. Closing it ends its own long polls
-        and leaves the queue open."""
-        return Guest(self.opened)
-
     async def do(self, request: Request[T], /) -> T:
-        """What the queue answers to a request."""
-        core = self.opened.core
-        if isinstance(request, Receive):
-            answer: Any = await core.receiving.receive_async(request, self._waits)
-        elif isinstance(request, WatchRequest):
-            answer = await watch_async(core.store, request, self._waits)
-        else:
-            answer = await core.do_async(request)
-        return _with_deadlines(answer, core.clock)  # type: ignore[no-any-return]
+        """Run a request and return its result."""
+        return self._with_deadlines(await dispatch_async(self.opened.core, request, self._context))  # type: ignore[no-any-return]
 
     def transaction(self) -> AbstractAsyncContextManager[AsyncTransaction]:
         """One commit for the caller's SQL, sends and settlements, on the queue's file.
@@ -253,24 +234,6 @@ class AsyncEmbedded(AsyncUpkeep, AsyncMQ):
 
     def __repr__(self) -> str:
         return f"<AsyncEmbedded {self.opened.location!r}>"
-
-
-def _with_deadlines(answer: Any, clock: Clock) -> Any:
-    """The engine's answer, with the ends of its leases on the clock that does not jump."""
-    if isinstance(answer, ClaimedMessages):
-        ahead = clock.elapsed() - clock.now()
-        return Received(answer, [_deadline(each.locked_until_ms, ahead) for each in answer])
-    if isinstance(answer, Renewals):
-        ahead = clock.elapsed() - clock.now()
-        return [
-            msgspec.structs.replace(each, lease_deadline=_deadline(each.locked_until_ms, ahead))
-            for each in answer
-        ]
-    return answer
-
-
-def _itself(answer: T) -> T:
-    return answer
 
 
 def _deadline(until: int, ahead: int) -> float:

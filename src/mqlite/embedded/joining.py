@@ -6,7 +6,7 @@ from typing import Any, Protocol, TypeVar, overload
 
 from mqlite import forks, stores
 from mqlite.clock import Clock, SystemClock
-from mqlite.embedded.answering import in_transaction
+from mqlite.embedded.dispatch import in_transaction
 from mqlite.embedded.sending import Sender
 from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.queue import AsyncSending, AsyncSettling, Sending, Settling

@@ -141,7 +141,7 @@ class Receiving:
                 raise
         return claimed
 
-    def submit(self, request: Receive, room: Room, waiter: Waiter, alone: bool) -> None:
+    def submit(self, request: Receive, room: Room | None, waiter: Waiter, alone: bool) -> None:
         """Claim what is there for a remote receiver who needs no task to wait for that."""
         self.store.submit(self._claim(request, room, remote=True), waiter, alone=alone)
 

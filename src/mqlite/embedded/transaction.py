@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from mqlite import forks
 from mqlite.clock import Clock
-from mqlite.embedded.answering import in_transaction
+from mqlite.embedded.dispatch import in_transaction
 from mqlite.embedded.sending import Sender
 from mqlite.interrupts import Block
 from mqlite.queue import AsyncSettling, Settling

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from functools import lru_cache, partial
 from http import HTTPStatus
@@ -33,7 +32,6 @@ from mqlite.errors import (
     Unavailable,
     Unsupported,
 )
-from mqlite.requests.publishing import Publish
 from mqlite.stores.tickets import Waiter
 from mqlite.wire.blockqueue import outputs
 
@@ -113,11 +111,7 @@ def _begin(
         return False
     message = messages.publication(_PUBLISH.read(body))
     call.notes = ("topic", name, "n", 1)
-    loop = asyncio.get_running_loop()
-    if messages.waits(query):
-        core.gathering.add(loop, Publish(topic=name, messages=[message]), None, waiter)
-    else:
-        core.background.add(loop, topic, message, waiter)
+    core.submit_publish(topic, message, waiter, wait=messages.waits(query))
     return True
 
 

@@ -10,6 +10,7 @@ import msgspec
 from mqlite.broker.asgi import Header, prefix_of
 from mqlite.broker.rest.endpoints import Reply, RestRequest, Table, first
 from mqlite.durations import rfc3339
+from mqlite.embedded.dispatch import dispatch_async
 from mqlite.engine import tracking
 from mqlite.engine.identity import uuid_of
 from mqlite.errors import InvalidArgument
@@ -132,7 +133,7 @@ async def publish_messages(asked: RestRequest, given: list[inputs.Message]) -> R
 async def _publish(asked: RestRequest, messages: Sequence[Publication]) -> list[Published]:
     asked.call.notes = ("topic", asked.path["topic"], "n", len(messages))
     request = Publish(topic=asked.path["topic"], messages=[*messages], wait=waits(asked.query))
-    answer: list[Published] = await asked.call.core.do_async(request)
+    answer: list[Published] = await dispatch_async(asked.call.core, request)
     return answer
 
 

@@ -1,17 +1,20 @@
-"""How a queue in this process answers each request: by which operation of the engine, or by
-which plan of several.
+"""The request dispatcher: runs each request on a queue in this process, for the sync handle, the async
+handle and the broker.
 
-What is out of range in a request is clamped here: callers of the Python API are told by the checks
-of `mqlite.requests`, existing clients of brokers rely on it.
+Out-of-range values are clamped here because existing broker clients rely on it. Callers of the Python
+API get an error earlier, from the checks in `mqlite.requests`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
+from mqlite.embedded.core import Core
+from mqlite.embedded.receiving import Waits
 from mqlite.embedded.sending import Outgoing, Sender, target_of
+from mqlite.embedded.watching import watch, watch_async
 from mqlite.engine import (
     activation,
     browse,
@@ -55,14 +58,137 @@ from mqlite.requests import (
     topics,
     upkeep,
 )
-from mqlite.requests.asking import Request
+from mqlite.requests.asking import Request, WatchRequest
 from mqlite.schedules import DEFAULT_NEXT_RUNS, DEFAULT_RUNS, MAX_NEXT_RUNS, MAX_RUNS
 from mqlite.stores.names import Names
-
-if TYPE_CHECKING:
-    from mqlite.embedded.core import Core
+from mqlite.stores.tickets import Waiter
 
 T = TypeVar("T")
+
+_PRODUCING: Final = frozenset((sending.Send, publishing.Publish, jobs.Enqueue, queues.CreateQueue))
+"""Requests whose result does not depend on overdue maintenance."""
+_NEED_THREADS: Final = frozenset(
+    (
+        receiving.ReceiveDeferred,
+        schedules.CreateSchedule,
+        schedules.UpdateSchedule,
+        schedules.ResumeSchedule,
+    )
+)
+
+
+class CallContext(Protocol):
+    """What differs between a call in this process and one that came over the network."""
+
+    @property
+    def waits(self) -> Waits:
+        """Ends the call's long poll early."""
+
+    @property
+    def reserve(self) -> Room | None:
+        """Reserves memory for the messages of the response; None without a budget."""
+
+    @property
+    def remote(self) -> bool:
+        """Whether the caller's leases outlive this process."""
+
+    def claimed(self, messages: receive.ClaimedMessages) -> None:
+        """A claim was committed, which must be undone if the response is not delivered."""
+
+
+class LocalContext:
+    """The `CallContext` of a handle in this process."""
+
+    reserve: Final = None
+    remote: Final = False
+
+    def __init__(self) -> None:
+        self.waits = Waits()
+
+    def claimed(self, messages: receive.ClaimedMessages) -> None:
+        """A return value cannot get lost."""
+
+
+_LOCAL: Final = LocalContext()
+
+
+def dispatch(
+    core: Core, request: Request[Any], context: LocalContext, deliver: Callable[[Any], T]
+) -> T:
+    """Run a request and pass its result to `deliver`. A receive is undone if that is interrupted.
+    Raises the operation's errors, Unavailable, Closed, InTransaction and WrongProcess."""
+    kind, store = type(request), core.store
+    if isinstance(request, receiving.Receive):
+        return core.receiving.receive(request, context.waits, deliver)
+    if isinstance(request, WatchRequest):
+        return deliver(watch(store, request, context.waits))
+    if kind in _NEED_THREADS:
+        store.start()
+    elif kind not in _PRODUCING:
+        store.catch_up()
+    if (operation := _OPERATIONS_FOR[store.merges].get(kind)) is not None:
+        undo = core.receiving.give_back if kind is receiving.ReceiveDeferred else None
+        return deliver(store.run(operation(request), abandoned=undo))
+    if isinstance(request, Outgoing):
+        return deliver(core.send(request))
+    return deliver(core.drive(_plan(core, request, context)))
+
+
+async def dispatch_async(
+    core: Core, request: Request[Any], context: CallContext = _LOCAL, budget_ms: int | None = None
+) -> Any:
+    """Run a request in a task and return its result. A request that takes several operations stops
+    after `budget_ms` of real time and returns what it has done."""
+    store, receiver = core.store, core.receiving
+    if isinstance(request, receiving.Receive):
+        claimed = await receiver.receive_async(
+            request, context.waits, context.reserve, remote=context.remote
+        )
+    elif isinstance(request, receiving.ReceiveDeferred):
+        claim = receive.receive_deferred(
+            request.queue, request.seq_numbers, context.reserve, remote=context.remote
+        )
+        claimed = await store.run_async(claim, abandoned=receiver.give_back)
+    elif (operation := _OPERATIONS_FOR[store.merges].get(type(request))) is not None:
+        return await store.run_async(operation(request))
+    elif isinstance(request, Outgoing):
+        return await core.send_async(request)
+    elif isinstance(request, WatchRequest):
+        return await watch_async(store, request, context.waits)
+    else:
+        return await core.drive_async(_plan(core, request, context), budget_ms)
+    context.claimed(claimed)
+    return claimed
+
+
+def submit(
+    core: Core, request: Request[Any], context: CallContext, waiter: Waiter, alone: bool
+) -> bool:
+    """Start a send, a settlement or a receive without a task; `waiter` gets the result, and the receive
+    does not wait. Returns False, with nothing done, if the request needs `dispatch_async`. For `alone`
+    see `Store.submit`."""
+    store = core.store
+    if isinstance(request, sending.Send):
+        return core.submit_send(request, waiter, alone)
+    if not isinstance(request, receiving.Receive):
+        store.submit(_OPERATIONS_FOR[store.merges][type(request)](request), waiter, alone=alone)
+    elif store.merges:  # a merged claim cannot reserve memory for each of its callers
+        return False
+    else:
+        core.receiving.submit(request, context.reserve, waiter, alone)
+    return True
+
+
+def _plan(core: Core, request: Request[Any], context: CallContext) -> Plan[Any]:
+    if isinstance(request, receiving.Peek):
+        return _peek(request, context.reserve)
+    if (step := _STEPS.get(type(request))) is not None:
+        return _one_step(step(core, request))
+    return _PLANS[type(request)](core, request)
+
+
+def _one_step(step: Operation[Any] | Work) -> Plan[Any]:
+    return (yield step)
 
 
 def _held(request: settling.Settlement[Any]) -> tuple[str, int, str]:
@@ -111,7 +237,7 @@ def _schedule_runs(request: schedules.ScheduleRuns) -> Operation[Any]:
     return runs.list_runs(_which(request), request.before_ms, limit)
 
 
-OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
+_OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
     sending.Cancel: lambda r: send.cancel(r.queue, r.seq_number),
     sending.DeliverNow: lambda r: activation.deliver_now(r.queue, r.seq_numbers),
     sending.ForceCancel: lambda r: deliveries.cancel_by_number(r.queue, r.seq_number, r.reason),
@@ -167,21 +293,22 @@ OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
     keys.RevokeKey: lambda r: access.revoke(r.id),
 }
 
-MERGEABLE: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
-    **OPERATIONS,
+_MERGEABLE: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
+    **_OPERATIONS,
     settling.Complete: lambda r: together.complete(*_held(r)) if r.result is None else _complete(r),
 }
-"""The same, for stores that make one operation of several."""
+_OPERATIONS_FOR: Final = {False: _OPERATIONS, True: _MERGEABLE}
+"""By `Store.merges`."""
 
 
 def _subscribe(core: Core, request: topics.Subscribe) -> Plan[None]:
     expr = request.filter.expr if request.filter else ""
     if expr:
-        yield Work(partial(filters.compiled, expr))  # before the writer's turn
+        yield Work(partial(filters.compiled, expr))  # outside of the writer lock
     yield engine_topics.subscribe(request.topic, request.name, expr)
 
 
-def peek(request: receiving.Peek, room: Room | None = None) -> Plan[PeekedMessages]:
+def _peek(request: receiving.Peek, room: Room | None) -> Plan[PeekedMessages]:
     asked = request.states or ([request.state] if request.state else STATES)
     wanted = browse.Wanted(
         states=asked,
@@ -216,20 +343,6 @@ def _test_filter(core: Core, request: topics.TestFilter) -> Plan[FilterTest]:
     return tried
 
 
-def _enqueue(core: Core, request: jobs.Enqueue) -> Plan[Any]:
-    return (yield job_enqueueing.enqueue(request.jobs, core.max_message_bytes))
-
-
-def _create_schedule(core: Core, request: schedules.CreateSchedule) -> Plan[Any]:
-    limit = core.max_message_bytes
-    return (yield engine_schedules.create(request.queue, request.schedule, limit))
-
-
-def _update_schedule(core: Core, request: schedules.UpdateSchedule) -> Plan[Any]:
-    which, limit = _which(request), core.max_message_bytes
-    return (yield engine_schedules.update(which, request.schedule, request.version, limit))
-
-
 def _next_runs(core: Core, request: schedules.NextRuns) -> Plan[list[int]]:
     limit = min(request.limit, MAX_NEXT_RUNS) if request.limit > 0 else DEFAULT_NEXT_RUNS
     now = core.clock.now()
@@ -237,10 +350,6 @@ def _next_runs(core: Core, request: schedules.NextRuns) -> Plan[list[int]]:
         partial(engine_schedules.next_runs, request.cron, request.timezone, now, limit)
     )
     return found
-
-
-def _run_schedule(core: Core, request: schedules.RunSchedule) -> Plan[Any]:
-    return runs.run_now(_which(request), force=request.force)
 
 
 def _redrive(core: Core, request: deadletters.Redrive) -> Plan[Any]:
@@ -277,57 +386,36 @@ def _preview(request: deadletters.Redrive | deadletters.Purge, target: str = "")
     )
 
 
-def _status(core: Core, request: reports.Status) -> Plan[Any]:
-    return (yield Work(core.observer.status))
+_STEPS: Final[dict[type[Request[Any]], Callable[[Core, Any], Operation[Any] | Work]]] = {
+    jobs.Enqueue: lambda core, r: job_enqueueing.enqueue(r.jobs, core.max_message_bytes),
+    schedules.CreateSchedule: lambda core, r: engine_schedules.create(
+        r.queue, r.schedule, core.max_message_bytes
+    ),
+    schedules.UpdateSchedule: lambda core, r: engine_schedules.update(
+        _which(r), r.schedule, r.version, core.max_message_bytes
+    ),
+    reports.Status: lambda core, r: Work(core.observer.status),
+    reports.Observe: lambda core, r: Work(core.observer.observe),
+    reports.History: lambda core, r: Work(partial(core.observer.past, r.queue, r.since_ms)),
+    upkeep.Vacuum: lambda core, r: Work(partial(core.store.vacuum, full=r.full)),
+    upkeep.Examine: lambda core, r: Work(core.store.examine),
+    upkeep.Repair: lambda core, r: Work(core.store.repair),
+    upkeep.Maintain: lambda core, r: Work(core.store.maintain),
+}
+"""Requests of one step that needs the queue's settings, or blocks outside of the store."""
 
-
-def _observe(core: Core, request: reports.Observe) -> Plan[Any]:
-    return (yield Work(core.observer.observe))
-
-
-def _history(core: Core, request: reports.History) -> Plan[Any]:
-    return (yield Work(partial(core.observer.past, request.queue, request.since_ms)))
-
-
-def _vacuum(core: Core, request: upkeep.Vacuum) -> Plan[Any]:
-    return (yield Work(partial(core.store.vacuum, full=request.full)))
-
-
-def _examine(core: Core, request: upkeep.Examine) -> Plan[Any]:
-    return (yield Work(core.store.examine))
-
-
-def _repair(core: Core, request: upkeep.Repair) -> Plan[Any]:
-    return (yield Work(core.store.repair))
-
-
-def _maintain(core: Core, request: upkeep.Maintain) -> Plan[Any]:
-    return (yield Work(core.store.maintain))
-
-
-PLANS: Final[dict[type[Request[Any]], Callable[[Core, Any], Plan[Any]]]] = {
-    receiving.Peek: lambda core, request: peek(request),
-    jobs.Enqueue: _enqueue,
+_PLANS: Final[dict[type[Request[Any]], Callable[[Core, Any], Plan[Any]]]] = {
     topics.Subscribe: _subscribe,
     topics.TestFilter: _test_filter,
-    schedules.CreateSchedule: _create_schedule,
-    schedules.UpdateSchedule: _update_schedule,
-    schedules.RunSchedule: _run_schedule,
+    schedules.RunSchedule: lambda core, r: runs.run_now(_which(r), force=r.force),
     schedules.NextRuns: _next_runs,
     deadletters.Redrive: _redrive,
     deadletters.Purge: _purge,
-    reports.Status: _status,
-    reports.Observe: _observe,
-    reports.History: _history,
-    upkeep.Vacuum: _vacuum,
-    upkeep.Examine: _examine,
-    upkeep.Repair: _repair,
-    upkeep.Maintain: _maintain,
 }
 
 
 def in_transaction(request: Request[T], sender: Sender, names: Names | None = None) -> Operation[T]:
-    """The answer inside a transaction, in which nothing is looked up beforehand."""
+    """The operation that runs a request inside an open transaction, without a lookup before it."""
     if isinstance(request, Outgoing):
         target = names.known(target_of(request)) if names else None
         routes = sender.routes(request, target)
@@ -335,4 +423,4 @@ def in_transaction(request: Request[T], sender: Sender, names: Names | None = No
     if isinstance(request, jobs.Enqueue):
         enqueue: Operation[Any] = job_enqueueing.enqueue(request.jobs, sender.max_message_bytes)
         return enqueue
-    return OPERATIONS[type(request)](request)
+    return _OPERATIONS[type(request)](request)
