@@ -23,8 +23,8 @@ import msgspec
 from mqlite.errors import InvalidArgument
 from mqlite.observation.reporting import ATTRIBUTE
 from mqlite.quoting import safe_json
-from mqlite.stores import on_server
 from mqlite.stores.sqlite.location import parse_location
+from mqlite.stores.urls import on_server
 
 MAX_BYTES: Final = 4 * 1024 * 1024
 ARCHIVES: Final = 3

@@ -9,9 +9,10 @@ import pytest
 
 import mqlite
 from broker.support import Api
-from mqlite import InvalidArgument, stores
+from mqlite import InvalidArgument
 from mqlite.cli import configuration
 from mqlite.cli.streams import CommandError
+from mqlite.stores import urls
 from mqlite.testing import open_memory
 from postgres import fresh_schema
 
@@ -77,14 +78,14 @@ def test_a_file_that_has_the_odd_name_stays_in_use():
     ],
 )
 def test_the_url_of_a_server(typed, meant):
-    assert stores.on_server(typed)
-    assert stores.normalized(typed) == meant
+    assert urls.on_server(typed)
+    assert urls.normalized(typed) == meant
 
 
 @pytest.mark.parametrize("password", ["$PASSWORD", "${PASSWORD:?}"])
 def test_an_unexpanded_password_is_not_sent(password):
     with pytest.raises(InvalidArgument, match="not expanded"):
-        stores.normalized(f"postgresql://u:{password}@h/d")
+        urls.normalized(f"postgresql://u:{password}@h/d")
 
 
 @pytest.mark.parametrize("token", PLACEHOLDERS)

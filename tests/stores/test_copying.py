@@ -20,7 +20,8 @@ import postgres
 from forking import forks
 from mqlite.clock import ManualClock
 from mqlite.errors import DatabaseLocked, InvalidArgument, MqliteError, SchemaMismatch
-from mqlite.stores import copying, examine
+from mqlite.stores import copying
+from mqlite.stores.factory import examine
 from mqlite.stores.postgres import copying as servers
 from mqlite.stores.postgres.connections import parse_location
 from mqlite.stores.sqlite import ledger

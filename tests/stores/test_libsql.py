@@ -24,7 +24,7 @@ from mqlite.clock import ManualClock
 from mqlite.engine import deliveries, receive
 from mqlite.engine.send import send
 from mqlite.engine.steps import Merge, Operation, Steps
-from mqlite.stores import examine
+from mqlite.stores.factory import examine
 from mqlite.stores.libsql.failures import LOST
 from mqlite.stores.libsql.hrana import Query, Server, Stream
 from mqlite.stores.libsql.location import TOKEN, parse_location

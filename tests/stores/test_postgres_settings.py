@@ -15,9 +15,10 @@ import mqlite
 import postgres
 from cli.conftest import cli
 from contract.ways import together
-from mqlite import OutMessage, stores
+from mqlite import OutMessage
 from mqlite.clock import SystemClock
 from mqlite.engine import job_tracking
+from mqlite.stores import factory
 from patience import eventually, start
 
 __all__ = ["cli"]
@@ -106,7 +107,7 @@ def test_a_job_can_be_read_in_any_transaction():
         mq.create_queue("q")
         job = mq.enqueue("q", "x")
         connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
-        joined = stores.join(connection, SystemClock(), "public", lambda file: None)
+        joined = factory.join(connection, SystemClock(), "public", lambda file: None)
         assert joined.run(job_tracking.get_job(job.id)).state == job.state
 
 

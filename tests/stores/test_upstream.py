@@ -15,7 +15,8 @@ import mqlite
 import postgres
 from mqlite.clock import ManualClock
 from mqlite.errors import DatabaseLocked, DedupConflict, LockLost, SchemaMismatch
-from mqlite.stores import copying, examine
+from mqlite.stores import copying
+from mqlite.stores.factory import examine
 
 HOUR = 3600 * 1000
 NOW = ManualClock().now()

@@ -16,7 +16,7 @@ from mqlite.cli.connect import Session, database, embedded
 from mqlite.cli.output import FORMS, Output, Progress
 from mqlite.cli.settings import CONFIG, read_settings
 from mqlite.cli.streams import CommandError
-from mqlite.stores import on_server
+from mqlite.stores.urls import on_server
 from mqlite.wire.answers import BrokerStatus
 
 _MIB: Final = 1024 * 1024
@@ -82,7 +82,7 @@ def vacuum(session: Session, full: bool | None) -> None:
 def migrate(session: Session, config: str | None) -> None:
     if session.target.endpoint:
         raise CommandError(_LOCAL_ONLY.format("migrate"))
-    from mqlite.stores import open_store
+    from mqlite.stores.factory import open_store
 
     with read_settings(config).in_environment(), closing(open_store(database())) as store:
         location, applied = str(store.location), [each.label for each in store.migrated]
@@ -163,7 +163,7 @@ def copy(source: str, target: str, output: str) -> None:
 def doctor(session: Session, repair: bool | None) -> None:
     if session.target.endpoint:
         raise CommandError(_LOCAL_ONLY.format("doctor"))
-    from mqlite.stores import examine, open_store
+    from mqlite.stores.factory import examine, open_store
 
     mended: list[str] = []
     with Progress() as progress:

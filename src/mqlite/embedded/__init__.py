@@ -3,7 +3,7 @@
 from mqlite.embedded.handles import AsyncEmbedded, Embedded, open_async, open_queue as open
 from mqlite.embedded.joining import AsyncJoined, AsyncOutbox, Joined, Outbox, outbox
 from mqlite.embedded.transaction import AsyncTransaction, Transaction
-from mqlite.stores import configure
+from mqlite.stores.factory import configure
 
 __all__ = [
     "AsyncEmbedded",

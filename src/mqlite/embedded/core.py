@@ -29,7 +29,7 @@ from mqlite.model import MAX_MESSAGE_BYTES, Publication, Published
 from mqlite.requests import checks
 from mqlite.requests.publishing import Publish
 from mqlite.requests.sending import Send
-from mqlite.stores import open_store
+from mqlite.stores.factory import open_store
 from mqlite.stores.plans import Stop, drive, drive_async
 from mqlite.stores.store import Store
 from mqlite.stores.tickets import Waiter

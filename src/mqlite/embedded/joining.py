@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import Any, Protocol, TypeVar, overload
 
-from mqlite import forks, stores
+from mqlite import forks
 from mqlite.clock import Clock, SystemClock
 from mqlite.embedded.dispatch import in_transaction
 from mqlite.embedded.sending import Sender
 from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.queue import AsyncSending, AsyncSettling, Sending, Settling
 from mqlite.requests.asking import Request
+from mqlite.stores import factory
 from mqlite.stores.store import AsyncJoinedTransaction, JoinedTransaction, Store
 
 T = TypeVar("T")
@@ -88,7 +89,7 @@ def outbox(
     """
     forks.check()
     clock = SystemClock()
-    joined = stores.join(connection, clock, schema)
+    joined = factory.join(connection, clock, schema)
     sender = Sender(clock, max_message_bytes)
     if isinstance(joined, AsyncJoinedTransaction):
         return AsyncOutbox(joined, sender, clock)

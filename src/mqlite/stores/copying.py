@@ -19,7 +19,8 @@ from typing import Final, NamedTuple, Protocol
 from mqlite.engine.migrations import UNFINISHED, migrations
 from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument, SchemaMismatch, Unavailable
-from mqlite.stores import normalized, on_libsql, on_server, packages_of_postgres
+from mqlite.stores.factory import packages_of_postgres
+from mqlite.stores.urls import normalized, on_libsql, on_server
 
 Rows = Generator[Row, None, None]
 Tell = Callable[[str], object]

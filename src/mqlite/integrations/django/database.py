@@ -10,7 +10,6 @@ from urllib.parse import quote, urlencode
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, transaction
 
-from mqlite import stores
 from mqlite.clock import SystemClock
 from mqlite.engine import browse, history, job_tracking
 from mqlite.engine.names import check_name
@@ -19,6 +18,7 @@ from mqlite.errors import InvalidArgument, MqliteError, NotFound, SchemaMismatch
 from mqlite.integers import MAX_INT64
 from mqlite.jobs import Job
 from mqlite.model import MessageData
+from mqlite.stores import factory
 from mqlite.stores.store import AsyncJoinedTransaction
 
 StoredJob = tuple[Job, MessageData | None, list[str]]
@@ -44,7 +44,7 @@ def location(alias: str, schema: str) -> str:
     connection = _connection(alias)
     if connection.vendor == "sqlite":
         return str(connection.settings_dict["NAME"])
-    with stores.packages_of_postgres():
+    with factory.packages_of_postgres():
         from psycopg import pq
 
     of_libpq = {option.keyword.decode() for option in pq.Conninfo.get_defaults()}
@@ -94,7 +94,7 @@ def read_job(alias: str, schema: str, job_id: str) -> StoredJob:
     except InvalidArgument as error:
         raise NotFound(str(error)) from None
     with advising_migrate(SchemaMismatch), in_transaction(alias) as connection:
-        joined = stores.join(connection, SystemClock(), schema)
+        joined = factory.join(connection, SystemClock(), schema)
         assert not isinstance(joined, AsyncJoinedTransaction)
         return joined.run(_read_job(job_id))
 

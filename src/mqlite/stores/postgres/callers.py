@@ -16,17 +16,15 @@ from psycopg.rows import tuple_row
 from psycopg.sql import Literal
 
 from mqlite.engine.steps import Row
-from mqlite.errors import InvalidArgument, TransactionClosed
-from mqlite.stores import is_async, packages_of
+from mqlite.errors import InvalidArgument
+from mqlite.stores.orm import Unwrapped, is_async, no_transaction, packages_of, unsupported, unwrap
 from mqlite.stores.postgres.awaiting import wait_for
 from mqlite.stores.postgres.connections import ADAPTERS
 
-_BEGIN: Final = {
-    "psycopg": "use it inside `connection.transaction()`",
-    "asyncpg": "use it inside `connection.transaction()`",
-    "SQLAlchemy": "do not use the AUTOCOMMIT isolation level",
-    "Django": "use it inside `transaction.atomic()`",
-}
+_SUPPORTED: Final = (
+    "on PostgreSQL use one of psycopg 3 or asyncpg, a SQLAlchemy"
+    " Connection or Session over these (`postgresql+psycopg://`), or Django's over psycopg 3"
+)
 
 
 class PostgresCaller(NamedTuple):
@@ -38,75 +36,46 @@ class PostgresCaller(NamedTuple):
     cursor: Callable[[], Any]
     check: Callable[[], None]
     setting: Callable[[str], str]
-    two_phase: Callable[[], bool] = lambda: False
+    two_phase: Callable[[], bool]
 
 
 def recognise(connection: Any) -> PostgresCaller:
-    """What is inside of a psycopg or asyncpg connection, a SQLAlchemy `Connection` or `Session`, sync
-    or async, or Django's connection. For an async one it waits by `wait_for`. Raises
-    InvalidArgument for anything else, naming what it is."""
-    packages = packages_of(connection)
-    if "sqlalchemy" in packages:
-        return _from_sqlalchemy(connection)
-    if "django" in packages and hasattr(connection, "ensure_connection"):
-        connection.ensure_connection()
-        return _on(connection.connection, "Django")
-    return _on(connection, "asyncpg" if "asyncpg" in packages else "psycopg")
+    """Accept a psycopg or asyncpg connection, a SQLAlchemy `Connection` or `Session`, sync or async, or
+    a Django connection. Async calls wait through `wait_for`. Raises InvalidArgument for anything else."""
+    wait: Callable[[Any], Any] = wait_for if is_async(connection) else lambda result: result
+    found = unwrap(connection, wait)
+    if "asyncpg" in packages_of(found.driver):
+        if found.transaction is not None and not found.driver.is_in_transaction():
+            wait(found.wrapper.exec_driver_sql("SELECT 1"))  # it begins with its first statement
+        return _on_asyncpg(found)
+    if not isinstance(found.driver, psycopg.Connection | psycopg.AsyncConnection):
+        raise unsupported(found.driver, _SUPPORTED)
+    return _on_psycopg(found)
 
 
-def _from_sqlalchemy(connection: Any) -> PostgresCaller:
-    wait: Callable[[Any], Any] = _itself
-    if is_async(connection):
-        wait = wait_for
-    if hasattr(connection, "get_bind"):
-        connection = wait(connection.connection())
-    if not hasattr(connection, "exec_driver_sql"):
-        raise _refused(connection)
-    if not connection.in_transaction():
-        # What any statement would do; without it SQLAlchemy would not commit ours.
-        wait(connection.begin())
-    sync = getattr(connection, "sync_connection", connection)
-    inner = sync.connection.driver_connection
-    if "asyncpg" in packages_of(inner) and not inner.is_in_transaction():
-        wait(connection.exec_driver_sql("SELECT 1"))  # it begins with its first statement
-    caller = _on(inner, "SQLAlchemy")
-    transaction = sync.get_transaction()
+def _on_asyncpg(found: Unwrapped) -> PostgresCaller:
+    connection = found.driver
 
     def check() -> None:
-        # The pool may have given the driver's connection to somebody else by then.
-        if not transaction.is_active:
-            raise TransactionClosed("the SQLAlchemy transaction it was joined in has ended")
-        caller.check()
+        found.check()
+        if not connection.is_in_transaction():
+            raise no_transaction(found.orm or "asyncpg")
 
-    return caller._replace(check=check, two_phase=lambda: hasattr(transaction, "xid"))
-
-
-def _itself(answer: Any) -> Any:
-    return answer
-
-
-def _on(connection: Any, library: str) -> PostgresCaller:
-    """On a connection of the driver's own."""
-    nothing = InvalidArgument(
-        f"the connection is in autocommit mode and has no transaction to join; {_BEGIN[library]}"
+    return PostgresCaller(
+        lambda: _AsyncpgCursor(connection),
+        check,
+        lambda name: getattr(connection.get_settings(), name),
+        lambda: hasattr(found.transaction, "xid"),
     )
-    if "asyncpg" in packages_of(connection):
 
-        def check_asyncpg() -> None:
-            if not connection.is_in_transaction():
-                raise nothing
 
-        return PostgresCaller(
-            lambda: _AsyncpgCursor(connection),
-            check_asyncpg,
-            lambda name: getattr(connection.get_settings(), name),
-        )
-    if not isinstance(connection, psycopg.Connection | psycopg.AsyncConnection):
-        raise _refused(connection)
+def _on_psycopg(found: Unwrapped) -> PostgresCaller:
+    connection = found.driver
 
     def check() -> None:
+        found.check()
         if connection.autocommit and connection.info.transaction_status == TransactionStatus.IDLE:
-            raise nothing
+            raise no_transaction(found.orm or "psycopg")
         if connection.pgconn.pipeline_status != PipelineStatus.OFF:
             raise InvalidArgument("the connection is in pipeline mode; join it outside of that")
 
@@ -115,19 +84,13 @@ def _on(connection: Any, library: str) -> PostgresCaller:
             return _Cursor(connection, row_factory=tuple_row)
         return _Awaited(_AsyncCursor(connection, row_factory=tuple_row))
 
+    def two_phase() -> bool:
+        if found.transaction is not None:
+            return hasattr(found.transaction, "xid")
+        return bool(getattr(connection, "_tpc", None))  # psycopg has no public way to ask
+
     return PostgresCaller(
-        cursor,
-        check,
-        lambda name: connection.info.parameter_status(name) or "",
-        lambda: bool(getattr(connection, "_tpc", None)),  # psycopg has no public way to ask
-    )
-
-
-def _refused(connection: Any) -> InvalidArgument:
-    kind = f"{type(connection).__module__}.{type(connection).__qualname__}"
-    return InvalidArgument(
-        f"connection is of type {kind}; on PostgreSQL use one of psycopg 3 or asyncpg, a SQLAlchemy"
-        " Connection or Session over these (`postgresql+psycopg://`), or Django's over psycopg 3"
+        cursor, check, lambda name: connection.info.parameter_status(name) or "", two_phase
     )
 
 

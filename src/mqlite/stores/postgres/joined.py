@@ -24,8 +24,8 @@ from mqlite.errors import (
     TransactionConflict,
     TransactionNotWritable,
 )
-from mqlite.stores import is_async
 from mqlite.stores.effects import report
+from mqlite.stores.orm import is_async
 from mqlite.stores.postgres import fence, settings
 from mqlite.stores.postgres.awaiting import run_awaiting
 from mqlite.stores.postgres.callers import PostgresCaller, recognise

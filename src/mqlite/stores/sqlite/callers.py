@@ -12,9 +12,9 @@ from typing import Any, Final, TypeVar
 from weakref import WeakValueDictionary
 
 from mqlite.deferred import asyncio
-from mqlite.errors import InvalidArgument, TransactionClosed
+from mqlite.errors import InvalidArgument
 from mqlite.interrupts import pass_over
-from mqlite.stores import packages_of
+from mqlite.stores.orm import Unwrapped, packages_of, unsupported, unwrap
 
 T = TypeVar("T")
 
@@ -25,98 +25,50 @@ DEFERRED_FIX: Final = {
     "else emit BEGIN",
     "Django": "call `mqlite.configure(connection)` in a receiver of `connection_created`",
 }
-AUTOCOMMIT_FIX: Final = {
-    "sqlite3": "begin one with `connection.execute('BEGIN IMMEDIATE')`",
-    "SQLAlchemy": "do not use the AUTOCOMMIT isolation level",
-    "Django": "use it inside `transaction.atomic()`",
-}
+_SUPPORTED: Final = (
+    "use one of the standard library's sqlite3, of aiosqlite, a "
+    "SQLAlchemy Connection or Session over these, sync or async, or Django's. Another SQLite library "
+    "in the same process can break the file's locks"
+)
 
 # Not a SELECT from pragma_database_list: that would begin reading in the caller's transaction.
 _DATABASES: Final = "PRAGMA database_list"
 
 
 class Caller:
-    """A caller's connection, and the library it came from."""
+    """An application's sqlite3 connection, and the library it came from."""
 
-    def __init__(self, connection: sqlite3.Connection, library: str) -> None:
-        self.connection = connection
-        self.library = library
+    def __init__(self, found: Unwrapped) -> None:
+        self.connection: sqlite3.Connection = found.driver
+        self.library = found.orm or "sqlite3"
+        self.check = found.check
         self.file = Path()
-        """Its main database, once somebody has looked."""
-
-    def check(self) -> None:
-        """Raises TransactionClosed where the library says that the transaction it was handed over in
-        has ended."""
+        """Its main database, once that has been checked."""
+        self._wrapper = found.wrapper
 
     @property
     def commits_by_itself(self) -> bool:
-        """Whether nobody would end a transaction that is begun now."""
+        """Whether it is in autocommit mode, so that a transaction begun now would never be ended."""
+        if self.library == "Django":
+            return bool(self._wrapper.get_autocommit())
         return (
             self.connection.isolation_level is None
             or getattr(self.connection, "autocommit", None) is True
         )
 
 
-class SqlalchemyCaller(Caller):
-    def __init__(self, connection: sqlite3.Connection, transaction: Any) -> None:
-        super().__init__(connection, "SQLAlchemy")
-        self._transaction = transaction
-
-    def check(self) -> None:
-        # The pool may have given the sqlite3 connection to somebody else by then.
-        if not self._transaction.is_active:
-            raise TransactionClosed("the SQLAlchemy transaction it was joined in has ended")
-
-
-class DjangoCaller(Caller):
-    def __init__(self, connection: sqlite3.Connection, wrapper: Any) -> None:
-        super().__init__(connection, "Django")
-        self._wrapper = wrapper
-
-    @property
-    def commits_by_itself(self) -> bool:
-        autocommit: bool = self._wrapper.get_autocommit()
-        return autocommit
-
-
 def recognise(connection: Any) -> Caller:
-    """The sqlite3 connection of a `sqlite3.Connection`, a SQLAlchemy `Connection` or
-    `Session`, or a Django database connection.
-
-    Raises InvalidArgument for anything else, naming what it is.
-    """
-    if isinstance(connection, sqlite3.Connection):
-        return Caller(connection, "sqlite3")
-    packages = packages_of(connection)
-    if "sqlalchemy" in packages:
-        return _from_sqlalchemy(connection)
-    if "django" in packages and hasattr(connection, "ensure_connection"):
-        connection.ensure_connection()
-        return DjangoCaller(_checked(connection.connection), connection)
-    raise _refused(connection)
-
-
-def _from_sqlalchemy(connection: Any) -> Caller:
-    if hasattr(connection, "get_bind"):
-        connection = connection.connection()
-    if not hasattr(connection, "exec_driver_sql"):
-        raise _refused(connection)
-    if not connection.in_transaction():
-        # What any statement would do; without it SQLAlchemy would not commit ours.
-        connection.begin()
-    inner = driver_of(connection)
-    if "aiosqlite" in packages_of(inner):
-        inner = inner._conn
-    inner = _checked(inner)
-    if inner.isolation_level is not None:
-        _keep_savepoints(connection)
-    return SqlalchemyCaller(inner, connection.get_transaction())
-
-
-def driver_of(connection: Any) -> Any:
-    """The driver's connection inside one of SQLAlchemy's."""
-    pooled = connection.connection.dbapi_connection
-    return getattr(pooled, "driver_connection", pooled)
+    """Accept a `sqlite3.Connection`, a SQLAlchemy `Connection` or `Session`, or a Django connection.
+    Raises InvalidArgument for anything else."""
+    found = unwrap(connection)
+    alchemy = found.orm == "SQLAlchemy"
+    if alchemy and "aiosqlite" in packages_of(found.driver):
+        found = found._replace(driver=found.driver._conn)
+    if not isinstance(found.driver, sqlite3.Connection):
+        raise unsupported(found.driver, _SUPPORTED)
+    if alchemy and found.driver.isolation_level is not None:
+        _keep_savepoints(found.wrapper)
+    return Caller(found)
 
 
 def _keep_savepoints(connection: Any) -> None:
@@ -133,34 +85,19 @@ def _double(connection: Any, name: str, context: Any) -> None:
     connection.exec_driver_sql(f'SAVEPOINT "{name}"')
 
 
-def _checked(connection: Any) -> sqlite3.Connection:
-    if isinstance(connection, sqlite3.Connection):
-        return connection
-    raise _refused(connection)
-
-
-def _refused(connection: Any) -> InvalidArgument:
-    kind = f"{type(connection).__module__}.{type(connection).__qualname__}"
-    return InvalidArgument(
-        f"connection is of type {kind}; use one of the standard library's sqlite3, of aiosqlite, a "
-        "SQLAlchemy Connection or Session over these, sync or async, or Django's. Another SQLite library "
-        "in the same process can break the file's locks"
-    )
-
-
 def check_async(connection: Any) -> None:
     """Raises InvalidArgument where a connection whose methods are awaited is of no library that is
     known here, naming what it is."""
     alchemy = hasattr(connection, "get_bind") or hasattr(connection, "run_sync")
     if not alchemy and "aiosqlite" not in packages_of(connection):
-        raise _refused(connection)
+        raise unsupported(connection, _SUPPORTED)
 
 
 async def recognise_async(connection: Any) -> tuple[Any, Caller]:
     """The aiosqlite connection that is, or is inside of, one whose methods are awaited; and what
     `recognise` says of it. Raises InvalidArgument."""
     if "aiosqlite" in packages_of(connection):
-        return connection, Caller(connection._conn, "sqlite3")
+        return connection, Caller(Unwrapped(connection._conn))
     if hasattr(connection, "get_bind"):
         connection = await connection.connection()
     caller = await connection.run_sync(recognise)

@@ -15,12 +15,12 @@ from typing import Any, Final, TypeVar
 from mqlite.clock import Clock
 from mqlite.engine.migrations import SCHEMA_VERSION, UNFINISHED, unfinished_copy
 from mqlite.engine.steps import Operation
-from mqlite.errors import InvalidArgument, SchemaMismatch, TransactionNotWritable, Unavailable
-from mqlite.stores import effects, is_async
+from mqlite.errors import SchemaMismatch, TransactionNotWritable, Unavailable
+from mqlite.stores import effects
 from mqlite.stores.names import NoNames
+from mqlite.stores.orm import is_async, no_transaction
 from mqlite.stores.sqlite import outbox
 from mqlite.stores.sqlite.callers import (
-    AUTOCOMMIT_FIX,
     DEFERRED_FIX,
     Caller,
     check_async,
@@ -104,10 +104,7 @@ class SqliteJoined:
         if self._connection.in_transaction:
             return
         if self._caller.commits_by_itself:
-            raise InvalidArgument(
-                "the connection is in autocommit mode and has no transaction to join; "
-                + AUTOCOMMIT_FIX[self._caller.library]
-            )
+            raise no_transaction(self._caller.library)
         cursor.execute("BEGIN IMMEDIATE")
 
     def _in_savepoint(self, cursor: sqlite3.Cursor, operation: Operation[T]) -> T:

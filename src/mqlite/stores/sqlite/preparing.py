@@ -13,14 +13,8 @@ from contextlib import suppress
 from typing import Any, Final
 
 from mqlite.errors import InvalidArgument
-from mqlite.stores import packages_of
-from mqlite.stores.sqlite.callers import (
-    driver_of,
-    post,
-    recognise,
-    remember,
-    remember_engine,
-)
+from mqlite.stores.orm import driver_of, packages_of
+from mqlite.stores.sqlite.callers import post, recognise, remember, remember_engine
 
 BUSY_TIMEOUT_MS: Final = 5000
 

@@ -1,0 +1,100 @@
+"""Chooses the store for a database URL or an application's connection, and imports only that one."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import TYPE_CHECKING, Any
+
+from mqlite.errors import InvalidArgument
+from mqlite.links import install_hint
+from mqlite.stores.orm import on_postgres
+from mqlite.stores.urls import normalized, on_libsql, on_server
+
+if TYPE_CHECKING:
+    from mqlite.clock import Clock
+    from mqlite.stores.store import AsyncJoinedTransaction, JoinedTransaction, Store
+
+
+def open_store(
+    database: str | os.PathLike[str],
+    *,
+    clock: Clock | None = None,
+    synchronous: str = "NORMAL",
+    logger: logging.Logger | None = None,
+    share: bool = False,
+) -> Store:
+    """The store for a database, which is a path, `file:` URI, `:memory:`, or a URL of PostgreSQL or of
+    libSQL, with its schema up to date. With a `clock` no background thread runs. Raises InvalidArgument,
+    DatabaseLocked, SchemaMismatch, and Unavailable."""
+    if on_libsql(database):
+        from mqlite.stores.libsql.store import LibsqlStore
+
+        return LibsqlStore(
+            normalized(database), clock=clock, synchronous=synchronous, logger=logger
+        )
+    if on_server(database):
+        with packages_of_postgres():
+            from mqlite.stores.postgres.store import PostgresStore
+
+        return PostgresStore(
+            normalized(database), clock=clock, synchronous=synchronous, logger=logger
+        )
+    from mqlite.stores.sqlite import SqliteStore
+
+    return SqliteStore(database, clock=clock, synchronous=synchronous, logger=logger, share=share)
+
+
+@contextmanager
+def packages_of_postgres() -> Iterator[None]:
+    """Turns an ImportError in the block into InvalidArgument, which names the extra to install."""
+    try:
+        yield
+    except ImportError as error:
+        raise InvalidArgument(
+            f"PostgreSQL needs the postgres extra: {install_hint('postgres')} ({error})"
+        ) from None
+
+
+def examine(database: str) -> list[str]:
+    """What is wrong with a database that others may have open; changes nothing. Raises
+    InvalidArgument, SchemaMismatch, Unavailable."""
+    if on_server(database):
+        with closing(open_store(database)) as store:
+            return store.examine()
+    from mqlite.stores.sqlite import examination
+    from mqlite.stores.sqlite.location import parse_location
+
+    return examination.examine(parse_location(database))
+
+
+def join(connection: Any, clock: Clock, schema: str) -> JoinedTransaction | AsyncJoinedTransaction:
+    """The transaction that the caller has open on the database of a queue, which need not be
+    open in this process; `schema` is where it is on PostgreSQL. Raises InvalidArgument, DatabaseLocked,
+    SchemaMismatch, Unavailable."""
+    if on_postgres(connection):
+        from mqlite.stores.postgres import joined as postgres_joined
+
+        return postgres_joined.join(connection, clock, schema)
+    from mqlite.stores.sqlite import joined
+
+    return joined.join(connection, clock)
+
+
+def configure(connection: Any) -> None:
+    """Prepare connections to live beside a queue on the same file; once per connection, or once per
+    SQLAlchemy engine.
+
+    Takes a SQLAlchemy `Engine`, sync or async, for all of its connections; a `sqlite3.Connection`, or
+    one of aiosqlite; Django's connection, in a `connection_created` receiver. Transactions then begin
+    with the first statement that writes, or the first send, and take the lock for writing at once:
+    who only reads holds up nobody, and who has read can still write. The connection waits at least
+    5 s for the lock, and leaves checkpoints of the log to the queue. One to PostgreSQL needs nothing
+    of this, and is left as it is.
+    """
+    if not on_postgres(connection):
+        from mqlite.stores.sqlite import preparing
+
+        preparing.configure(connection)

@@ -1,0 +1,96 @@
+"""Finds the driver's connection inside a SQLAlchemy or Django connection, without importing either."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+from mqlite.errors import InvalidArgument, TransactionClosed
+
+_LEAVE_AUTOCOMMIT: Final = {
+    "sqlite3": "begin one with `connection.execute('BEGIN IMMEDIATE')`",
+    "psycopg": "use it inside `connection.transaction()`",
+    "asyncpg": "use it inside `connection.transaction()`",
+    "SQLAlchemy": "do not use the AUTOCOMMIT isolation level",
+    "Django": "use it inside `transaction.atomic()`",
+}
+
+
+class Unwrapped(NamedTuple):
+    """An application's connection. `orm` is "SQLAlchemy", "Django" or empty; `wrapper` is the ORM's
+    connection, and `transaction` SQLAlchemy's transaction on it."""
+
+    driver: Any
+    orm: str = ""
+    wrapper: Any = None
+    transaction: Any = None
+
+    def check(self) -> None:
+        """Raises TransactionClosed once SQLAlchemy's transaction has ended: its pool may have given
+        the driver's connection to another user."""
+        if self.transaction is not None and not self.transaction.is_active:
+            raise TransactionClosed("the SQLAlchemy transaction it was joined in has ended")
+
+
+def unwrap(connection: Any, wait: Callable[[Any], Any] = lambda result: result) -> Unwrapped:
+    """Unwrap a SQLAlchemy `Connection` or `Session`, or a Django connection; anything else is taken
+    for a driver's connection. `wait` resolves what async SQLAlchemy's methods return."""
+    packages = packages_of(connection)
+    if "sqlalchemy" in packages:
+        if hasattr(connection, "get_bind"):
+            connection = wait(connection.connection())
+        if hasattr(connection, "exec_driver_sql"):
+            if not connection.in_transaction():
+                wait(connection.begin())  # otherwise SQLAlchemy would not commit our statements
+            sync = getattr(connection, "sync_connection", connection)
+            return Unwrapped(driver_of(sync), "SQLAlchemy", connection, sync.get_transaction())
+    elif "django" in packages and hasattr(connection, "ensure_connection"):
+        connection.ensure_connection()
+        return Unwrapped(connection.connection, "Django", connection)
+    return Unwrapped(connection)
+
+
+def driver_of(connection: Any) -> Any:
+    """The driver's connection inside a sync SQLAlchemy `Connection`."""
+    pooled = connection.connection.dbapi_connection
+    return getattr(pooled, "driver_connection", pooled)
+
+
+def packages_of(connection: object) -> set[str]:
+    """The top-level packages of the connection's class and its base classes."""
+    return {kind.__module__.partition(".")[0] for kind in type(connection).__mro__}
+
+
+def is_async(connection: object) -> bool:
+    """Whether the connection's methods are awaited."""
+    kind = type(connection)
+    return (
+        hasattr(kind, "__aenter__")
+        or kind.__module__.startswith("sqlalchemy.ext.asyncio")  # `async_scoped_session` has none
+        or "asyncpg" in packages_of(connection)
+    )
+
+
+def on_postgres(connection: Any) -> bool:
+    """Whether a connection of any library, or a SQLAlchemy engine, is to PostgreSQL."""
+    packages = packages_of(connection)
+    if "sqlalchemy" in packages:
+        engine = connection.get_bind() if hasattr(connection, "get_bind") else connection
+        return getattr(getattr(engine, "dialect", None), "name", "") == "postgresql"
+    if "django" in packages:
+        return getattr(connection, "vendor", "") == "postgresql"
+    return not packages.isdisjoint(("psycopg", "psycopg2", "asyncpg"))
+
+
+def no_transaction(library: str) -> InvalidArgument:
+    """The error for a connection of this library that is in autocommit mode."""
+    return InvalidArgument(
+        "the connection is in autocommit mode and has no transaction to join; "
+        + _LEAVE_AUTOCOMMIT[library]
+    )
+
+
+def unsupported(connection: object, advice: str) -> InvalidArgument:
+    """The error for a connection that cannot be joined."""
+    kind = type(connection)
+    return InvalidArgument(f"connection is of type {kind.__module__}.{kind.__qualname__}; {advice}")
