@@ -33,8 +33,8 @@ from mqlite.stores.sqlite.connection import LOG_LIMIT_BYTES
 from mqlite.stores.sqlite.housekeeping import CHECKPOINT_BYTES
 
 BODY = b"x" * 256
-INSERT_ONE = INTO_MESSAGES + OUTSIDE_LINES
-INSERT_64 = INTO_MESSAGES + ", ".join([OUTSIDE_LINES] * 64)
+INSERT_ONE = INTO_MESSAGES.text + OUTSIDE_LINES
+INSERT_64 = INTO_MESSAGES.text + ", ".join([OUTSIDE_LINES] * 64)
 THREADS = 4
 NOW = 1_700_000_000_000
 LATER = NOW * 2
@@ -69,13 +69,13 @@ class Bare:
         execute, fetchall = self._cursor.execute, self._cursor.fetchall
         for _ in range(times):
             execute("BEGIN IMMEDIATE")
-            execute(CLAIM_ONE, (LATER, secrets.token_hex(16), 1, NOW))
+            execute(CLAIM_ONE.text, (LATER, secrets.token_hex(16), 1, NOW))
             row = fetchall()[0]
             execute("COMMIT")
             execute("BEGIN IMMEDIATE")
-            execute(COMPLETE, (row[0], 1, row[6], NOW))
+            execute(COMPLETE.text, (row[0], 1, row[6], NOW))
             assert self._cursor.rowcount == 1
-            execute(INSERT_RECEIPT, (row[0], secrets.token_bytes(16), LATER))
+            execute(INSERT_RECEIPT.text, (row[0], secrets.token_bytes(16), LATER))
             execute("COMMIT")
 
     def send_batch(self, times: int) -> None:
@@ -89,12 +89,12 @@ class Bare:
         for _ in range(times):
             execute("BEGIN IMMEDIATE")
             claim = (LATER, secrets.token_hex(12), 1, NOW, 100, RESPONSE_BODY_BYTES)
-            rows = execute(CLAIM, claim).fetchall()
+            rows = execute(CLAIM.text, claim).fetchall()
             execute("COMMIT")
             held = (json.dumps({row[0]: row[6] for row in rows}), 1, NOW)
             execute("BEGIN IMMEDIATE")
-            execute(settle_batch.RECORD, held)
-            execute(settle_batch.COMPLETE, held)
+            execute(settle_batch.RECORD.text, held)
+            execute(settle_batch.COMPLETE.text, held)
             execute("COMMIT")
 
 

@@ -114,15 +114,17 @@ def in_the_program() -> Result:
             for _ in range(times):
                 bare.execute("BEGIN IMMEDIATE")
                 first = (1, NOW, BATCH, RESPONSE_BODY_BYTES)
-                claimed = bare.execute(receive.CLAIM, (LATER, token_hex(12), *first)).fetchall()
+                claimed = bare.execute(
+                    receive.CLAIM.text, (LATER, token_hex(12), *first)
+                ).fetchall()
                 bare.execute("COMMIT")
                 bare.execute("BEGIN IMMEDIATE")
                 seqs = json.dumps([row[0] for row in claimed])
                 ids = json.dumps([row[_MESSAGE_ID] for row in claimed])
-                held = bare.execute(deliveries.SELECT_HELD, (ids, 1, NOW)).fetchall()
+                held = bare.execute(deliveries.SELECT_HELD.text, (ids, 1, NOW)).fetchall()
                 assert len(held) == BATCH
-                bare.execute(finished.RETAIN, ("completed", "", NOW, seqs))
-                bare.execute(leaving.DELETE_SEVERAL, (seqs,))
+                bare.execute(finished.RETAIN.text, ("completed", "", NOW, seqs))
+                bare.execute(leaving.DELETE_SEVERAL.text, (seqs,))
                 bare.execute("COMMIT")
 
         def with_ours(times: int) -> None:

@@ -15,6 +15,7 @@ import mqlite
 import postgres
 from mqlite.clock import ManualClock
 from mqlite.engine import doctor
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Statement, Steps, operation
 from mqlite.model import MessageData
 
@@ -177,7 +178,7 @@ def finished_deliveries() -> Steps[set[tuple[int, int, str, int]]]:
         SELECT f.queue_id, f.seq, f.outcome, f.finished_at FROM mqlite_finished AS f
           JOIN mqlite_queues AS q ON q.id = f.queue_id AND q.deleted_at IS NULL
     """
-    return set((yield Statement(sql)))
+    return set((yield Statement(Sql.no_lock(sql))))
 
 
 @operation(reads=True)
@@ -185,7 +186,7 @@ def failed_deliveries() -> Steps[list[tuple[int, int, int, int, str]]]:
     sql = """
         SELECT seq, failure_count, delivery_count, failed_at, error FROM mqlite_failures
     """
-    return sorted((yield Statement(sql)))
+    return sorted((yield Statement(Sql.no_lock(sql))))
 
 
 def outcome(call: Callable[[], Any], refusal: type[Exception]) -> tuple[str, Any]:

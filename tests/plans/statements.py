@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import inspect
 import pkgutil
 import re
 import sqlite3
@@ -10,50 +11,65 @@ from collections.abc import Iterator
 from importlib import resources
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 import mqlite.engine
+from mqlite.engine.statements import Sql
 
 _NO_TABLE: Final = ("(subquery", "CONSTANT ROW")
 _SUBQUERY: Final = ("CO-ROUTINE", "MATERIALIZE")
-VERBS: Final = ("SELECT", "INSERT", "UPDATE", "DELETE", "WITH")
 
 
-def statements() -> dict[str, str]:
+def declared() -> dict[str, Sql]:
     """The module-level SQL constants of the engine by `module.NAME`; those in a tuple or a
     dictionary by `module.NAME[key]`; `module.NAME + OTHER` for an INSERT up to VALUES with each
-    of the rows that its module has for it. Other parts of statements do not begin with a verb."""
-    found: dict[str, str] = {}
-    for module in pkgutil.iter_modules(mqlite.engine.__path__):
-        if module.ispkg:
-            continue
-        made = _made_in(module.name)
-        for name, text in made.items():
-            if text.rstrip().endswith("VALUES"):
-                found |= {f"{module.name}.{n}": t for n, t in _with_rows(name, text, made)}
-            elif text.lstrip().startswith(VERBS):
-                found[f"{module.name}.{name}"] = text
+    of the rows that its module has for it."""
+    found: dict[str, Sql] = {}
+    for module, source in sources().items():
+        made = _made_in(module, source)
+        short = module.rpartition(".")[2]
+        for name, sql in made.items():
+            if not isinstance(sql, Sql):
+                continue
+            if sql.text.rstrip().endswith("VALUES"):
+                for each, text in _with_rows(name, sql.text, made):
+                    found[f"{short}.{each}"] = replace(sql, text=text)
+            else:
+                found[f"{short}.{name}"] = sql
     return found
 
 
+def statements() -> dict[str, str]:
+    """The text that SQLite gets for each of them."""
+    return {name: sql.text for name, sql in declared().items()}
+
+
 def sources() -> dict[str, str]:
-    """The text of each module of the engine."""
-    files = resources.files("mqlite.engine").iterdir()
-    return {file.name: file.read_text() for file in files if file.name.endswith(".py")}
-
-
-def _made_in(module: str) -> dict[str, str]:
-    """The texts among the constants of a module, without those it imports."""
-    source = (resources.files("mqlite.engine") / f"{module}.py").read_text()
-    loaded = vars(importlib.import_module(f"mqlite.engine.{module}"))
+    """The text of each module of the engine, by its full name."""
+    found = pkgutil.walk_packages(mqlite.engine.__path__, "mqlite.engine.")
     return {
-        f"{name}{suffix}": text
-        for name, value in loaded.items()
-        if f"\n{name}: Final" in source
-        for suffix, text in _texts(value)
+        module.name: inspect.getsource(importlib.import_module(module.name))
+        for module in found
+        if not module.ispkg
     }
 
 
-def _with_rows(name: str, into: str, made: dict[str, str]) -> Iterator[tuple[str, str]]:
-    rows = {other: text for other, text in made.items() if re.match(r"\(\s*\?", text)}
+def _made_in(module: str, source: str) -> dict[str, Any]:
+    """The constants of a module, without those it imports."""
+    return {
+        f"{name}{suffix}": each
+        for name, value in vars(importlib.import_module(module)).items()
+        if f"\n{name}: Final" in source
+        for suffix, each in _members(value)
+    }
+
+
+def _with_rows(name: str, into: str, made: dict[str, Any]) -> Iterator[tuple[str, str]]:
+    rows = {
+        other: text
+        for other, text in made.items()
+        if isinstance(text, str) and re.match(r"\(\s*\?", text)
+    }
     for other, row in rows.items():
         yield f"{name} + {other}", f"{into} {row}"
     if not rows:
@@ -61,13 +77,13 @@ def _with_rows(name: str, into: str, made: dict[str, str]) -> Iterator[tuple[str
         yield name, f"{into} ({', '.join('?' * columns)})"
 
 
-def _texts(value: Any) -> Iterator[tuple[str, str]]:
-    if isinstance(value, str):
-        yield "", value
-    elif isinstance(value, dict):
-        yield from ((f"[{key}]", text) for key, text in value.items() if isinstance(text, str))
+def _members(value: Any) -> Iterator[tuple[str, Any]]:
+    if isinstance(value, dict):
+        yield from ((f"[{key}]", each) for key, each in value.items())
     elif isinstance(value, tuple):
-        yield from ((f"[{i}]", text) for i, text in enumerate(value) if isinstance(text, str))
+        yield from ((f"[{index}]", each) for index, each in enumerate(value))
+    else:
+        yield "", value
 
 
 def migrations() -> dict[str, str]:

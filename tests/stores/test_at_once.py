@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Insert, Operation, Statement, Steps
 from mqlite.errors import Unavailable
 from mqlite.stores.sqlite import SqliteStore
@@ -143,7 +144,7 @@ def test_others_have_their_turn_between_two_operations(store: SqliteStore) -> No
 def test_what_fails_at_once_leaves_nothing(store: SqliteStore) -> None:
     def failing() -> Steps[Any]:
         yield Insert(INTO_PAYLOADS, PAYLOAD, [(b"never",)])
-        yield Statement("INSERT INTO nowhere VALUES (1)")
+        yield Statement(Sql.write("INSERT INTO nowhere VALUES (1)"))
 
     async def scenario() -> None:
         await store.run_async(put(b"first"))

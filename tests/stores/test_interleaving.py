@@ -14,6 +14,7 @@ import postgres
 from contract.looks import HOUR, one
 from mqlite.clock import ManualClock
 from mqlite.engine import queues, retention, schedules, topics, tracking
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Operation
 from mqlite.model import QueueConfig
 from mqlite.schedules import ScheduleConfig
@@ -28,7 +29,7 @@ def mq(clock: ManualClock) -> Iterator[mqlite.Embedded]:
 
 
 def overtaken(
-    mq: mqlite.Embedded, operation: Operation[Any], after: str, other: Callable[[], object]
+    mq: mqlite.Embedded, operation: Operation[Any], after: Sql, other: Callable[[], object]
 ) -> Any:
     """Run an operation, and `other` once after this statement of it."""
     pending = [other]
@@ -41,7 +42,7 @@ def overtaken(
             except StopIteration as stop:
                 return stop.value
             answer = yield step
-            if pending and getattr(step, "sql", "") == after:
+            if pending and getattr(step, "sql", None) is after:
                 pending.pop()()
 
     return mq.core.store.run(replace(operation, start=start))
@@ -69,7 +70,7 @@ def test_a_letter_that_dies_during_the_retention_pass_stays(
 
 
 @pytest.mark.parametrize("after", [tracking.SELECT_DELIVERIES, tracking.SELECT_SAID[0]], ids="12")
-def test_a_message_is_completed_while_its_status_is_read(mq: mqlite.Embedded, after: str) -> None:
+def test_a_message_is_completed_while_its_status_is_read(mq: mqlite.Embedded, after: Sql) -> None:
     published = mq.publish("t", bytes(2000))
     with pytest.raises(mqlite.NotFound):
         overtaken(mq, tracking.get_message("t", published.message_id), after, one(mq, "q").complete)

@@ -16,6 +16,7 @@ import pytest
 import insight
 import mqlite
 from mqlite.clock import ManualClock, SystemClock
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     Changed,
     Due,
@@ -349,7 +350,7 @@ def test_a_checkpoint_waits_for_a_read_of_ours(
     looked, waited_for = threading.Event(), threading.Event()
 
     def steps() -> Steps[None]:
-        yield Statement("SELECT count(*) FROM mqlite_payloads")
+        yield Statement(Sql.no_lock("SELECT count(*) FROM mqlite_payloads"))
         looked.set()
         assert waited_for.wait(PATIENCE_S)
 
@@ -390,7 +391,7 @@ def test_a_large_log_calls_for_a_checkpoint(path: Path) -> None:
 
 def clear(store: SqliteStore) -> None:
     def steps() -> Steps[None]:
-        yield Statement("DELETE FROM mqlite_payloads")
+        yield Statement(Sql.write("DELETE FROM mqlite_payloads"))
 
     store.run(Operation("clear", steps))
 

@@ -26,12 +26,12 @@ from contract.ways import together
 from mqlite.clock import ManualClock
 from mqlite.engine import jobs
 from mqlite.requests.receiving import CancelReceive
-from mqlite.stores.postgres import statements, store
+from mqlite.stores.postgres import store
 from mqlite.stores.postgres.connections import connect, parse_location
 from mqlite.stores.postgres.runner import text_of
 from patience import PATIENCE_S, eventually, start
 from plans.hot import HOT, ROWID
-from plans.statements import statements as statements_of_the_engine
+from plans.statements import declared
 
 
 def test_a_context_is_held_to_its_transaction_while_others_have_theirs() -> None:
@@ -74,7 +74,7 @@ def test_every_statement_of_the_engine_is_one_of_postgresql() -> None:
     location = parse_location(url)
     refused = {}
     with connect(location) as connection:
-        for name, sql in statements_of_the_engine().items():
+        for name, sql in declared().items():
             try:
                 connection.execute(f"PREPARE this AS {text_of(location.schema, sql).sql}")
                 connection.execute("DEALLOCATE this")
@@ -99,7 +99,7 @@ def test_what_runs_for_each_message_looks_at_no_other() -> None:
         connection.execute("ANALYZE")
         reading_more = {}
         for name in [name for name in HOT if name.startswith(hot)]:
-            sql = statements_of_the_engine()[name]
+            sql = declared()[name]
             others = r"Seq Scan on mqlite_messages"
             if HOT[name] == [ROWID]:
                 others += r"|using mqlite_messages_(?!pkey)"
@@ -125,9 +125,9 @@ def test_what_is_selected_from_a_selection_names_it() -> None:
     """PostgreSQL requires that before version 16."""
     unnamed = [
         name
-        for name, sql in statements_of_the_engine().items()
-        for found in re.finditer(r"\b(FROM|JOIN)\s*(?=\()", sql)
-        if not re.match(r"\s+AS \w+", _behind_parentheses(sql[found.end() :]))
+        for name, sql in declared().items()
+        for found in re.finditer(r"\b(FROM|JOIN)\s*(?=\()", sql.text)
+        if not re.match(r"\s+AS \w+", _behind_parentheses(sql.text[found.end() :]))
     ]
     assert unnamed == []
 
@@ -135,12 +135,6 @@ def test_what_is_selected_from_a_selection_names_it() -> None:
 def _behind_parentheses(text: str) -> str:
     depths = accumulate({"(": 1, ")": -1}.get(character, 0) for character in text)
     return text[next(at for at, depth in enumerate(depths) if not depth) + 1 :]
-
-
-def test_what_postgresql_says_in_other_words_the_engine_says() -> None:
-    special = {*statements.OWN, *statements.LOCKS, *statements.PASSING, *statements.WAITING}
-    special |= statements.LEASING | statements.ALONE
-    assert special <= {*statements_of_the_engine().values()}
 
 
 def test_no_process_is_refused_by_what_a_name_stood_for_before() -> None:

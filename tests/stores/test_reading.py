@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     Operation,
     Statement,
@@ -76,8 +77,8 @@ def test_a_long_read_goes_on_in_a_new_snapshot(
     monkeypatch.setattr("mqlite.stores.sqlite.reader.SNAPSHOT_S", 0.0)
 
     def pages() -> Steps[list[Any]]:
-        first = yield Statement("SELECT count(*) FROM mqlite_payloads")
+        first = yield Statement(Sql.no_lock("SELECT count(*) FROM mqlite_payloads"))
         store.run(put(b"between"))
-        return first + (yield Statement("SELECT count(*) FROM mqlite_payloads"))
+        return first + (yield Statement(Sql.no_lock("SELECT count(*) FROM mqlite_payloads")))
 
     assert store.run(Operation("pages", pages, reads=True)) == [(0,), (1,)]

@@ -12,6 +12,7 @@ import pytest
 import insight
 from mqlite.engine.catalog import Queue
 from mqlite.engine.settle import Renewal
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     NOW,
     Changed,
@@ -40,15 +41,17 @@ class Thrown(BaseException):
 def test_every_step_is_answered(any_store: SqliteStore) -> None:
     def steps() -> Steps[list[Any]]:
         answers: list[Any] = [(yield NOW)]
-        answers.append((yield Statement("SELECT ?, 'text', x'00'", (1,))))
-        answers.append((yield (Statement("SELECT 1"), Statement("SELECT 2"))))
+        answers.append((yield Statement(Sql.no_lock("SELECT ?, 'text', x'00'"), (1,))))
+        answers.append(
+            (yield (Statement(Sql.no_lock("SELECT 1")), Statement(Sql.no_lock("SELECT 2"))))
+        )
         answers.append((yield Many(INSERT_PAYLOAD, [(b"a",), (b"b",)])))
         answers.append((yield Insert(INTO_PAYLOADS, PAYLOAD, [(b"c",), (b"d",), (b"e",)])))
         answers.append((yield Insert(INTO_PAYLOADS, PAYLOAD, [])))
         answers.append((yield Resolve("unknown")))
         answers.append((yield Earliest("lock")))
-        answers.append((yield Last(Statement("SELECT 3"))))
-        answers.append((yield Last((Statement("SELECT 4"),))))
+        answers.append((yield Last(Statement(Sql.no_lock("SELECT 3")))))
+        answers.append((yield Last((Statement(Sql.no_lock("SELECT 4")),))))
         return answers
 
     assert any_store.run(Operation("all", steps)) == [
@@ -70,7 +73,7 @@ def test_names_are_remembered_until_they_change(any_store: SqliteStore) -> None:
         return [(yield Resolve("q")), (yield QueueById(7))]
 
     def pause() -> Steps[Any]:
-        yield Statement("UPDATE mqlite_queues SET paused = 1 WHERE id = 7")
+        yield Statement(Sql.write("UPDATE mqlite_queues SET paused = 1 WHERE id = 7"))
         yield Changed("q")
         return (yield Resolve("q"))
 
@@ -88,9 +91,11 @@ def test_names_are_remembered_until_they_change(any_store: SqliteStore) -> None:
 def test_a_rollback_forgets_what_changed_in_it(any_store: SqliteStore) -> None:
     def create_and_fail() -> Steps[None]:
         yield Statement(
-            "INSERT INTO mqlite_queues SELECT 8, 'r', kind, paused, lock_duration_ms, "
-            "max_delivery_count, default_ttl_ms, 1, 0, ordering_mode, 0, 0, 0, 0, 0, 2.0, 0.0, "
-            "max_counts, 0, 0, claim_order, 0, 0, NULL FROM mqlite_queues"
+            Sql.write(
+                "INSERT INTO mqlite_queues SELECT 8, 'r', kind, paused, lock_duration_ms, "
+                "max_delivery_count, default_ttl_ms, 1, 0, ordering_mode, 0, 0, 0, 0, 0, 2.0, 0.0, "
+                "max_counts, 0, 0, claim_order, 0, 0, NULL FROM mqlite_queues"
+            )
         )
         yield Changed("r")
         assert (yield Resolve("r")) is not None
@@ -192,8 +197,8 @@ def test_a_member_of_a_group_fails_alone(any_store: SqliteStore) -> None:
 def test_members_run_again_when_their_transaction_is_lost(any_store: SqliteStore) -> None:
     def lose() -> Steps[None]:
         yield Insert(INTO_PAYLOADS, PAYLOAD, [(b"lost",)])
-        yield Statement("ROLLBACK")
-        yield Statement("SELECT no_such_column")
+        yield Statement(Sql.write("ROLLBACK"))
+        yield Statement(Sql.no_lock("SELECT no_such_column"))
 
     async def group() -> list[Any]:
         with held(any_store) as gate:
@@ -214,7 +219,7 @@ def test_members_run_again_when_their_transaction_is_lost(any_store: SqliteStore
 def test_a_full_disk_is_told_apart_and_reading_goes_on(store: SqliteStore) -> None:
     def limit(pages: int) -> Operation[Any]:
         def steps() -> Steps[Any]:
-            return (yield Statement(f"PRAGMA max_page_count = {pages}"))
+            return (yield Statement(Sql.write(f"PRAGMA max_page_count = {pages}")))
 
         return Operation("limit", steps)
 
@@ -246,7 +251,7 @@ def test_a_full_disk_is_told_apart_and_reading_goes_on(store: SqliteStore) -> No
 def test_a_file_that_cannot_be_written_is_told_apart(store: SqliteStore) -> None:
     def query_only(on: str) -> Operation[None]:
         def steps() -> Steps[None]:
-            yield Statement(f"PRAGMA query_only = {on}")
+            yield Statement(Sql.write(f"PRAGMA query_only = {on}"))
 
         return Operation("query_only", steps)
 

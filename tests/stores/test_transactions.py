@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import insight
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Event, Operation, Statement, Steps
 from mqlite.errors import (
     Closed,
@@ -100,7 +101,7 @@ def test_it_can_be_ended_from_another_context(any_store: SqliteStore) -> None:
 
 def test_an_error_that_ends_it_is_told(any_store: SqliteStore) -> None:
     def lose() -> Steps[None]:
-        yield Statement("ROLLBACK")
+        yield Statement(Sql.write("ROLLBACK"))
         raise NotFound("cause")
 
     tx = any_store.begin()
@@ -248,10 +249,10 @@ def test_readers_finish_before_it_closes(path: Path) -> None:
     entered, go_on = threading.Event(), threading.Event()
 
     def slow() -> Steps[Any]:
-        yield Statement("SELECT 1")
+        yield Statement(Sql.no_lock("SELECT 1"))
         entered.set()
         assert go_on.wait(PATIENCE_S)
-        return (yield Statement("SELECT 2"))
+        return (yield Statement(Sql.no_lock("SELECT 2")))
 
     reading = start(lambda: store.run(Operation("slow", slow, reads=True)))
     assert entered.wait(PATIENCE_S)

@@ -9,17 +9,18 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Event, Insert, Operation, Ready, Statement, Steps
 from mqlite.stores.sqlite import SqliteStore
 from patience import PATIENCE_S, Running, start
 
-INSERT_QUEUE = (
+INSERT_QUEUE = Sql.write(
     "INSERT INTO mqlite_queues VALUES (?, ?, 'queue', 0, 30000, 10, 0, 1, 0, 'standard', 0, 0, 0, 0, "
     "0, 2.0, 0.0, 'deliveries', 0, 0, 'sequence', 0, 0, NULL)"
 )
-INTO_PAYLOADS = "INSERT INTO mqlite_payloads (body, properties) VALUES"
+INTO_PAYLOADS = Sql.write("INSERT INTO mqlite_payloads (body, properties) VALUES")
 PAYLOAD = "(?, '')"
-INSERT_PAYLOAD = f"{INTO_PAYLOADS} {PAYLOAD}"
+INSERT_PAYLOAD = Sql.write(f"{INTO_PAYLOADS.text} {PAYLOAD}")
 
 
 def queue(id_: int = 1, name: str = "q") -> Operation[None]:
@@ -59,7 +60,7 @@ def failing(error: BaseException, *, after: bytes | None = None) -> Operation[No
 
 def bodies(*, reads: bool = True) -> Operation[list[bytes]]:
     def steps() -> Steps[list[bytes]]:
-        rows = yield Statement("SELECT body FROM mqlite_payloads ORDER BY id")
+        rows = yield Statement(Sql.no_lock("SELECT body FROM mqlite_payloads ORDER BY id"))
         return [body for (body,) in rows]
 
     return Operation("bodies", steps, reads=reads)

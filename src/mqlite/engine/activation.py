@@ -9,6 +9,7 @@ from typing import Final
 
 from mqlite.engine import jobs
 from mqlite.engine.catalog import existing_queue
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     ACTIVATION_DUE,
     EXPIRY_DUE,
@@ -24,25 +25,25 @@ from mqlite.engine.steps import (
 
 CHUNK: Final = 500
 
-SELECT_DUE: Final = """
+SELECT_DUE: Final = Sql.skip_locked("""
     SELECT seq, queue_id, head, job_id FROM mqlite_messages
      WHERE state = 'scheduled' AND visible_at <= ? ORDER BY visible_at LIMIT ?
-"""
-NEXT_DUE: Final = """
+""")
+NEXT_DUE: Final = Sql.no_lock("""
     SELECT visible_at FROM mqlite_messages WHERE state = 'scheduled' ORDER BY visible_at LIMIT 1
-"""
-SELECT_THESE_SCHEDULED: Final = """
+""")
+SELECT_THESE_SCHEDULED: Final = Sql.for_update("""
     SELECT seq, head, job_id FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'scheduled'
-"""
-DELIVER_NOW: Final = """
+""")
+DELIVER_NOW: Final = Sql.write("""
     UPDATE mqlite_messages
        SET state = 'active', visible_at = ?, sort_at = ?,
            expires_at = CASE WHEN expires_at > 0 THEN min(expires_at, ? + ttl_ms) ELSE 0 END
      WHERE seq IN (SELECT value FROM json_each(?))
     RETURNING expires_at
-"""
-ACTIVATE: Final = "UPDATE mqlite_messages SET state = 'active' WHERE seq = ?"
+""")
+ACTIVATE: Final = Sql.write("UPDATE mqlite_messages SET state = 'active' WHERE seq = ?")
 
 
 @operation()

@@ -16,6 +16,7 @@ from mqlite.engine import columns
 from mqlite.engine.catalog import Queue
 from mqlite.engine.names import stored_keys
 from mqlite.engine.restoring import Taken
+from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import Statement, Steps
 from mqlite.errors import InvalidArgument
 from mqlite.model import Lease, MessageData, ReceiveMode
@@ -25,24 +26,27 @@ if TYPE_CHECKING:
 
 LIFETIME_MS: Final = 5 * 60 * 1000
 
-SELECT_ATTEMPT: Final = """
+SELECT_ATTEMPT: Final = Sql.advisory(
+    """
     SELECT mode, answer FROM mqlite_attempts
      WHERE queue_id = ? AND attempt_id = ? AND expires_at > ?
-"""
-SELECT_STILL_LOCKED: Final = f"""
+    """,
+    key=LockKey((0, 1)),
+)
+SELECT_STILL_LOCKED: Final = Sql.no_lock(f"""
     SELECT {columns.CLAIMED} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
        AND locked_until > ?
-"""
-RECORD: Final = """
+""")
+RECORD: Final = Sql.write("""
     INSERT INTO mqlite_attempts (queue_id, attempt_id, mode, answer, expires_at)
     VALUES (?, ?, ?, ?, ?) ON CONFLICT (queue_id, attempt_id) DO UPDATE
        SET mode = excluded.mode, answer = excluded.answer, expires_at = excluded.expires_at
-"""
-REPEATED: Final = """
+""")
+REPEATED: Final = Sql.write("""
     UPDATE mqlite_attempts SET answer = ? WHERE queue_id = ? AND attempt_id = ?
-"""
-FORGET: Final = "DELETE FROM mqlite_attempts WHERE queue_id = ? AND attempt_id = ?"
+""")
+FORGET: Final = Sql.write("DELETE FROM mqlite_attempts WHERE queue_id = ? AND attempt_id = ?")
 
 
 class ReceiveAttempt(msgspec.Struct, array_like=True):

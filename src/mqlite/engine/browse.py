@@ -18,6 +18,7 @@ from mqlite.engine.content import Room
 from mqlite.engine.lines import IN_STATE, count, places
 from mqlite.engine.names import check_present
 from mqlite.engine.sizes import LISTED_SIZE, listed_size_of, page, portions
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Plan, Row, Statement, Steps, Work, operation
 from mqlite.integers import MAX_INT64
 from mqlite.model import (
@@ -50,25 +51,25 @@ _SOURCES: Final = {
 }
 """Where messages are found: by state, in a line, by message id."""
 SELECT_EARLIEST: Final = {
-    source: f"""
+    source: Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND {found} AND {seq} >= ? ORDER BY {seq} LIMIT ?
-    """
+    """)
     for source, (found, seq) in _SOURCES.items()
 }
 SELECT_LATEST: Final = {
-    source: f"""
+    source: Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND {found} AND {seq} <= ? ORDER BY {seq} DESC LIMIT ?
-    """
+    """)
     for source, (found, seq) in _SOURCES.items()
 }
-SELECT_SIZES: Final = f"""
+SELECT_SIZES: Final = Sql.no_lock(f"""
     SELECT seq, {LISTED_SIZE} FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
-"""
+""")
 _LATEST_FAILURE: Final = """(
     SELECT {} FROM mqlite_failures AS f WHERE f.seq = mqlite_messages.seq ORDER BY f.id DESC LIMIT 1)"""
-SELECT_MESSAGES: Final = f"""
+SELECT_MESSAGES: Final = Sql.no_lock(f"""
     SELECT {columns.PEEKED}, {jobs.PHASE}, head, (
                SELECT h.seq FROM mqlite_messages AS h
                 WHERE h.queue_id = mqlite_messages.queue_id AND h.line = mqlite_messages.line
@@ -76,28 +77,28 @@ SELECT_MESSAGES: Final = f"""
            coalesce({_LATEST_FAILURE.format(f"substr(f.error, 1, {_ERROR_CHARS})")}, ''),
            coalesce({_LATEST_FAILURE.format("f.failed_at")}, 0), dead_lettered_at
       FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
-"""
-COUNT: Final = {state: f"SELECT {count(state)}" for state in STATES}
-COUNT_ALL: Final = f"SELECT {', '.join(map(count, STATES))}"
+""")
+COUNT: Final = {state: Sql.no_lock(f"SELECT {count(state)}") for state in STATES}
+COUNT_ALL: Final = Sql.no_lock(f"SELECT {', '.join(map(count, STATES))}")
 """In one statement: between two of them a message could change its state, and be counted in none."""
 OLDEST: Final = {
-    place: f"""
+    place: Sql.no_lock(f"""
     SELECT enqueued_at FROM mqlite_messages
      WHERE queue_id = ? AND {IN_STATE[place]} ORDER BY {SEQ[place]} LIMIT 1
-    """
+    """)
     for place in places(("active", "locked"))
 } | {
-    "next job": """
+    "next job": Sql.no_lock("""
     SELECT CASE WHEN job_id <> '' THEN enqueued_at END FROM mqlite_messages
      WHERE queue_id = ? AND state = 'active' AND head = 1 ORDER BY priority DESC, sort_at, seq LIMIT 1
-    """
+    """)
 }
 """The candidates for the oldest message. A job that was blocked is younger than its number says, and
 must not hide those that are claimed before it."""
-COUNT_QUEUES: Final = (
+COUNT_QUEUES: Final = Sql.no_lock(
     "SELECT count(*) FROM mqlite_queues WHERE deleted_at IS NULL AND kind = 'queue'"
 )
-COUNT_SUBSCRIPTIONS: Final = "SELECT count(*) FROM mqlite_subscriptions"
+COUNT_SUBSCRIPTIONS: Final = Sql.no_lock("SELECT count(*) FROM mqlite_subscriptions")
 
 
 class Wanted(msgspec.Struct, frozen=True, kw_only=True):
@@ -232,7 +233,7 @@ def look(
 
 
 def read_page(
-    select: str, seqs: Sequence[int], room: Room | None, most_bytes: int = 0
+    select: Sql, seqs: Sequence[int], room: Room | None, most_bytes: int = 0
 ) -> Steps[tuple[list[Row], int]]:
     """The rows of the first of these messages that fit into one response, and how many of the numbers
     that covers. Raises what `room` raises."""

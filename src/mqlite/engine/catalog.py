@@ -9,6 +9,7 @@ import msgspec
 
 from mqlite.engine.filters import Matches, compiled
 from mqlite.engine.names import check_present, no_queue
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import QueueById, Resolve, Row, Statement, Steps, operation
 from mqlite.errors import NotFound
 from mqlite.model import SETTING_TYPES, QueueConfig, QueueKind
@@ -21,15 +22,19 @@ _TOPIC_PAUSED: Final = """
 _COLUMNS: Final = ", ".join(("id", "name", "kind", "paused", _TOPIC_PAUSED, *SETTINGS))
 _FLAGS: Final = tuple(index for index, kind in enumerate(SETTING_TYPES.values()) if kind is bool)
 
-SELECT_QUEUE: Final = f"SELECT {_COLUMNS} FROM mqlite_queues WHERE name = ? AND deleted_at IS NULL"
-SELECT_QUEUE_BY_ID: Final = (
+SELECT_QUEUE: Final = Sql.no_lock(
+    f"SELECT {_COLUMNS} FROM mqlite_queues WHERE name = ? AND deleted_at IS NULL"
+)
+SELECT_QUEUE_BY_ID: Final = Sql.no_lock(
     f"SELECT {_COLUMNS} FROM mqlite_queues WHERE id = ? AND deleted_at IS NULL"
 )
-SELECT_QUEUES: Final = (
+SELECT_QUEUES: Final = Sql.no_lock(
     f"SELECT {_COLUMNS} FROM mqlite_queues WHERE deleted_at IS NULL ORDER BY name"
 )
-SELECT_TOPIC: Final = "SELECT id, uuid, name, paused, created_at FROM mqlite_topics WHERE name = ?"
-SELECT_SUBSCRIPTIONS_OF: Final = (
+SELECT_TOPIC: Final = Sql.no_lock(
+    "SELECT id, uuid, name, paused, created_at FROM mqlite_topics WHERE name = ?"
+)
+SELECT_SUBSCRIPTIONS_OF: Final = Sql.no_lock(
     "SELECT name, queue_id, expr FROM mqlite_subscriptions WHERE topic = ? ORDER BY name"
 )
 

@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Insert, Many, Steps
 from mqlite.model import MessageData, OutMessage
 
@@ -27,13 +28,13 @@ PROPERTIES: Final = (
     "ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END"
 )
 
-INTO_PAYLOADS: Final = "INSERT INTO mqlite_payloads (body, properties) VALUES"
+INTO_PAYLOADS: Final = Sql.write("INSERT INTO mqlite_payloads (body, properties) VALUES")
 UNUSED: Final = """
     NOT EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.payload_id = mqlite_payloads.id)
     AND NOT EXISTS (SELECT 1 FROM mqlite_finished AS f WHERE f.payload_id = mqlite_payloads.id)
 """
 """Whether no delivery, live or finished, refers to a payload."""
-DROP_PAYLOAD: Final = f"DELETE FROM mqlite_payloads WHERE id = ? AND {UNUSED}"
+DROP_PAYLOAD: Final = Sql.write(f"DELETE FROM mqlite_payloads WHERE id = ? AND {UNUSED}")
 
 _encoder: Final = msgspec.json.Encoder(order="deterministic")
 _decoder: Final = msgspec.json.Decoder(dict[str, str])

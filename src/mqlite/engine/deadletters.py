@@ -12,6 +12,7 @@ from mqlite.engine import columns, history, jobs, leaving, lines
 from mqlite.engine.browse import COUNT
 from mqlite.engine.catalog import Queue, existing_queue
 from mqlite.engine.lines import REF, REF_WIDTH, MessageRef
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     EXPIRY_DUE,
     NOW,
@@ -31,29 +32,29 @@ from mqlite.model import MoveResult
 
 CHUNK: Final = 500
 
-SELECT_DEAD: Final = f"""
+SELECT_DEAD: Final = Sql.skip_locked(f"""
     SELECT {REF}, enqueued_at, group_id FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND seq > ? AND seq <= ?
      ORDER BY seq LIMIT ?
-"""
-SELECT_THESE_DEAD: Final = f"""
+""")
+SELECT_THESE_DEAD: Final = Sql.for_update(f"""
     SELECT {REF}, enqueued_at, group_id FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'dead_lettered'
-"""
-SELECT_LAST_DEAD: Final = """
+""")
+SELECT_LAST_DEAD: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' ORDER BY seq DESC LIMIT 1
-"""
-COUNT_OLD: Final = """
+""")
+COUNT_OLD: Final = Sql.no_lock("""
     SELECT count(*) FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND enqueued_at < ?
-"""
-COUNT_THESE: Final = """
+""")
+COUNT_THESE: Final = Sql.no_lock("""
     SELECT count(*) FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'dead_lettered'
        AND enqueued_at < ?
-"""
-REVIVE: Final = """
+""")
+REVIVE: Final = Sql.write("""
     UPDATE mqlite_messages
        SET state = 'active', line = CASE WHEN ? = 1 THEN '' ELSE group_id END,
            head = CASE WHEN ? = 1 OR group_id IS NOT NULL THEN 0 ELSE 1 END,
@@ -63,8 +64,8 @@ REVIVE: Final = """
            dead_letter_reason = NULL, dead_letter_description = NULL
      WHERE seq IN (SELECT value FROM json_each(?)) AND state = 'dead_lettered'
     RETURNING head, expires_at
-"""
-COPY: Final = f"""
+""")
+COPY: Final = Sql.write(f"""
     INSERT INTO mqlite_messages (
         queue_id, state, head, line, sort_at, visible_at, enqueued_at, ttl_ms, expires_at,
         job_id, {columns.SENT})
@@ -75,7 +76,7 @@ COPY: Final = f"""
      WHERE seq IN (SELECT value FROM json_each(?)) AND state = 'dead_lettered'
      ORDER BY seq
     RETURNING job_id, seq
-"""
+""")
 
 
 class Scope(NamedTuple):

@@ -17,21 +17,28 @@ import msgspec
 from mqlite.engine.catalog import Queue
 from mqlite.engine.lines import listed
 from mqlite.engine.names import INDEXED, key_of
+from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import Event, Many, Row, Statement, Steps
 from mqlite.model import OutMessage
 
-SELECT_KNOWN: Final = """
+SELECT_KNOWN: Final = Sql.advisory(
+    """
     SELECT key, body_digest, seq FROM mqlite_dedup WHERE queue_id = ? AND key = ? AND seen_at > ?
-"""
-SELECT_SEVERAL_KNOWN: Final = """
+    """,
+    key=LockKey((0, 1)),
+)
+SELECT_SEVERAL_KNOWN: Final = Sql.advisory(
+    """
     SELECT key, body_digest, seq FROM mqlite_dedup
      WHERE queue_id = ? AND key IN (SELECT value FROM json_each(?)) AND seen_at > ?
-"""
-REMEMBER: Final = """
+    """,
+    key=LockKey((0,), each=1),
+)
+REMEMBER: Final = Sql.write("""
     INSERT INTO mqlite_dedup (queue_id, key, body_digest, seq, seen_at) VALUES (?, ?, ?, ?, ?)
     ON CONFLICT (queue_id, key) DO UPDATE
        SET body_digest = excluded.body_digest, seq = excluded.seq, seen_at = excluded.seen_at
-"""
+""")
 
 
 class Screened(msgspec.Struct):

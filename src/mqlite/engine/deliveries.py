@@ -26,6 +26,7 @@ from mqlite.engine.content import Room
 from mqlite.engine.identity import is_uuid, number_of, uuid_of
 from mqlite.engine.lines import REF, MessageRef
 from mqlite.engine.receive import ClaimedMessages
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import LOCK_DUE, NOW, Due, Event, Last, Row, Statement, Steps, operation
 from mqlite.errors import Finished, LockLost, MqliteError, NotFound, Paused
 from mqlite.model import Failure, MessageData, OutMessage
@@ -36,41 +37,44 @@ NO_REASON: Final = "delivery negatively acknowledged"
 WITH_ID: Final = "message_id <> '' AND length(message_id) = 36"
 """Whether the id is a UUID, asked of the index first."""
 BY_ID: Final = f"message_id = ? AND {WITH_ID}"
-SELECT_LIVE: Final = f"""
+SELECT_LIVE: Final = Sql.for_update(f"""
     SELECT seq, state, lock_token, {REF} FROM mqlite_messages
      WHERE {BY_ID} AND queue_id = ? ORDER BY lock_token IS ? DESC, seq DESC LIMIT 1
-"""
-SELECT_LIVE_BY_SEQ: Final = f"""
+""")
+SELECT_LIVE_BY_SEQ: Final = Sql.for_update(f"""
     SELECT seq, state, lock_token, {REF} FROM mqlite_messages WHERE seq = ? AND queue_id = ?
-"""
-SELECT_FINISHED: Final = f"""
+""")
+SELECT_FINISHED: Final = Sql.no_lock(f"""
     SELECT seq, outcome, lock_token FROM mqlite_finished
      WHERE {BY_ID} AND queue_id = ? ORDER BY lock_token IS ? DESC, seq DESC LIMIT 1
-"""
-SELECT_FINISHED_BY_SEQ: Final = """
+""")
+SELECT_FINISHED_BY_SEQ: Final = Sql.no_lock("""
     SELECT seq, outcome, lock_token FROM mqlite_finished WHERE seq = ? AND queue_id = ?
-"""
-SELECT_NUMBERS: Final = f"""
+""")
+SELECT_NUMBERS: Final = Sql.no_lock(f"""
     SELECT message_id, max(seq) FROM mqlite_messages
      WHERE message_id IN (SELECT value FROM json_each(?)) AND {WITH_ID}
        AND queue_id = ? GROUP BY message_id
-"""
-SELECT_HELD: Final = f"""
+""")
+SELECT_HELD: Final = Sql.for_update(f"""
     SELECT message_id, lock_token, {failing.COLUMNS} FROM mqlite_messages
      WHERE message_id IN (SELECT value FROM json_each(?)) AND {WITH_ID}
        AND queue_id = ? AND state = 'locked' AND locked_until > ?
-"""
-EXTEND: Final = """
+""")
+EXTEND: Final = Sql.write(
+    """
     UPDATE mqlite_messages SET locked_until = min(locked_until + ?, ?)
      WHERE seq = ? AND queue_id = ? AND state = 'locked' AND lock_token = ? AND locked_until > ?
     RETURNING locked_until
-"""
+    """,
+    lease=True,
+)
 DEAD_SINCE: Final = "CASE WHEN state = 'dead_lettered' THEN dead_lettered_at ELSE 0 END"
 WAITING: Final = ("active", "scheduled", "deferred")
-SELECT_LISTED: Final = f"""
+SELECT_LISTED: Final = Sql.no_lock(f"""
     SELECT {columns.PEEKED}, coalesce(lock_token, ''), {DEAD_SINCE} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) ORDER BY seq DESC
-"""
+""")
 
 
 class Found(NamedTuple):

@@ -6,6 +6,7 @@ from typing import Final
 
 from mqlite.engine import content, janitor, job_limits, lines, topics
 from mqlite.engine.catalog import kept
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Changed, Statement, Steps, operation
 
 _SHOWN: Final = 5
@@ -96,38 +97,46 @@ _RULES_BY_TABLE: Final = {
 }
 """By the latest table that they need: a file of an earlier version has not got all."""
 CHECKS: Final = {
-    broken: f"{sql} LIMIT {_SHOWN}"
+    broken: Sql.no_lock(f"{sql} LIMIT {_SHOWN}")
     for rules in _RULES_BY_TABLE.values()
     for broken, sql in rules.items()
 }
-SELECT_TABLE: Final = "SELECT 1 FROM sqlite_master WHERE name = ?"
+SELECT_TABLE: Final = Sql.no_lock(
+    "SELECT 1 FROM sqlite_master WHERE name = ?", postgres="SELECT $1::text"
+)
 REPAIRS: Final = (
-    "UPDATE mqlite_messages SET line = NULL, head = 1 WHERE state = 'dead_lettered'"
-    " AND line IS NOT NULL",
-    f"""UPDATE mqlite_messages AS m SET line = {_LINE}, head = 0 FROM mqlite_queues AS q
-         WHERE q.id = m.queue_id AND m.state <> 'dead_lettered' AND m.line IS NOT {_LINE}""",
-    "UPDATE mqlite_messages SET head = 1 WHERE line IS NULL AND head <> 1",
-    f"""UPDATE mqlite_messages SET head = 0
-         WHERE line IS NOT NULL AND head = 1 AND seq NOT IN {_SMALLEST}""",
-    f"UPDATE mqlite_messages SET head = 1 WHERE head = 0 AND seq IN {_SMALLEST}",
-    f"""UPDATE mqlite_messages SET state = 'active', lock_token = NULL, locked_until = 0
-         WHERE {_HALF_LOCKED}""",
-    f"UPDATE mqlite_messages SET lock_token = NULL, locked_until = 0 WHERE {_HALF_FREE}",
-    f"DELETE FROM mqlite_finished AS f WHERE {_RETAINED_EARLY}",
-    f"DELETE FROM mqlite_payloads WHERE {content.UNUSED}",
-    f"DELETE FROM mqlite_failures WHERE {janitor.OF_NO_MESSAGE}",
-    f"""DELETE FROM mqlite_subscriptions AS s WHERE {_DEAF} AND NOT EXISTS (
-        SELECT 1 FROM mqlite_messages AS m WHERE m.queue_id = s.queue_id)""",
-    f"DELETE FROM mqlite_topics WHERE {_FORGOTTEN}",
+    Sql.exclusive(
+        "UPDATE mqlite_messages SET line = NULL, head = 1 WHERE state = 'dead_lettered'"
+        " AND line IS NOT NULL"
+    ),
+    Sql.exclusive(f"""UPDATE mqlite_messages AS m SET line = {_LINE}, head = 0 FROM mqlite_queues AS q
+         WHERE q.id = m.queue_id AND m.state <> 'dead_lettered' AND m.line IS NOT {_LINE}"""),
+    Sql.exclusive("UPDATE mqlite_messages SET head = 1 WHERE line IS NULL AND head <> 1"),
+    Sql.exclusive(f"""UPDATE mqlite_messages SET head = 0
+         WHERE line IS NOT NULL AND head = 1 AND seq NOT IN {_SMALLEST}"""),
+    Sql.exclusive(f"UPDATE mqlite_messages SET head = 1 WHERE head = 0 AND seq IN {_SMALLEST}"),
+    Sql.exclusive(f"""UPDATE mqlite_messages SET state = 'active', lock_token = NULL, locked_until = 0
+         WHERE {_HALF_LOCKED}"""),
+    Sql.exclusive(
+        f"UPDATE mqlite_messages SET lock_token = NULL, locked_until = 0 WHERE {_HALF_FREE}"
+    ),
+    Sql.exclusive(f"DELETE FROM mqlite_finished AS f WHERE {_RETAINED_EARLY}"),
+    Sql.exclusive(f"DELETE FROM mqlite_payloads WHERE {content.UNUSED}"),
+    Sql.exclusive(f"DELETE FROM mqlite_failures WHERE {janitor.OF_NO_MESSAGE}"),
+    Sql.exclusive(f"""DELETE FROM mqlite_subscriptions AS s WHERE {_DEAF} AND NOT EXISTS (
+        SELECT 1 FROM mqlite_messages AS m WHERE m.queue_id = s.queue_id)"""),
+    Sql.exclusive(f"DELETE FROM mqlite_topics WHERE {_FORGOTTEN}"),
 )
 """In this order. Nothing here takes a message away; what has lost its queue or its payload stays
 as it is."""
-SELECT_TOPICLESS: Final = f"""
+SELECT_TOPICLESS: Final = Sql.no_lock(f"""
     SELECT DISTINCT topic FROM mqlite_subscriptions AS s WHERE {_TOPICLESS}
-"""
-SELECT_STRANDED: Final = f"SELECT DISTINCT limit_key FROM mqlite_jobs AS j WHERE {_STRANDED}"
-SELECT_TOPICS: Final = "SELECT name FROM mqlite_topics"
-SELECT_LIVE: Final = "SELECT id FROM mqlite_queues WHERE deleted_at IS NULL"
+""")
+SELECT_STRANDED: Final = Sql.no_lock(
+    f"SELECT DISTINCT limit_key FROM mqlite_jobs AS j WHERE {_STRANDED}"
+)
+SELECT_TOPICS: Final = Sql.no_lock("SELECT name FROM mqlite_topics")
+SELECT_LIVE: Final = Sql.no_lock("SELECT id FROM mqlite_queues WHERE deleted_at IS NULL")
 
 
 @operation(reads=True)

@@ -8,24 +8,31 @@ from typing import Final
 from mqlite.engine import leaving
 from mqlite.engine.catalog import Queue
 from mqlite.engine.lines import REF, MessageRef
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import EXPIRY_DUE, NOW, Due, Event, QueueById, Statement, Steps, operation
 
 CHUNK: Final = 500
 
-SELECT_EXPIRED_ACTIVE: Final = f"""
+SELECT_EXPIRED_ACTIVE: Final = Sql.skip_locked(
+    f"""
     SELECT {REF} FROM mqlite_messages
      WHERE queue_id = ? AND state = 'active' AND expires_at > 0 AND expires_at <= ?
      ORDER BY expires_at LIMIT ?
-"""
-SELECT_EXPIRED: Final = f"""
+    """,
+    lines=True,
+)
+SELECT_EXPIRED: Final = Sql.skip_locked(
+    f"""
     SELECT queue_id, {REF} FROM mqlite_messages
      WHERE expires_at > 0 AND state <> 'dead_lettered' AND expires_at <= ?
      ORDER BY expires_at LIMIT ?
-"""
-NEXT_EXPIRY: Final = """
+    """,
+    lines=True,
+)
+NEXT_EXPIRY: Final = Sql.no_lock("""
     SELECT expires_at FROM mqlite_messages
      WHERE expires_at > 0 AND state <> 'dead_lettered' ORDER BY expires_at LIMIT 1
-"""
+""")
 
 
 def expire_active(queue: Queue, now: int) -> Steps[None]:

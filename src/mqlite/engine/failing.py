@@ -9,18 +9,19 @@ from mqlite.durations import MAX_MS
 from mqlite.engine import history, jobs, leaving, lines
 from mqlite.engine.catalog import Queue
 from mqlite.engine.lines import REF, MessageRef
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ACTIVATION_DUE, Due, Many, Ready, Row, Steps
 from mqlite.errors import InvalidArgument
 from mqlite.model import QueueConfig
 
 COLUMNS: Final = f"{REF}, delivery_count, message_id, head"
 
-RETRY: Final = """
+RETRY: Final = Sql.write("""
     UPDATE mqlite_messages
        SET state = ?, visible_at = coalesce(?, visible_at), sort_at = ?,
            failure_count = failure_count + ?, lock_token = NULL, locked_until = 0
      WHERE seq = ?
-"""
+""")
 
 _MAX_DELAY_MS: Final = 2**62
 

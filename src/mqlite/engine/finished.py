@@ -12,6 +12,7 @@ from typing import Final, Literal
 from mqlite.engine import columns, content, history
 from mqlite.engine.catalog import Queue
 from mqlite.engine.lines import MessageRef
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Many, Row, Statement, Steps, operation
 
 CHUNK: Final = 1000
@@ -23,12 +24,13 @@ KEYED: Final = """
              WHERE p.id = payload_id AND p.fingerprint IS NOT NULL)
 """
 """Whether a message was published under a key."""
-SELECT_KEYED: Final = f"""
+SELECT_KEYED: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND {KEYED}
-"""
+""")
 
-RETAIN: Final = f"""
+RETAIN: Final = Sql.write(
+    f"""
     INSERT INTO mqlite_finished (
         seq, queue_id, outcome, reason, finished_at, lock_token, delivery_count, failure_count,
         enqueued_at, visible_at, {columns.SENT})
@@ -36,19 +38,21 @@ RETAIN: Final = f"""
            enqueued_at, visible_at,
            {columns.SENT}
       FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
-"""
-SELECT_RETAINED_TOO_LONG: Final = f"""
+    """,
+    diagnostics=True,
+)
+SELECT_RETAINED_TOO_LONG: Final = Sql.no_lock(f"""
     SELECT f.seq, f.payload_id FROM mqlite_queues AS q
       JOIN mqlite_finished AS f
         ON f.queue_id = q.id
        AND f.finished_at <= ? - coalesce(nullif(q.retain_completed_ms, 0), {KEY_RETAINED_MS})
      WHERE q.deleted_at IS NULL LIMIT ?
-"""
-SELECT_OF_QUEUE: Final = """
+""")
+SELECT_OF_QUEUE: Final = Sql.skip_locked("""
     SELECT seq, payload_id FROM mqlite_finished
      WHERE queue_id = ? ORDER BY finished_at LIMIT ?
-"""
-DELETE: Final = "DELETE FROM mqlite_finished WHERE seq = ?"
+""")
+DELETE: Final = Sql.write("DELETE FROM mqlite_finished WHERE seq = ?")
 
 
 def retain(

@@ -8,6 +8,7 @@ from typing import Final
 
 from mqlite.engine.catalog import existing_queue
 from mqlite.engine.lines import MessageRef
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import HasSpace, Many, Row, Statement, Steps, operation
 from mqlite.errors import NotFound
 from mqlite.integers import MAX_INT64
@@ -20,25 +21,28 @@ SMALL_BYTES: Final = 256
 _CUT: Final = "…[truncated]"
 LEASE_EXPIRED: Final = "delivery lease expired"
 
-INSERT_FAILURE: Final = """
+INSERT_FAILURE: Final = Sql.write(
+    """
     INSERT INTO mqlite_failures (seq, failure_count, delivery_count, failed_at, error)
     VALUES (?, ?, ?, ?, ?)
-"""
-DELETE_OLDEST: Final = """
+    """,
+    diagnostics=True,
+)
+DELETE_OLDEST: Final = Sql.write("""
     DELETE FROM mqlite_failures WHERE seq = ? AND id <= (
         SELECT id FROM mqlite_failures WHERE seq = ? ORDER BY id DESC LIMIT 1 OFFSET ?)
-"""
-SELECT_FAILURES: Final = """
+""")
+SELECT_FAILURES: Final = Sql.no_lock("""
     SELECT id, failure_count, delivery_count, failed_at, error FROM mqlite_failures
      WHERE seq = ? AND id < ? ORDER BY id DESC LIMIT ?
-"""
-SELECT_MESSAGE: Final = """
+""")
+SELECT_MESSAGE: Final = Sql.no_lock("""
     SELECT 1 FROM mqlite_messages WHERE seq = ? AND queue_id = ?
     UNION ALL SELECT 1 FROM mqlite_finished WHERE seq = ? AND queue_id = ?
-"""
-DELETE_FAILURES: Final = """
+""")
+DELETE_FAILURES: Final = Sql.write("""
     DELETE FROM mqlite_failures WHERE seq IN (SELECT value FROM json_each(?))
-"""
+""")
 
 
 @operation(reads=True)

@@ -8,22 +8,25 @@ import msgspec
 
 from mqlite.engine import activation, browse, expiry, leases
 from mqlite.engine.lines import count
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Row, Statement, Steps, operation
 from mqlite.model import STATES, QueueKind, QueueOverview
 
 PAGE: Final = 64
 """Queues in one statement: between two, a read that takes long goes on in a new snapshot."""
 
-COUNT_LOCKED: Final = """
+COUNT_LOCKED: Final = Sql.no_lock("""
     SELECT l.queue_id, l.number, l.ends, m.enqueued_at FROM (
         SELECT queue_id, count(*) AS number, min(seq) AS first, min(locked_until) AS ends
           FROM mqlite_messages WHERE state = 'locked' GROUP BY queue_id) AS l
       JOIN mqlite_messages AS m ON m.seq = l.first
-"""
+""")
 _OLDEST_ACTIVE: Final = ", ".join(
-    f"({sql.replace('?', 'q.id')})" for place, sql in browse.OLDEST.items() if place != "locked"
+    f"({sql.text.replace('?', 'q.id')})"
+    for place, sql in browse.OLDEST.items()
+    if place != "locked"
 )
-COUNT_PAGE: Final = f"""
+COUNT_PAGE: Final = Sql.no_lock(f"""
     SELECT q.id, q.name, q.kind, q.deleted_at, q.paused,
            (SELECT count(*) FROM mqlite_messages
              WHERE queue_id = q.id AND failure_count > 0 AND state <> 'dead_lettered'),
@@ -31,11 +34,11 @@ COUNT_PAGE: Final = f"""
            {count("scheduled", "q.id")}, {count("dead_lettered", "q.id")},
            {_OLDEST_ACTIVE}
       FROM mqlite_queues AS q WHERE q.id > ? ORDER BY q.id LIMIT ?
-"""
-SELECT_TOPICS: Final = """
+""")
+SELECT_TOPICS: Final = Sql.no_lock("""
     SELECT s.queue_id, t.name, t.paused
       FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
-"""
+""")
 NEXT_DUE: Final = {
     "locks": leases.NEXT_EXPIRY,
     "scheduled": activation.NEXT_DUE,

@@ -6,47 +6,52 @@ from typing import Final
 
 from mqlite.engine import content, finished, leaving
 from mqlite.engine.lines import IN_STATE, REF, MessageRef
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, UNLOCKED, Many, Plan, Statement, Steps, operation
 
 CHUNK: Final = 1000
 
-SELECT_WIDEST_WINDOW: Final = """
+SELECT_WIDEST_WINDOW: Final = Sql.no_lock("""
     SELECT coalesce(max(dedup_window_ms), 0) FROM mqlite_queues WHERE deleted_at IS NULL
-"""
-SELECT_DEDUP: Final = """
+""")
+SELECT_DEDUP: Final = Sql.skip_locked("""
     SELECT queue_id, key FROM mqlite_dedup WHERE seen_at <= ? ORDER BY seen_at LIMIT ?
-"""
-DELETE_DEDUP: Final = "DELETE FROM mqlite_dedup WHERE queue_id = ? AND key = ?"
-SELECT_LAST_RECEIPT: Final = """
+""")
+DELETE_DEDUP: Final = Sql.write("DELETE FROM mqlite_dedup WHERE queue_id = ? AND key = ?")
+SELECT_LAST_RECEIPT: Final = Sql.no_lock("""
     SELECT max(seq) FROM (
         SELECT seq FROM mqlite_receipts WHERE seq > ? ORDER BY seq LIMIT ?) AS chunk
-"""
-SELECT_RECEIPTS: Final = """
+""")
+SELECT_RECEIPTS: Final = Sql.skip_locked("""
     SELECT seq, digest FROM mqlite_receipts WHERE seq > ? AND seq <= ? AND expires_at <= ?
-"""
-DELETE_RECEIPT: Final = "DELETE FROM mqlite_receipts WHERE seq = ? AND digest = ?"
-SELECT_ATTEMPTS: Final = """
+""")
+DELETE_RECEIPT: Final = Sql.write("DELETE FROM mqlite_receipts WHERE seq = ? AND digest = ?")
+SELECT_ATTEMPTS: Final = Sql.skip_locked("""
     SELECT queue_id, attempt_id FROM mqlite_attempts
      WHERE expires_at <= ? ORDER BY expires_at LIMIT ?
-"""
-DELETE_ATTEMPT: Final = "DELETE FROM mqlite_attempts WHERE queue_id = ? AND attempt_id = ?"
-SELECT_DELETED_QUEUE: Final = """
+""")
+DELETE_ATTEMPT: Final = Sql.write(
+    "DELETE FROM mqlite_attempts WHERE queue_id = ? AND attempt_id = ?"
+)
+SELECT_DELETED_QUEUE: Final = Sql.no_lock("""
     SELECT id FROM mqlite_queues WHERE deleted_at IS NOT NULL ORDER BY id LIMIT 1
-"""
+""")
 _UNLOCKED: Final = [found for place, found in IN_STATE.items() if place != "locked"]
 """A deleted queue has no locked messages: see `queues.discard`."""
-SELECT_OF_QUEUE: Final = " UNION ALL ".join(
-    f"""SELECT * FROM (SELECT {REF} FROM mqlite_messages
+SELECT_OF_QUEUE: Final = Sql.no_lock(
+    " UNION ALL ".join(
+        f"""SELECT * FROM (SELECT {REF} FROM mqlite_messages
          WHERE queue_id = ? AND {found} LIMIT ?) AS of_state"""
-    for found in _UNLOCKED
+        for found in _UNLOCKED
+    )
 )
 DELETE_OF_QUEUE: Final = (
-    """DELETE FROM mqlite_dedup WHERE queue_id = ? AND key IN (
-        SELECT key FROM mqlite_dedup WHERE queue_id = ? LIMIT ?) RETURNING 1""",
-    """DELETE FROM mqlite_attempts WHERE queue_id = ? AND attempt_id IN (
-        SELECT attempt_id FROM mqlite_attempts WHERE queue_id = ? LIMIT ?) RETURNING 1""",
+    Sql.write("""DELETE FROM mqlite_dedup WHERE queue_id = ? AND key IN (
+        SELECT key FROM mqlite_dedup WHERE queue_id = ? LIMIT ?) RETURNING 1"""),
+    Sql.write("""DELETE FROM mqlite_attempts WHERE queue_id = ? AND attempt_id IN (
+        SELECT attempt_id FROM mqlite_attempts WHERE queue_id = ? LIMIT ?) RETURNING 1"""),
 )
-DELETE_QUEUE: Final = "DELETE FROM mqlite_queues WHERE id = ?"
+DELETE_QUEUE: Final = Sql.write("DELETE FROM mqlite_queues WHERE id = ?")
 OF_NO_MESSAGE: Final = """
     NOT EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.seq = mqlite_failures.seq)
     AND NOT EXISTS (SELECT 1 FROM mqlite_finished AS f WHERE f.seq = mqlite_failures.seq)
@@ -61,17 +66,19 @@ _ORPHANS: Final = {
     "mqlite_runs": _OF_NO_SCHEDULE,
 }
 DELETE_ORPHANS: Final = {
-    table: f"""
+    table: Sql.write(f"""
     DELETE FROM {table} WHERE id > ? AND id <= ? AND {orphaned}
-    """
+    """)
     for table, orphaned in _ORPHANS.items()
 }
 ANY_ORPHAN: Final = {
-    table: f"SELECT 1 FROM {table} WHERE id > ? AND id <= ? AND {orphaned} LIMIT 1"
+    table: Sql.no_lock(f"SELECT 1 FROM {table} WHERE id > ? AND id <= ? AND {orphaned} LIMIT 1")
     for table, orphaned in _ORPHANS.items()
 }
 SELECT_LAST_OF_CHUNK: Final = {
-    table: f"SELECT max(id) FROM (SELECT id FROM {table} WHERE id > ? ORDER BY id LIMIT ?) AS chunk"
+    table: Sql.no_lock(
+        f"SELECT max(id) FROM (SELECT id FROM {table} WHERE id > ? ORDER BY id LIMIT ?) AS chunk"
+    )
     for table in _ORPHANS
 }
 
@@ -111,7 +118,7 @@ def forget_receipts_of(after: int, limit: int = CHUNK) -> Steps[tuple[int | None
     return last, (yield from _prune(SELECT_RECEIPTS, DELETE_RECEIPT, after, last, now))
 
 
-def _prune(select: str, delete: str, *which: int) -> Steps[int]:
+def _prune(select: Sql, delete: Sql, *which: int) -> Steps[int]:
     """Delete by key: a DELETE over a list of two-column keys would walk the first column."""
     rows = yield Statement(select, which)
     if rows:

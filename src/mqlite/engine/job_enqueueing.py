@@ -16,6 +16,7 @@ from mqlite.engine import content, job_limits, job_tracking, jobs, leaving, send
 from mqlite.engine.catalog import Queue, existing_queue
 from mqlite.engine.identity import new_message_id
 from mqlite.engine.names import check_name, check_range
+from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import (
     ACTIVATION_DUE,
     EXPIRY_DUE,
@@ -45,46 +46,49 @@ _LONGEST_MS: Final = 2**60
 _SUBJECT_CHARS: Final = 255
 _TIMES: Final = [name for name in OutJob.__struct_fields__ if name.endswith("_ms")]
 
-INSERT_JOB: Final = """
+INSERT_JOB: Final = Sql.write("""
     INSERT INTO mqlite_jobs (
         seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key, concurrency,
         rate, per_ms, workflow, step, waiting_for, followed, enqueued_at, retain_ms)
     VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
-"""
-MARK: Final = """
+""")
+MARK: Final = Sql.write("""
     UPDATE mqlite_messages
        SET job_id = (SELECT j.job_id FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq),
            sort_at = visible_at, expires_at = expires_at * ?
      WHERE seq IN (SELECT value FROM json_each(?))
-"""
+""")
 """Jobs are claimed in the order in which they became ready, or one that has waited for a slot would
 pass all that came since. The life of one that waits for others begins when they are done."""
-FOLLOW: Final = """
+FOLLOW: Final = Sql.write("""
     UPDATE mqlite_jobs SET followed = 1 WHERE job_id IN (SELECT value FROM json_each(?))
     RETURNING job_id, phase, workflow, step
-"""
-JOIN_WORKFLOW: Final = """
+""")
+JOIN_WORKFLOW: Final = Sql.write("""
     UPDATE mqlite_jobs SET workflow = ? WHERE workflow IN (SELECT value FROM json_each(?)) RETURNING 1
-"""
-INSERT_DEPENDENCY: Final = """
+""")
+INSERT_DEPENDENCY: Final = Sql.write("""
     INSERT INTO mqlite_dependencies (job_id, place, after_id) VALUES (?, ?, ?)
-"""
-SELECT_HOLDER: Final = """
+""")
+SELECT_HOLDER: Final = Sql.advisory(
+    """
     SELECT seq, job_id FROM mqlite_jobs WHERE queue_id = ? AND unique_key = ? AND unique_key <> ''
-"""
-GIVE_UP_KEY: Final = "UPDATE mqlite_jobs SET unique_key = '' WHERE seq = ?"
-SELECT_UNSTARTED: Final = """
+    """,
+    key=LockKey((0, 1)),
+)
+GIVE_UP_KEY: Final = Sql.write("UPDATE mqlite_jobs SET unique_key = '' WHERE seq = ?")
+SELECT_UNSTARTED: Final = Sql.for_update("""
     SELECT payload_id FROM mqlite_messages
      WHERE seq = ? AND delivery_count = 0 AND state <> 'dead_lettered'
-"""
-PUT_OFF: Final = """
+""")
+PUT_OFF: Final = Sql.write("""
     UPDATE mqlite_messages
        SET state = 'scheduled', visible_at = ?1, sort_at = ?1,
            expires_at = CASE WHEN expires_at > 0 THEN ?1 + ttl_ms ELSE 0 END,
            content_type = ?2, body_size = ?3, payload_id = ?4, properties = ?5, body = ?6
      WHERE seq = ?7 RETURNING expires_at
-"""
-WAIT_FOR_TIME: Final = (
+""")
+WAIT_FOR_TIME: Final = Sql.write(
     "UPDATE mqlite_jobs SET phase = 'open' WHERE seq = ? RETURNING seq, limit_key"
 )
 

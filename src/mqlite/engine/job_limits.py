@@ -15,48 +15,51 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from mqlite.engine.catalog import Queue
+from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import NOW, SLOT_DUE, Due, Many, Ready, Row, Statement, Steps, operation
 from mqlite.errors import InvalidArgument
 from mqlite.jobs import MAX_LIMIT
 
 CHUNK: Final = 100
 
-DELETE_FREE: Final = "DELETE FROM mqlite_slots WHERE limit_key = ? AND free_at <= ?"
-COUNT_TAKEN: Final = """
+DELETE_FREE: Final = Sql.advisory(
+    "DELETE FROM mqlite_slots WHERE limit_key = ? AND free_at <= ?", key=LockKey((0,))
+)
+COUNT_TAKEN: Final = Sql.no_lock("""
     SELECT count(*) - count(free_at), count(*) FROM mqlite_slots WHERE limit_key = ?
-"""
-SELECT_NEXT: Final = """
+""")
+SELECT_NEXT: Final = Sql.no_lock("""
     SELECT seq, concurrency, rate FROM mqlite_jobs
      WHERE limit_key = ? AND phase = 'limited' ORDER BY priority DESC, seq LIMIT ?
-"""
-LET_IN: Final = """
+""")
+LET_IN: Final = Sql.write("""
     UPDATE mqlite_messages SET state = 'active', sort_at = ?
      WHERE seq IN (SELECT value FROM json_each(?)) AND state = 'deferred'
     RETURNING queue_id, head
-"""
-OPEN: Final = """
+""")
+OPEN: Final = Sql.write("""
     UPDATE mqlite_jobs SET phase = 'open'
      WHERE seq IN (SELECT value FROM json_each(?)) AND phase = 'limited'
     RETURNING limit_key, seq, per_ms,
               (SELECT m.delivery_count FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)
-"""
-INSERT_SLOT: Final = """
+""")
+INSERT_SLOT: Final = Sql.write("""
     INSERT INTO mqlite_slots (limit_key, seq, per_ms, attempts) VALUES (?, ?, ?, ?)
-"""
-VACATE: Final = """
+""")
+VACATE: Final = Sql.write("""
     UPDATE mqlite_slots SET seq = NULL, free_at = ? + CASE WHEN attempts = (
             SELECT m.delivery_count FROM mqlite_messages AS m WHERE m.seq = mqlite_slots.seq)
         THEN 0 ELSE per_ms END
      WHERE seq IN (SELECT value FROM json_each(?)) AND seq IS NOT NULL
     RETURNING free_at
-"""
-SELECT_FREE_FIRST: Final = """
+""")
+SELECT_FREE_FIRST: Final = Sql.no_lock("""
     SELECT limit_key, free_at FROM mqlite_slots WHERE free_at IS NOT NULL ORDER BY free_at LIMIT ?
-"""
-SELECT_ANY_LIMITED: Final = """
+""")
+SELECT_ANY_LIMITED: Final = Sql.no_lock("""
     SELECT j.job_id FROM mqlite_jobs AS j CROSS JOIN mqlite_messages AS m ON m.seq = j.seq
      WHERE j.queue_name = ? AND m.queue_id = ? AND j.limit_key <> '' LIMIT 1
-"""
+""")
 
 
 def admit(keys: Iterable[str]) -> Steps[None]:

@@ -12,6 +12,7 @@ from mqlite.engine import history, leaving, lines, settle
 from mqlite.engine.catalog import Queue, existing_queue
 from mqlite.engine.deliveries import cancel_live
 from mqlite.engine.names import check_choice, check_name
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Last, Many, QueueById, Row, Statement, Steps, operation
 from mqlite.errors import InvalidArgument, NotFound
 from mqlite.integers import MAX_INT64
@@ -43,17 +44,21 @@ _LISTED: Final = {
 _COLUMNS: Final = ", ".join(_LISTED.values())
 _JOBS: Final = "mqlite_jobs AS j LEFT JOIN mqlite_messages AS m ON m.seq = j.seq"
 
-SELECT_JOB: Final = f"SELECT j.error, j.result, {_COLUMNS} FROM {_JOBS} WHERE j.job_id = ?"
-SELECT_JOBS: Final = f"""
+SELECT_JOB: Final = Sql.no_lock(
+    f"SELECT j.error, j.result, {_COLUMNS} FROM {_JOBS} WHERE j.job_id = ?"
+)
+SELECT_JOBS: Final = Sql.no_lock(f"""
     SELECT {_COLUMNS} FROM {_JOBS} WHERE j.job_id IN (SELECT value FROM json_each(?))
-"""
-SELECT_AFTER: Final = "SELECT after_id FROM mqlite_dependencies WHERE job_id = ? ORDER BY place"
+""")
+SELECT_AFTER: Final = Sql.no_lock(
+    "SELECT after_id FROM mqlite_dependencies WHERE job_id = ? ORDER BY place"
+)
 SELECT_PAGE: Final = {
-    by: f"""
+    by: Sql.no_lock(f"""
     SELECT {_COLUMNS} FROM {_JOBS}
      WHERE {found} AND j.seq < ? AND ? IN ('', j.queue_name) AND ? IN ('', {_STATE})
      ORDER BY j.seq DESC LIMIT ?
-    """
+    """)
     for by, found in {
         "workflow": "j.workflow = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)",
         "phase": "j.phase = ?",
@@ -61,15 +66,18 @@ SELECT_PAGE: Final = {
         "number": "j.seq > ?",
     }.items()
 }
-SELECT_UNFINISHED: Final = f"""
+SELECT_UNFINISHED: Final = Sql.for_update(f"""
     SELECT {lines.REF}, queue_id FROM mqlite_messages
      WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = ? AND j.forget_at = 0)
        AND state <> 'dead_lettered'
-"""
-SELECT_INTERRUPTED: Final = """
+""")
+SELECT_INTERRUPTED: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_jobs WHERE queue_id = ? AND lease_until > ? AND lease_until > 0
-"""
-REPORT: Final = "UPDATE mqlite_jobs SET progress = ?, note = ? WHERE seq = ? AND forget_at = 0"
+""")
+REPORT: Final = Sql.write(
+    "UPDATE mqlite_jobs SET progress = ?, note = ? WHERE seq = ? AND forget_at = 0",
+    diagnostics=True,
+)
 
 
 def _job(row: Row) -> Job:

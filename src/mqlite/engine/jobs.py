@@ -16,6 +16,7 @@ from mqlite.engine import job_limits
 from mqlite.engine.catalog import Queue
 from mqlite.engine.history import SMALL_BYTES
 from mqlite.engine.lines import REF, MessageRef
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     EXPIRY_DUE,
     NOW,
@@ -42,65 +43,73 @@ PHASE: Final = """(
 """Of the unfinished job of a message. One that is blocked or limited has its message deferred."""
 _THESE: Final = "seq IN (SELECT value FROM json_each(?))"
 _OF_MESSAGE: Final = "(SELECT m.{} FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)"
-DECIDE: Final = f"""
+DECIDE: Final = Sql.write(f"""
     UPDATE mqlite_jobs
        SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'
                         WHEN limit_key <> '' THEN 'limited' ELSE 'open' END
      WHERE {_THESE} RETURNING seq, phase, limit_key
-"""
-SET_ASIDE: Final = f"UPDATE mqlite_messages SET state = 'deferred' WHERE {_THESE}"
-RETRY: Final = f"""
+""")
+SET_ASIDE: Final = Sql.write(f"UPDATE mqlite_messages SET state = 'deferred' WHERE {_THESE}")
+RETRY: Final = Sql.write(
+    f"""
     UPDATE mqlite_jobs SET progress = 0, note = '', error = ? WHERE {_THESE} RETURNING seq, limit_key
-"""
-CLEAR_PROGRESS: Final = f"UPDATE mqlite_jobs SET progress = 0, note = '' WHERE {_THESE}"
-REOPEN: Final = """
+    """,
+    diagnostics=True,
+)
+CLEAR_PROGRESS: Final = Sql.write(f"UPDATE mqlite_jobs SET progress = 0, note = '' WHERE {_THESE}")
+REOPEN: Final = Sql.write("""
     UPDATE mqlite_jobs
        SET seq = ?, queue_id = ?, queue_name = ?, finished_at = 0, forget_at = 0, progress = 0,
            note = '', error = ''
      WHERE job_id = ?
-"""
-KEEP_RESULT: Final = "UPDATE mqlite_jobs SET result = ? WHERE seq = ? AND forget_at = 0"
-SELECT_FREED: Final = f"""
+""")
+KEEP_RESULT: Final = Sql.write("UPDATE mqlite_jobs SET result = ? WHERE seq = ? AND forget_at = 0")
+SELECT_FREED: Final = Sql.no_lock(f"""
     SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
      WHERE {_THESE} AND 0 = (SELECT retain_completed_ms FROM mqlite_queues WHERE id = queue_id)
-"""
-KEEP_ATTEMPTS: Final = "UPDATE mqlite_jobs SET attempts = ? WHERE seq = ?"
+""")
+KEEP_ATTEMPTS: Final = Sql.write("UPDATE mqlite_jobs SET attempts = ? WHERE seq = ?")
 """For a job whose message is deleted before it ends."""
-END: Final = f"""
+END: Final = Sql.write(
+    f"""
     UPDATE mqlite_jobs
        SET phase = ?, error = ?, finished_at = ?, forget_at = ? + retain_ms, unique_key = '',
            waiting_for = 0, attempts = coalesce({_OF_MESSAGE.format("delivery_count")}, attempts),
            lease_until = ? * coalesce({_OF_MESSAGE.format("locked_until")}, 0)
      WHERE {_THESE} AND forget_at = 0
     RETURNING seq, job_id, queue_name, limit_key, followed, lease_until
-"""
-KEEP_UNTIL: Final = "UPDATE mqlite_jobs SET forget_at = max(forget_at, ?) WHERE seq = ?"
-SELECT_FOLLOWERS: Final = """
+    """,
+    diagnostics=True,
+)
+KEEP_UNTIL: Final = Sql.write("UPDATE mqlite_jobs SET forget_at = max(forget_at, ?) WHERE seq = ?")
+SELECT_FOLLOWERS: Final = Sql.no_lock("""
     SELECT j.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
      WHERE d.after_id IN (SELECT value FROM json_each(?)) AND j.waiting_for > 0
-"""
-SELECT_WAITS_OF_WORKFLOW: Final = """
+""")
+SELECT_WAITS_OF_WORKFLOW: Final = Sql.no_lock("""
     SELECT d.after_id, d.job_id FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
      WHERE j.workflow = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)
        AND j.waiting_for > 0
-"""
-SELECT_MESSAGES: Final = f"SELECT queue_id, {REF} FROM mqlite_messages WHERE {_THESE} ORDER BY seq"
-COUNT_DOWN: Final = f"""
+""")
+SELECT_MESSAGES: Final = Sql.for_update(
+    f"SELECT queue_id, {REF} FROM mqlite_messages WHERE {_THESE} ORDER BY seq", in_order=True
+)
+COUNT_DOWN: Final = Sql.write(f"""
     UPDATE mqlite_jobs SET waiting_for = waiting_for - ? WHERE {_THESE}
     RETURNING seq, waiting_for, phase
-"""
-BEGIN_LIFE: Final = f"""
+""")
+BEGIN_LIFE: Final = Sql.write(f"""
     UPDATE mqlite_messages
        SET enqueued_at = ?, expires_at = CASE WHEN ttl_ms > 0 THEN max(visible_at, ?) + ttl_ms ELSE 0 END
      WHERE {_THESE} RETURNING expires_at
-"""
+""")
 """The age and the time to live of a message count from when its job is no longer blocked."""
-SELECT_OLD: Final = """
+SELECT_OLD: Final = Sql.skip_locked("""
     SELECT job_id FROM mqlite_jobs WHERE forget_at > 0 AND forget_at <= ? ORDER BY forget_at LIMIT ?
-"""
+""")
 _NAMED: Final = "job_id IN (SELECT value FROM json_each(?))"
-KEEP_ON: Final = f"""
+KEEP_ON: Final = Sql.write(f"""
     UPDATE mqlite_jobs SET forget_at = ?
      WHERE {_NAMED} AND ({_OF_MESSAGE.format("seq")} IS NOT NULL OR (
         SELECT m.seq FROM mqlite_dependencies AS d
@@ -108,10 +117,10 @@ KEEP_ON: Final = f"""
          CROSS JOIN mqlite_messages AS m ON m.seq = j.seq
          WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL)
     RETURNING job_id
-"""
+""")
 FORGET: Final = (
-    f"DELETE FROM mqlite_jobs WHERE {_NAMED}",
-    f"DELETE FROM mqlite_dependencies WHERE {_NAMED}",
+    Sql.write(f"DELETE FROM mqlite_jobs WHERE {_NAMED}"),
+    Sql.write(f"DELETE FROM mqlite_dependencies WHERE {_NAMED}"),
 )
 
 

@@ -9,6 +9,7 @@ from typing import Final, Literal
 
 from mqlite.durations import MAX_MS
 from mqlite.engine.names import check_choice
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Last, Row, Statement, Steps, operation
 from mqlite.errors import InvalidArgument, KeyConflict, NotFound
 from mqlite.keys import (
@@ -34,23 +35,25 @@ allows, or why it lets nobody in."""
 
 _COLUMNS: Final = "id, name, permissions, created_at, expires_at, revoked_at"
 
-SELECT_PRESENTED: Final = (
+SELECT_PRESENTED: Final = Sql.no_lock(
     "SELECT id, permissions, expires_at, revoked_at FROM mqlite_keys WHERE digest = ?"
 )
-INSERT_KEY: Final = """
+INSERT_KEY: Final = Sql.write("""
     INSERT INTO mqlite_keys (digest, id, name, permissions, created_at, expires_at)
     VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING RETURNING id
-"""
-SELECT_KEYS_BY_ID: Final = f"SELECT {_COLUMNS} FROM mqlite_keys WHERE id > ? ORDER BY id LIMIT ?"
-SELECT_NEWEST_KEYS: Final = (
+""")
+SELECT_KEYS_BY_ID: Final = Sql.no_lock(
+    f"SELECT {_COLUMNS} FROM mqlite_keys WHERE id > ? ORDER BY id LIMIT ?"
+)
+SELECT_NEWEST_KEYS: Final = Sql.no_lock(
     f"SELECT {_COLUMNS} FROM mqlite_keys ORDER BY created_at DESC, id DESC LIMIT ?"
 )
-SELECT_OLDER_KEYS: Final = f"""
+SELECT_OLDER_KEYS: Final = Sql.no_lock(f"""
     SELECT {_COLUMNS} FROM mqlite_keys
      WHERE (created_at, id) < (?, ?) ORDER BY created_at DESC, id DESC LIMIT ?
-"""
-SELECT_KEY_TIMES: Final = "SELECT created_at, revoked_at FROM mqlite_keys WHERE id = ?"
-SET_REVOKED: Final = "UPDATE mqlite_keys SET revoked_at = ? WHERE id = ?"
+""")
+SELECT_KEY_TIMES: Final = Sql.no_lock("SELECT created_at, revoked_at FROM mqlite_keys WHERE id = ?")
+SET_REVOKED: Final = Sql.write("UPDATE mqlite_keys SET revoked_at = ? WHERE id = ?")
 
 _ID: Final = re.compile(r"[0-9a-f]{32}")
 

@@ -11,6 +11,7 @@ from typing import Final, Literal
 from mqlite.engine import failing, history, jobs, leaving, lines
 from mqlite.engine.catalog import Queue
 from mqlite.engine.randoms import Randoms
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     LOCK_DUE,
     NOW,
@@ -33,27 +34,30 @@ _IN_PROCESS: Final = "own-"
 """The start of a token whose holder has the database open itself. The holder's mark follows."""
 _random: Final = Randoms(32)
 
-SELECT_EXPIRED: Final = f"""
+SELECT_EXPIRED: Final = Sql.skip_locked(
+    f"""
     SELECT queue_id, {failing.COLUMNS} FROM mqlite_messages
      WHERE state = 'locked' AND locked_until <= ? ORDER BY locked_until LIMIT ?
-"""
-NEXT_EXPIRY: Final = """
+    """,
+    lines=True,
+)
+NEXT_EXPIRY: Final = Sql.no_lock("""
     SELECT locked_until FROM mqlite_messages WHERE state = 'locked' ORDER BY locked_until LIMIT 1
-"""
-SELECT_ORPHANED: Final = f"""
+""")
+SELECT_ORPHANED: Final = Sql.no_lock(f"""
     SELECT m.queue_id, {", ".join("m." + column for column in failing.COLUMNS.split(", "))}
       FROM mqlite_messages AS m JOIN mqlite_queues AS q ON q.id = m.queue_id
      WHERE m.state = 'locked' AND m.lock_token LIKE ? AND q.keep_leases = 0
      LIMIT ?
-"""
-RELEASE: Final = """
+""")
+RELEASE: Final = Sql.write("""
     UPDATE mqlite_messages
        SET state = ?, lock_token = NULL, locked_until = 0,
            delivery_count = max(delivery_count - 1, 0)
      WHERE seq = ? AND lock_token = ? AND queue_id = ? AND state = 'locked' AND locked_until > ?
     RETURNING head, seq, job_id
-"""
-RELEASE_SEVERAL: Final = """
+""")
+RELEASE_SEVERAL: Final = Sql.write("""
     UPDATE mqlite_messages AS m
        SET state = ?, lock_token = NULL, locked_until = 0,
            delivery_count = max(m.delivery_count - 1, 0)
@@ -62,7 +66,7 @@ RELEASE_SEVERAL: Final = """
        AND m.lock_token = json_extract(lease.value, '$[1]')
        AND m.queue_id = ? AND m.state = 'locked' AND m.locked_until > ?
     RETURNING head, seq, job_id
-"""
+""")
 
 
 def new_token(holder: str | None) -> str:

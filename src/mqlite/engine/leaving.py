@@ -9,24 +9,28 @@ from typing import Final, Literal
 from mqlite.engine import content, finished, history, jobs, lines
 from mqlite.engine.catalog import Queue
 from mqlite.engine.lines import MessageRef
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Event, Many, Steps
 
 MAX_DELIVERIES: Final = "MaxDeliveryCountExceeded"
 TTL_EXPIRED: Final = "TTLExpired"
 APP_REQUESTED: Final = "AppRequested"
 
-DEAD_LETTER: Final = """
+DEAD_LETTER: Final = Sql.write(
+    """
     UPDATE mqlite_messages
        SET state = 'dead_lettered', line = NULL, head = 1, lock_token = NULL, locked_until = 0,
            failure_count = failure_count + ?, dead_letter_reason = ?,
            dead_letter_description = coalesce(?, dead_letter_description),
            dead_lettered_at = ?
      WHERE seq = ?
-"""
-DELETE: Final = "DELETE FROM mqlite_messages WHERE seq = ?"
-DELETE_SEVERAL: Final = """
+    """,
+    diagnostics=True,
+)
+DELETE: Final = Sql.write("DELETE FROM mqlite_messages WHERE seq = ?")
+DELETE_SEVERAL: Final = Sql.write("""
     DELETE FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
-"""
+""")
 
 
 def dead_letter(

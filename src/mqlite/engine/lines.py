@@ -12,45 +12,97 @@ import json
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
+from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import Many, Ready, Row, Statement, Steps
 from mqlite.model import STATES
 
-PROMOTE: Final = """
+PROMOTE: Final = Sql.advisory(
+    """
     UPDATE mqlite_messages SET head = 1
      WHERE head = 0 AND seq = (
         SELECT seq FROM mqlite_messages WHERE queue_id = ? AND line = ? ORDER BY seq LIMIT 1)
     RETURNING state
-"""
-PROMOTE_SEVERAL: Final = """
+    """,
+    key=LockKey((0, 1)),
+    postgres="""
+    UPDATE mqlite_messages SET head = 1 WHERE seq = (
+        SELECT seq FROM mqlite_messages WHERE head = 0 AND seq = (
+            SELECT seq FROM mqlite_messages WHERE queue_id = $1 AND line = $2 ORDER BY seq LIMIT 1)
+           FOR UPDATE NOWAIT)
+    RETURNING state
+    """,
+)
+"""NOWAIT: we hold the line's lock, which whoever holds the message may be waiting for. If that
+message is the head and leaves, its holder promotes the successor after us."""
+PROMOTE_SEVERAL: Final = Sql.advisory(
+    """
     UPDATE mqlite_messages SET head = 1
      WHERE head = 0 AND seq IN (
         SELECT (SELECT seq FROM mqlite_messages WHERE queue_id = ? AND line = value
                  ORDER BY seq LIMIT 1)
           FROM json_each(?))
     RETURNING state
-"""
-DEMOTE: Final = """
+    """,
+    key=LockKey((0,), each=1),
+    postgres="""
+    WITH first AS MATERIALIZED (
+        SELECT found.seq AS place FROM jsonb_array_elements_text($2::text::jsonb) AS left_by (name)
+         CROSS JOIN LATERAL (
+            SELECT seq FROM mqlite_messages WHERE queue_id = $1 AND line = left_by.name
+             ORDER BY seq LIMIT 1) AS found),
+    next AS MATERIALIZED (
+        SELECT seq AS place FROM mqlite_messages
+         WHERE head = 0 AND seq = ANY (ARRAY(SELECT place FROM first)) FOR UPDATE NOWAIT)
+    UPDATE mqlite_messages SET head = 1 WHERE seq = ANY (ARRAY(SELECT place FROM next))
+    RETURNING state
+    """,
+)
+DEMOTE: Final = Sql.advisory(
+    """
     UPDATE mqlite_messages SET head = 0
      WHERE queue_id = ? AND line = ? AND head = 1 AND EXISTS (
         SELECT 1 FROM mqlite_messages AS m
          WHERE m.queue_id = mqlite_messages.queue_id AND m.line = mqlite_messages.line
            AND m.seq < mqlite_messages.seq)
-"""
-SELECT_TAKEN: Final = """
+    """,
+    key=LockKey((0, 1)),
+    postgres="""
+    UPDATE mqlite_messages SET head = 0 WHERE seq = (
+        SELECT seq FROM mqlite_messages AS m
+         WHERE queue_id = $1 AND line = $2 AND head = 1 AND EXISTS (
+            SELECT 1 FROM mqlite_messages AS before
+             WHERE before.queue_id = $1 AND before.line = $2 AND before.seq < m.seq)
+           FOR UPDATE NOWAIT)
+    """,
+)
+"""NOWAIT: we hold the line's lock, which whoever holds the head may be waiting for."""
+SELECT_TAKEN: Final = Sql.advisory(
+    """
     SELECT line FROM mqlite_messages WHERE queue_id = ? AND line = ? ORDER BY seq LIMIT 1
-"""
-SELECT_SEVERAL_TAKEN: Final = """
+    """,
+    key=LockKey((0, 1)),
+)
+SELECT_SEVERAL_TAKEN: Final = Sql.advisory(
+    """
     SELECT value FROM json_each(?) WHERE (
         SELECT seq FROM mqlite_messages WHERE queue_id = ? AND line = value
          ORDER BY seq LIMIT 1) IS NOT NULL
-"""
-COUNT_READY: Final = """
+    """,
+    key=LockKey((1,), each=0),
+    postgres="""
+    SELECT place.name FROM jsonb_array_elements_text($1::text::jsonb) AS place (name)
+     CROSS JOIN LATERAL (
+        SELECT 1 FROM mqlite_messages WHERE queue_id = $2 AND line = place.name LIMIT 1) AS taken
+    """,
+)
+"""With EXISTS, PostgreSQL reads all messages where it expects many."""
+COUNT_READY: Final = Sql.no_lock("""
     SELECT count(*) FROM (
         SELECT 1 FROM mqlite_messages
          WHERE queue_id = ? AND state = 'active' AND head = 1
          ORDER BY priority DESC, sort_at, seq LIMIT ?
     ) AS ready
-"""
+""")
 IN_STATE: Final[dict[str, str]] = {
     "active": "state = 'active' AND head = 1 AND priority = 0 AND sort_at = 0",
     "aside": "state = 'active' AND (head = 0 OR priority <> 0 OR sort_at <> 0)",
@@ -60,21 +112,21 @@ IN_STATE: Final[dict[str, str]] = {
 messages need two: most are in that order in the index for claims, and only the rest, `aside`, pay
 for another index."""
 TO_STRICT: Final = tuple(
-    f"UPDATE mqlite_messages SET line = '', head = 0 WHERE queue_id = ? AND {found}"
+    Sql.exclusive(f"UPDATE mqlite_messages SET line = '', head = 0 WHERE queue_id = ? AND {found}")
     for place, found in IN_STATE.items()
     if place != "dead_lettered"
 )
 FROM_STRICT: Final = tuple(
-    f"""UPDATE mqlite_messages SET line = group_id, head = CASE WHEN group_id IS NULL THEN 1 ELSE 0 END
-         WHERE queue_id = ? AND {found}"""
+    Sql.exclusive(f"""UPDATE mqlite_messages SET line = group_id, head = CASE WHEN group_id IS NULL THEN 1 ELSE 0 END
+         WHERE queue_id = ? AND {found}""")
     for place, found in IN_STATE.items()
     if place != "dead_lettered"
 )
-PROMOTE_ALL: Final = """
+PROMOTE_ALL: Final = Sql.write("""
     UPDATE mqlite_messages SET head = 1
      WHERE seq IN (SELECT min(seq) FROM mqlite_messages
                     WHERE queue_id = ? AND line IS NOT NULL GROUP BY line)
-"""
+""")
 
 _WAKE_AT_MOST: Final = 10_000
 

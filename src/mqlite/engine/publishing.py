@@ -23,6 +23,7 @@ from mqlite.engine.content import Content, encode_properties
 from mqlite.engine.identity import message_id_of, new_message_id
 from mqlite.engine.routing import Routes, route
 from mqlite.engine.sizes import check_fan_out, check_text
+from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import NOW, Event, Insert, Operation, QueueById, Row, Statement, Steps
 from mqlite.errors import DedupConflict, InvalidArgument, NoSubscription
 from mqlite.model import TRACE_PROPERTIES, MessageData, OutMessage, Publication, Published
@@ -32,21 +33,24 @@ _PAYLOAD_OF: Final = f"""
      WHERE d.message_id = ?1 AND d.message_id <> '' AND p.fingerprint IS NOT NULL
        AND {kept("d")}
 """
-SELECT_KNOWN: Final = f"""
+SELECT_KNOWN: Final = Sql.advisory(
+    f"""
     SELECT p.id, p.fingerprint, p.scheduled_at {_PAYLOAD_OF.format(table="mqlite_messages")}
     UNION ALL
     SELECT p.id, p.fingerprint, p.scheduled_at {_PAYLOAD_OF.format(table="mqlite_finished")}
      LIMIT 1
-"""
+    """,
+    key=LockKey((0,)),
+)
 """Whoever passes a message on may send it under the same id, with a payload of its own."""
-COUNT_CONFLICT: Final = """
+COUNT_CONFLICT: Final = Sql.write("""
     UPDATE mqlite_payloads SET conflicts = coalesce(conflicts, 0) + 1 WHERE id = ?
-"""
-INTO_PAYLOADS: Final = """
+""")
+INTO_PAYLOADS: Final = Sql.write("""
     INSERT INTO mqlite_payloads (
         body, properties, idempotency_key, fingerprint, scheduled_at, conflicts
     ) VALUES
-"""
+""")
 PAYLOAD: Final = "(?, ?, ?, ?, ?, ?)"
 TERMS: Final = """
     coalesce((

@@ -19,6 +19,7 @@ from mqlite.engine.catalog import (
 )
 from mqlite.engine.lines import IN_STATE
 from mqlite.engine.names import check_choice, check_name, check_range
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     NOW,
     REPEATABLE,
@@ -36,25 +37,27 @@ from mqlite.model import EXTENSION_SETTINGS, SETTING_TYPES, QueueConfig, QueueIn
 LONGEST_MS: Final = 2**62
 """Longest duration that can be added to a time without leaving 64 bits."""
 
-INSERT_QUEUE: Final = f"""
+INSERT_QUEUE: Final = Sql.write(f"""
     INSERT INTO mqlite_queues (name, kind, created_at, updated_at, {", ".join(SETTINGS)})
     VALUES (?, ?, ?, ?, {", ".join("?" * len(SETTINGS))})
-"""
-UPDATE_QUEUE: Final = f"""
+""")
+UPDATE_QUEUE: Final = Sql.write(f"""
     UPDATE mqlite_queues SET updated_at = ?, {", ".join(f"{name} = ?" for name in SETTINGS)}
      WHERE id = ?
-"""
-SET_PAUSED: Final = "UPDATE mqlite_queues SET paused = ?, updated_at = ? WHERE id = ?"
-UNLOCK: Final = """
+""")
+SET_PAUSED: Final = Sql.write("UPDATE mqlite_queues SET paused = ?, updated_at = ? WHERE id = ?")
+UNLOCK: Final = Sql.write("""
     UPDATE mqlite_messages SET state = 'active', lock_token = NULL, locked_until = 0
      WHERE queue_id = ? AND state = 'locked'
-"""
-MARK_DELETED: Final = "UPDATE mqlite_queues SET deleted_at = ? WHERE id = ?"
+""")
+MARK_DELETED: Final = Sql.exclusive("UPDATE mqlite_queues SET deleted_at = ? WHERE id = ?")
 _COUNTED: Final = 1000
-COUNT_SOME: Final = " UNION ALL ".join(
-    f"SELECT '{place}', count(*) FROM (SELECT 1 FROM mqlite_messages"
-    f" WHERE queue_id = ? AND {found} LIMIT {_COUNTED + 1}) AS of_state"
-    for place, found in IN_STATE.items()
+COUNT_SOME: Final = Sql.no_lock(
+    " UNION ALL ".join(
+        f"SELECT '{place}', count(*) FROM (SELECT 1 FROM mqlite_messages"
+        f" WHERE queue_id = ? AND {found} LIMIT {_COUNTED + 1}) AS of_state"
+        for place, found in IN_STATE.items()
+    )
 )
 """How many messages of each state there are, counted just beyond `_COUNTED`."""
 _WAYS_OUT: Final = {

@@ -13,24 +13,25 @@ from typing import Final
 
 import msgspec
 
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Last, Many, Row, Statement, Steps
 
 LIFETIME_MS: Final = 30 * 60 * 1000
 
-SELECT_RECEIPTS: Final = """
+SELECT_RECEIPTS: Final = Sql.no_lock("""
     SELECT digest, seq FROM mqlite_receipts
      WHERE seq IN (SELECT value FROM json_each(?)) AND expires_at > ?
-"""
-SELECT_RECEIPT: Final = """
+""")
+SELECT_RECEIPT: Final = Sql.no_lock("""
     SELECT 1 FROM mqlite_receipts WHERE seq = ? AND digest = ? AND expires_at > ?
-"""
+""")
 COMPLETED: Final = "CAST(queue_id || ' ' || lock_token AS BLOB)"
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 AGAIN: Final = "ON CONFLICT (seq, digest) DO UPDATE SET expires_at = excluded.expires_at"
-INSERT_RECEIPT: Final = f"""
+INSERT_RECEIPT: Final = Sql.write(f"""
     INSERT INTO mqlite_receipts (seq, digest, expires_at) VALUES (?, ?, ?) {AGAIN}
-"""
+""")
 
 
 def digest(queue_id: int, seq: int, token: str, operation: str, *arguments: str) -> bytes:

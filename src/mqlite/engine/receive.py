@@ -17,6 +17,7 @@ from mqlite.engine.lines import REF, MessageRef
 from mqlite.engine.names import check_present, key_of, stored_keys
 from mqlite.engine.restoring import Taken
 from mqlite.engine.sizes import SIZE, page, portions, size_of
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     EXPIRY_DUE,
     HOLDER,
@@ -44,7 +45,7 @@ _READY: Final = """
     queue_id = ? AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > ?)
     ORDER BY priority DESC, sort_at, seq
 """
-ANY_READY: Final = f"SELECT 1 FROM mqlite_messages WHERE {_READY} LIMIT 1"
+ANY_READY: Final = Sql.no_lock(f"SELECT 1 FROM mqlite_messages WHERE {_READY} LIMIT 1")
 _MORE: Final = """
     EXISTS (SELECT 1 FROM mqlite_messages AS other INDEXED BY mqlite_messages_ready
              WHERE other.queue_id = mqlite_messages.queue_id AND other.state = 'active'
@@ -52,12 +53,49 @@ _MORE: Final = """
 """
 """Whether others are left: true of the row that is changed last, and perhaps of no other."""
 _LOCKED: Final = f"{columns.CLAIMED}, sort_at, visible_at"
-CLAIM_ONE: Final = f"""
+_PG_READY: Final = """
+    queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
+    AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $3 AND paused = 0 AND deleted_at IS NULL)
+    AND NOT EXISTS (
+        SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
+         WHERE s.queue_id = $3 AND t.paused = 1)
+    ORDER BY priority DESC, sort_at, seq
+"""
+"""Whoever claims may not have heard of a pause yet."""
+_PG_MORE: Final = """
+    (SELECT count(*) FROM (
+        SELECT 1 FROM mqlite_messages WHERE {queue} AND state = 'active' AND head = 1
+         ORDER BY priority DESC, sort_at, seq LIMIT {limit} + 1) AS ready)
+    > (SELECT count(*) FROM fit)
+"""
+"""Whether more were ready than this statement takes. The ORDER BY only makes the planner use the
+index."""
+_PG_FIT: Final = """
+    fit AS MATERIALIZED (
+        SELECT place FROM (
+            SELECT seq AS place, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS before
+              FROM next) AS summed
+         WHERE before < {budget})
+"""
+_PG_IS_FIT: Final = "seq = ANY (ARRAY(SELECT place FROM fit))"
+"""A join might read the whole table: nobody can tell from a plan how few these are."""
+CLAIM_ONE: Final = Sql.write(
+    f"""
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = ?, lock_token = ?, delivery_count = delivery_count + 1
      WHERE seq = (SELECT seq FROM mqlite_messages WHERE {_READY} LIMIT 1)
     RETURNING {_LOCKED}, {_MORE}
-"""
+    """,
+    postgres=f"""
+    WITH fit AS MATERIALIZED (
+        SELECT seq AS place FROM mqlite_messages WHERE {_PG_READY} LIMIT 1 FOR UPDATE SKIP LOCKED)
+    UPDATE mqlite_messages
+       SET state = 'locked', locked_until = $1, lock_token = $2, delivery_count = delivery_count + 1
+     WHERE {_PG_IS_FIT}
+    RETURNING {_LOCKED}, {_PG_MORE.format(queue="queue_id = $3", limit="1")}
+    """,
+    lease=True,
+)
 _FIT: Final = f"""(
     SELECT seq, size FROM (
         SELECT seq, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS before
@@ -66,20 +104,37 @@ _FIT: Final = f"""(
      WHERE before < ?) AS fit
 """
 """Those that fit into one answer; the one that crosses the line still does."""
-MEASURE: Final = f"SELECT coalesce(sum(size), 0) FROM {_FIT}"
+MEASURE: Final = Sql.no_lock(f"SELECT coalesce(sum(size), 0) FROM {_FIT}")
 _LOCK: Final = """
        SET state = 'locked', locked_until = ?, lock_token = ? || printf('%08x', seq & 0xffffffff),
            delivery_count = delivery_count + 1
 """
 """Each message has a token of its own; who has another of the batch could guess it, and no one else."""
-CLAIM: Final = f"""
+CLAIM: Final = Sql.write(
+    f"""
     UPDATE mqlite_messages {_LOCK} WHERE seq IN (SELECT seq FROM {_FIT})
     RETURNING {_LOCKED}, {_MORE}
-"""
-LOCK: Final = f"""
+    """,
+    postgres=f"""
+    WITH next AS MATERIALIZED (
+        SELECT seq, {SIZE} AS size, priority, sort_at FROM mqlite_messages
+         WHERE {_PG_READY} LIMIT $5 FOR UPDATE SKIP LOCKED),
+    {_PG_FIT.format(budget="$6")}
+    UPDATE mqlite_messages
+       SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
+           delivery_count = delivery_count + 1
+     WHERE {_PG_IS_FIT}
+    RETURNING {_LOCKED}, {_PG_MORE.format(queue="queue_id = $3", limit="$5")}
+    """,
+    lease=True,
+)
+LOCK: Final = Sql.write(
+    f"""
     UPDATE mqlite_messages {_LOCK} WHERE seq IN (SELECT value FROM json_each(?))
     RETURNING {_LOCKED}
-"""
+    """,
+    lease=True,
+)
 SIZE_OR_END: Final = f"""
     CASE WHEN line IS NOT NULL AND (
             SELECT next.seq FROM mqlite_messages AS next
@@ -88,7 +143,8 @@ SIZE_OR_END: Final = f"""
          THEN {2**40} ELSE {SIZE} END
 """
 """No room is left after one that is followed in its line: its follower may be the next to take."""
-TAKE: Final = f"""
+TAKE: Final = Sql.write(
+    f"""
     DELETE FROM mqlite_messages
      WHERE seq IN (
         SELECT seq FROM (
@@ -98,15 +154,24 @@ TAKE: Final = f"""
             ) AS summed
          WHERE before < ?)
     RETURNING {restoring.TAKEN}, {REF}, {_MORE}
-"""
-SELECT_THERE: Final = """
+    """,
+    postgres=f"""
+    WITH next AS MATERIALIZED (
+        SELECT seq, {SIZE_OR_END} AS size, priority, sort_at FROM mqlite_messages AS this
+         WHERE {_PG_READY.replace("$3", "$1").replace("$4", "$2")} LIMIT $3 FOR UPDATE SKIP LOCKED),
+    {_PG_FIT.format(budget="$4")}
+    DELETE FROM mqlite_messages WHERE {_PG_IS_FIT}
+    RETURNING {restoring.TAKEN}, {REF}, {_PG_MORE.format(queue="queue_id = $1", limit="$3")}
+    """,
+)
+SELECT_THERE: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
-"""
-SELECT_DEFERRED: Final = f"""
+""")
+SELECT_DEFERRED: Final = Sql.for_update(f"""
     SELECT seq, {SIZE} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'deferred'
        AND coalesce({jobs.PHASE}, 'open') = 'open'
-"""
+""")
 _PRIORITY: Final = MessageData.__struct_fields__.index("priority")
 _VISIBLE_AT: Final = columns.WIDTH + 1
 

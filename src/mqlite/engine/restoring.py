@@ -13,6 +13,7 @@ from mqlite.engine import columns, content, finished, lines, publishing
 from mqlite.engine.catalog import Queue
 from mqlite.engine.content import Content
 from mqlite.engine.lines import MessageRef
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import EXPIRY_DUE, Due, Event, Many, Ready, Row, Steps
 from mqlite.model import MessageData
 
@@ -35,18 +36,18 @@ TAKEN: Final = ", ".join((columns.CLAIMED, *_REST, publishing.TERMS))
 WIDTH: Final = columns.WIDTH + len(_REST) + 1
 """How many columns that are."""
 
-RESTORE: Final = f"""
+RESTORE: Final = Sql.write(f"""
     INSERT INTO mqlite_messages (
         seq, queue_id, state, line, head, delivery_count, failure_count, enqueued_at,
         {", ".join(_REST)}, {columns.SENT})
     VALUES (?, ?, 'active', ?, ?, ?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES})
-"""
-KEEP: Final = f"""
+""")
+KEEP: Final = Sql.write(f"""
     INSERT INTO mqlite_finished (
         seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at, visible_at,
         {columns.SENT})
     VALUES (?, ?, 'completed', ?, ?, ?, ?, ?, {columns.SENT_VALUES})
-"""
+""")
 
 
 def taken(row: Row) -> Taken:

@@ -7,35 +7,36 @@ from typing import Final, NamedTuple
 from mqlite.engine import leaving
 from mqlite.engine.catalog import SELECT_QUEUES, Queue, queue_from_row
 from mqlite.engine.lines import REF, MessageRef
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Event, Plan, Statement, Steps, operation
 from mqlite.integers import MAX_INT64
 
 CHUNK: Final = 1000
 CHUNKS_PER_PASS: Final = 100
 
-FIRST_YOUNG: Final = """
+FIRST_YOUNG: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND enqueued_at >= ? ORDER BY seq LIMIT 1
-"""
-LAST_DEAD_BEFORE: Final = """
+""")
+LAST_DEAD_BEFORE: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND seq < ? AND enqueued_at < ?
      ORDER BY seq DESC LIMIT 1
-"""
-NTH_NEWEST_DEAD: Final = """
+""")
+NTH_NEWEST_DEAD: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' ORDER BY seq DESC LIMIT 1 OFFSET ?
-"""
-FIRST_OVER_BYTES: Final = """
+""")
+FIRST_OVER_BYTES: Final = Sql.no_lock("""
     SELECT max(seq) FROM (
         SELECT seq, sum(body_size) OVER (ORDER BY seq DESC) AS total FROM mqlite_messages
          WHERE queue_id = ? AND state = 'dead_lettered') AS dead
      WHERE total > ?
-"""
-SELECT_DEAD_UP_TO: Final = f"""
+""")
+SELECT_DEAD_UP_TO: Final = Sql.skip_locked(f"""
     SELECT {REF} FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND seq <= ? ORDER BY seq LIMIT ?
-"""
+""")
 
 
 class Bounds(NamedTuple):

@@ -17,6 +17,7 @@ from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.identity import message_id_of, uuid_of
 from mqlite.engine.routing import Routes, route
 from mqlite.engine.schedules import Which
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     NOW,
     RUN_DUE,
@@ -79,19 +80,20 @@ _FINISHED_AT: Final = """
          WHERE m.message_id = r.message_id AND m.message_id <> '') AS ends)
 """
 
-SELECT_NEXT: Final = """
+SELECT_NEXT: Final = Sql.no_lock("""
     SELECT id, next_run_at FROM mqlite_schedules
      WHERE paused = 0 AND next_run_at > 0 ORDER BY next_run_at LIMIT 1
-"""
-MOVE_ON: Final = "UPDATE mqlite_schedules SET next_run_at = ? WHERE id = ?"
-SELECT_RUN: Final = f"""
+""")
+MOVE_ON: Final = Sql.write("UPDATE mqlite_schedules SET next_run_at = ? WHERE id = ?")
+SELECT_RUN: Final = Sql.no_lock(f"""
     SELECT {_COLUMNS} FROM mqlite_runs WHERE schedule_id = ? AND scheduled_for = ?
-"""
-SELECT_RUNS: Final = f"""
+""")
+SELECT_RUNS: Final = Sql.no_lock(f"""
     SELECT {_COLUMNS} FROM mqlite_runs WHERE schedule_id = ? AND scheduled_for < ?
      ORDER BY scheduled_for DESC LIMIT ?
-"""
-RECORD: Final = f"""
+""")
+RECORD: Final = Sql.write(
+    f"""
     INSERT INTO mqlite_runs (
         schedule_id, scheduled_for, status, message_id, started_at, finished_at, error)
     VALUES (?, ?, ?, ?, ?, ?, ?)
@@ -100,40 +102,44 @@ RECORD: Final = f"""
         started_at = excluded.started_at, finished_at = excluded.finished_at
         WHERE mqlite_runs.status = 'queued'
     RETURNING {_COLUMNS}
-"""
-SELECT_UNFINISHED: Final = f"""
+    """,
+    diagnostics=True,
+)
+SELECT_UNFINISHED: Final = Sql.no_lock(f"""
     SELECT 1 FROM mqlite_runs AS r WHERE schedule_id = ? AND status = 'running' AND {_LIVE} LIMIT 1
-"""
-SELECT_QUEUED: Final = """
+""")
+SELECT_QUEUED: Final = Sql.no_lock("""
     SELECT scheduled_for FROM mqlite_runs WHERE schedule_id = ? AND status = 'queued'
      ORDER BY scheduled_for
-"""
-SELECT_ALL_QUEUED: Final = """
+""")
+SELECT_ALL_QUEUED: Final = Sql.no_lock("""
     SELECT schedule_id, min(scheduled_for) FROM mqlite_runs WHERE status = 'queued'
      GROUP BY schedule_id
-"""
-SELECT_RUNNING: Final = """
+""")
+SELECT_RUNNING: Final = Sql.no_lock("""
     SELECT id, schedule_id, scheduled_for FROM mqlite_runs
      WHERE status = 'running' AND (schedule_id, scheduled_for) > (?, ?)
      ORDER BY schedule_id, scheduled_for LIMIT ?
-"""
-COMPLETE: Final = f"""
+""")
+COMPLETE: Final = Sql.write(f"""
     UPDATE mqlite_runs AS r
        SET status = 'completed', finished_at = coalesce(nullif({_FINISHED_AT}, 0), ?)
      WHERE id IN (SELECT value FROM json_each(?)) AND NOT {_LIVE}
-"""
-SELECT_AHEAD: Final = """
+""")
+SELECT_AHEAD: Final = Sql.no_lock("""
     SELECT id FROM mqlite_schedules AS s WHERE next_run_at > 0 AND (?1 < updated_at OR ?1 < (
         SELECT started_at FROM mqlite_runs AS r
          WHERE r.schedule_id = s.id ORDER BY scheduled_for DESC LIMIT 1))
-"""
+""")
 """Those that were changed, or have last run, later than it is: the clock was set back since."""
-ANY_OLD: Final = "SELECT 1 FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= ? LIMIT 1"
-FORGET: Final = """
+ANY_OLD: Final = Sql.no_lock(
+    "SELECT 1 FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= ? LIMIT 1"
+)
+FORGET: Final = Sql.write("""
     DELETE FROM mqlite_runs WHERE id IN (
         SELECT id FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= ? LIMIT ?)
     RETURNING 1
-"""
+""")
 
 
 def run_due() -> Plan[None]:

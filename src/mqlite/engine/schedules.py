@@ -16,6 +16,7 @@ from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.identity import number_of, uuid_of
 from mqlite.engine.names import check_choice, check_present, no_queue
 from mqlite.engine.sizes import page
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, RUN_DUE, Due, Resolve, Row, Statement, Steps, operation
 from mqlite.errors import InvalidArgument, NameConflict, NotFound, VersionConflict
 from mqlite.model import MAX_NAME_BYTES, OutMessage
@@ -27,41 +28,45 @@ _CONFIG: Final = """
 """
 _COLUMNS: Final = f"id, target, version, paused, created_at, {_CONFIG}"
 
-SELECT_SCHEDULE: Final = f"SELECT {_COLUMNS} FROM mqlite_schedules WHERE id = ?"
-SELECT_NAMED: Final = f"SELECT {_COLUMNS} FROM mqlite_schedules WHERE target = ? AND name = ?"
-SELECT_NAMED_ANYWHERE: Final = f"""
+SELECT_SCHEDULE: Final = Sql.for_update(f"SELECT {_COLUMNS} FROM mqlite_schedules WHERE id = ?")
+SELECT_NAMED: Final = Sql.no_lock(
+    f"SELECT {_COLUMNS} FROM mqlite_schedules WHERE target = ? AND name = ?"
+)
+SELECT_NAMED_ANYWHERE: Final = Sql.no_lock(f"""
     SELECT {_COLUMNS} FROM mqlite_schedules WHERE name = ? ORDER BY target LIMIT 2
-"""
-SELECT_SCHEDULES: Final = f"SELECT {_COLUMNS} FROM mqlite_schedules ORDER BY target, name"
-SELECT_SIZES: Final = """
+""")
+SELECT_SCHEDULES: Final = Sql.no_lock(
+    f"SELECT {_COLUMNS} FROM mqlite_schedules ORDER BY target, name"
+)
+SELECT_SIZES: Final = Sql.no_lock("""
     SELECT id, length(message) FROM mqlite_schedules
      WHERE (target, name) > (?, ?) ORDER BY target, name LIMIT ?
-"""
-SELECT_SIZES_OF: Final = """
+""")
+SELECT_SIZES_OF: Final = Sql.no_lock("""
     SELECT id, length(message) FROM mqlite_schedules
      WHERE target = ? AND name > ? ORDER BY name LIMIT ?
-"""
-SELECT_THESE: Final = f"""
+""")
+SELECT_THESE: Final = Sql.no_lock(f"""
     SELECT {_COLUMNS} FROM mqlite_schedules
      WHERE id IN (SELECT value FROM json_each(?)) ORDER BY target, name
-"""
-INSERT_SCHEDULE: Final = f"""
+""")
+INSERT_SCHEDULE: Final = Sql.write(f"""
     INSERT INTO mqlite_schedules (target, created_at, {_CONFIG})
     VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
-"""
-UPDATE_SCHEDULE: Final = f"""
+""")
+UPDATE_SCHEDULE: Final = Sql.write(f"""
     UPDATE mqlite_schedules SET version = version + 1, ({_CONFIG}) = (?, ?, ?, ?, ?, ?, ?, ?, ?)
      WHERE id = ?
-"""
-SET_PAUSED: Final = """
+""")
+SET_PAUSED: Final = Sql.write("""
     UPDATE mqlite_schedules SET paused = ?, version = version + 1, updated_at = ? WHERE id = ?
-"""
-KEEP_TOPIC: Final = "UPDATE mqlite_topics SET lasting = 1 WHERE name = ?"
-DELETE_QUEUED_RUNS: Final = """
+""")
+KEEP_TOPIC: Final = Sql.write("UPDATE mqlite_topics SET lasting = 1 WHERE name = ?")
+DELETE_QUEUED_RUNS: Final = Sql.write("""
     DELETE FROM mqlite_runs WHERE status = 'queued'
        AND schedule_id IN (SELECT id FROM mqlite_schedules WHERE target = ? AND name = coalesce(?, name))
-"""
-DELETE_SCHEDULES: Final = (
+""")
+DELETE_SCHEDULES: Final = Sql.write(
     "DELETE FROM mqlite_schedules WHERE target = ? AND name = coalesce(?, name)"
 )
 
@@ -162,7 +167,7 @@ def list_of(target: str, after: str, limit: int) -> Steps[tuple[list[Schedule], 
     return (yield from _page(SELECT_SIZES_OF, target, after, limit))
 
 
-def _page(select: str, target: str, after: str, limit: int) -> Steps[tuple[list[Schedule], bool]]:
+def _page(select: Sql, target: str, after: str, limit: int) -> Steps[tuple[list[Schedule], bool]]:
     while sizes := (yield Statement(select, (target, after, limit + 1))):
         number, _ = page(sizes[:limit])
         ids = [id_ for id_, _ in sizes[:number]]

@@ -18,6 +18,7 @@ from mqlite.engine.lines import REF, MessageRef
 from mqlite.engine.names import check_present, no_queue
 from mqlite.engine.routing import Routes, route
 from mqlite.engine.sizes import check_metadata, size_of
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     ACTIVATION_DUE,
     EXPIRY_DUE,
@@ -57,13 +58,15 @@ ROW_BYTES: Final = 512
 
 PLACED: Final = "queue_id, state, sort_at, visible_at, enqueued_at, ttl_ms, expires_at"
 """The columns that say where and when a new message waits."""
-INTO_MESSAGES: Final = f"INSERT INTO mqlite_messages ({PLACED}, {columns.SENT}, line, head) VALUES "
+INTO_MESSAGES: Final = Sql.write(
+    f"INSERT INTO mqlite_messages ({PLACED}, {columns.SENT}, line, head) VALUES "
+)
 OUTSIDE_LINES: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, NULL, 1)"
 IN_LINE: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, ?, ?)"
-SELECT_CANCELABLE: Final = f"""
+SELECT_CANCELABLE: Final = Sql.for_update(f"""
     SELECT {REF} FROM mqlite_messages
      WHERE seq = ? AND queue_id = ? AND state = 'scheduled' AND delivery_count = 0
-"""
+""")
 
 
 FAILURES: Final[dict[Stage, str]] = {

@@ -11,6 +11,7 @@ from typing import Final
 from mqlite.engine import failing, history, jobs, leases, leaving, lines, receipts
 from mqlite.engine.catalog import Queue, Topic, existing_queue
 from mqlite.engine.names import check_present
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     LOCK_DUE,
     NOW,
@@ -35,17 +36,20 @@ SIMPLE: Final = """
     line IS NULL AND payload_id IS NULL AND failure_count = 0 AND dead_lettered_at = 0 AND job_id = ''
 """
 """Of messages on which nothing hangs."""
-COMPLETE: Final = f"DELETE FROM mqlite_messages WHERE {_FENCE} AND {SIMPLE}"
+COMPLETE: Final = Sql.write(f"DELETE FROM mqlite_messages WHERE {_FENCE} AND {SIMPLE}")
 """The short way, for them."""
-SELECT_HELD: Final = f"SELECT {failing.COLUMNS} FROM mqlite_messages WHERE {_FENCE}"
-DEFER: Final = """
+SELECT_HELD: Final = Sql.for_update(f"SELECT {failing.COLUMNS} FROM mqlite_messages WHERE {_FENCE}")
+DEFER: Final = Sql.write("""
     UPDATE mqlite_messages SET state = 'deferred', lock_token = NULL, locked_until = 0
      WHERE seq = ?
-"""
-RENEW: Final = f"""
+""")
+RENEW: Final = Sql.write(
+    f"""
     UPDATE mqlite_messages SET locked_until = max(locked_until, ?) WHERE {_FENCE}
     RETURNING locked_until
-"""
+    """,
+    lease=True,
+)
 
 
 @operation(settles=True, brief=True)

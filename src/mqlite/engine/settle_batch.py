@@ -12,6 +12,7 @@ from mqlite.engine.leases import release
 from mqlite.engine.lines import REF, MessageRef
 from mqlite.engine.names import check_present
 from mqlite.engine.settle import SIMPLE
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     LOCK_DUE,
     NOW,
@@ -35,25 +36,48 @@ _SIMPLE_HELD: Final = f"""
         ON m.seq = CAST(lease.key AS INTEGER) AND m.lock_token = lease.value
      WHERE m.queue_id = ?2 AND m.state = 'locked' AND m.locked_until > ?3 AND {SIMPLE}
 """
-COMPLETE: Final = f"DELETE FROM mqlite_messages WHERE seq IN (SELECT m.seq {_SIMPLE_HELD})"
-"""The short way, for messages on which nothing hangs."""
-RECORD: Final = f"""
+COMPLETE: Final = Sql.write(
+    f"DELETE FROM mqlite_messages WHERE seq IN (SELECT m.seq {_SIMPLE_HELD})",
+    postgres=f"""
+    WITH gone AS (
+        DELETE FROM mqlite_messages
+         USING (SELECT key, value FROM jsonb_each($1::text::jsonb)
+                 WHERE jsonb_typeof(value) = 'string') AS lease
+         WHERE seq = key::bigint AND lock_token = value #>> '{{}}' AND queue_id = $2
+           AND state || '' = 'locked' AND locked_until > $3 AND {SIMPLE}
+        RETURNING seq, convert_to(queue_id || ' ' || lock_token, 'UTF8') AS digest),
+    noted AS (
+        INSERT INTO mqlite_receipts (seq, digest, expires_at)
+        SELECT seq, digest, $3 + {receipts.LIFETIME_MS} FROM gone {receipts.AGAIN})
+    SELECT count(*) FROM gone
+    """,
+)
+"""The short way, for messages on which nothing hangs. On PostgreSQL it also writes the receipts:
+between two statements somebody else could change the messages. The state is compared there in a way
+that no index knows, or all that is locked might be read."""
+RECORD: Final = Sql.write(
+    f"""
     INSERT INTO mqlite_receipts (seq, digest, expires_at)
     SELECT m.seq, {receipts.COMPLETED}, ?3 + {receipts.LIFETIME_MS} {_SIMPLE_HELD} {receipts.AGAIN}
-"""
-SELECT_HELD: Final = f"""
+    """,
+    postgres="SELECT 1",
+)
+SELECT_HELD: Final = Sql.for_update(f"""
     SELECT lock_token, {REF} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
        AND locked_until > ?
-"""
-RENEW: Final = """
+""")
+RENEW: Final = Sql.write(
+    """
     UPDATE mqlite_messages AS m SET locked_until = max(m.locked_until, ?)
       FROM json_each(?) AS lease
      WHERE m.seq = json_extract(lease.value, '$[0]')
        AND m.lock_token = json_extract(lease.value, '$[1]')
        AND m.queue_id = ? AND m.state = 'locked' AND m.locked_until > ?
     RETURNING seq, lock_token, locked_until
-"""
+    """,
+    lease=True,
+)
 
 
 @operation(settles=True)

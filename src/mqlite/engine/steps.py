@@ -14,6 +14,8 @@ from zlib import crc32
 
 import msgspec
 
+from mqlite.engine.statements import Sql
+
 T = TypeVar("T")
 P = ParamSpec("P")
 Row = tuple[Any, ...]
@@ -32,14 +34,14 @@ class _Effect(_Step, frozen=True, tag=True, array_like=True):
 class Statement(_Step, frozen=True):
     """One SQL statement; answered with its rows, `list[Row]`."""
 
-    sql: str
+    sql: Sql
     params: Sequence[Any] = ()
 
 
 class Many(_Step, frozen=True):
     """One SQL statement run once for each row of parameters; answered with None."""
 
-    sql: str
+    sql: Sql
     rows: Sequence[Sequence[Any]]
 
 
@@ -47,7 +49,7 @@ class Counted(_Step, frozen=True):
     """One SQL statement that changes rows; answered with their number. On SQLite a RETURNING takes
     longer than to delete the row."""
 
-    sql: str
+    sql: Sql
     params: Sequence[Any]
 
 
@@ -58,8 +60,8 @@ class Recorded(_Step, frozen=True):
     A store may do both in one, and commit them at once.
     """
 
-    sql: str
-    record: str
+    sql: Sql
+    record: Sql
     params: Sequence[Any]
 
 
@@ -69,7 +71,7 @@ class Insert(_Step, frozen=True):
     `into` is the statement up to and with VALUES, `values` the parenthesis of one row.
     """
 
-    into: str
+    into: Sql
     values: str
     rows: Sequence[Sequence[Any]]
 

@@ -14,6 +14,7 @@ from mqlite.engine.filters import usable
 from mqlite.engine.lines import count
 from mqlite.engine.names import check_name, check_present
 from mqlite.engine.sizes import check_text
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     NOW,
     REPEATABLE,
@@ -27,33 +28,35 @@ from mqlite.engine.steps import (
 from mqlite.errors import InvalidArgument, NameConflict, NotFound
 from mqlite.model import MAX_SUBSCRIPTIONS, QueueConfig, SubscriptionInfo, TopicInfo
 
-SELECT_TOPIC_OF: Final = "SELECT topic FROM mqlite_subscriptions WHERE queue_id = ?"
-INSERT_TOPIC: Final = """
+SELECT_TOPIC_OF: Final = Sql.no_lock("SELECT topic FROM mqlite_subscriptions WHERE queue_id = ?")
+INSERT_TOPIC: Final = Sql.write("""
     INSERT INTO mqlite_topics (uuid, name, lasting, created_at) VALUES (?, ?, ?, ?)
         ON CONFLICT (name) DO UPDATE SET lasting = max(mqlite_topics.lasting, excluded.lasting)
-"""
-DELETE_TOPIC: Final = "DELETE FROM mqlite_topics WHERE name = ?"
-DELETE_FORGOTTEN_TOPIC: Final = """
+""")
+DELETE_TOPIC: Final = Sql.write("DELETE FROM mqlite_topics WHERE name = ?")
+DELETE_FORGOTTEN_TOPIC: Final = Sql.write("""
     DELETE FROM mqlite_topics WHERE name = ? AND lasting = 0
        AND NOT EXISTS (SELECT 1 FROM mqlite_subscriptions WHERE topic = mqlite_topics.name)
-"""
-SET_TOPIC_PAUSED: Final = "UPDATE mqlite_topics SET paused = ? WHERE name = ?"
-SELECT_TOPICS: Final = """
+""")
+SET_TOPIC_PAUSED: Final = Sql.write("UPDATE mqlite_topics SET paused = ? WHERE name = ?")
+SELECT_TOPICS: Final = Sql.no_lock("""
     SELECT name, uuid, paused, created_at FROM mqlite_topics WHERE name > ? ORDER BY name LIMIT ?
-"""
-INSERT_SUBSCRIPTION: Final = """
+""")
+INSERT_SUBSCRIPTION: Final = Sql.write("""
     INSERT INTO mqlite_subscriptions (queue_id, topic, name, expr, created_at, updated_at)
     VALUES (?, ?, ?, ?, ?, ?)
-"""
-UPDATE_EXPR: Final = "UPDATE mqlite_subscriptions SET expr = ?, updated_at = ? WHERE queue_id = ?"
-DELETE_SUBSCRIPTION: Final = "DELETE FROM mqlite_subscriptions WHERE queue_id = ?"
-COUNT_UNFINISHED: Final = f"""
+""")
+UPDATE_EXPR: Final = Sql.write(
+    "UPDATE mqlite_subscriptions SET expr = ?, updated_at = ? WHERE queue_id = ?"
+)
+DELETE_SUBSCRIPTION: Final = Sql.write("DELETE FROM mqlite_subscriptions WHERE queue_id = ?")
+COUNT_UNFINISHED: Final = Sql.no_lock(f"""
     SELECT {count("active")} + {count("scheduled")} + {count("deferred")}, {count("locked")}
-"""
-SELECT_SUBSCRIPTIONS: Final = """
+""")
+SELECT_SUBSCRIPTIONS: Final = Sql.no_lock("""
     SELECT s.topic, q.name, s.expr FROM mqlite_subscriptions AS s
       JOIN mqlite_queues AS q ON q.id = s.queue_id ORDER BY s.topic, q.name
-"""
+""")
 
 
 @operation()

@@ -12,6 +12,7 @@ from mqlite.engine.catalog import Queue, Topic, existing_topic
 from mqlite.engine.deliveries import BY_ID, DEAD_SINCE, SELECT_LIVE_BY_SEQ, WAITING, cancel_live
 from mqlite.engine.identity import number_of
 from mqlite.engine.lines import MessageRef
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, QueueById, Statement, Steps, operation
 from mqlite.errors import NotFound
 from mqlite.model import DeliveryStatus, MessageStatus
@@ -21,22 +22,22 @@ _order: Final = attrgetter("subscription", "seq_number")
 _STATUS: Final = "queue_id, seq, {state}, delivery_count, failure_count, visible_at, {rest}"
 _LIVE_STATUS: Final = _STATUS.format(state="state", rest=f"{DEAD_SINCE}, ''")
 _FINISHED_STATUS: Final = _STATUS.format(state="outcome", rest="finished_at, coalesce(reason, '')")
-SELECT_DELIVERIES: Final = f"""
+SELECT_DELIVERIES: Final = Sql.no_lock(f"""
     SELECT {_LIVE_STATUS} FROM mqlite_messages WHERE {BY_ID}
     UNION ALL SELECT {_FINISHED_STATUS} FROM mqlite_finished WHERE {BY_ID}
-"""
-SELECT_DELIVERY: Final = f"""
+""")
+SELECT_DELIVERY: Final = Sql.no_lock(f"""
     SELECT {_LIVE_STATUS} FROM mqlite_messages WHERE seq = ?
     UNION ALL SELECT {_FINISHED_STATUS} FROM mqlite_finished WHERE seq = ?
-"""
+""")
 SELECT_SAID: Final = tuple(
-    f"SELECT enqueued_at, payload_id, {columns.SAID} FROM {table} WHERE seq = ?"
+    Sql.no_lock(f"SELECT enqueued_at, payload_id, {columns.SAID} FROM {table} WHERE seq = ?")
     for table in ("mqlite_messages", "mqlite_finished")
 )
-SELECT_PUBLICATION: Final = """
+SELECT_PUBLICATION: Final = Sql.no_lock("""
     SELECT coalesce(idempotency_key, ''), scheduled_at, coalesce(conflicts, 0)
       FROM mqlite_payloads WHERE id = ?
-"""
+""")
 
 
 @operation()

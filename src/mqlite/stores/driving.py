@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from functools import cache
 from typing import Any, TypeVar
+
+from msgspec.structs import replace
 
 from mqlite.clock import Clock
 from mqlite.engine import catalog
 from mqlite.engine.catalog import Queue, Topic
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     Changed,
     Counted,
@@ -46,6 +50,13 @@ T = TypeVar("T")
 def know_nothing(kind: str) -> int:
     """The earliest work, for a connection that must look into the database."""
     return UNKNOWN
+
+
+@cache
+def _returning(sql: Sql) -> Sql:
+    """The statement with one result row for each row that it changes."""
+    postgres = sql.postgres and f"{sql.postgres} RETURNING 1"
+    return replace(sql, text=f"{sql.text} RETURNING 1", postgres=postgres)
 
 
 class Driver(ABC):
@@ -127,7 +138,7 @@ class Driver(ABC):
     def _insert(self, step: Insert) -> list[int]: ...
 
     def _counted(self, step: Counted) -> int:
-        return len(self._statement(Statement(f"{step.sql} RETURNING 1", step.params)))
+        return len(self._statement(Statement(_returning(step.sql), step.params)))
 
     def _recorded(self, step: Recorded) -> int:
         self._statement(Statement(step.record, step.params))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final, TypeVar
 
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     Due,
     Effect,
@@ -23,9 +24,9 @@ from mqlite.stores import effects
 
 T = TypeVar("T")
 
-_INSERT_EFFECTS: Final = "INSERT INTO mqlite_effects (effects) VALUES (?) RETURNING id"
-_SELECT_EFFECTS: Final = "SELECT effects FROM mqlite_effects WHERE id = ?"
-_DELETE_EFFECTS: Final = "DELETE FROM mqlite_effects WHERE id = ?"
+_INSERT_EFFECTS: Final = Sql.write("INSERT INTO mqlite_effects (effects) VALUES (?) RETURNING id")
+_SELECT_EFFECTS: Final = Sql.no_lock("SELECT effects FROM mqlite_effects WHERE id = ?")
+_DELETE_EFFECTS: Final = Sql.write("DELETE FROM mqlite_effects WHERE id = ?")
 
 _Told = Due | Ready | Gone | HeldBack | Signal | Event | Unrouted
 

@@ -15,6 +15,7 @@ from mqlite.clock import Clock
 from mqlite.engine import leases, receive, settle_batch
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.sizes import PORTION_BYTES, utf8_bytes
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     Changed,
     Insert,
@@ -52,7 +53,7 @@ _CHOSEN: Final = """
            AND held.lock_token = json_extract(lease.value, '$[1]'))
 """
 _OWN: Final = {
-    sql: sql.replace(_JOINED, _CHOSEN) for sql in (settle_batch.RENEW, leases.RELEASE_SEVERAL)
+    sql: sql.text.replace(_JOINED, _CHOSEN) for sql in (settle_batch.RENEW, leases.RELEASE_SEVERAL)
 }
 """Turso would look through all messages for each lease."""
 _BUDGETED: Final = frozenset({receive.CLAIM, receive.MEASURE, receive.TAKE})
@@ -205,10 +206,10 @@ class LibsqlRunner(Driver):
             if self._most:
                 number = min(number, self._most - self._taken)
             self.most_rows = max(self.most_rows, number)
-            return Query(step.sql, (*which, number, min(size, PORTION_BYTES)))
+            return Query(step.sql.text, (*which, number, min(size, PORTION_BYTES)))
         if _is_divisible(step.sql):
             self.most_rows = max(self.most_rows, self._most or 2 * _FIRST_PAGE)
-        return Query(_OWN.get(step.sql, step.sql), step.params)
+        return Query(_OWN.get(step.sql, step.sql.text), step.params)
 
     def _statement(self, step: Statement) -> list[Row]:
         query = self._query(step)
@@ -216,14 +217,14 @@ class LibsqlRunner(Driver):
             return self._in_pages(query)
         [answer] = self._ask([query])
         rows = answer.rows()
-        if step.sql == receive.TAKE:  # the record of a receive attempt holds all that is taken
+        if step.sql is receive.TAKE:  # the record of a receive attempt holds all that is taken
             self._taken += len(rows)
         return rows
 
     def _in_pages(self, query: Query) -> list[Row]:
         """The rows of a statement, `most` at a time. The transaction keeps the pages consistent."""
         rows: list[Row] = []
-        if query.sql == receive.LOCK:
+        if query.sql == receive.LOCK.text:
             *lease, listed = query.params
             seqs = msgspec.json.decode(listed)
             for at in range(0, len(seqs), self._most):
@@ -243,10 +244,10 @@ class LibsqlRunner(Driver):
         return [answer.rows() for answer in self._ask([*map(self._query, step)])]
 
     def _many(self, step: Many) -> None:
-        self._waiting += [Query(step.sql, row, rows=False) for row in step.rows]
+        self._waiting += [Query(step.sql.text, row, rows=False) for row in step.rows]
 
     def _recorded(self, step: Recorded) -> int:
-        both = [Query(sql, step.params, rows=False) for sql in (step.record, step.sql)]
+        both = [Query(sql.text, step.params, rows=False) for sql in (step.record, step.sql)]
         _, answer = self._ask(both, commit=not (self._held or self._stream.open))
         return answer.affected_row_count
 
@@ -268,8 +269,8 @@ class LibsqlRunner(Driver):
         super()._changed(step)
 
 
-def _is_divisible(sql: str) -> bool:
-    return sql == receive.LOCK or sql.lstrip().startswith("SELECT")
+def _is_divisible(sql: Sql) -> bool:
+    return sql is receive.LOCK or sql.text.lstrip().startswith("SELECT")
 
 
 def _check_size(row: Sequence[Any]) -> None:
@@ -289,7 +290,7 @@ def _inserts(step: Insert) -> list[Query]:
         _check_size(row)
     parts = [step.rows[at : at + _ROWS] for at in range(0, len(step.rows), _ROWS)]
     return [
-        Query(_insert_of(step.into, step.values, len(rows)), [*chain.from_iterable(rows)])
+        Query(_insert_of(step.into.text, step.values, len(rows)), [*chain.from_iterable(rows)])
         for rows in parts
     ]
 

@@ -10,6 +10,7 @@ import re
 from typing import Final
 
 from mqlite.engine import content, dedup, lines, names, send
+from mqlite.engine.statements import Sql
 from mqlite.model import (
     MAX_MESSAGE_BYTES,
     MAX_PRIORITY,
@@ -61,22 +62,24 @@ _STORED_AS: Final = {
 column of the caller's may be, it is as if left out."""
 
 
-def _with(sql: str, *values: str) -> str:
+def _with(sql: Sql, *values: str) -> str:
     """A statement with these expressions as its parameters."""
     text = statements.text(sql)
     return re.sub(r"\$(\d+)(::text\[\])?", lambda found: values[int(found[1]) - 1], text)
 
 
 def _lock(name: str) -> str:
-    """As the engine's statements are locked, see `statements.LOCKS`."""
+    """The advisory lock of a `LockKey` made of the queue's id and this expression."""
     return (
-        _with(LOCK, f"ARRAY[target.id || E'\\n' || {name}]").strip().replace("SELECT", "PERFORM", 1)
+        _with(Sql.no_lock(LOCK), f"ARRAY[target.id || E'\\n' || {name}]")
+        .strip()
+        .replace("SELECT", "PERFORM", 1)
     )
 
 
-_COLUMNS: Final = re.findall(r"\w+", send.INTO_MESSAGES.partition("(")[2].rpartition(")")[0])
+_COLUMNS: Final = re.findall(r"\w+", send.INTO_MESSAGES.text.partition("(")[2].rpartition(")")[0])
 _INSERT: Final = f"""
-    {send.INTO_MESSAGES} ({", ".join(_STORED_AS.get(name, name) for name in _COLUMNS)})
+    {send.INTO_MESSAGES.text} ({", ".join(_STORED_AS.get(name, name) for name in _COLUMNS)})
     RETURNING seq INTO number;
 """
 _TEXT_LIMITS: Final = "".join(
@@ -172,7 +175,7 @@ BEGIN
         first := CASE WHEN FOUND THEN 0 ELSE 1 END;
     END IF;
     IF length(body) + octet_length(described) > {content.INLINE_BYTES} THEN
-        {content.INTO_PAYLOADS} (body, described) RETURNING id INTO payload;
+        {content.INTO_PAYLOADS.text} (body, described) RETURNING id INTO payload;
     END IF;
     IF target.default_ttl_ms > 0 THEN
         life := least(nullif(life, 0), target.default_ttl_ms);

@@ -14,6 +14,7 @@ from psycopg.pq import TransactionStatus
 
 from mqlite.clock import Clock
 from mqlite.engine.catalog import Queue, Topic
+from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import (
     Changed,
     Insert,
@@ -77,7 +78,7 @@ class Text(NamedTuple):
     """A statement as PostgreSQL gets it."""
 
     sql: str
-    lock: statements.Lock | None
+    lock: LockKey | None
     alone: bool
     waits: bool
     """Whether it may wait for somebody who holds a row."""
@@ -334,19 +335,19 @@ class PostgresRunner(Driver):
         self._prepare_for(step.sql, text)
         return self._fetch(text.sql, self._encodable(step.sql, step.params))
 
-    def _encodable(self, sql: str, parameters: Sequence[Any]) -> Sequence[Any]:
+    def _encodable(self, sql: Sql, parameters: Sequence[Any]) -> Sequence[Any]:
         if self._encoding == "UTF8":
             return parameters
         return settings.encodable(self._encoding, sql, parameters)
 
-    def _prepare_for(self, sql: str, text: Text) -> None:
+    def _prepare_for(self, sql: Sql, text: Text) -> None:
         """Set the lock timeout for a statement. Rows of jobs have no global lock order, so an
         operation waits in full only for its first followers and for a limit's key. For other rows
         it waits briefly and is then retried, which breaks deadlocks early."""
         if text.of_jobs and self._single and not (self._reads or self._among_jobs):
             self._among_jobs = True
             self.execute(BY_INDEX)
-        if sql == statements.FOLLOWERS and not (self._locks or self._has_followers):
+        if sql.in_order and not (self._locks or self._has_followers):
             self._has_followers = True
             self._wait_at_most(self._wait_ms)
         elif self._among_jobs or self._began_locked:
@@ -391,7 +392,7 @@ class PostgresRunner(Driver):
         if text.lock is not None:
             self.lock([name for row in step.rows for name in text.lock.names(row)])
         self._prepare_for(step.sql, text)
-        parts = columns.parted(step.sql)
+        parts = columns.parted(step.sql.text)
         rows = [self._encodable(step.sql, row) for row in step.rows]
         if len(rows) == 1:
             self._fetch(text.sql, rows[0])
@@ -424,7 +425,8 @@ class PostgresRunner(Driver):
     ) -> list[int]:
         """The keys; none where the operation is `alone`, and what it believes of names is outdated."""
         shape, parameters = Columns.of(rows)
-        sql = insert_of(self._schema, step.into, step.values, shape, self._same if alone else "")
+        same = self._same if alone else ""
+        sql = insert_of(self._schema, step.into.text, step.values, shape, same)
         if alone:
             return [key for (key,) in self._commit(sql, [self._known.catalogue, *parameters])]
         return [key for (key,) in self._fetch(sql, parameters)]
@@ -437,13 +439,13 @@ def qualified(schema: str, sql: str) -> str:
 
 
 @cache
-def text_of(schema: str, sql: str, single: bool = False) -> Text:
+def text_of(schema: str, sql: Sql, single: bool = False) -> Text:
     """A statement of the engine as PostgreSQL gets it; see `statements.text`."""
     text = qualified(schema, statements.text(sql, single=single))
     return Text(
         text,
-        statements.LOCKS.get(sql),
-        alone=sql in statements.ALONE,
+        sql.key,
+        alone=sql.lock == "exclusive",
         waits="SKIP LOCKED" not in text,
         of_jobs="mqlite_jobs" in text,
     )

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from functools import cache
 from typing import Any, Final
 
+from mqlite.engine.statements import Sql
 from mqlite.errors import InvalidArgument
 from mqlite.stores.postgres import statements
 
@@ -33,7 +34,7 @@ def check_supported(unsupported: str | None) -> None:
         )
 
 
-def encodable(encoding: str, sql: str, parameters: Sequence[Any]) -> Sequence[Any]:
+def encodable(encoding: str, sql: Sql, parameters: Sequence[Any]) -> Sequence[Any]:
     """The parameters of an engine statement for a database whose encoding is not UTF8."""
     if encoding == "SQL_ASCII":  # stores any bytes, but cannot resolve \u escapes in JSON
         places = _json_places(sql)
@@ -41,7 +42,7 @@ def encodable(encoding: str, sql: str, parameters: Sequence[Any]) -> Sequence[An
             json.dumps(json.loads(value), ensure_ascii=False) if place in places else value
             for place, value in enumerate(parameters, 1)
         ]
-    if sql not in statements.DIAGNOSTICS:
+    if not sql.diagnostics:
         return parameters
     codec = _codec(encoding)
     return [
@@ -51,7 +52,7 @@ def encodable(encoding: str, sql: str, parameters: Sequence[Any]) -> Sequence[An
 
 
 @cache
-def _json_places(sql: str) -> frozenset[int]:
+def _json_places(sql: Sql) -> frozenset[int]:
     return frozenset(map(int, _JSON_PARAMETER.findall(statements.text(sql))))
 
 

@@ -7,6 +7,7 @@ import sqlite3
 from time import monotonic
 from typing import Final
 
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Effect, Operation, Statement, Steps
 from mqlite.stores.effects import decode
 from mqlite.stores.sqlite.callers import any_prepared
@@ -19,9 +20,11 @@ CHUNK: Final = 1000
 
 _PREPARED: Final = PREPARED.encode()
 _VERSION: Final = "PRAGMA data_version"
-_SELECT: Final = f"SELECT id, CAST(effects AS BLOB) FROM mqlite_effects ORDER BY id LIMIT {CHUNK}"
+_SELECT: Final = Sql.no_lock(
+    f"SELECT id, CAST(effects AS BLOB) FROM mqlite_effects ORDER BY id LIMIT {CHUNK}"
+)
 """As bytes: text that is no UTF-8 could not be read."""
-_DELETE: Final = "DELETE FROM mqlite_effects WHERE id <= ?"
+_DELETE: Final = Sql.write("DELETE FROM mqlite_effects WHERE id <= ?")
 _RECENT_S: Final = 1.0
 
 

@@ -5,16 +5,17 @@ from __future__ import annotations
 from typing import Final
 
 from mqlite.engine.catalog import Queue, Topic
+from mqlite.engine.statements import Sql
 from mqlite.stores.names import NameCache
 from mqlite.stores.sqlite.processes.board import CATALOG, Board
 
 CATALOG_VERSION: Final = "coalesce((SELECT value FROM mqlite_meta WHERE key = 'catalog'), '')"
 """SQL: a random text that every transaction replaces which changes a queue or a topic."""
 SELECT_VERSION: Final = f"SELECT {CATALOG_VERSION}"
-SET_VERSION: Final = """
+SET_VERSION: Final = Sql.write("""
     INSERT INTO mqlite_meta (key, value) VALUES ('catalog', ?)
     ON CONFLICT (key) DO UPDATE SET value = excluded.value
-"""
+""")
 
 
 class FileNames(NameCache):

@@ -52,15 +52,15 @@ class SqliteRunner(Driver):
         super().__init__(clock, names, earliest, effects)
 
     def _statement(self, step: Statement) -> list[Row]:
-        if self.before_write is not None and not _only_reads(step.sql):
+        if self.before_write is not None and not _only_reads(step.sql.text):
             self._announce_write()
-        self._execute(step.sql, step.params)
+        self._execute(step.sql.text, step.params)
         return self._fetchall()
 
     def _counted(self, step: Counted) -> int:
         if self.before_write is not None:
             self._announce_write()
-        return self._execute(step.sql, step.params).rowcount
+        return self._execute(step.sql.text, step.params).rowcount
 
     def _last(self, step: Last) -> Any:
         last = step.step
@@ -77,7 +77,7 @@ class SqliteRunner(Driver):
     def _many(self, step: Many) -> None:
         if self.before_write is not None:
             self._announce_write()
-        self._executemany(step.sql, step.rows)
+        self._executemany(step.sql.text, step.rows)
 
     def _changed(self, step: Changed) -> None:
         super()._changed(step)
@@ -95,12 +95,12 @@ class SqliteRunner(Driver):
         if self.before_write is not None and step.rows:
             self._announce_write()
         if len(step.rows) == 1:
-            self._execute(_insert_sql(step.into, step.values, 1), step.rows[0])
+            self._execute(_insert_sql(step.into.text, step.values, 1), step.rows[0])
             return [self._cursor.lastrowid or 0]
         keys: list[int] = []
         for at in range(0, len(step.rows), MAX_ROWS):
             rows = step.rows[at : at + MAX_ROWS]
-            sql = _insert_sql(step.into, step.values, len(rows))
+            sql = _insert_sql(step.into.text, step.values, len(rows))
             self._execute(sql, [*chain.from_iterable(rows)])
             # One statement takes the next keys in a row: nobody else writes.
             last = self._cursor.lastrowid or 0

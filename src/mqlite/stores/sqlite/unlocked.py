@@ -69,7 +69,7 @@ class UnlockedRunner(SqliteRunner):
         if not isinstance(insert, Insert) or self.may_read or len(insert.rows) > MAX_ROWS:
             raise NeedsLock
         number = len(insert.rows)
-        sql = appending.guarded_insert(insert.into, insert.values, number)
+        sql = appending.guarded_insert(insert.into.text, insert.values, number)
         values = insert.rows[0] if number == 1 else chain.from_iterable(insert.rows)
         if not self.execute(sql, (*values, self._file_names.catalog)).rowcount:
             raise StaleNames

@@ -1,0 +1,87 @@
+"""Every statement declares its lock, and a step takes nothing but a declared statement."""
+
+from __future__ import annotations
+
+import ast
+import sqlite3
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from mqlite import ManualClock
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import Counted, Insert, Many, Operation, Recorded, Statement
+from mqlite.stores.names import NameCache
+from mqlite.stores.postgres import statements
+from mqlite.stores.sqlite.runner import SqliteRunner
+
+from .statements import declared, sources
+
+PLAIN = "DELETE FROM t"
+UNDECLARED = {
+    "Statement(PLAIN)": Statement(PLAIN),
+    "Many(PLAIN, [()])": Many(PLAIN, [()]),
+    "Counted(PLAIN, ())": Counted(PLAIN, ()),
+    "Recorded(Sql.write(PLAIN), PLAIN, ())": Recorded(Sql.write(PLAIN), PLAIN, ()),
+    "Insert(PLAIN, '', [()])": Insert(PLAIN, "", [()]),
+}
+
+
+@pytest.mark.parametrize("name", UNDECLARED)
+def test_a_store_does_not_run_a_plain_string(name: str) -> None:
+    def steps():
+        yield UNDECLARED[name]
+
+    connection = sqlite3.connect(":memory:")
+    connection.executescript("CREATE TABLE t (n); INSERT INTO t VALUES (1)")
+    runner = SqliteRunner(connection.cursor(), ManualClock(), NameCache())
+    with pytest.raises(AttributeError, match="'str' object"):
+        runner.run(Operation("undeclared", steps))
+    assert connection.execute("SELECT n FROM t").fetchall() == [(1,)]
+    connection.close()
+
+
+@pytest.mark.slow
+def test_mypy_refuses_a_plain_string(tmp_path: Path) -> None:
+    refused = [*UNDECLARED, "Statement(f'{Sql.write(PLAIN).text} RETURNING 1')", "Sql(PLAIN)"]
+    lines = [
+        f"from {Sql.__module__} import Sql",
+        f"from {Statement.__module__} import Counted, Insert, Many, Recorded, Statement",
+        f"PLAIN = {PLAIN!r}",
+        *refused,
+    ]
+    (tmp_path / "plain.py").write_text("\n".join(lines))
+    command = [sys.executable, "-m", "mypy", "plain.py"]
+    output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stdout
+    assert [each for at, each in enumerate(refused, 4) if f"py:{at}: error" not in output] == []
+
+
+def test_the_engine_declares_statements_only_as_constants() -> None:
+    """One that a function made would hide from the tests of plans, and fill the stores' caches."""
+    made_at_run_time = [
+        f"{module}.{function.name}"
+        for module, source in sources().items()
+        for function in ast.walk(ast.parse(source))
+        if isinstance(function, ast.FunctionDef)
+        for call in ast.walk(function)
+        if isinstance(call, ast.Call) and ast.unparse(call.func).partition(".")[0] == "Sql"
+    ]
+    assert made_at_run_time == []
+
+
+def test_each_lock_mode_fits_its_statement() -> None:
+    for name, sql in declared().items():
+        selects = sql.text.lstrip().startswith("SELECT")
+        if sql.lock != "advisory":
+            assert selects == (sql.lock in ("no_lock", "for_update", "skip_locked")), name
+
+
+def test_postgresql_gets_the_declared_row_locks() -> None:
+    for name, sql in declared().items():
+        text = statements.text(sql, single=True)
+        assert text.endswith(" FOR UPDATE") == (sql.lock == "for_update"), name
+        assert text.endswith(" FOR UPDATE SKIP LOCKED") == (sql.lock == "skip_locked"), name
+        assert ("pg_try_advisory_xact_lock" in text) == sql.lines, name
+        assert (statements.UNFLUSHED in text) == sql.lease, name
