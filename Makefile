@@ -40,6 +40,7 @@ test: $(READY)
 
 # A program that cannot be had skips its tests; with CI=true it fails them.
 test-slow: $(READY)
+	-@$(BIN)/python -m pip install --quiet --disable-pip-version-check --group servers
 	-@sh tools/get_programs.sh
 	$(BIN)/pytest -n 2 -q -m slow
 

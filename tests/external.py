@@ -29,8 +29,8 @@ def require_slow(name: str) -> None:
         pytest.fail(f"`make test` must not need {name}: mark this test with pytest.mark.slow")
 
 
-def missing(name: str) -> NoReturn:
-    reason = f"{name} is not here; get it with: sh tools/get_programs.sh"
+def missing(name: str, command: str = "sh tools/get_programs.sh") -> NoReturn:
+    reason = f"{name} is not here; get it with: {command}"
     if os.environ.get("CI") == "true":
         pytest.fail(reason)
     pytest.skip(reason)
