@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 if TYPE_CHECKING:
-    from mqlite.messages import BaseMessage
+    from mqlite.model import MessageData
     from mqlite.requests.asking import AsyncDoer, Doer, Request
 
 T = TypeVar("T")
@@ -32,7 +32,8 @@ class Handling:
 
     decided: Sequence[BaseException] = ()
 
-    def __init__(self, messages: Sequence[BaseMessage]) -> None:
+    def __init__(self, queue: str, messages: Sequence[MessageData]) -> None:
+        self.queue = queue
         self.messages = messages
 
 
@@ -79,9 +80,11 @@ def _enter(blocks: Iterable[AbstractContextManager[None]]) -> ExitStack:
         return stack.pop_all()
 
 
-def handling(messages: Sequence[BaseMessage]) -> Callable[[Sequence[BaseException]], None]:
+def handling(
+    queue: str, messages: Sequence[MessageData]
+) -> Callable[[Sequence[BaseException]], None]:
     """A handler is about to be called; answers what has to be told its decisions."""
-    call = Handling(messages)
+    call = Handling(queue, messages)
     blocks = _enter(hook.handling(call) for hook in installed)
 
     def ended(decided: Sequence[BaseException]) -> None:

@@ -96,7 +96,7 @@ def of_request(request: Request[Any]) -> Activity | None:
 
 
 def of_handling(call: Handling) -> Activity:
-    return Activity("process", "process", call.messages[0].queue, call.messages)
+    return Activity("process", "process", call.queue, call.messages)
 
 
 def identify(message: OutMessage | MessageData | settling.LeaseItem) -> SpanAttributes:

@@ -21,14 +21,15 @@ from mqlite.errors import CallFailed, Closed, InvalidArgument, MqliteError, NotF
 from mqlite.interrupts import InterruptibleEvent, undisturbed
 from mqlite.messages import BaseMessage
 from mqlite.model import Body, SendFields
+from mqlite.receiver.options import ReceiverOptions
 from mqlite.receiver.outcomes import InvalidPayload
 from mqlite.receiver.payloads import decoded
-from mqlite.receiver.receivers import AsyncReceiver, Receiver
+from mqlite.receiver.receivers import AsyncReceiver, Receiver, receiver_on
 from mqlite.receiver.replies import ERROR, PREFIX
 from mqlite.receiver.waiting import wait_until
 
 if TYPE_CHECKING:
-    from mqlite.queue import MQ, AsyncMQ
+    from mqlite.api.operations import AsyncBaseMQ, BaseHandle, BaseMQ
 
 _INBOX: Final = re.compile(re.escape(PREFIX) + "[0-9a-f]{16}")
 """A queue of any other name is the program's own."""
@@ -84,22 +85,31 @@ class Question:
             ) from None
 
 
-def call(mq: MQ, queue: str, body: Body, timeout: Duration, kind: Any, fields: SendFields) -> Any:
+def call(
+    mq: BaseMQ,
+    inbox: Inbox,
+    queue: str,
+    body: Body,
+    timeout: Duration,
+    kind: Any,
+    fields: SendFields,
+) -> Any:
     """See `MQ.call`."""
     came = InterruptibleEvent()
     asked = Question(queue, timeout, kind, mq.clock, came.set)
     options = asked.fields(fields)
-    with mq._inbox.expecting(asked) as replies:
-        mq.send(queue, body, reply_to=replies or undisturbed(mq._inbox.open), **options)
+    with inbox.expecting(asked) as replies:
+        mq.send(queue, body, reply_to=replies or undisturbed(inbox.open), **options)
         while asked.answer is None and mq.clock.elapsed() < asked.until:
             wait_until(mq.clock, asked.until, came)
     if forks.in_master():
-        mq._inbox.close()
+        inbox.close()
     return asked.result()
 
 
 async def call_async(
-    mq: AsyncMQ,
+    mq: AsyncBaseMQ,
+    inbox: Inbox,
     queue: str,
     body: Body,
     timeout: Duration,  # noqa: ASYNC109
@@ -112,8 +122,8 @@ async def call_async(
     clock = mq.clock
     asked = Question(queue, timeout, kind, clock, wake)
     options = asked.fields(fields)
-    with mq._inbox.expecting(asked) as replies:
-        replies = replies or await asyncio.to_thread(mq._inbox.open)
+    with inbox.expecting(asked) as replies:
+        replies = replies or await asyncio.to_thread(inbox.open)
         await mq.send(queue, body, reply_to=replies, **options)
         while asked.answer is None and (left := asked.until - clock.elapsed()) > 0:
             await clock.wait_async(clock.now() + left, came)
@@ -127,7 +137,7 @@ class Inbox:
     As long as its owner lives there is a message in it, the tick, which comes back every minute. So
     who finds such a queue empty knows that a crash has left it behind, and deletes it."""
 
-    def __init__(self, mq: MQ | AsyncMQ) -> None:
+    def __init__(self, mq: BaseHandle) -> None:
         forks.check()
         self._handle = mq
         self.reset()
@@ -176,7 +186,7 @@ class Inbox:
             self._receiver.abandon()
             self._gone.wait(1)
 
-    def _begin(self, mq: MQ) -> str:
+    def _begin(self, mq: BaseMQ) -> str:
         others = [each for each in mq.list_queues() if _INBOX.fullmatch(each.name)]
         for other in random.sample(others, min(len(others), _LOOKED_AT)):
             with suppress(MqliteError):  # it may be in use, or gone, by now
@@ -184,14 +194,13 @@ class Inbox:
                     mq.delete_queue(other.name, generation=other.generation)
         queue = _made(mq)
         self._gone.clear()
-        self._receiver = receiver = self._handle.receiver(
-            queue, concurrency=_AT_ONCE, on_error=lambda error, message: None
-        )
+        options = ReceiverOptions(concurrency=_AT_ONCE, on_error=lambda error, message: None)
+        self._receiver = receiver = receiver_on(self._handle, queue, options)
         arrived = partial(self._arrived, mq, queue)
         receiver.begin(arrived, partial(self._ended, mq, queue, receiver))
         return queue
 
-    def _arrived(self, mq: MQ, queue: str, message: BaseMessage) -> None:
+    def _arrived(self, mq: BaseMQ, queue: str, message: BaseMessage) -> None:
         if not message.correlation_id:
             self._tick(mq, queue)
             return
@@ -200,7 +209,7 @@ class Inbox:
         if call is not None:
             call.answered(message)
 
-    def _tick(self, mq: MQ, queue: str) -> None:
+    def _tick(self, mq: BaseMQ, queue: str) -> None:
         """Go on, if anybody has called since the last one."""
         now = mq.clock.elapsed()
         with self._lock:
@@ -213,7 +222,7 @@ class Inbox:
             self._used = False
         mq.send(queue, delay=_TICK)
 
-    def _ended(self, mq: MQ, queue: str, receiver: Receiver | AsyncReceiver) -> None:
+    def _ended(self, mq: BaseMQ, queue: str, receiver: Receiver | AsyncReceiver) -> None:
         """Nobody has called for a while, or answers cannot be received any more."""
         calls: list[Question] = []
         with self._lock:
@@ -228,7 +237,7 @@ class Inbox:
         self._gone.set()
 
 
-def _made(mq: MQ) -> str:
+def _made(mq: BaseMQ) -> str:
     """A new queue, with the tick in it."""
     while True:
         queue = PREFIX + secrets.token_hex(8)

@@ -17,20 +17,20 @@ from mqlite.requests.jobs import CanceledJobs
 from mqlite.threads import daemon
 
 if TYPE_CHECKING:
-    from mqlite.queue import MQ
+    from mqlite.api.operations import BaseMQ
 
 
 class Cancellations:
     """One long poll for the whole queue, from the first job on. It only spares work: a canceled job
     can be neither renewed nor settled. So its failures are left to claims and renewals to report."""
 
-    def __init__(self, mq: MQ, queue: str, held: Held, reporter: Reporter) -> None:
+    def __init__(self, mq: BaseMQ, queue: str, held: Held, reporter: Reporter) -> None:
         self._mq = mq
         self._queue = queue
         self._held = held
         self._reporter = reporter
         self._known: frozenset[str] = frozenset()
-        self._polls: MQ | None = None
+        self._polls: BaseMQ | None = None
         self._stopped = False
         self._poke = threading.Event()
         self._thread = daemon(self._run, "mqlite cancellations")
@@ -54,7 +54,7 @@ class Cancellations:
         with suppress(MqliteError), self._mq.blocking() as self._polls:
             self._listen(self._polls)
 
-    def _listen(self, polls: MQ) -> None:
+    def _listen(self, polls: BaseMQ) -> None:
         failures = 0
         while not self._stopped:
             asked = CanceledJobs(queue=self._queue, known=[*self._known], wait_time_ms=MAX_WAIT_MS)

@@ -19,7 +19,7 @@ from mqlite.requests.asking import AsyncDoer, Doer, Request
 from mqlite.requests.settling import Renew, RenewBatch, Settlement
 
 if TYPE_CHECKING:
-    from mqlite.queue import MQ, AsyncMQ
+    import mqlite  # `Delivery.mq` has the public type of a handle, for programs
 
 T = TypeVar("T")
 
@@ -203,7 +203,7 @@ class Delivery(Message):
 
     claim: Claim | None = None
     if TYPE_CHECKING:
-        mq: MQ = ...  # type: ignore[assignment]
+        mq: mqlite.MQ = ...  # type: ignore[assignment]
 
     @property
     def lost(self) -> bool:
@@ -225,7 +225,7 @@ class AsyncDelivery(AsyncMessage):
 
     claim: Claim | None = None
     if TYPE_CHECKING:
-        mq: AsyncMQ = ...  # type: ignore[assignment]
+        mq: mqlite.AsyncMQ = ...  # type: ignore[assignment]
 
     @property
     def lost(self) -> bool:

@@ -24,7 +24,7 @@ from mqlite.receiver.waiting import NEVER, lasting, wait_until
 from mqlite.threads import daemon
 
 if TYPE_CHECKING:
-    from mqlite.queue import MQ, AsyncMQ
+    from mqlite.api.operations import AsyncBaseMQ, BaseMQ
 
 _EARLY: Final = (0.25, 0.33)
 """Renewed when between a quarter and a third of what was left of the lease has passed."""
@@ -132,7 +132,7 @@ class Renewer(Rounds):
 
     def __init__(
         self,
-        mq: MQ,
+        mq: BaseMQ,
         held: Held,
         clock: Clock,
         reporter: Reporter,
@@ -218,7 +218,7 @@ def _wants_renewal(claim: Claim) -> bool:
 
 
 def keeping(
-    mq: MQ, messages: Iterable[Message], on_error: OnError | None
+    mq: BaseMQ, messages: Iterable[Message], on_error: OnError | None
 ) -> AbstractContextManager[list[Delivery]]:
     """See `MQ.keeping`."""
     return _keeping(mq, give(Delivery, mq, messages), on_error)
@@ -226,7 +226,7 @@ def keeping(
 
 @contextmanager
 def keeping_async(
-    mq: AsyncMQ, messages: Iterable[AsyncMessage], on_error: OnError | None
+    mq: AsyncBaseMQ, messages: Iterable[AsyncMessage], on_error: OnError | None
 ) -> Generator[list[AsyncDelivery]]:
     """See `AsyncMQ.keeping`."""
     claims = give(AsyncDelivery, mq, messages)
@@ -240,7 +240,7 @@ def keeping_async(
 
 
 @contextmanager
-def _keeping(mq: MQ, claims: list[Claim], on_error: OnError | None) -> Generator[list[Any]]:
+def _keeping(mq: BaseMQ, claims: list[Claim], on_error: OnError | None) -> Generator[list[Any]]:
     """Keep the leases of these until the block ends; yields their messages."""
     clock = mq.clock
     queues = sorted({claim.queue for claim in claims})

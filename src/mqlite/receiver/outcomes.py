@@ -13,7 +13,7 @@ from mqlite.requests import checks, settling
 from mqlite.requests.settling import Settlement
 
 if TYPE_CHECKING:
-    from mqlite.queue import MQ
+    from mqlite.api.operations import BaseMQ
 
 
 Handler = Callable[..., Any]
@@ -159,7 +159,7 @@ def outcome_of(request: Settlement[Any]) -> Outcome:
             return COMPLETE
 
 
-def settle(mq: MQ, queue: str, lease: Lease, outcome: Outcome, result: Any) -> bool:
+def settle(mq: BaseMQ, queue: str, lease: Lease, outcome: Outcome, result: Any) -> bool:
     """Settle one message; answers whether it is a dead letter now. Raises what the operation
     raises."""
     held = queue, *lease
@@ -180,14 +180,14 @@ def settle(mq: MQ, queue: str, lease: Lease, outcome: Outcome, result: Any) -> b
     return False
 
 
-def _snooze(mq: MQ, held: tuple[str, int, str], delay: Duration) -> bool:
+def _snooze(mq: BaseMQ, held: tuple[str, int, str], delay: Duration) -> bool:
     try:
         return mq.abandon(*held, delay=delay, snooze=True)
     except Unsupported:  # an older broker only counts deliveries, for which it is the same
         return mq.abandon(*held, delay=delay)
 
 
-def _release(mq: MQ, held: tuple[str, int, str]) -> None:
+def _release(mq: BaseMQ, held: tuple[str, int, str]) -> None:
     try:
         mq.release(*held)
     except Unsupported:  # an older broker: at least nobody waits for the lease to end

@@ -48,7 +48,7 @@ def preparing_for(handler: Handler, kind: Any = None, batch: int = 0) -> Prepare
 
 def _hooked(prepare: Prepare, messages: Sequence[BaseMessage]) -> Prepared:
     """A handler runs between its preparation and the decision, in the same thread or task."""
-    ended = hooks.handling(messages)
+    ended = hooks.handling(messages[0].queue, messages)
     given, decide = prepare(messages)
 
     def decide_and_tell(answer: Any) -> list[Decided]:

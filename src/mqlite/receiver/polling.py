@@ -18,7 +18,7 @@ from mqlite.receiver.waiting import lasting, pause_ms, wait_until
 from mqlite.threads import daemon
 
 if TYPE_CHECKING:
-    from mqlite.queue import MQ
+    from mqlite.api.operations import BaseMQ
 
 _GRACE_SECONDS: Final = 0.2
 
@@ -27,8 +27,8 @@ class Source(NamedTuple):
     """A queue's handles for the threads of a receiver: `calls` for everything that is quick,
     `polls` for long polls, closed to end them. Answers of a `remote` one can get lost."""
 
-    calls: MQ
-    polls: MQ
+    calls: BaseMQ
+    polls: BaseMQ
     clock: Clock
     remote: bool
 

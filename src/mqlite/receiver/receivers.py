@@ -22,7 +22,7 @@ from mqlite.receiver.stopping import run_together, run_together_async
 from mqlite.threads import daemon
 
 if TYPE_CHECKING:
-    from mqlite.queue import MQ, AsyncMQ, Handle
+    from mqlite.api.operations import AsyncBaseMQ, BaseHandle, BaseMQ
 
 
 def check_sync(mq: object, *, instead: str) -> None:
@@ -40,7 +40,7 @@ def check_async(mq: object, *, instead: str) -> None:
 class _Receiver:
     """What sync and async receivers share. One runs once."""
 
-    def __init__(self, mq: Handle, queue: str, options: ReceiverOptions) -> None:
+    def __init__(self, mq: BaseHandle, queue: str, options: ReceiverOptions) -> None:
         self._mq = mq
         self._settings = read_options(queue, options)
         self._reporter = Reporter(queue, self._settings.on_error)
@@ -106,7 +106,7 @@ class _Receiver:
 class Receiver(_Receiver):
     """Runs a plain function for every message of a queue; made by `mq.receiver`."""
 
-    _mq: MQ
+    _mq: BaseMQ
 
     def run(self, handler: Handler, *, handle_signals: bool = True) -> bool:
         """Receive until stopped; answers whether every handler could finish.
@@ -137,7 +137,7 @@ class AsyncReceiver(_Receiver):
     """Runs a coroutine function as tasks of the event loop, or a plain function in threads, for
     every message of a queue; made by `mq.receiver`."""
 
-    _mq: AsyncMQ
+    _mq: AsyncBaseMQ
 
     async def run(self, handler: Handler, *, handle_signals: bool = False) -> bool:
         """Receive until stopped; answers whether every handler could finish.
@@ -183,3 +183,9 @@ class AsyncReceiver(_Receiver):
         self._begin(run)
         run.start(executor, done)
         return run
+
+
+def receiver_on(mq: BaseHandle, queue: str, options: ReceiverOptions) -> Receiver | AsyncReceiver:
+    """A receiver of the kind that fits the handle."""
+    kind = AsyncReceiver if hasattr(mq, "__aenter__") else Receiver
+    return kind(mq, queue, options)

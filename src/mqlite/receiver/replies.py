@@ -16,7 +16,7 @@ from mqlite.receiver.reports import log
 from mqlite.requests.sending import message
 
 if TYPE_CHECKING:
-    from mqlite.queue import MQ
+    from mqlite.api.operations import BaseMQ
 
 PREFIX: Final = "replies."
 """So begin the names of the queues in which answers to calls arrive."""
@@ -46,7 +46,7 @@ def failure_of(asked: BaseMessage, why: str) -> OutMessage | None:
     return message(correlation_id=asked.correlation_id, properties={ERROR: why})
 
 
-def send_replies(mq: MQ, claims: Iterable[Claim]) -> None:
+def send_replies(mq: BaseMQ, claims: Iterable[Claim]) -> None:
     """Send the replies of these, those to one queue together. Who waits no longer has none. Raises
     Unavailable and OutcomeUnknown; what is refused is told to the caller in place of the answer."""
     by_queue: dict[str, list[Claim]] = {}

@@ -21,7 +21,7 @@ from mqlite.receiver.waiting import NEVER, lasting, pause_ms, wait_until
 from mqlite.threads import daemon
 
 if TYPE_CHECKING:
-    from mqlite.queue import MQ
+    from mqlite.api.operations import BaseMQ
 
 
 _GATHER_S: Final = 0.003
@@ -37,7 +37,7 @@ class Settler:
 
     def __init__(
         self,
-        mq: MQ,
+        mq: BaseMQ,
         queue: str,
         inflight: InFlight,
         clock: Clock,

@@ -27,7 +27,7 @@ from mqlite.model import MessageFields
 from mqlite.receiver.options import ReceiverOptions, RunOptions, read_options
 from mqlite.receiver.outcomes import H, Handler
 from mqlite.receiver.payloads import annotated_payload, is_async, preparing_for
-from mqlite.receiver.receivers import AsyncReceiver, Receiver, check_async, check_sync
+from mqlite.receiver.receivers import AsyncReceiver, Receiver, check_async, check_sync, receiver_on
 from mqlite.receiver.reports import Counts, log
 from mqlite.receiver.schedules import PREFIX, CronFunction, cron_handler, establish, module_of
 from mqlite.receiver.signatures import returned
@@ -38,7 +38,7 @@ from mqlite.requests.schedules import schedule_config
 from mqlite.schedules import ScheduleSettings
 
 if TYPE_CHECKING:
-    from mqlite.queue import MQ, AsyncMQ, AsyncSending, Sending
+    from mqlite.api.operations import AsyncBaseMQ, AsyncSending, BaseMQ, Sending
 
 A = TypeVar("A")
 P = ParamSpec("P")
@@ -102,7 +102,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     @overload
     def call(
         self: Worker[T, P, Coroutine[Any, Any, A]],
-        mq: MQ,
+        mq: BaseMQ,
         value: T,
         /,
         **options: Unpack[CallOptions],
@@ -110,15 +110,17 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     @overload
     def call(
         self: Worker[T, P, Coroutine[Any, Any, A]],
-        mq: AsyncMQ,
+        mq: AsyncBaseMQ,
         value: T,
         /,
         **options: Unpack[CallOptions],
     ) -> Awaitable[A]: ...
     @overload
-    def call(self, mq: MQ, value: T, /, **options: Unpack[CallOptions]) -> R_co: ...
+    def call(self, mq: BaseMQ, value: T, /, **options: Unpack[CallOptions]) -> R_co: ...
     @overload
-    def call(self, mq: AsyncMQ, value: T, /, **options: Unpack[CallOptions]) -> Awaitable[R_co]: ...
+    def call(
+        self, mq: AsyncBaseMQ, value: T, /, **options: Unpack[CallOptions]
+    ) -> Awaitable[R_co]: ...
     def call(self, mq: Any, value: T, /, **options: Unpack[CallOptions]) -> Any:
         """`mq.call` with a value: sends it, and waits for what the handler returns, which is decoded
         to the type that it is declared to return."""
@@ -141,7 +143,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     @overload
     def wait(
         self: Worker[T, P, Coroutine[Any, Any, A]],
-        mq: MQ,
+        mq: BaseMQ,
         job: JobRef,
         /,
         *,
@@ -150,17 +152,17 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     @overload
     def wait(
         self: Worker[T, P, Coroutine[Any, Any, A]],
-        mq: AsyncMQ,
+        mq: AsyncBaseMQ,
         job: JobRef,
         /,
         *,
         timeout: Duration | None = None,
     ) -> Awaitable[A]: ...
     @overload
-    def wait(self, mq: MQ, job: JobRef, /, *, timeout: Duration | None = None) -> R_co: ...
+    def wait(self, mq: BaseMQ, job: JobRef, /, *, timeout: Duration | None = None) -> R_co: ...
     @overload
     def wait(
-        self, mq: AsyncMQ, job: JobRef, /, *, timeout: Duration | None = None
+        self, mq: AsyncBaseMQ, job: JobRef, /, *, timeout: Duration | None = None
     ) -> Awaitable[R_co]: ...
     def wait(self, mq: Any, job: JobRef, /, *, timeout: Duration | None = None) -> Any:
         """`mq.wait_job`, whose result is decoded to the type that the handler is declared to return."""
@@ -317,7 +319,7 @@ class Workers:
         """How many handlers are running, by queue."""
         return {queue: receiver.running for queue, receiver in self._receivers.items()}
 
-    def run(self, mq: MQ, *, handle_signals: bool = True) -> bool:
+    def run(self, mq: BaseMQ, *, handle_signals: bool = True) -> bool:
         """Run all handlers over a sync queue until they are stopped or one fails; see
         `Receiver.run`."""
         check_sync(mq, instead="run_async")
@@ -325,7 +327,7 @@ class Workers:
         asking.run(mq, self.establish(mq))
         return run_together(begins, handle_signals=handle_signals)
 
-    async def run_async(self, mq: AsyncMQ, *, handle_signals: bool = False) -> bool:
+    async def run_async(self, mq: AsyncBaseMQ, *, handle_signals: bool = False) -> bool:
         """Run all handlers over an async queue until they are stopped or one fails; see
         `AsyncReceiver.run`."""
         check_async(mq, instead="run")
@@ -333,7 +335,7 @@ class Workers:
         await asking.run_async(mq, self.establish(mq))
         return await run_together_async(begins, handle_signals=handle_signals)
 
-    def establish(self, mq: MQ | AsyncMQ) -> asking.Asking[None]:
+    def establish(self, mq: BaseMQ | AsyncBaseMQ) -> asking.Asking[None]:
         """See to it that there are the schedules that are declared here."""
         if self._schedules or not mq.remote:  # over a broker that takes a right of its own
             yield from establish(self._schedules)
@@ -348,7 +350,7 @@ class Workers:
         for receiver in self._receivers.values():
             receiver.abandon()
 
-    def _begins(self, mq: MQ | AsyncMQ) -> list[Begin]:
+    def _begins(self, mq: BaseMQ | AsyncBaseMQ) -> list[Begin]:
         declared = self.declared()
-        self._receivers = {w.queue: mq.receiver(w.queue, **w.options) for w in declared}
+        self._receivers = {w.queue: receiver_on(mq, w.queue, w.options) for w in declared}
         return [partial(self._receivers[w.queue].begin, w.func) for w in declared]

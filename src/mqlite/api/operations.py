@@ -1,0 +1,319 @@
+"""One method for each operation, sync and async.
+
+This is all that `mqlite.receiver` needs of a queue. `mqlite.queue` adds receivers and workers.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from functools import cached_property, partial
+from types import TracebackType
+from typing import (
+    Any,
+    Concatenate,
+    ParamSpec,
+    Protocol,
+    Self,
+    TypeVar,
+)
+from weakref import WeakSet
+
+from mqlite import hooks
+from mqlite.clock import Clock
+from mqlite.messages import AsyncMessage, Message, hand_out
+from mqlite.model import Received
+from mqlite.requests import (
+    deadletters,
+    jobs,
+    keys,
+    publishing,
+    queues,
+    receiving,
+    reports,
+    schedules,
+    sending,
+    settling,
+    topics,
+)
+from mqlite.requests.asking import Request, awaited, blocking, described
+
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+
+
+def _claiming(
+    ask: Callable[P, Request[Received]],
+) -> Callable[Concatenate[BaseMQ, P], list[Message]]:
+    def method(mq: BaseMQ, /, *args: P.args, **kwargs: P.kwargs) -> list[Message]:
+        request: Any = ask(*args, **kwargs)
+        hand = partial(hand_out, Message, request.queue, mq=mq)
+        if not hooks.installed:
+            return mq._claim(request, hand)
+        with hooks.requesting(request) as call:
+            call.answer = messages = mq._claim(call.request, hand)
+        return messages
+
+    return described(method, ask)
+
+
+def _claiming_async(
+    ask: Callable[P, Request[Received]],
+) -> Callable[Concatenate[AsyncBaseMQ, P], Awaitable[list[AsyncMessage]]]:
+    async def method(mq: AsyncBaseMQ, /, *args: P.args, **kwargs: P.kwargs) -> list[AsyncMessage]:
+        request: Any = ask(*args, **kwargs)
+        if not hooks.installed:
+            return hand_out(AsyncMessage, request.queue, await mq.do(request), mq)
+        with hooks.requesting(request) as call:
+            received = await mq.do(call.request)
+            call.answer = messages = hand_out(AsyncMessage, request.queue, received, mq)
+        return messages
+
+    return described(method, ask)
+
+
+class Sending:
+    """The operations that need no lease: all that an outbox has."""
+
+    send = blocking(sending.send)
+    send_batch = blocking(sending.send_batch)
+    enqueue = blocking(jobs.enqueue)
+    enqueue_batch = blocking(jobs.enqueue_batch)
+
+
+class Settling(Sending):
+    """What can be done inside a transaction, too."""
+
+    publish = blocking(publishing.publish)
+    publish_batch = blocking(publishing.publish_batch)
+    cancel_message = blocking(publishing.cancel_message)
+    cancel = blocking(sending.cancel)
+    cancel_job = blocking(jobs.cancel_job)
+    complete = blocking(settling.complete)
+    complete_batch = blocking(settling.complete_batch)
+    abandon = blocking(settling.abandon)
+    release = blocking(settling.release)
+    release_batch = blocking(settling.release_batch)
+    reject = blocking(settling.reject)
+    defer = blocking(settling.defer)
+
+
+class AsyncSending:
+    """`Sending` for async callers."""
+
+    send = awaited(sending.send)
+    send_batch = awaited(sending.send_batch)
+    enqueue = awaited(jobs.enqueue)
+    enqueue_batch = awaited(jobs.enqueue_batch)
+
+
+class AsyncSettling(AsyncSending):
+    """`Settling` for async callers."""
+
+    publish = awaited(publishing.publish)
+    publish_batch = awaited(publishing.publish_batch)
+    cancel_message = awaited(publishing.cancel_message)
+    cancel = awaited(sending.cancel)
+    cancel_job = awaited(jobs.cancel_job)
+    complete = awaited(settling.complete)
+    complete_batch = awaited(settling.complete_batch)
+    abandon = awaited(settling.abandon)
+    release = awaited(settling.release)
+    release_batch = awaited(settling.release_batch)
+    reject = awaited(settling.reject)
+    defer = awaited(settling.defer)
+
+
+class _Run(Protocol):
+    """A running receiver, which must be told when its handle closes."""
+
+    def closed(self) -> None: ...
+
+
+class BaseHandle(ABC):
+    """What sync and async handles share."""
+
+    @property
+    def remote(self) -> bool:
+        """Whether an answer can get lost on its way; then it retries a receive by itself."""
+        return True
+
+    @property
+    @abstractmethod
+    def clock(self) -> Clock:
+        """The clock by which leases end (`lease_deadline`)."""
+
+    @abstractmethod
+    def blocking(self) -> BaseMQ:
+        """Another handle on the same queue, for threads, to be closed by itself."""
+
+    @cached_property
+    def _runs(self) -> WeakSet[_Run]:
+        return WeakSet()
+
+    def _end_runs(self) -> None:
+        """Tell the receivers on this handle that it is being closed."""
+        for run in list(self._runs):
+            run.closed()
+
+
+class BaseMQ(Settling, BaseHandle):
+    """All operations, for sync callers."""
+
+    create_queue = blocking(queues.create_queue)
+    delete_queue = blocking(queues.delete_queue)
+    pause_queue = blocking(queues.pause_queue)
+    resume_queue = blocking(queues.resume_queue)
+    list_queues = blocking(queues.list_queues)
+
+    create_topic = blocking(topics.create_topic)
+    delete_topic = blocking(topics.delete_topic)
+    pause_topic = blocking(topics.pause_topic)
+    resume_topic = blocking(topics.resume_topic)
+    list_topics = blocking(topics.list_topics)
+    subscribe = blocking(topics.subscribe)
+    unsubscribe = blocking(topics.unsubscribe)
+    list_subscriptions = blocking(topics.list_subscriptions)
+    test_filter = blocking(topics.test_filter)
+
+    create_schedule = blocking(schedules.create_schedule)
+    update_schedule = blocking(schedules.update_schedule)
+    delete_schedule = blocking(schedules.delete_schedule)
+    pause_schedule = blocking(schedules.pause_schedule)
+    resume_schedule = blocking(schedules.resume_schedule)
+    run_schedule = blocking(schedules.run_schedule)
+    schedule_runs = blocking(schedules.schedule_runs)
+    next_runs = blocking(schedules.next_runs)
+    list_schedules = blocking(schedules.list_schedules)
+
+    get_message = blocking(publishing.get_message)
+
+    get_job = blocking(jobs.get_job)
+    wait_job = blocking(jobs.wait_job)
+    list_jobs = blocking(jobs.list_jobs)
+    report_progress = blocking(jobs.report_progress)
+
+    receive = _claiming(receiving.receive)
+    receive_deferred = _claiming(receiving.receive_deferred)
+    peek = blocking(receiving.peek)
+    stats = blocking(receiving.stats)
+    failures = blocking(receiving.failures)
+
+    renew = blocking(settling.renew)
+    renew_batch = blocking(settling.renew_batch)
+
+    deliver_now = blocking(sending.deliver_now)
+    redrive = blocking(deadletters.redrive)
+    purge = blocking(deadletters.purge)
+
+    create_key = blocking(keys.create_key)
+    list_keys = blocking(keys.list_keys)
+    revoke_key = blocking(keys.revoke_key)
+
+    status = blocking(reports.status)
+    observe = blocking(reports.observe)
+    history = blocking(reports.history)
+    list_stats = blocking(reports.list_stats)
+
+    @abstractmethod
+    def do(self, request: Request[T], /) -> T:
+        """What the queue answers to a request. The operations are made of this."""
+
+    def _claim(self, request: Request[T], hand: Callable[[T], R]) -> R:
+        """`do` for what claims messages, which `hand` hands to the caller; where that is interrupted
+        the claim is undone."""
+        return hand(self.do(request))
+
+    @abstractmethod
+    def close(self) -> None:
+        """Refuse new work, wake long polls, finish what was admitted."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self.close()
+
+
+class AsyncBaseMQ(AsyncSettling, BaseHandle):
+    """All operations, for async callers."""
+
+    create_queue = awaited(queues.create_queue)
+    delete_queue = awaited(queues.delete_queue)
+    pause_queue = awaited(queues.pause_queue)
+    resume_queue = awaited(queues.resume_queue)
+    list_queues = awaited(queues.list_queues)
+
+    create_topic = awaited(topics.create_topic)
+    delete_topic = awaited(topics.delete_topic)
+    pause_topic = awaited(topics.pause_topic)
+    resume_topic = awaited(topics.resume_topic)
+    list_topics = awaited(topics.list_topics)
+    subscribe = awaited(topics.subscribe)
+    unsubscribe = awaited(topics.unsubscribe)
+    list_subscriptions = awaited(topics.list_subscriptions)
+    test_filter = awaited(topics.test_filter)
+
+    create_schedule = awaited(schedules.create_schedule)
+    update_schedule = awaited(schedules.update_schedule)
+    delete_schedule = awaited(schedules.delete_schedule)
+    pause_schedule = awaited(schedules.pause_schedule)
+    resume_schedule = awaited(schedules.resume_schedule)
+    run_schedule = awaited(schedules.run_schedule)
+    schedule_runs = awaited(schedules.schedule_runs)
+    next_runs = awaited(schedules.next_runs)
+    list_schedules = awaited(schedules.list_schedules)
+
+    get_message = awaited(publishing.get_message)
+
+    get_job = awaited(jobs.get_job)
+    wait_job = awaited(jobs.wait_job)
+    list_jobs = awaited(jobs.list_jobs)
+    report_progress = awaited(jobs.report_progress)
+
+    receive = _claiming_async(receiving.receive)
+    receive_deferred = _claiming_async(receiving.receive_deferred)
+    peek = awaited(receiving.peek)
+    stats = awaited(receiving.stats)
+    failures = awaited(receiving.failures)
+
+    renew = awaited(settling.renew)
+    renew_batch = awaited(settling.renew_batch)
+
+    deliver_now = awaited(sending.deliver_now)
+    redrive = awaited(deadletters.redrive)
+    purge = awaited(deadletters.purge)
+
+    create_key = awaited(keys.create_key)
+    list_keys = awaited(keys.list_keys)
+    revoke_key = awaited(keys.revoke_key)
+
+    status = awaited(reports.status)
+    observe = awaited(reports.observe)
+    history = awaited(reports.history)
+    list_stats = awaited(reports.list_stats)
+
+    @abstractmethod
+    async def do(self, request: Request[T], /) -> T:
+        """What the queue answers to a request. The operations are made of this."""
+
+    @abstractmethod
+    async def close(self) -> None:
+        """Refuse new work, wake long polls, finish what was admitted."""
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        await self.close()
