@@ -15,7 +15,7 @@ import yaml
 from mqlite.broker.discovery import HEALTH_PATH, READY_PATH
 from mqlite.broker.limits import Timeouts
 from mqlite.cli.serve import DEFAULT_ADDR
-from mqlite.stores.sqlite.store import CLOSE_S
+from mqlite.stores.store import CLOSE_S
 
 ROOT = Path(__file__).parents[2]
 OPS = ROOT / "ops"

@@ -14,13 +14,13 @@ from mqlite.embedded.sending import Sender
 from mqlite.interrupts import Block
 from mqlite.queue import AsyncSettling, Settling
 from mqlite.requests.asking import Request
-from mqlite.stores.holding import check_process
 from mqlite.stores.names import Names
-from mqlite.stores.store import (
+from mqlite.stores.store import Store
+from mqlite.stores.transaction import (
     HeldAsyncTransaction,
     HeldTransaction,
     Parameters,
-    Store,
+    check_process,
 )
 
 T = TypeVar("T")

@@ -6,46 +6,27 @@ import logging
 import random
 import threading
 import time
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from time import monotonic
-from typing import Any, Final, Generic, TypeVar
-from weakref import WeakSet
+from typing import Any, TypeVar
 
 from mqlite import forks
 from mqlite.clock import Clock
-from mqlite.engine import doctor
-from mqlite.engine.migrations import SCHEMA_VERSION
 from mqlite.engine.steps import Effect, Operation, Pass
-from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable, WrongProcess
-from mqlite.interrupts import Log, undisturbed
-from mqlite.model import StoreStatus
-from mqlite.observation.recorder import Recorder
+from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
+from mqlite.interrupts import undisturbed
 from mqlite.observation.storage import Measured, MeasuredWaiter
-from mqlite.stores.deadlines import Deadlines
-from mqlite.stores.effects import Publisher
-from mqlite.stores.holding import Holdable, held_here, refuse_inside
 from mqlite.stores.line import Line
-from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.names import Names
-from mqlite.stores.shielding import ServerTransaction, ShieldedTransaction
-from mqlite.stores.store import (
-    WAIT_S,
-    Contended,
-    HeldAsyncTransaction,
-    HeldTransaction,
-    Location,
-    Probe,
-)
+from mqlite.stores.shielding import ShieldedTransaction
+from mqlite.stores.store import WAIT_S, Contended, Location, Probe, Store
 from mqlite.stores.tickets import AsyncTicket, LoopsTasks, SyncTicket, Ticket, Waiter, too_late
-from mqlite.stores.waiters import Waiters
+from mqlite.stores.transaction import BackendTransaction, HeldAsyncTransaction, HeldTransaction
 
 T = TypeVar("T")
-TransactionT = TypeVar("TransactionT", bound=ServerTransaction)
-
-CLOSE_S: Final = 30.0
 
 
 class MustBeAlone(Exception):
@@ -57,12 +38,10 @@ class Unacknowledged(OutcomeUnknown):
     """The answer to a commit was lost, and the operation is safe to retry."""
 
 
-class RemoteStore(ABC, Generic[TransactionT]):
-    """A `Store`, but for what only its server's kind can tell. `events` are listeners that are told
-    of committed message events, on any thread."""
+class RemoteStore(Store):
+    """A store on a database server: a few threads run the operations, and callers wait for them."""
 
-    schema_version: Final = SCHEMA_VERSION
-    merges: Final = True
+    merges = True
     _line: Line
 
     def __init__(
@@ -70,32 +49,15 @@ class RemoteStore(ABC, Generic[TransactionT]):
         location: Location,
         names: Names,
         clock: Clock | None,
-        own_clock: Clock,
+        default_clock: Clock,
         logger: logging.Logger | None,
     ) -> None:
-        self.location = location
-        self.clock: Clock = clock or own_clock
-        self.closing = False
-        self.waiters = Waiters(self.clock)
+        super().__init__(location, clock, default_clock, logger)
         self.names = names
-        self._logger = Log(logger or logging.getLogger("mqlite"))
-        self.recorder = Recorder(self.clock.now, self._name_of, self._logger)
-        self._meter = self.recorder.storage
-        self._deadlines = Deadlines()
-        self._publisher = Publisher(
-            self.waiters, self._deadlines, self.recorder.effects, self._logger
-        )
         self._publishing = threading.Lock()
-        self.events = self._publisher.listeners
-        self._background = clock is None
-        self._pid = forks.check()
         self._deferred = False
         """Whether the background threads are yet to start: see `forks.in_master`."""
-        self._starting = threading.Lock()
-        self._closed = False
         self._tasks = LoopsTasks(lambda ticket: self._line_of(ticket).drop(ticket), too_late)
-        self.transactions: WeakSet[Holdable] = WeakSet()
-        """Those that may be open. Weak, since an interrupt may keep one from ever reaching its caller."""
         self._maintenance = self._maintained_by(())
 
     def _line_of(self, ticket: Ticket) -> Line:
@@ -103,21 +65,9 @@ class RemoteStore(ABC, Generic[TransactionT]):
         return self._line
 
     def admit(self) -> None:
-        if self.closing:
-            raise Closed
-        if forks.pid != self._pid:
-            raise WrongProcess
+        super().admit()
         if self._deferred and not forks.in_master():
             undisturbed(self._start_deferred)  # without a master, the loader becomes a worker
-        self._refuse_inside()
-
-    def _refuse_inside(self) -> None:
-        for transaction in held_here():  # not `transactions`, which other threads change meanwhile
-            if transaction in self.transactions:
-                refuse_inside(transaction)
-
-    def check_present(self) -> None:
-        """A server that is gone is told by whoever asks it."""
 
     def run(
         self,
@@ -162,9 +112,6 @@ class RemoteStore(ABC, Generic[TransactionT]):
         self._line_of(ticket).join(ticket)
         self._tasks.of(ticket.loop).watch(ticket)
 
-    async def seek_async(self, operation: Operation[T]) -> T:
-        return await self.run_async(operation)
-
     def post(self, operation: Operation[Any]) -> None:
         ticket = Ticket(operation, monotonic() + WAIT_S)
         with suppress(Closed):
@@ -173,8 +120,7 @@ class RemoteStore(ABC, Generic[TransactionT]):
     def begin(self) -> HeldTransaction:
         self.admit()
         if threading.current_thread() is threading.main_thread():  # where signal handlers run
-            shielded = ShieldedTransaction()
-            self.transactions.add(shielded)
+            shielded = ShieldedTransaction(self)
             shielded.begin(self._begin)
             return shielded
         transaction = self._begin()
@@ -195,8 +141,8 @@ class RemoteStore(ABC, Generic[TransactionT]):
                 self._publisher.publish(effects)
 
     @abstractmethod
-    def _begin(self) -> TransactionT:
-        """A transaction for a caller, that is among `transactions`."""
+    def _begin(self) -> BackendTransaction:
+        """Open a transaction on the server."""
 
     def maintain_with(self, passes: Sequence[Pass]) -> None:
         self._maintenance = self._maintained_by(passes)
@@ -221,66 +167,15 @@ class RemoteStore(ABC, Generic[TransactionT]):
     def catch_up(self) -> None:
         self.admit()
         if self._deferred:
-            self._deadlines.doubt(self.clock.now())
+            self.deadlines.doubt(self.clock.now())
             self._maintenance.run_due()
 
-    def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
-        return Maintenance(
-            passes, self._run_admitted, self.clock, self._deadlines, self.recorder.maintenance
-        )
+    def _status_fields(self, probe: Probe) -> dict[str, Any]:
+        return {"remote": True, "warnings": self._warnings()}
 
-    def maintain(self) -> None:
-        self.admit()
-        self._maintenance.run_all()
-
-    def examine(self) -> list[str]:
-        return self.run(doctor.examine())
-
-    def repair(self) -> None:
-        self.run(doctor.repair())
-
-    def status(self, queues: int = 0, subscriptions: int = 0) -> StoreStatus:
-        self.admit()
-        probe = self.probe()
-        return StoreStatus(
-            backend=self.location.backend,
-            location=str(self.location),
-            schema_version=self.schema_version,
-            ping_ms=-1 if probe.ping_s is None else round(probe.ping_s * 1000),
-            db_size_bytes=probe.file_bytes or 0,
-            queues=queues,
-            subscriptions=subscriptions,
-            remote=True,
-            warnings=self._warnings(),
-        )
-
+    @abstractmethod
     def _warnings(self) -> list[str]:
-        """What an operator should know."""
-        return []
-
-    @abstractmethod
-    def probe(self) -> Probe: ...
-
-    def _name_of(self, queue_id: int) -> str | None:
-        queue = self.names.known_queue(queue_id)
-        return None if queue is None else queue.name
-
-    def close(self) -> None:
-        if forks.pid != self._pid:
-            raise WrongProcess
-        self._refuse_inside()
-        self.closing = True
-        self.waiters.close()
-        if self._closed:
-            return
-        with self._starting:
-            self._maintenance.stop()
-        self._finish()
-        self._closed = True
-
-    @abstractmethod
-    def _finish(self) -> None:
-        """Finish what was admitted, and let go of the server."""
+        """Problems that an operator should know about."""
 
 
 def patiently(

@@ -11,33 +11,27 @@ import queue
 import sys
 from collections.abc import Callable, Generator, Iterable
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, TypeVar
 
 from mqlite.engine.steps import Operation
 from mqlite.errors import TransactionClosed
 from mqlite.interrupts import UNDOING_S, Elsewhere, InterruptibleEvent, detach
-from mqlite.stores.holding import Holdable, hold
-from mqlite.stores.store import WAIT_S, HeldTransaction, Parameters
+from mqlite.stores.store import WAIT_S
+from mqlite.stores.transaction import ENDED, BackendTransaction, HeldTransaction, Parameters
 
 T = TypeVar("T")
 
 _CANCEL_AFTER_S: Final = 0.1
 
 
-class ServerTransaction(HeldTransaction, Holdable, Protocol):
-    """A transaction that a caller holds open on a server."""
-
-    def cancel(self) -> None:
-        """Ask the server to end the running statement, if it can. Any thread may call this."""
-
-
-class ShieldedTransaction:
+class ShieldedTransaction(HeldTransaction):
     """A `HeldTransaction` whose calls run in order on a thread of its own. Only the wait for a
     call can be interrupted."""
 
-    _inner: ServerTransaction
+    _inner: BackendTransaction
 
-    def __init__(self) -> None:
+    def __init__(self, store: object) -> None:
+        self.store = store
         self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         """None is the last."""
         self._begun = self._given_back = self._interrupted = False
@@ -46,7 +40,7 @@ class ShieldedTransaction:
         next(ending)
         self.give_back = ending.close
 
-    def begin(self, begin: Callable[[], ServerTransaction]) -> None:
+    def begin(self, begin: Callable[[], BackendTransaction]) -> None:
         """Open it for the calling context. Raises what `begin` does."""
 
         def open_inner() -> None:
@@ -64,9 +58,6 @@ class ShieldedTransaction:
     @property
     def open(self) -> bool:
         return self._begun and not self._given_back and self._inner.open
-
-    def belongs_to_context(self) -> None:
-        hold(self)
 
     def run(self, operation: Operation[T]) -> T:
         return self._call(partial(self._inner.run, operation))
@@ -90,7 +81,7 @@ class ShieldedTransaction:
     def _call(self, work: Callable[[], T]) -> T:
         call = Elsewhere(work)
         if self._given_back:
-            raise TransactionClosed("this transaction has been committed or rolled back")
+            raise TransactionClosed(ENDED)
         try:
             self._calls.put(call)
             return call.result()

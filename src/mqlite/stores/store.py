@@ -1,32 +1,43 @@
-"""What a store has to offer to the queue that stands on it."""
+"""The base class of the stores: their interface, and the lifecycle that they share."""
 
 from __future__ import annotations
 
+import logging
+import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import Executor, Future
-from typing import Any, Final, NamedTuple, Protocol, Self, TypeVar
+from collections.abc import Callable, Sequence
+from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeVar
 
 from mqlite import forks
 from mqlite.clock import Clock
-from mqlite.deferred import asyncio
-from mqlite.engine.migrations import Migration
+from mqlite.engine import doctor
+from mqlite.engine.migrations import SCHEMA_VERSION, Migration
 from mqlite.engine.steps import Operation, Pass
-from mqlite.errors import InvalidArgument, Unavailable
+from mqlite.errors import Closed, InvalidArgument, Unavailable, WrongProcess
+from mqlite.interrupts import Log
 from mqlite.model import StoreStatus
 from mqlite.observation.recorder import Recorder
 from mqlite.observation.schema import Pool
-from mqlite.stores.holding import check_process
+from mqlite.stores.deadlines import Deadlines
+from mqlite.stores.effects import Publisher
+from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.names import Names
 from mqlite.stores.tickets import Waiter
+from mqlite.stores.transaction import (
+    HeldAsyncTransaction,
+    HeldTransaction,
+    held_here,
+    refuse_inside,
+)
 from mqlite.stores.waiters import Waiters
 
 T = TypeVar("T")
-Parameters = Sequence[Any] | dict[str, Any]
 
 _SYNCHRONOUS: Final = ("OFF", "NORMAL", "FULL", "EXTRA")
 WAIT_S: Final = 5.0
-"""How long anything waits for its turn, unless its caller says otherwise."""
+"""The default timeout for locks and connections."""
+CLOSE_S: Final = 30.0
+"""How long closing waits for admitted work."""
 
 
 def parse_synchronous(text: str) -> str:
@@ -44,137 +55,209 @@ class Contended(Unavailable):
         super().__init__("somebody else holds what is needed", reason="database_locked")
 
 
-class Store(Protocol):
+class Store(ABC):
     """Runs engine operations on one database. Safe to share between threads and event loops.
 
-    What is asked of it raises Closed, WrongProcess after a fork, InTransaction where the calling
-    context has a transaction open, and Unavailable, with nothing written.
+    Its methods raise Closed, WrongProcess after a fork, InTransaction if the calling context has a
+    transaction open, and Unavailable, with nothing written.
     """
 
-    @property
-    def clock(self) -> Clock: ...
+    schema_version: Final = SCHEMA_VERSION
+    sole_owner: ClassVar[bool] = False
+    """Whether only one process uses the database, so that opening reclaims all earlier leases."""
+    merges: ClassVar[bool] = False
+    """Whether it combines concurrent operations into one: see `Operation.merge`."""
+    names: Names
+    migrated: Sequence[Migration]
+    """The migrations that opening has applied."""
+    _maintenance: Maintenance
 
-    @property
-    def names(self) -> Names:
-        """What names stand for."""
-
-    def begin(self) -> HeldTransaction:
-        """A transaction that belongs to the calling context."""
-
-    async def begin_async(self) -> HeldAsyncTransaction:
-        """`begin` for a task."""
-
-    def join(self, connection: Any) -> JoinedTransaction | AsyncJoinedTransaction:
-        """The transaction that the caller has open on the same database. Raises InvalidArgument
-        where it is none, or of a library that cannot be joined."""
-
-    @property
-    def waiters(self) -> Waiters:
-        """Where receivers wait."""
-
-    @property
-    def recorder(self) -> Recorder:
-        """What was measured."""
-
-    @property
-    def location(self) -> Location: ...
-
-    @property
-    def schema_version(self) -> str: ...
-
-    @property
-    def sole_owner(self) -> bool:
-        """Whether no other process can use the database, so that the leases of earlier ones must be
-        reclaimed when it is opened. A file's store sees to that itself."""
-
-    @property
-    def merges(self) -> bool:
-        """Whether it makes one operation of those that come together and say how: `Operation.merge`."""
-
-    @property
-    def closing(self) -> bool:
+    def __init__(
+        self,
+        location: Location,
+        clock: Clock | None,
+        default_clock: Clock,
+        logger: logging.Logger | None,
+    ) -> None:
+        """With an injected `clock` no background thread runs: see `maintain`."""
+        self.location = location
+        self.clock: Clock = clock or default_clock
+        self.closing = False
         """Whether new work is refused."""
+        self.waiters = Waiters(self.clock)
+        self.deadlines = Deadlines()
+        self._logger = Log(logger or logging.getLogger("mqlite"))
+        self.recorder = Recorder(self.clock.now, self._name_of, self._logger)
+        self._meter = self.recorder.storage
+        self._publisher = Publisher(
+            self.waiters, self.deadlines, self.recorder.effects, self._logger
+        )
+        self.events = self._publisher.listeners
+        """Listeners for committed message events. They run on any thread, must be quick, and must
+        run no operation."""
+        self._background = clock is None
+        self._pid = forks.check()
+        self._starting = threading.Lock()
+        self._closing = threading.Lock()
+        self._closed = False
 
-    @property
-    def migrated(self) -> Sequence[Migration]:
-        """What opening has changed in the schema."""
+    def _name_of(self, queue_id: int) -> str | None:
+        queue = self.names.known_queue(queue_id)
+        return None if queue is None else queue.name
 
     def admit(self) -> None:
-        """Raises where no operation may be run from here now."""
+        """Raises unless the caller may run an operation now."""
+        if self.closing:
+            raise Closed
+        if forks.pid != self._pid:
+            raise WrongProcess
+        if held_here():
+            refuse_inside(self)
 
-    def check_present(self) -> None:
-        """Raises Unavailable where the database is not where it was opened."""
+    def check_present(self) -> None:  # noqa: B027 - only a file can go missing unnoticed
+        """Raises Unavailable if the database is no longer where it was opened."""
 
+    @abstractmethod
     def run(
         self,
         operation: Operation[T],
         timeout: float = WAIT_S,
         abandoned: Callable[[T], object] | None = None,
     ) -> T:
-        """The operation's result, committed. Waits at most `timeout` seconds for its turn;
-        a committed result whose caller was interrupted while it waited is given to
-        `abandoned`. Raises what the operation raises."""
+        """Run and commit an operation, waiting at most `timeout` seconds for it to start. If the caller
+        is interrupted, a committed result goes to `abandoned`. Raises the operation's errors."""
 
+    @abstractmethod
     async def run_async(
         self,
         operation: Operation[T],
-        timeout: float = WAIT_S,  # noqa: ASYNC109 - of the wait for its turn, not of the call
+        timeout: float = WAIT_S,  # noqa: ASYNC109 - of the wait for its start, not of the call
         abandoned: Callable[[T], object] | None = None,
     ) -> T:
-        """`run` for a task; the event loop waits for nothing. Cancelled before it started,
-        the operation writes nothing; cancelled later, its committed result is given to
-        `abandoned`, on any thread."""
+        """`run` without blocking the event loop. Canceled before it starts, the operation writes
+        nothing; canceled later, its committed result goes to `abandoned`, on any thread."""
 
+    @abstractmethod
     def submit(self, operation: Operation[Any], waiter: Waiter, *, alone: bool = False) -> None:
-        """`run_async` for whoever needs no task to wait: it is told on the running event loop, perhaps
-        before this returns where it is `alone`: the caller expects nothing else in this round of the loop.
-        Contended is told as a result, since nothing has failed."""
+        """`run_async` without a task: `waiter` gets the result, or Contended as a result, on the running
+        event loop. `alone` means that the caller expects no other request in this iteration of the
+        loop; the result may then arrive before this returns."""
 
     async def seek_async(self, operation: Operation[T]) -> T:
-        """`run_async` for an operation that reads a row or two: it waits neither for those that
-        write nor for reads that scan."""
+        """`run_async` for a read of a row or two, which should not wait behind writes or scans."""
+        return await self.run_async(operation)
 
+    @abstractmethod
     def post(self, operation: Operation[Any]) -> None:
-        """Run an operation that admitted work left behind, also while closing; nobody is
-        told its outcome. Nothing once the store is closed."""
+        """Run a follow-up of admitted work, also while closing, and discard its result. Does nothing
+        once the store is closed."""
 
+    @abstractmethod
+    def begin(self) -> HeldTransaction:
+        """Open a transaction that belongs to the calling context."""
+
+    @abstractmethod
+    async def begin_async(self) -> HeldAsyncTransaction:
+        """`begin` in a task."""
+
+    @abstractmethod
+    def join(self, connection: Any) -> JoinedTransaction | AsyncJoinedTransaction:
+        """Join the application's open transaction on the same database. Raises InvalidArgument if
+        there is none, or its library is not supported."""
+
+    @abstractmethod
     def maintain_with(self, passes: Sequence[Pass]) -> None:
-        """Take over the engine's passes, before the store's own. Called once; without an
-        injected clock they run in the background, from `start` on at the latest."""
+        """Install the engine's maintenance passes; called once. Without an injected clock they run in
+        the background, from `start` on at the latest."""
 
+    def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
+        return Maintenance(
+            passes, self._run_admitted, self.clock, self.deadlines, self.recorder.maintenance
+        )
+
+    @abstractmethod
+    def _run_admitted(self, operation: Operation[T]) -> T:
+        """Run an operation of a maintenance pass, also while closing."""
+
+    @abstractmethod
     def start(self, *, broker: bool = False) -> None:
-        """This process receives, waits or serves: run the threads that this needs, and do what is
-        due now. A `broker` goes first in maintenance."""
+        """Start the threads that a process needs to receive, wait or serve, and run overdue
+        maintenance. A `broker` takes precedence in maintenance."""
 
+    @abstractmethod
     def catch_up(self) -> None:
-        """Before a request that should see the present state: do what is due, unless threads do."""
+        """Run overdue maintenance before a request that depends on it, unless a thread does that."""
 
     def maintain(self) -> None:
-        """Every pass once, in order, after a look for what others have committed."""
+        """Run every maintenance pass once, in order."""
+        self.admit()
+        self._maintenance.run_all()
 
+    @abstractmethod
     def vacuum(self, *, full: bool = False) -> None:
-        """Give free room back to the disk; `full` rewrites everything, and nobody can write
-        meanwhile."""
+        """Return free space to the disk. `full` rewrites everything and blocks all writers."""
 
     def examine(self) -> list[str]:
-        """What is wrong with the database, a line each; empty when it is sound. Reads all of it."""
+        """Read the whole database and return its problems, one line each."""
+        return self.run(doctor.examine())
 
     def repair(self) -> None:
-        """Mend what `examine` tells, where no message is lost by that."""
+        """Fix the problems that `examine` finds, where that loses no message."""
+        self.run(doctor.repair())
 
     def status(self, queues: int = 0, subscriptions: int = 0) -> StoreStatus:
-        """The state of the store; the counts are the caller's to supply. A database that
-        does not answer is reported by a `ping_ms` of -1."""
+        """The store's status, with the caller's counts. `ping_ms` is -1 if the database is down."""
+        self.admit()
+        probe = self.probe()
+        return StoreStatus(
+            backend=self.location.backend,
+            location=str(self.location),
+            schema_version=self.schema_version,
+            ping_ms=-1 if probe.ping_s is None else round(probe.ping_s * 1000),
+            db_size_bytes=probe.file_bytes or 0,
+            queues=queues,
+            subscriptions=subscriptions,
+            **self._status_fields(probe),
+        )
 
+    @abstractmethod
+    def _status_fields(self, probe: Probe) -> dict[str, Any]:
+        """The fields of `StoreStatus` that depend on the backend."""
+
+    @abstractmethod
     def probe(self) -> Probe:
-        """A look at the database and its size."""
+        """Check that the database responds, and read its size."""
 
+    @abstractmethod
     def pool(self) -> Pool:
-        """The connections, and the waits for one that writes."""
+        """Connection counts, and the waits for a connection that writes."""
 
-    def close(self) -> None:
-        """Refuse new work, wake who waits, finish what was admitted, release the database. Raises
-        InTransaction where one stays open: then nothing is released, and it can be called again."""
+    def close(self, timeout: float = CLOSE_S) -> None:
+        """Refuse new work, wake waiting calls, finish admitted work and release the database.
+
+        Raises InTransaction if the calling context has a transaction open or, on SQLite, another one
+        stays open for `timeout` seconds. Nothing is released then, and `close` can be called again.
+        """
+        if forks.pid != self._pid:
+            raise WrongProcess
+        refuse_inside(self)
+        self.closing = True
+        self.waiters.close()
+        with self._closing:
+            if not self._closed:
+                with self._starting:
+                    self._maintenance.stop()
+                self._drain(timeout)
+                self._closed = True
+                self._release()
+
+    @abstractmethod
+    def _drain(self, timeout: float) -> None:
+        """Wait for admitted work."""
+
+    @abstractmethod
+    def _release(self) -> None:
+        """Close connections and files; called once."""
 
 
 class Location(Protocol):
@@ -214,74 +297,3 @@ class AsyncJoinedTransaction(ABC):
     @abstractmethod
     async def run(self, operation: Operation[T]) -> T:
         """See `JoinedTransaction.run`."""
-
-
-class HeldTransaction(Protocol):
-    """An open transaction of the store's own. After its end everything but `rollback` and
-    `give_back` raises TransactionClosed."""
-
-    @property
-    def give_back(self) -> Callable[[], None]:
-        """Lets others go on, whatever has become of the transaction. One function in C: as the
-        first call of a `finally` it is made whatever else interrupts."""
-
-    def belongs_to_context(self) -> None:
-        """Make it the calling context's, and that of contexts copied from it."""
-
-    def run(self, operation: Operation[T]) -> T:
-        """The operation inside the transaction; it fails alone. Raises what it raises, and
-        Unavailable."""
-
-    def execute(self, sql: str, parameters: Parameters = ()) -> Any:
-        """Run a statement of the caller's own; its cursor lives until the transaction's end.
-        Raises the driver's errors, and InvalidArgument for one that would end it."""
-
-    def executemany(self, sql: str, rows: Iterable[Parameters]) -> Any:
-        """Run a statement of the caller's own for each row of parameters."""
-
-    def commit(self) -> None:
-        """Commit, and only then tell what happened in it. Raises Unavailable, rolled back."""
-
-    def rollback(self) -> None:
-        """End it as if it had never been; nothing where it has ended."""
-
-
-class HeldAsyncTransaction:
-    """A transaction for a task: every call to the database runs on the one thread of
-    `executor`, in the order asked."""
-
-    def __init__(self, transaction: HeldTransaction, executor: Executor) -> None:
-        self.transaction = transaction
-        self._executor = executor
-        self._process = forks.pid
-
-    @classmethod
-    async def begun(cls, executor: Executor, begin: Callable[[], HeldTransaction]) -> Self:
-        """The transaction that `begin` opens, on the executor's thread. Cancelled, it is
-        rolled back as soon as it is open."""
-        opening = executor.submit(begin)
-        try:
-            return cls(await asyncio.shield(asyncio.wrap_future(opening)), executor)
-        except asyncio.CancelledError:
-            opening.add_done_callback(_undo)
-            raise
-
-    async def call(self, function: Callable[..., T], *arguments: Any) -> T:
-        """A function that uses the transaction, on its thread. Once asked for it runs, whether or
-        not the task is cancelled: an end that never came would hold up everybody for good."""
-        check_process(self._process)
-        running = self._executor.submit(function, *arguments)
-        return await asyncio.shield(asyncio.wrap_future(running))
-
-    async def commit(self) -> None:
-        """See `HeldTransaction.commit`. Cancelled, it may still commit."""
-        await self.call(self.transaction.commit)
-
-    async def rollback(self) -> None:
-        """See `HeldTransaction.rollback`."""
-        await self.call(self.transaction.rollback)
-
-
-def _undo(opening: Future[HeldTransaction]) -> None:
-    if opening.exception() is None:
-        opening.result().rollback()

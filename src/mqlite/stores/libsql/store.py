@@ -22,7 +22,7 @@ from mqlite.stores.libsql.transactions import LibsqlTransaction
 from mqlite.stores.line import Line
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.names import NameCache
-from mqlite.stores.remote import CLOSE_S, MustBeAlone, RemoteStore, patiently
+from mqlite.stores.remote import MustBeAlone, RemoteStore, patiently
 from mqlite.stores.store import WAIT_S, Probe, parse_synchronous
 from mqlite.stores.tickets import Ticket, TransactionTurn
 
@@ -42,11 +42,11 @@ _SELECT_SIZE: Final = Query(
 )
 
 
-class LibsqlStore(RemoteStore[LibsqlTransaction]):
+class LibsqlStore(RemoteStore):
     """The `Store` on a libSQL server. Each operation is a transaction of its own; the server runs one
     at a time."""
 
-    sole_owner: Final = True
+    sole_owner = True
     location: LibsqlLocation
     names: NameCache
 
@@ -116,7 +116,7 @@ class LibsqlStore(RemoteStore[LibsqlTransaction]):
             self.clock,
             self.names,
             deadline,
-            self._deadlines.earliest,
+            self.deadlines.earliest,
             operation=operation,
             alone=alone,
             most=most,
@@ -131,7 +131,7 @@ class LibsqlStore(RemoteStore[LibsqlTransaction]):
             runner.abort()
             if isinstance(error, OutcomeUnknown) and (operation.size or operation.settles):
                 # Messages may have arrived or come back, for now or for later.
-                self._deadlines.doubt(self.clock.now())
+                self.deadlines.doubt(self.clock.now())
                 self.waiters.wake()
             if too_much(error) and runner.most_rows > 1:
                 return self._run_once(operation, deadline, alone=alone, most=runner.most_rows // 2)
@@ -150,9 +150,7 @@ class LibsqlStore(RemoteStore[LibsqlTransaction]):
         except BaseException as error:
             turn.give_back()
             reraise(error)
-        transaction = LibsqlTransaction(self, runner, turn)
-        self.transactions.add(transaction)
-        return transaction
+        return LibsqlTransaction(self, runner, turn)
 
     def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
         # Who alone writes knows what falls due; each look is a round trip.
@@ -199,7 +197,9 @@ class LibsqlStore(RemoteStore[LibsqlTransaction]):
             wait_duration_seconds=self._gate.waited_s,
         )
 
-    def _finish(self) -> None:
-        self._line.finish(CLOSE_S)
-        self._reading.finish(CLOSE_S)
+    def _drain(self, timeout: float) -> None:
+        self._line.finish(timeout)
+        self._reading.finish(timeout)
+
+    def _release(self) -> None:
         self.server.close()

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable, Iterator
-from time import monotonic, perf_counter
+from collections.abc import Iterable, Iterator, Sequence
+from time import monotonic
 from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
-from mqlite.engine.steps import Operation, Row
-from mqlite.errors import MqliteError, TransactionClosed
-from mqlite.stores.holding import hold
+from mqlite.engine.steps import Effect, Operation, Row
 from mqlite.stores.libsql.failures import LOST, reraise
 from mqlite.stores.libsql.hrana import Query, QueryResult
 from mqlite.stores.libsql.runner import LibsqlRunner
-from mqlite.stores.savepoints import Savepoints
-from mqlite.stores.store import WAIT_S, Parameters
+from mqlite.stores.store import WAIT_S
 from mqlite.stores.tickets import TransactionTurn
+from mqlite.stores.transaction import BackendTransaction, Parameters
 
 if TYPE_CHECKING:
     from mqlite.stores.libsql.store import LibsqlStore
@@ -48,36 +46,32 @@ class LibsqlCursor:
         return list(self._rows)
 
 
-class LibsqlTransaction:
-    """A `ServerTransaction`. Nobody else writes meanwhile; the server ends one that is idle."""
+class LibsqlTransaction(BackendTransaction):
+    """Blocks all other writers. The server ends it if it stays idle; a statement cannot be canceled."""
+
+    store: LibsqlStore
 
     def __init__(self, store: LibsqlStore, runner: LibsqlRunner, turn: TransactionTurn) -> None:
-        self._store = store
+        super().__init__(store, store.recorder.storage)
         self._runner = runner
         self._turn = turn
         self._version = store.names.version
-        self._savepoints = Savepoints()
-        self._asked = perf_counter()
         self.give_back = turn.give_back
 
     @property
     def open(self) -> bool:
-        """Whether it has neither been committed nor rolled back."""
         return self._turn.held
 
-    def cancel(self) -> None:
-        """The protocol has no way to; the statement runs to its end."""
+    def _check(self) -> None:
+        super()._check()
+        self._runner.until(monotonic() + WAIT_S)
 
-    def belongs_to_context(self) -> None:
-        hold(self)
-
-    def run(self, operation: Operation[T]) -> T:
-        self._check()
-        runner, names = self._runner, self._store.names
+    def _run(self, operation: Operation[T]) -> T:
+        runner, names = self._runner, self.store.names
         mark, version = len(runner.effects), names.version
         runner.later(_SAVE)
         try:
-            result = runner.run(self._savepoints.guard(operation))
+            result = runner.run(operation)
             runner.settle(_RELEASE)
         except BaseException as error:
             del runner.effects[mark:]
@@ -87,14 +81,17 @@ class LibsqlTransaction:
             self._refuse(error)
         return result
 
-    def execute(self, sql: str, parameters: Parameters = ()) -> LibsqlCursor:
-        return self.executemany(sql, [parameters])
-
     def executemany(self, sql: str, rows: Iterable[Parameters]) -> LibsqlCursor:
         self._check()
         self._savepoints.see(sql)
+        return self._query(sql, rows)
+
+    def _execute(self, sql: str, parameters: Parameters) -> LibsqlCursor:
+        return self._query(sql, [parameters])
+
+    def _query(self, sql: str, rows: Iterable[Parameters]) -> LibsqlCursor:
         if "rollback" in sql.lower():
-            self._store.names.clear()
+            self.store.names.clear()
         try:
             answers = self._runner.ask([Query(sql, row) for row in rows])
         except BaseException as error:
@@ -103,45 +100,28 @@ class LibsqlTransaction:
         last.affected_row_count = sum(each.affected_row_count for each in answers)
         return LibsqlCursor(last)
 
-    def commit(self) -> None:
-        self._check()
-        try:
-            if self._savepoints.seen:
-                self._runner.run(self._savepoints.tell())
-            self._runner.finish()
-        except BaseException as error:
-            self.rollback()
-            reraise(error)
-        effects = self._runner.take_effects()
-        self._end()
-        self._store.recorder.storage.succeeded("transaction", self._asked)
-        self._store.tell(effects)
+    def _commit(self, last: Operation[None] | None) -> Sequence[Effect]:
+        if last is not None:
+            self._runner.run(last)
+        self._runner.finish()
+        return self._runner.take_effects()
 
-    def rollback(self) -> None:
-        if self.open:
-            try:
-                if self._store.names.version != self._version:
-                    self._store.names.clear()
-                self._runner.abort()
-            finally:
-                self._end()
-            why = MqliteError("the caller rolled it back")
-            self._store.recorder.storage.failed("transaction", "transaction", self._asked, why)
+    def _commit_failed(self, error: BaseException) -> NoReturn:
+        self.rollback()
+        reraise(error)
+
+    def _publish(self, effects: Sequence[Effect]) -> None:
+        self.store.tell(effects)
+
+    def _rollback(self) -> None:
+        if self.store.names.version != self._version:
+            self.store.names.clear()
+        self._runner.abort()
 
     def _refuse(self, error: BaseException) -> NoReturn:
-        """Raise it, for a caller. The transaction may be at its end: what came next would be written
-        alone."""
+        """Raise the error. If it ended the transaction, roll back: the next statement would autocommit."""
         if isinstance(error, LOST) or (
             isinstance(error, sqlite3.Error) and self._runner.has_ended()
         ):
             self.rollback()
         reraise(error)
-
-    def _end(self) -> None:
-        self._store.transactions.discard(self)
-        self.give_back()
-
-    def _check(self) -> None:
-        if not self.open:
-            raise TransactionClosed("this transaction has been committed or rolled back")
-        self._runner.until(monotonic() + WAIT_S)

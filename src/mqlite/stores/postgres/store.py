@@ -32,7 +32,7 @@ from mqlite.stores.postgres.pool import ConnectionPool
 from mqlite.stores.postgres.runner import LockedLate, Outdated, PostgresRunner, SharedNames
 from mqlite.stores.postgres.transactions import PostgresTransaction
 from mqlite.stores.postgres.wakeups import Wakeups
-from mqlite.stores.remote import CLOSE_S, MustBeAlone, RemoteStore
+from mqlite.stores.remote import MustBeAlone, RemoteStore
 from mqlite.stores.store import (
     WAIT_S,
     AsyncJoinedTransaction,
@@ -56,10 +56,9 @@ _PATIENCE_S: Final = 0.05
 have half of the connections."""
 
 
-class PostgresStore(RemoteStore[PostgresTransaction]):
+class PostgresStore(RemoteStore):
     """The `Store` on PostgreSQL. Each operation is a transaction of its own, in READ COMMITTED."""
 
-    sole_owner: Final = False
     location: PostgresLocation
     names: SharedNames
 
@@ -167,7 +166,7 @@ class PostgresStore(RemoteStore[PostgresTransaction]):
                 self.names,
                 self.location.schema,
                 self._synchronous,
-                self._deadlines.earliest,
+                self.deadlines.earliest,
                 encoding=connection.info.parameter_status("server_encoding") or "UTF8",
             )
             self._runners[connection] = found
@@ -189,9 +188,7 @@ class PostgresStore(RemoteStore[PostgresTransaction]):
                 self.pool_of_work.putconn(connection)
                 raise
 
-        transaction = failures.patiently(begin, deadline, self._meter.retried)
-        self.transactions.add(transaction)
-        return transaction
+        return failures.patiently(begin, deadline, self._meter.retried)
 
     def join(self, connection: Any) -> JoinedTransaction | AsyncJoinedTransaction:
         self.admit()
@@ -240,8 +237,10 @@ class PostgresStore(RemoteStore[PostgresTransaction]):
             wait_duration_seconds=sum(each.waited_s for each in pools),
         )
 
-    def _finish(self) -> None:
-        self._line.finish(CLOSE_S)
+    def _drain(self, timeout: float) -> None:
+        self._line.finish(timeout)
+
+    def _release(self) -> None:
         self._wakeups.stop()  # after the last commit, whose notification it still sends
         self.pool_of_work.close()
         self._pool_of_settling.close()

@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from time import perf_counter
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 import psycopg
 from psycopg import errors
 from psycopg.pq import TransactionStatus
 
-from mqlite.engine.steps import Operation
-from mqlite.errors import MqliteError, TransactionClosed
-from mqlite.stores.holding import hold
+from mqlite.engine.steps import Effect, Operation
 from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.failures import committing, overtaken, reraise
 from mqlite.stores.postgres.runner import PostgresRunner
-from mqlite.stores.savepoints import Savepoints
-from mqlite.stores.store import WAIT_S, Parameters
+from mqlite.stores.store import WAIT_S
+from mqlite.stores.transaction import BackendTransaction, Parameters
 
 if TYPE_CHECKING:
     from mqlite.stores.postgres.store import PostgresStore
@@ -27,54 +24,53 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class PostgresTransaction:
-    """A `ServerTransaction`. Others go on working; what it has locked they wait for."""
+class PostgresTransaction(BackendTransaction):
+    """Other writers continue, and wait only for the rows that it has locked."""
+
+    store: PostgresStore
 
     def __init__(
         self, store: PostgresStore, connection: Connection, runner: PostgresRunner
     ) -> None:
-        self.open = True
-        self._store = store
+        super().__init__(store, store.recorder.storage)
+        self.give_back = self._return_connection
+        self._open = True
         self._connection = connection
         self._runner = runner
-        self._savepoints = Savepoints()
-        self._asked = perf_counter()
         self._canceling = threading.Lock()
         """Keeps a cancellation from reaching the connection's next user."""
         runner.begin()
         runner.open()
 
-    def give_back(self) -> None:
-        if self.open:
+    @property
+    def open(self) -> bool:
+        return self._open
+
+    def _return_connection(self) -> None:
+        if self._open:
             with self._canceling:
-                self.open = False
-            self._store.transactions.discard(self)
-            self._store.pool_of_work.putconn(self._connection)
+                self._open = False
+            self.store.pool_of_work.putconn(self._connection)
 
     def cancel(self) -> None:
         with self._canceling, suppress(psycopg.Error):
-            if self.open:
+            if self._open:
                 self._connection.cancel_safe(timeout=WAIT_S)
 
-    def belongs_to_context(self) -> None:
-        hold(self)
-
-    def run(self, operation: Operation[T], *, again: bool = False) -> T:
-        self._check()
+    def _run(self, operation: Operation[T], *, again: bool = False) -> T:
         mark = len(self._runner.effects)
         try:
             with self._connection.transaction():
-                return self._runner.run(self._savepoints.guard(operation))
+                return self._runner.run(operation)
         except BaseException as error:
             del self._runner.effects[mark:]
             self._runner.forget_names()
             if overtaken(error) and not again:
-                return self.run(operation, again=True)
+                self._check()
+                return self._run(operation, again=True)
             reraise(error)
 
-    def execute(self, sql: str, parameters: Parameters = ()) -> Any:
-        self._check()
-        self._savepoints.see(sql)
+    def _execute(self, sql: str, parameters: Parameters) -> Any:
         if "rollback" in sql.lower():
             self._runner.forget_names()
         return psycopg.Cursor(self._connection).execute(sql, parameters)
@@ -85,44 +81,29 @@ class PostgresTransaction:
         cursor.executemany(sql, rows)
         return cursor
 
-    def commit(self) -> None:
-        self._check()
-        try:
-            if self._status == TransactionStatus.INERROR:
-                # The server would roll back, and call that a commit.
-                raise errors.InFailedSqlTransaction
-            if self._savepoints.seen:
-                self._runner.run(self._savepoints.tell())
-            self._runner.finish()
-            with committing(self._connection, repeatable=False):
-                self._connection.commit()
-        except BaseException as error:
-            self.rollback()
-            reraise(error)
+    def _commit(self, last: Operation[None] | None) -> Sequence[Effect]:
+        if self._connection.info.transaction_status == TransactionStatus.INERROR:
+            raise errors.InFailedSqlTransaction  # the server would roll back and report success
+        if last is not None:
+            self._runner.run(last)
+        self._runner.finish()
+        with committing(self._connection, repeatable=False):
+            self._connection.commit()
         self._runner.committed()
-        effects = self._runner.take_effects()
-        self.give_back()
-        self._store.recorder.storage.succeeded("transaction", self._asked)
-        self._store.tell(effects)
+        return self._runner.take_effects()
 
-    def rollback(self) -> None:
-        if self.open:
-            self._runner.effects.clear()
-            try:
-                with suppress(psycopg.Error):  # where the connection is lost, so is the transaction
-                    self._connection.rollback()
-            finally:
-                self.give_back()
-            why = MqliteError("the caller rolled it back")
-            self._store.recorder.storage.failed("transaction", "transaction", self._asked, why)
+    def _commit_failed(self, error: BaseException) -> NoReturn:
+        self.rollback()
+        reraise(error)
 
-    def _check(self) -> None:
-        if not self.open:
-            raise TransactionClosed("this transaction has been committed or rolled back")
-        if self._status == TransactionStatus.IDLE:
-            self.rollback()
-            raise TransactionClosed("an SQL statement ended this transaction")
+    def _publish(self, effects: Sequence[Effect]) -> None:
+        self.store.tell(effects)
 
-    @property
-    def _status(self) -> TransactionStatus:
-        return self._connection.info.transaction_status
+    def _rollback(self) -> None:
+        self._runner.effects.clear()
+        with suppress(psycopg.Error):  # a lost connection has ended the transaction too
+            self._connection.rollback()
+
+    def _ended_by(self) -> str | None:
+        idle = self._connection.info.transaction_status == TransactionStatus.IDLE
+        return "an SQL statement" if idle else None

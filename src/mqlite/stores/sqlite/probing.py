@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from time import perf_counter
@@ -12,12 +12,13 @@ from typing import Any, Final
 from mqlite.errors import Unavailable
 from mqlite.observation.schema import Pool
 from mqlite.observation.storage import StorageMeter
-from mqlite.stores.sqlite.connection import pragma
+from mqlite.stores.sqlite.connection import KEPT_BYTES, LOG_RESET_WARNING, pragma
 from mqlite.stores.sqlite.housekeeping import Housekeeper
-from mqlite.stores.sqlite.location import bytes_on_disk
+from mqlite.stores.sqlite.location import SqliteLocation, bytes_on_disk
 from mqlite.stores.sqlite.presence import Presence
 from mqlite.stores.sqlite.reader import Reader
 from mqlite.stores.sqlite.reserve import Reserve
+from mqlite.stores.sqlite.transactions import SqliteTransaction
 from mqlite.stores.sqlite.writer import Writer
 from mqlite.stores.store import Probe
 from mqlite.stores.tickets import Backlog
@@ -73,3 +74,37 @@ def pool(
         waits=backlog.waits,
         wait_duration_seconds=backlog.waited_s,
     )
+
+
+def warnings(
+    probe: Probe,
+    pragmas: Mapping[str, Any],
+    location: SqliteLocation,
+    presence: Presence,
+    reserve: Reserve,
+    transaction: SqliteTransaction | None,
+    *,
+    endangered: bool,
+) -> list[str]:
+    """Problems that an operator should know about, for the store's status."""
+    found = []
+    free = (probe.free_pages or 0) * int(pragmas["page_size"])
+    if free >= KEPT_BYTES and not pragmas["auto_vacuum"]:
+        found.append(
+            f"{free // 2**20} MiB of the file are free, and kept: it had tables before this queue. "
+            "'mqlite vacuum --full' gives them to the disk, and from then on that happens by itself"
+        )
+    if presence.lost:
+        found.append(f"{location} is not where it was opened: {presence.lost}")
+    if reserve.in_use:
+        found.append("the disk is full: sends are refused, and the room left is for consumers")
+    if reserve.problem:
+        found.append(f"no room is kept on the disk for consumers: {reserve.problem}")
+    if transaction is not None and transaction.is_long:
+        found.append(
+            f"a transaction has been open for {transaction.held_s:.1f} s; nothing else can be "
+            "written"
+        )
+    if endangered:
+        found.append(LOG_RESET_WARNING)
+    return found

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import sqlite3
-import threading
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -15,18 +14,12 @@ from typing import Any, Final, TypeVar
 
 from mqlite import forks
 from mqlite.clock import Clock, SystemClock
-from mqlite.engine import doctor, sweeps
-from mqlite.engine.migrations import SCHEMA_VERSION
+from mqlite.engine import sweeps
 from mqlite.engine.steps import Operation, Pass
-from mqlite.errors import Closed, InTransaction, InvalidArgument, Unavailable, WrongProcess
-from mqlite.interrupts import InterruptibleEvent, Log, undisturbed
-from mqlite.model import StoreStatus
-from mqlite.observation.recorder import Recorder
+from mqlite.errors import Closed, InTransaction, InvalidArgument, Unavailable
+from mqlite.interrupts import InterruptibleEvent, undisturbed
 from mqlite.observation.schema import Pool
 from mqlite.observation.storage import Measured, MeasuredWaiter
-from mqlite.stores.deadlines import Deadlines
-from mqlite.stores.effects import Publisher
-from mqlite.stores.holding import refuse_inside
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.plans import Stop, drive
 from mqlite.stores.sqlite import connection as connections, examination, ledger, probing
@@ -38,7 +31,7 @@ from mqlite.stores.sqlite.forking import ForkGuard, check_usable, no_fork
 from mqlite.stores.sqlite.housekeeping import Housekeeper
 from mqlite.stores.sqlite.inode import mark_in_use
 from mqlite.stores.sqlite.joined import AsyncSqliteJoined, SqliteJoined, join
-from mqlite.stores.sqlite.location import parse_location
+from mqlite.stores.sqlite.location import SqliteLocation, parse_location
 from mqlite.stores.sqlite.names import FileNames
 from mqlite.stores.sqlite.preflight import check_file, check_library
 from mqlite.stores.sqlite.presence import Presence
@@ -50,13 +43,11 @@ from mqlite.stores.sqlite.transactions import SqliteTransaction, Transactions
 from mqlite.stores.sqlite.upkeep import FileUpkeep
 from mqlite.stores.sqlite.watch import Watch
 from mqlite.stores.sqlite.writer import Writer
-from mqlite.stores.store import WAIT_S, HeldAsyncTransaction, Probe, parse_synchronous
+from mqlite.stores.store import WAIT_S, Probe, Store, parse_synchronous
 from mqlite.stores.tickets import MAX_PENDING, MAX_PENDING_BYTES, Backlog, Waiter
-from mqlite.stores.waiters import Waiters
+from mqlite.stores.transaction import HeldAsyncTransaction
 
 T = TypeVar("T")
-
-CLOSE_S: Final = 30.0
 
 _CATCH_UP_S: Final = 0.05
 """How often a process without threads looks for others' work, and how long it waits for the lock."""
@@ -68,18 +59,14 @@ _RESERVE: Final = "reserve"
 _RESERVE_EVERY_MS: Final = 1_000
 
 
-class SqliteStore:
-    """The `Store` on a SQLite file, which other processes may write to as well, or in memory.
+class SqliteStore(Store):
+    """The store on a SQLite file, which other processes may write to as well, or in memory.
 
-    Beyond what every store has: `presence`, whether the file is still there; `reserve`, the room
-    that is kept for consumers; `deadlines`; `migrated`, what opening has changed in the schema;
-    `events`, the listeners that are told of committed message events, on any thread: they must be
-    quick and run no operation.
+    `presence` checks that the file is still there; `reserve` is the disk space kept for consumers.
     """
 
-    schema_version: Final = SCHEMA_VERSION
-    sole_owner: Final = False
-    merges: Final = False
+    location: SqliteLocation
+    names: FileNames
 
     def __init__(
         self,
@@ -99,27 +86,14 @@ class SqliteStore:
         operations, weighing `max_pending_bytes`, wait for the writer. Raises
         InvalidArgument, DatabaseLocked, SchemaMismatch, and Unavailable.
         """
-        self.location = parse_location(database)
+        super().__init__(parse_location(database), clock, SystemClock(), logger)
         synchronous = parse_synchronous(synchronous)
         check_library()
-        self.clock: Clock = clock or SystemClock()
-        self.closing = False
-        self.waiters = Waiters(self.clock)
-        self.deadlines = Deadlines()
-        self._logger = Log(logger or logging.getLogger("mqlite"))
-        self.recorder = Recorder(self.clock.now, self._name_of, self._logger)
-        self._meter = self.recorder.storage
         self._membership = Membership(self.location.path, self.clock, self.recorder)
         self.names = FileNames(self._membership.board)
-        self._background = clock is None
         self._shared = share
-        self._pid = forks.check()
         self._started = False
-        self._starting = threading.Lock()
         self._catch_up_at = 0.0
-        self._closing = threading.Lock()
-        self._closed = False
-        self._resources = ExitStack()
         with no_fork(), ExitStack() as undo:
             self._open(undo, synchronous, share, Backlog(max_pending, max_pending_bytes))
             self._resources = undo.pop_all()
@@ -171,23 +145,21 @@ class SqliteStore:
         self._maintenance = self._maintained_by(())
         if access is not None:
             if alone:
-                drive(sweeps.recover(), self._run_now, self.clock, Stop(InterruptibleEvent()))
+                drive(sweeps.recover(), self._run_admitted, self.clock, Stop(InterruptibleEvent()))
                 self._watch.look()
             if self.reserve.was_left:
                 self.reserve.keep()
             access.registry.admit_others()
 
     def _open_writer(self, undo: ExitStack, backlog: Backlog, *, quick: bool) -> None:
-        publisher = Publisher(self.waiters, self.deadlines, self.recorder.effects, self._logger)
-        self.events = publisher.listeners
         if self.location.path is not None:
-            publisher.mirror = self._membership.counters.count
+            self._publisher.mirror = self._membership.counters.count
             self.waiters.elsewhere = self._membership.bell.ring_channel
         self._foreign = ForeignCommits(self._connection, self.names, self._logger)
         self._committer = Committer(
             self._connection,
             self.names,
-            publisher,
+            self._publisher,
             self._foreign,
             self._membership,
             self.presence,
@@ -199,7 +171,7 @@ class SqliteStore:
         self._writer = Writer(self._committer, backlog, self._logger, quick=quick)
         undo.callback(backlog.close)  # which ends the writer's thread
         self._transactions = Transactions(
-            self._committer, self._connection, self._writer, self._meter, self._logger
+            self, self._committer, self._connection, self._writer, self._meter, self._logger
         )
 
     def _open_file(self, undo: ExitStack, path: Path) -> None:
@@ -373,9 +345,8 @@ class SqliteStore:
         self._maintenance.run_due()
 
     def maintain(self) -> None:
-        self.admit()
-        self._watch.look()
-        self._maintenance.run_all()
+        self.look()
+        super().maintain()
 
     def look(self) -> None:
         """Notice now what other connections have committed. Raises Unavailable."""
@@ -416,12 +387,12 @@ class SqliteStore:
             self._house.vacuum()
             self._pragmas = connections.settings(self._connection)
         else:
-            drive(self._house.reclaim(), self._run_now, self.clock, Stop(InterruptibleEvent()))
+            drive(self._house.reclaim(), self._run_admitted, self.clock, Stop(InterruptibleEvent()))
 
     def examine(self) -> list[str]:
         self.admit()
         if self.location.path is None:
-            return self.run(doctor.examine())
+            return super().examine()
         try:
             return examination.examine(self.location)
         except Unavailable as error:
@@ -433,7 +404,7 @@ class SqliteStore:
         self.admit()
         if self.location.path is not None:
             examination.check_whole(self.location)
-        self.run(doctor.repair())
+        super().repair()
 
     def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
         own: list[Pass] = []
@@ -444,12 +415,10 @@ class SqliteStore:
                 Pass(_RESERVE, _RESERVE_EVERY_MS, self._house.keep_reserve),
                 Pass(_CHECKPOINT, _CHECKPOINT_EVERY_MS, self._house.checkpoint_if_due),
             ]
-        return Maintenance(
-            (*passes, *own), self._run_now, self.clock, self.deadlines, self.recorder.maintenance
-        )
+        return super()._maintained_by((*passes, *own))
 
-    def _run_now(self, operation: Operation[T]) -> T:
-        """An operation of the maintenance, which takes the write lock only if it finds work."""
+    def _run_admitted(self, operation: Operation[T]) -> T:
+        """Takes the write lock only if the operation finds work."""
         operation.optimistic = True
         wait_s = WAIT_S if self._started or not self._catch_up_at else _CATCH_UP_S
         with Measured(self._meter, operation):
@@ -460,23 +429,22 @@ class SqliteStore:
         if self._started and self._house is not None and self._house.pressing():
             self._maintenance.ask(_CHECKPOINT)
 
-    def status(self, queues: int = 0, subscriptions: int = 0) -> StoreStatus:
-        self.admit()
-        probe = self.probe()
-        return StoreStatus(
-            backend=self.location.backend,
-            location=str(self.location),
-            schema_version=self.schema_version,
-            ping_ms=-1 if probe.ping_s is None else round(probe.ping_s * 1000),
-            db_size_bytes=probe.file_bytes or 0,
-            queues=queues,
-            subscriptions=subscriptions,
-            wal_size_bytes=probe.log_bytes or 0,
-            free_pages=probe.free_pages or 0,
-            sqlite_version=sqlite3.sqlite_version,
-            pragmas=self._pragmas,
-            warnings=self._warnings(probe),
-        )
+    def _status_fields(self, probe: Probe) -> dict[str, Any]:
+        return {
+            "wal_size_bytes": probe.log_bytes or 0,
+            "free_pages": probe.free_pages or 0,
+            "sqlite_version": sqlite3.sqlite_version,
+            "pragmas": self._pragmas,
+            "warnings": probing.warnings(
+                probe,
+                self._pragmas,
+                self.location,
+                self.presence,
+                self.reserve,
+                self._transactions.current,
+                endangered=self._foreign.endangered,
+            ),
+        }
 
     def probe(self) -> Probe:
         return probing.probe(
@@ -487,10 +455,6 @@ class SqliteStore:
         readers = [each for each in (self._reader, self._seeker) if each is not None]
         return probing.pool(self._backlog, self._writer, readers, self._house)
 
-    def _name_of(self, queue_id: int) -> str | None:
-        queue = self.names.known_queue(queue_id)
-        return None if queue is None else queue.name
-
     def _look(self, question: Callable[[sqlite3.Connection], T]) -> T:
         deadline = monotonic() + probing.PROBE_WAIT_S
         if self._reader is not None:
@@ -498,65 +462,16 @@ class SqliteStore:
         with self._writer.exclusive(deadline):
             return question(self._connection)
 
-    def _warnings(self, probe: Probe) -> list[str]:
-        found = []
-        free = (probe.free_pages or 0) * int(self._pragmas["page_size"])
-        if free >= connections.KEPT_BYTES and not self._pragmas["auto_vacuum"]:
-            found.append(
-                f"{free // 2**20} MiB of the file are free, and kept: it had tables before this queue. "
-                "'mqlite vacuum --full' gives them to the disk, and from then on that happens by itself"
-            )
-        if self.presence.lost:
-            found.append(f"{self.location} is not where it was opened: {self.presence.lost}")
-        if self.reserve.in_use:
-            found.append("the disk is full: sends are refused, and the room left is for consumers")
-        if self.reserve.problem:
-            found.append(f"no room is kept on the disk for consumers: {self.reserve.problem}")
-        transaction = self._transactions.current
-        if transaction is not None and transaction.is_long:
-            found.append(
-                f"a transaction has been open for {transaction.held_s:.1f} s; nothing else can be "
-                "written"
-            )
-        if self._foreign.endangered:
-            found.append(connections.LOG_RESET_WARNING)
-        return found
+    def _drain(self, timeout: float) -> None:
+        self._watch.stop()
+        for reader in (self._reader, self._seeker):
+            if reader is not None:
+                reader.finish()
+        if not self._writer.finish(timeout):
+            raise InTransaction(f"a transaction has kept this queue from closing for {timeout:g} s")
+        self._transactions.shutdown()
 
-    def close(self, timeout: float = CLOSE_S) -> None:
-        """Refuse new work, wake who waits, finish what was admitted, release the file.
-
-        Raises InTransaction where the calling context has a transaction open, or another
-        keeps one open beyond `timeout` seconds: then nothing is released, and close() can
-        be called again.
-        """
-        if forks.pid != self._pid:
-            raise WrongProcess
-        refuse_inside(self._transactions.current)
-        self.closing = True
-        self.waiters.close()
-        with self._closing:
-            if self._closed:
-                return
-            with self._starting:
-                self._maintenance.stop()
-            self._watch.stop()
-            for reader in (self._reader, self._seeker):
-                if reader is not None:
-                    reader.finish()
-            if not self._writer.finish(timeout):
-                raise InTransaction(
-                    f"a transaction has kept this queue from closing for {timeout:g} s"
-                )
-            self._transactions.shutdown()
-            self._closed = True
-            self._membership.close()
-            with no_fork():
-                self._resources.close()
-
-    def admit(self) -> None:
-        if self.closing:
-            raise Closed
-        if forks.pid != self._pid:
-            raise WrongProcess
-        if self._transactions.current is not None:
-            refuse_inside(self._transactions.current)
+    def _release(self) -> None:
+        self._membership.close()
+        with no_fork():
+            self._resources.close()

@@ -1,89 +1,53 @@
-"""Transactions that callers hold open on the writer connection, one after the other: they belong to
-the context of their caller, not to its thread."""
+"""Transactions that callers hold open on the writer connection, one at a time."""
 
 from __future__ import annotations
 
 import logging
 import sqlite3
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from time import monotonic, perf_counter
+from time import perf_counter
 from typing import Final, TypeVar
 
-from mqlite.engine.steps import Operation, Plan
-from mqlite.errors import MqliteError, TransactionClosed
+from mqlite.engine.steps import Effect, Operation, Plan
 from mqlite.observation.storage import StorageMeter
-from mqlite.stores.holding import hold
-from mqlite.stores.savepoints import Savepoints
 from mqlite.stores.sqlite.committer import Committer, TransactionLost
 from mqlite.stores.sqlite.failures import refuse, unavailable
 from mqlite.stores.sqlite.writer import Writer
-from mqlite.stores.store import HeldAsyncTransaction, Parameters
 from mqlite.stores.tickets import TransactionTurn
+from mqlite.stores.transaction import BackendTransaction, HeldAsyncTransaction, Parameters
 
 T = TypeVar("T")
 
 LONG_S: Final = 1.0
 
 
-class SqliteTransaction:
-    """A `HeldTransaction` on the writer connection; nobody else writes meanwhile.
+class SqliteTransaction(BackendTransaction):
+    """Holds the writer lock until it ends. `give_back` is one C call: see `TransactionTurn`."""
 
-    It has the writer's turn until its end. `give_back` ends that whatever else happens; it is one
-    function in C (see `TransactionTurn`).
-    """
-
-    def __init__(
-        self,
-        committer: Committer,
-        connection: sqlite3.Connection,
-        deadline: float,
-        meter: StorageMeter,
-        logger: logging.Logger,
-        turn: TransactionTurn,
-    ) -> None:
-        self.connection = connection
-        self._cursors: list[sqlite3.Cursor] = []
-        self._savepoints = Savepoints()
-        self._started = monotonic()
-        self._reported = False
-        self._logger = logger
-        self._asked = perf_counter()
-        self._committer = committer
-        self._meter = meter
-        self._turn = turn
+    def __init__(self, source: Transactions, turn: TransactionTurn, deadline: float) -> None:
+        super().__init__(source.store, source.meter)
+        self.connection = source.connection
         self.give_back = turn.give_back
+        self._committer = source.committer
+        self._logger = source.logger
+        self._turn = turn
+        self._cursors: list[sqlite3.Cursor] = []
+        self._reported = False
         try:
-            committer.begin(deadline)
+            self._committer.begin(deadline)
         except BaseException as error:
-            self._roll_back(error)
+            self._abort(error)
             raise
 
-    def belongs_to_context(self) -> None:
-        hold(self)
-
-    def execute(self, sql: str, parameters: Parameters = ()) -> sqlite3.Cursor:
-        self.check()
-        self._savepoints.see(sql)
-        cursor = self.connection.execute(sql, parameters)
-        if cursor.description is not None:
-            self._cursors.append(cursor)
-        return cursor
-
-    def executemany(self, sql: str, rows: Iterable[Parameters]) -> sqlite3.Cursor:
-        self.check()
-        return self.connection.executemany(sql, rows)
-
-    def _close_cursors(self) -> None:
-        """A statement that was not read to its end would outlive the commit, and keep the
-        connection from seeing what others commit."""
-        while self._cursors:
-            self._cursors.pop().close()
+    @property
+    def open(self) -> bool:
+        return self._turn.held
 
     @property
     def held_s(self) -> float:
         """For how long it has been open, in seconds."""
-        return monotonic() - self._started
+        return perf_counter() - self._began
 
     @property
     def is_long(self) -> bool:
@@ -98,61 +62,51 @@ class SqliteTransaction:
                 "a transaction has been open for %.1f s; nothing else can be written", self.held_s
             )
 
-    @property
-    def open(self) -> bool:
-        return self._turn.held
-
-    def run(self, operation: Operation[T]) -> T:
-        self.check()
-        return self._run(self._savepoints.guard(operation))
-
     def _run(self, operation: Operation[T]) -> T:
         try:
             return self._committer.run_member(operation)
         except TransactionLost as lost:
             cause = lost.__cause__
             assert cause is not None
-            self._roll_back(cause)
+            self._abort(cause)
             raise unavailable(cause) or cause from None
         except sqlite3.Error as error:
             refuse(error)
             raise
 
-    def commit(self) -> None:
-        self._close_cursors()
-        self.check()
-        if self._savepoints.seen:
-            self._run(self._savepoints.tell())
-        try:
-            self._committer.commit()
-            self.report_long()
-        except BaseException as error:
-            self._roll_back(error)
-            raise
-        self.give_back()
-        self._meter.succeeded("transaction", self._asked)
+    def _execute(self, sql: str, parameters: Parameters) -> sqlite3.Cursor:
+        cursor = self.connection.execute(sql, parameters)
+        if cursor.description is not None:
+            self._cursors.append(cursor)
+        return cursor
 
-    def rollback(self) -> None:
+    def executemany(self, sql: str, rows: Iterable[Parameters]) -> sqlite3.Cursor:
+        self._check()
+        return self.connection.executemany(sql, rows)
+
+    def _commit(self, last: Operation[None] | None) -> Sequence[Effect]:
+        self._close_cursors()
+        if last is not None:
+            self._run(last)
+        self._committer.commit()  # which publishes the effects
+        self.report_long()
+        return ()
+
+    def _rollback(self) -> None:
         try:
             self._close_cursors()
         finally:
-            self._roll_back(MqliteError("the caller rolled it back"))
+            self._committer.settle()
+        self.report_long()
 
-    def _roll_back(self, why: BaseException) -> None:
-        if self.open:
-            try:
-                self._committer.settle()
-                self.report_long()
-            finally:
-                self.give_back()
-            self._meter.failed("transaction", "transaction", self._asked, why)
+    def _close_cursors(self) -> None:
+        """An unfinished SELECT would outlive the transaction, and hide later commits of others."""
+        while self._cursors:
+            self._cursors.pop().close()
 
-    def check(self) -> None:
-        if not self.open:
-            raise TransactionClosed("this transaction has been committed or rolled back")
-        if not self.connection.in_transaction or self._committer.torn:
-            self.rollback()
-            raise TransactionClosed("an SQL statement or an error ended this transaction")
+    def _ended_by(self) -> str | None:
+        ended = not self.connection.in_transaction or self._committer.torn
+        return "an SQL statement or an error" if ended else None
 
 
 class Transactions:
@@ -160,6 +114,7 @@ class Transactions:
 
     def __init__(
         self,
+        store: object,
         committer: Committer,
         connection: sqlite3.Connection,
         writer: Writer,
@@ -167,11 +122,12 @@ class Transactions:
         logger: logging.Logger,
     ) -> None:
         self.current: SqliteTransaction | None = None
-        self._committer = committer
-        self._connection = connection
+        self.store = store
+        self.committer = committer
+        self.connection = connection
         self._writer = writer
-        self._meter = meter
-        self._logger = logger
+        self.meter = meter
+        self.logger = logger
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="mqlite-transaction")
 
     def begin(self, deadline: float) -> SqliteTransaction:
@@ -185,7 +141,7 @@ class Transactions:
         except BaseException:
             try:
                 if turn.held:
-                    self._committer.settle()
+                    self.committer.settle()
             finally:
                 turn.give_back()
             raise
@@ -202,14 +158,7 @@ class Transactions:
         return transaction
 
     def _begin(self, turn: TransactionTurn, deadline: float) -> SqliteTransaction:
-        self.current = SqliteTransaction(
-            self._committer,
-            self._connection,
-            deadline,
-            self._meter,
-            self._logger,
-            turn,
-        )
+        self.current = SqliteTransaction(self, turn, deadline)
         return self.current
 
     def report_long(self) -> Plan[None]:
