@@ -7,7 +7,7 @@ import select
 import socket
 import time
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import urlsplit
 
 import httptools
@@ -182,10 +182,35 @@ def reason(error: Exception) -> str:
     return (isinstance(error, OSError) and error.strerror) or str(error) or type(error).__name__
 
 
-def is_usable(connection: Any, since: float) -> bool:
-    """Whether another request may be sent over a connection that was last used then: not where it has been
-    idle for long, or the server has closed it: only then is there something to read from it."""
-    return time.monotonic() - since < IDLE_SECONDS and not _readable(connection.sock)
+class IdleConnections:
+    """Kept-alive connections to one server, the most recently used first. The caller locks."""
+
+    def __init__(self) -> None:
+        self._idle: list[tuple[HttpClientConnection, float]] = []
+
+    def __len__(self) -> int:
+        return len(self._idle)
+
+    def put(self, connection: HttpClientConnection) -> None:
+        """Keep a connection for reuse, unless it is closed."""
+        if connection.sock is not None:
+            self._idle.append((connection, time.monotonic()))
+
+    def take(self) -> HttpClientConnection | None:
+        """A reusable connection, if any. Closes those that were idle for too long, and those that the
+        server has closed, which shows as data to read."""
+        while self._idle:
+            connection, since = self._idle.pop()
+            sock = connection.sock
+            if sock is not None and time.monotonic() - since < IDLE_SECONDS and not _readable(sock):
+                return connection
+            connection.close()
+        return None
+
+    def close(self) -> None:
+        """Close all of them."""
+        while self._idle:
+            self._idle.pop()[0].close()
 
 
 def _readable(sock: socket.socket) -> bool:

@@ -20,7 +20,7 @@ import postgres
 from forking import forks
 from mqlite.clock import ManualClock
 from mqlite.errors import DatabaseLocked, InvalidArgument, MqliteError, SchemaMismatch
-from mqlite.stores import copying
+from mqlite.stores import factory
 from mqlite.stores.factory import examine
 from mqlite.stores.postgres import copying as servers
 from mqlite.stores.postgres.connections import parse_location
@@ -38,7 +38,7 @@ def file(tmp_path: Path) -> Path:
 
 
 def copy(source: str | Path, target: str | Path) -> dict[str, int]:
-    return copying.copy(str(source), str(target), lambda said: None).rows
+    return factory.copy(str(source), str(target), lambda said: None).rows
 
 
 def contents(file: Path) -> dict[str, list[tuple[Any, ...]]]:
@@ -170,7 +170,7 @@ def break_off(source: str | Path, target: str | Path, at: str) -> None:
             raise Broken
 
     with pytest.raises(Broken):
-        copying.copy(str(source), str(target), tell)
+        factory.copy(str(source), str(target), tell)
 
 
 @pytest.fixture(params=["file", "server"])
@@ -260,7 +260,7 @@ def test_nobody_else_writes_to_the_source(kind: str, file: Path, clock: ManualCl
         except (sqlite3.OperationalError, psycopg.errors.LockNotAvailable) as error:
             refused.append(said + str(error))
 
-    copying.copy(source, str(file.with_name("new.db")), write)
+    factory.copy(source, str(file.with_name("new.db")), write)
     assert len(refused) > 2
     with mqlite.open(source, clock=clock) as mq:
         assert not mq.list_queues()[0].paused

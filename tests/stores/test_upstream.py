@@ -15,7 +15,7 @@ import mqlite
 import postgres
 from mqlite.clock import ManualClock
 from mqlite.errors import DatabaseLocked, DedupConflict, LockLost, SchemaMismatch
-from mqlite.stores import copying
+from mqlite.stores import factory
 from mqlite.stores.factory import examine
 
 HOUR = 3600 * 1000
@@ -95,7 +95,7 @@ def target(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 
 def copy(source: Path, target: str) -> dict[str, int]:
-    return copying.copy(str(source), target, lambda said: None).rows
+    return factory.copy(str(source), target, lambda said: None).rows
 
 
 def test_clients_go_on_where_they_were(tmp_path: Path, target: str) -> None:

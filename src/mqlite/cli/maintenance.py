@@ -141,7 +141,7 @@ def backup(session: Session, file: str, verify: bool | None) -> None:
 @positional("target", "<to>")
 @option("--output", type=OneOf(*FORMS), default="text", help="text or json")
 def copy(source: str, target: str, output: str) -> None:
-    from mqlite.stores.copying import copy as copy_queue
+    from mqlite.stores.factory import copy as copy_queue
 
     with Progress() as progress:
         done = copy_queue(source, target, progress.show)

@@ -6,7 +6,6 @@ from __future__ import annotations
 import _thread
 import socket
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, Self, TypeVar, Unpack, cast
@@ -24,10 +23,10 @@ from mqlite.requests.asking import Request
 from mqlite.transport import (
     AttemptResult,
     HttpClientConnection,
+    IdleConnections,
     Response,
     Unreached,
     is_the_callers,
-    is_usable,
     reason,
 )
 from mqlite.wire.answers import BrokerStatus
@@ -152,8 +151,7 @@ class Connections:
         self._closed = InterruptibleEvent()
         if closed:
             self._closed.set()
-        self._idle: list[tuple[HttpClientConnection, float]] = []
-        """Each with the time since when."""
+        self._idle = IdleConnections()
         self._running: set[_Running] = set()
         self._lock = threading.Lock()
 
@@ -199,13 +197,11 @@ class Connections:
         forks.check()
         with self._lock:
             self._closed.set()
-            idle, self._idle = self._idle, []
+            self._idle.close()
             running = self._running.copy()
         for each in running:
             if each.breakable and each.connection is not None:
                 _shut(each.connection)
-        for connection, _ in idle:
-            connection.close()
         here = threading.get_ident()
         for each in running:
             if each.thread != here or not each.ended.locked():
@@ -218,9 +214,10 @@ class Connections:
         """Drop the connections and locks from before a fork or a patch."""
         idle, running = self._idle, self._running
         self._renew(self._closed.is_set())
-        for connection in (*(each for each, _ in idle), *(r.connection for r in running)):
-            if connection is not None:
-                connection.close()
+        idle.close()
+        for each in running:
+            if each.connection is not None:
+                each.connection.close()
 
     def cooperate(self) -> None:
         """gevent has patched: an earlier TLS context would still make blocking sockets."""
@@ -232,14 +229,7 @@ class Connections:
             if self._closed.is_set():
                 raise closed()
             self._running.add(running)
-            while self._idle and running.connection is None:
-                found, since = self._idle.pop()
-                if is_usable(found, since):
-                    running.connection = found
-                else:
-                    found.close()
-            if running.connection is None:
-                running.connection = HttpClientConnection(self._origin)
+            running.connection = self._idle.take() or HttpClientConnection(self._origin)
             return running.connection
 
     def _send(self, connection: HttpClientConnection, attempt: Attempt) -> AttemptResult | None:
@@ -278,9 +268,9 @@ class Connections:
         if connection is None:
             return
         with self._lock:
-            keep = usable and connection.sock is not None and not self._closed.is_set()
+            keep = usable and not self._closed.is_set()
             if keep:
-                self._idle.append((connection, time.monotonic()))
+                self._idle.put(connection)
         if not keep:
             connection.close()
 

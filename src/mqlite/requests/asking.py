@@ -18,7 +18,6 @@ from mqlite.model import Int64
 
 P = ParamSpec("P")
 T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 
 
 class Fields(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

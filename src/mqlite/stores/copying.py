@@ -19,8 +19,7 @@ from typing import Final, NamedTuple, Protocol
 from mqlite.engine.migrations import UNFINISHED, migrations
 from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument, SchemaMismatch, Unavailable
-from mqlite.stores.factory import packages_of_postgres
-from mqlite.stores.urls import normalized, on_libsql, on_server
+from mqlite.stores.urls import normalized
 
 Rows = Generator[Row, None, None]
 Tell = Callable[[str], object]
@@ -133,19 +132,19 @@ class _Common(NamedTuple):
 _NOTHING: Final = _Common(0, (), False)
 
 
-def copy(source: str, target: str, tell: Tell) -> Copied:
+def copy(source: str, target: str, tell: Tell, kind_of: Callable[[str], Kind]) -> Copied:
     """Copy the queue in one database into another, which is empty or has an unfinished copy of the
     same source, and compare them row by row. `tell` hears how far it is.
 
     The source stays as it is; nobody can write to it meanwhile. Until all is compared the target
     cannot be opened. Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable.
     """
-    with _kind(source).source(normalized(source)) as old:
+    with kind_of(source).source(normalized(source)) as old:
         if old.execute(_COUNT_APPLIED) != [(len(migrations()),)]:
             raise SchemaMismatch(
                 f"{old.name} is of an earlier version: bring it up to date with 'mqlite migrate'"
             )
-        with _kind(target).target(normalized(target)) as new:
+        with kind_of(target).target(normalized(target)) as new:
             begun, told = _begin(new, old.name), _Source(old, tell)
             if begun:
                 _fill(told, new)
@@ -178,20 +177,6 @@ def _described(connection: sqlite3.Connection, name: str, numbered: bool) -> Cop
     key = sorted((place, number) for number, *_, place in columns if place)
     types = {column: type_ for _, column, type_, *_ in columns}
     return CopiedTable(name, types, tuple(number for _, number in key), numbered)
-
-
-def _kind(database: str) -> Kind:
-    if on_libsql(database):
-        from mqlite.stores.libsql import copying as libsql
-
-        return libsql
-    if on_server(database):
-        with packages_of_postgres():
-            from mqlite.stores.postgres import copying as postgres
-        return postgres
-    from mqlite.stores.sqlite import copying as sqlite
-
-    return sqlite
 
 
 class _Source:

@@ -15,6 +15,7 @@ from mqlite.stores.urls import normalized, on_libsql, on_server
 
 if TYPE_CHECKING:
     from mqlite.clock import Clock
+    from mqlite.stores.copying import Copied, Kind, Tell
     from mqlite.stores.store import AsyncJoinedTransaction, JoinedTransaction, Store
 
 
@@ -68,6 +69,27 @@ def examine(database: str) -> list[str]:
     from mqlite.stores.sqlite.location import parse_location
 
     return examination.examine(parse_location(database))
+
+
+def copy(source: str, target: str, tell: Tell) -> Copied:
+    """`copying.copy` between databases of any backends."""
+    from mqlite.stores import copying
+
+    return copying.copy(source, target, tell, _kind)
+
+
+def _kind(database: str) -> Kind:
+    if on_libsql(database):
+        from mqlite.stores.libsql import copying as libsql
+
+        return libsql
+    if on_server(database):
+        with packages_of_postgres():
+            from mqlite.stores.postgres import copying as postgres
+        return postgres
+    from mqlite.stores.sqlite import copying as sqlite
+
+    return sqlite
 
 
 def join(connection: Any, clock: Clock, schema: str) -> JoinedTransaction | AsyncJoinedTransaction:

@@ -10,6 +10,7 @@ import ssl
 import threading
 import time
 from base64 import b64decode, b64encode
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from time import monotonic
@@ -26,10 +27,10 @@ from mqlite.stores.libsql.location import LibsqlLocation
 from mqlite.transport import (
     AttemptResult,
     HttpClientConnection,
+    IdleConnections,
     Origin,
     Response,
     Unreached,
-    is_usable,
     reason,
 )
 
@@ -128,7 +129,7 @@ class Server:
         if location.token:
             headers["Authorization"] = f"Bearer {location.token}"
         self._headers = headers
-        self._idle: dict[str, list[tuple[HttpClientConnection, float]]] = {}
+        self._idle: defaultdict[str, IdleConnections] = defaultdict(IdleConnections)
         self._lock = threading.Lock()
 
     def post(self, base: str, body: bytes, deadline: float) -> Response:
@@ -153,7 +154,7 @@ class Server:
     @property
     def idle(self) -> int:
         """How many connections wait to be used again."""
-        return sum(map(len, self._idle.values()))
+        return sum(map(len, [*self._idle.values()]))
 
     def _attempt(self, base: str, body: bytes) -> AttemptResult:
         connection = self._take(base)
@@ -177,8 +178,7 @@ class Server:
         finally:
             with self._lock:
                 self.in_use -= 1
-                if connection.sock is not None:
-                    self._idle.setdefault(base, []).append((connection, monotonic()))
+                self._idle[base].put(connection)
 
     @cached_property
     def _tls(self) -> ssl.SSLContext:
@@ -187,20 +187,15 @@ class Server:
     def _take(self, base: str) -> HttpClientConnection:
         with self._lock:
             self.in_use += 1
-            idle = self._idle.get(base, [])
-            while idle:
-                found, since = idle.pop()
-                if is_usable(found, since):
-                    return found
-                found.close()
+            if found := self._idle[base].take():
+                return found
         tls = self._tls if urlsplit(base).scheme == "https" else None
         return HttpClientConnection(Origin(base, self._headers, tls), _CONNECT_S)
 
     def close(self) -> None:
         with self._lock:
             for idle in self._idle.values():
-                while idle:
-                    idle.pop()[0].close()
+                idle.close()
 
 
 class Stream:
