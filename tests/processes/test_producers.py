@@ -174,3 +174,12 @@ def test_the_switch_interval_is_short_only_while_the_write_lock_is_held(mq, othe
         mq.receive("q")[0].complete()
     mq.close()
     assert sys.getswitchinterval() == usual
+
+
+def test_a_read_next_to_a_long_transaction_logs_no_failure(mq, path, caplog):
+    mq.send("q", "x", delay="1ms")
+    due = mq.clock.now() + 1
+    eventually(lambda: mq.clock.now() > due)
+    with write_lock(path):
+        assert mq.stats("q").scheduled == 1
+    assert (mq.stats("q").active, caplog.messages) == (1, [])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from math import inf
 from time import monotonic
 from typing import Any, Final
 
@@ -17,6 +16,8 @@ from mqlite.observation.maintenance import MaintenanceMeter
 from mqlite.stores.deadlines import NEVER, UNKNOWN, Deadlines
 from mqlite.stores.plans import Stop, drive
 from mqlite.threads import daemon
+
+Run = Callable[[Operation[Any]], Any]
 
 _MIN_GAP_S: Final = 0.005
 """Between two runs of a pass: one that leaves due work behind must not spin."""
@@ -35,7 +36,7 @@ class Maintenance:
     def __init__(
         self,
         passes: Sequence[Pass],
-        run: Callable[[Operation[Any]], Any],
+        run: Run,
         clock: Clock,
         deadlines: Deadlines,
         meter: MaintenanceMeter,
@@ -71,13 +72,19 @@ class Maintenance:
         for each in self._passes:
             self._run(each)
 
-    def run_due(self) -> None:
+    def run_due(self, run: Run | None = None) -> None:
         """The passes whose work may have fallen due, for a caller in a process without the thread.
         What takes longer than a moment is left for the next call."""
         until = monotonic() + _CALLER_S
+
+        def run_in_time(operation: Operation[Any]) -> Any:
+            if monotonic() >= until:
+                raise Canceled("a caller waits")
+            return (run or self._run_operation)(operation)
+
         for each in self._passes:
             if each.due is not None and self._deadlines.earliest(each.due) <= self._clock.now():
-                self._run(each, until=until)
+                self._run(each, run=run_in_time)
 
     def ask(self, name: str) -> None:
         """Run the pass of this name soon. Any thread may ask."""
@@ -117,25 +124,23 @@ class Maintenance:
         gap = int((_MIN_GAP_S - since) * 1000)
         return min(cadence, max(earliest + _DEFERRED_MS * defers - self._clock.now(), gap))
 
-    def _run(self, each: Pass, urgent: Sequence[Pass] = (), until: float = inf) -> None:
+    def _run(self, each: Pass, urgent: Sequence[Pass] = (), run: Run | None = None) -> None:
         """Run a pass. If it takes long, the `urgent` ones that fall due run between its operations."""
         self._asked.discard(each.name)
         others = [other for other in urgent if other is not each]
         long_from = monotonic() + _LONG_S
 
         def run_operation(operation: Operation[Any]) -> Any:
-            if monotonic() >= until:
-                raise Canceled("a caller waits")
             if monotonic() >= long_from:
                 for other in others:
                     if self._wait_ms(other) <= 0 and not self._stop.requested:
                         self._run(other, others)
-            return self._run_operation(operation)
+            return (run or self._run_operation)(operation)
 
         looking = nullcontext() if each.due is None else self._deadlines.looking(each.due)
-        with self._alone, self._meter.run(each.name) as run:
+        with self._alone, self._meter.run(each.name) as measured:
             try:
                 with looking:
-                    drive(each.start(), run.watched(run_operation), self._clock, self._stop)
+                    drive(each.start(), measured.watched(run_operation), self._clock, self._stop)
             finally:
                 self._ran[each.name] = monotonic()

@@ -16,7 +16,7 @@ from mqlite import forks
 from mqlite.clock import Clock, SystemClock
 from mqlite.engine import sweeps
 from mqlite.engine.steps import Operation, Pass
-from mqlite.errors import Closed, InTransaction, InvalidArgument, Unavailable
+from mqlite.errors import Canceled, Closed, InTransaction, InvalidArgument, Unavailable
 from mqlite.interrupts import InterruptibleEvent, undisturbed
 from mqlite.observation.schema import Pool
 from mqlite.observation.storage import Measured, MeasuredWaiter
@@ -342,7 +342,17 @@ class SqliteStore(Store):
             self._catch_up_at = monotonic() + _CATCH_UP_S
             with suppress(Unavailable):  # the request itself may need no lock
                 self._watch.look(_CATCH_UP_S)
-        self._maintenance.run_due()
+        self._maintenance.run_due(self._run_for_caller)
+
+    def _run_for_caller(self, operation: Operation[T]) -> T:
+        """Maintenance before a request. It does not wait for a busy file, which is no failure."""
+        operation.optimistic = True
+        try:
+            return self._writer.run(operation, monotonic() + _CATCH_UP_S)
+        except Unavailable as error:
+            if error.reason in ("database_locked", "overloaded"):
+                raise Canceled("the database is busy") from None
+            raise
 
     def maintain(self) -> None:
         self.look()
@@ -420,9 +430,8 @@ class SqliteStore(Store):
     def _run_admitted(self, operation: Operation[T]) -> T:
         """Takes the write lock only if the operation finds work."""
         operation.optimistic = True
-        wait_s = WAIT_S if self._started or not self._catch_up_at else _CATCH_UP_S
         with Measured(self._meter, operation):
-            return self._writer.run(operation, monotonic() + wait_s)
+            return self._writer.run(operation, monotonic() + WAIT_S)
 
     def _look_at_log(self) -> None:
         self._upkeep.watch_log()
