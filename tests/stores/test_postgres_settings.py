@@ -107,7 +107,7 @@ def test_a_job_can_be_read_in_any_transaction():
         mq.create_queue("q")
         job = mq.enqueue("q", "x")
         connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
-        joined = factory.join(connection, SystemClock(), "public", lambda file: None)
+        joined = factory.join(connection, SystemClock(), "public")
         assert joined.run(job_tracking.get_job(job.id)).state == job.state
 
 
