@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 import mqlite
 from bench.harness import Result, print_table, queue_on_disk
 from mqlite.broker.auth import ManagedKeys
-from mqlite.engine import keys
+from mqlite.engine.admin import keys
 
 TASKS = 64
 LOOKUPS = 64 * 200

@@ -35,7 +35,7 @@ import psutil
 import mqlite
 from mqlite.broker.requestlog import LineFormatter
 from mqlite.requests.sending import Send
-from mqlite.wire import answers
+from mqlite.wire import responses
 from mqlite.wire.contract import BY_REQUEST
 
 TOKEN = "mqk_" + "0" * 64
@@ -81,11 +81,11 @@ def run_broker(database: str) -> None:
 def run_bare() -> None:
     import uvicorn
 
-    from mqlite.broker.server import bind, url_of
+    from mqlite.broker.server.lifecycle import bind, url_of
 
     decoder = msgspec.json.Decoder(Send)
     encoder = msgspec.json.Encoder()
-    answer = answers.Sent([1])
+    answer = responses.Sent([1])
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
         decoder.decode((await receive())["body"])

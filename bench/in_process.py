@@ -22,15 +22,15 @@ from pathlib import Path
 import mqlite
 from bench.harness import Result, print_table, queue_on_disk, ratio_of_rates, seconds_each
 from mqlite.clock import SystemClock
-from mqlite.engine import settle_batch
 from mqlite.engine.columns import sent
-from mqlite.engine.receipts import INSERT_RECEIPT
-from mqlite.engine.receive import CLAIM, CLAIM_ONE
-from mqlite.engine.send import INTO_MESSAGES, OUTSIDE_LINES
-from mqlite.engine.settle import COMPLETE
+from mqlite.engine.messages import settle_batch
+from mqlite.engine.messages.receive import CLAIM, CLAIM_ONE
+from mqlite.engine.messages.send import INTO_MESSAGES, OUTSIDE_LINES
+from mqlite.engine.messages.settle import COMPLETE
+from mqlite.engine.state.receipts import INSERT_RECEIPT
 from mqlite.model import RESPONSE_BODY_BYTES, OutMessage
 from mqlite.stores.sqlite.connection import LOG_LIMIT_BYTES
-from mqlite.stores.sqlite.housekeeping import CHECKPOINT_BYTES
+from mqlite.stores.sqlite.maintenance.checkpoints import CHECKPOINT_BYTES
 
 BODY = b"x" * 256
 INSERT_ONE = INTO_MESSAGES.text + OUTSIDE_LINES

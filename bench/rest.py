@@ -27,8 +27,10 @@ from bench.harness import Result, print_table, ratio_of_rates
 from bench.http_send import BODY, PATH, Load, process, with_asyncio, with_wrk
 from bench.in_process import LATER, NOW, Bare
 from mqlite.broker.rest.topics import settings
-from mqlite.engine import deliveries, finished, leaving, receive, topics
-from mqlite.engine.deliveries import Item
+from mqlite.engine.admin import topics
+from mqlite.engine.messages import deliveries, receive
+from mqlite.engine.messages.deliveries import Item
+from mqlite.engine.state import finished, removal
 from mqlite.model import RESPONSE_BODY_BYTES, MessageData, Publication
 from mqlite.requests.publishing import Publish
 from mqlite.wire.blockqueue.inputs import SubscriberOptions
@@ -124,7 +126,7 @@ def in_the_program() -> Result:
                 held = bare.execute(deliveries.SELECT_HELD.text, (ids, 1, NOW)).fetchall()
                 assert len(held) == BATCH
                 bare.execute(finished.RETAIN.text, ("completed", "", NOW, seqs))
-                bare.execute(leaving.DELETE_SEVERAL.text, (seqs,))
+                bare.execute(removal.DELETE_SEVERAL.text, (seqs,))
                 bare.execute("COMMIT")
 
         def with_ours(times: int) -> None:

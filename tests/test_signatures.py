@@ -15,7 +15,7 @@ import pytest
 
 import mqlite
 from mqlite import requests
-from mqlite.requests import upkeep
+from mqlite.requests import maintenance
 
 ROOT = Path(__file__).parents[1]
 OPERATIONS = {
@@ -46,7 +46,7 @@ def test_the_operations_are_found() -> None:
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_every_handle_shows_signature_and_words(handle: type, name: str) -> None:
     ask = OPERATIONS[name]
-    if ask.__module__ == upkeep.__name__ and handle in (mqlite.Client, mqlite.AsyncClient):
+    if ask.__module__ == maintenance.__name__ and handle in (mqlite.Client, mqlite.AsyncClient):
         assert not hasattr(handle, name)
         return
     method = getattr(handle, name)

@@ -21,10 +21,8 @@ SLOW_PATHS = (
     "joins/test_function.py",
     "joins/test_servers.py",
     "ops/test_dockerfile.py",
-    "stores/test_interleaving.py",
     "stores/test_libsql.py",
-    "stores/test_merging.py",
-    "stores/test_postgres*.py",
+    "stores/postgres/*",
     # Many processes, or real time.
     "*/test_process*.py",
     "cli/test_worker.py",
@@ -37,7 +35,7 @@ SLOW_PATHS = (
     "observation/test_guard.py",
     "receiver/test_typing.py",
     "processes/*",
-    "stores/test_full_disk.py",
+    "stores/sqlite/test_full_disk.py",
     "test_examples.py",
     # Long searches and large databases.
     "expr/test_fuzz.py",

@@ -9,6 +9,7 @@ TYPE_CHECKING = False  # importing `typing` would slow down short commands
 # Each public name is listed twice. The imports are for type checkers and for tools that bundle
 # programs. At run time the table loads a name on first use, so `mqlite version` loads no engine.
 if TYPE_CHECKING:
+    from .api.messages import AsyncMessage as AsyncMessage, Message as Message
     from .broker.serve import asgi as asgi
     from .client.asynchronous import AsyncClient as AsyncClient, connect_async as connect_async
     from .client.sync import Client as Client, connect as connect
@@ -67,7 +68,6 @@ if TYPE_CHECKING:
         KeyPage as KeyPage,
         generate_key_id as generate_key_id,
     )
-    from .messages import AsyncMessage as AsyncMessage, Message as Message
     from .model import (
         DeliveryStatus as DeliveryStatus,
         Failure as Failure,
@@ -107,6 +107,7 @@ if TYPE_CHECKING:
     from .schedules import Schedule as Schedule, ScheduleRun as ScheduleRun
 else:
     _NAMES = {
+        "api.messages": "AsyncMessage Message",
         "broker.serve": "asgi",
         "client.asynchronous": "AsyncClient connect_async",
         "client.sync": "Client connect",
@@ -125,7 +126,6 @@ else:
         """,
         "jobs": "Job Limit OutJob",
         "keys": "AccessKey CreatedKey KeyPage generate_key_id",
-        "messages": "AsyncMessage Message",
         "model": """
             DeliveryStatus Failure FilterTest MessageData MessageStatus MoveResult OutMessage
             Publication Published QueueConfig QueueInfo QueueStats RenewResult SettleResult

@@ -11,7 +11,7 @@ import time
 from contextlib import suppress
 from typing import Protocol, runtime_checkable
 
-from mqlite.deferred import asyncio
+from mqlite.runtime.lazy_imports import asyncio
 
 
 @runtime_checkable

@@ -18,10 +18,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from mqlite.deferred import calendar, zoneinfo
 from mqlite.durations import from_epoch_ms
 from mqlite.errors import InvalidArgument
-from mqlite.texts import unwrapped
+from mqlite.runtime.lazy_imports import calendar, zoneinfo
+from mqlite.runtime.text_input import unwrapped
 
 _LONGEST: Final = 1000
 _HORIZON_YEARS: Final = 5

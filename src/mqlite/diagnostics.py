@@ -22,7 +22,7 @@ import msgspec
 
 from mqlite.errors import InvalidArgument
 from mqlite.observation.reporting import ATTRIBUTE
-from mqlite.quoting import safe_json
+from mqlite.runtime.quoting import safe_json
 from mqlite.stores.sqlite.location import parse_location
 from mqlite.stores.urls import on_server
 

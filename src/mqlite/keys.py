@@ -11,9 +11,9 @@ from typing import Any, Final, Literal, get_args
 
 import msgspec
 
-from mqlite.deferred import secrets
 from mqlite.durations import When, read_when, to_epoch_ms
 from mqlite.errors import InvalidArgument
+from mqlite.runtime.lazy_imports import secrets
 
 Permission = Literal["send", "listen", "manage"]
 KeySort = Literal["id_asc", "created_desc"]

@@ -429,7 +429,7 @@ class SettleResult(msgspec.Struct, frozen=True):
 class RenewResult(msgspec.Struct, frozen=True, omit_defaults=True):
     """One slot of a batch renewal; positional. The deadline is the one committed.
 
-    `lease_deadline` is that of a message (`mqlite.messages.BaseMessage`); it does not travel."""
+    `lease_deadline` is that of a message (`mqlite.api.messages.BaseMessage`); it does not travel."""
 
     seq_number: int
     ok: bool

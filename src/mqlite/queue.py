@@ -19,26 +19,22 @@ from typing import (
     overload,
 )
 
+from mqlite.api.messages import AsyncMessage, Message
 from mqlite.api.operations import (
     AsyncBaseMQ,
-    AsyncSending as AsyncSending,
-    AsyncSettling as AsyncSettling,
     BaseHandle,
     BaseMQ,
-    Sending as Sending,
-    Settling as Settling,
 )
-from mqlite.deferred import asyncio
 from mqlite.durations import Duration
-from mqlite.messages import AsyncMessage, Message
 from mqlite.model import Body, SendFields
+from mqlite.runtime.lazy_imports import asyncio
 
 if TYPE_CHECKING:
-    from mqlite.receiver.calling import Inbox
     from mqlite.receiver.claims import AsyncDelivery, Delivery
     from mqlite.receiver.options import ReceiverOptions, RunOptions
     from mqlite.receiver.receivers import AsyncReceiver, Receiver
     from mqlite.receiver.reports import OnError
+    from mqlite.receiver.request_reply import Inbox
     from mqlite.receiver.workers import Declare, DeclareAny, DeclareBatch, Workers
 
 T = TypeVar("T")
@@ -53,7 +49,7 @@ class Handle(BaseHandle):
 
     @cached_property
     def _inbox(self) -> Inbox:
-        from mqlite.receiver.calling import Inbox
+        from mqlite.receiver.request_reply import Inbox
 
         return Inbox(self)
 
@@ -103,7 +99,7 @@ class MQ(BaseMQ, Handle):
         their methods raise LockLost. A renewal that fails is tried again while the lease
         lasts; `on_error` is called with the error and None, without it that is logged. Raises
         InvalidArgument for messages of several queues, or without a lease."""
-        from mqlite.receiver.leases import keeping
+        from mqlite.receiver.lease_renewal import keeping
 
         return keeping(self, messages, on_error)
 
@@ -121,7 +117,7 @@ class MQ(BaseMQ, Handle):
         That comes as JSON, and is decoded to the `type`, if one is given. Nobody begins to work on
         the message after the `timeout`. Raises TimeoutError, CallFailed where the message has
         become a dead letter, and what `send` raises."""
-        from mqlite.receiver.calling import call
+        from mqlite.receiver.request_reply import call
 
         return call(self, self._inbox, queue, body, timeout, type, fields)
 
@@ -168,7 +164,7 @@ class AsyncMQ(AsyncBaseMQ, Handle):
         self, messages: Iterable[AsyncMessage], *, on_error: OnError | None = None
     ) -> AbstractContextManager[list[AsyncDelivery]]:
         """`MQ.keeping`: a `with` block here, too. Renewals do not wait for the event loop."""
-        from mqlite.receiver.leases import keeping_async
+        from mqlite.receiver.lease_renewal import keeping_async
 
         return keeping_async(self, messages, on_error)
 
@@ -182,7 +178,7 @@ class AsyncMQ(AsyncBaseMQ, Handle):
         **fields: Unpack[SendFields],
     ) -> Any:
         """`MQ.call`."""
-        from mqlite.receiver.calling import call_async
+        from mqlite.receiver.request_reply import call_async
 
         return await call_async(self, self._inbox, queue, body, timeout, type, fields)
 

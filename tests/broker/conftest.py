@@ -12,9 +12,9 @@ import mqlite
 from broker.support import TOKENS, Api
 from mqlite.broker import serve
 from mqlite.broker.app import Broker
-from mqlite.broker.connection import HttpConnection
 from mqlite.broker.limits import Limits
 from mqlite.broker.serve import serving
+from mqlite.broker.server.connection import HttpConnection
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
 

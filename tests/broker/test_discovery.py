@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import mqlite
 from broker.support import Api, Reply
-from mqlite.links import DOCS_URL
+from mqlite.runtime.links import DOCS_URL
 from mqlite.wire.contract import BY_PATH
 
 ENDPOINTS = [

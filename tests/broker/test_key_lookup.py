@@ -19,7 +19,7 @@ from broker.support import TOKEN, TOKENS, Api
 from mqlite.broker.auth import ADMINISTRATOR, ManagedKeys, rights_of
 from mqlite.broker.serve import serving
 from mqlite.embedded import Embedded
-from mqlite.engine import keys
+from mqlite.engine.admin import keys
 from mqlite.errors import Unauthenticated, Unavailable
 from mqlite.keys import generate_token
 from patience import PATIENCE_S

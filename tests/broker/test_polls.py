@@ -13,9 +13,9 @@ import pytest
 import mqlite
 from broker.support import TOKEN, Api, address, connect, post_bytes, read_all
 from mqlite.broker.app import Broker
-from mqlite.broker.connection import HttpConnection
 from mqlite.broker.limits import Limits, Timeouts
 from mqlite.broker.serve import serving
+from mqlite.broker.server.connection import HttpConnection
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
 from mqlite.engine.steps import Event

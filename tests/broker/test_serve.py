@@ -14,9 +14,9 @@ from contextlib import ExitStack, closing
 import pytest
 
 from broker.support import TOKEN, Api, address, connect, post_bytes, read_all
-from mqlite.broker import server
 from mqlite.broker.limits import Timeouts
 from mqlite.broker.serve import serve, serving
+from mqlite.broker.server import lifecycle
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
 from mqlite.errors import InvalidArgument
@@ -154,7 +154,7 @@ def test_the_end_of_a_block_is_told_as_such(mq: Embedded, caplog: pytest.LogCapt
 
 
 def test_an_address_that_is_taken_is_a_clean_error(mq: Embedded) -> None:
-    with closing(server.bind("127.0.0.1:0")) as listener:
+    with closing(lifecycle.bind("127.0.0.1:0")) as listener:
         addr = f"127.0.0.1:{listener.getsockname()[1]}"
         with pytest.raises(OSError, match=f"cannot listen on {addr}: ") as caught:
             serve(mq, addr, tokens="off")
@@ -171,7 +171,7 @@ def test_text_that_is_no_address(mq: Embedded, addr: str) -> None:
 
 def test_an_unknown_host_is_a_clean_error() -> None:
     with pytest.raises(OSError, match=r"cannot listen on no\.such\.host\.invalid:1: "):
-        server.bind("no.such.host.invalid:1")
+        lifecycle.bind("no.such.host.invalid:1")
 
 
 @pytest.mark.parametrize("addr", [":0", "0.0.0.0:0"])
@@ -188,7 +188,7 @@ def test_no_authentication_is_for_this_machine_only(mq: Embedded, addr: str) -> 
 @pytest.mark.skipif(not socket.has_ipv6, reason="no IPv6")
 def test_ipv6(mq: Embedded, clock: ManualClock) -> None:
     try:
-        server.bind("[::1]:0").close()
+        lifecycle.bind("[::1]:0").close()
     except OSError:
         pytest.skip("no IPv6 loopback")
     with serving(mq, "[::1]:0", tokens="off") as url:

@@ -10,14 +10,14 @@ import pytest
 
 from mqlite.errors import InvalidArgument, MqliteError
 from mqlite.model import MoveResult, OutMessage, QueueConfig, QueueInfo
-from mqlite.requests.asking import Request
+from mqlite.requests.base import Request
 from mqlite.requests.queues import CreateQueue
 from mqlite.requests.receiving import Receive
 from mqlite.requests.sending import Send
-from mqlite.wire import answers
-from mqlite.wire.arrival import Arrival
-from mqlite.wire.coding import decode, encode
+from mqlite.wire import responses
+from mqlite.wire.codec import decode, encode
 from mqlite.wire.contract import BY_REQUEST
+from mqlite.wire.lease_deadlines import Arrival
 
 REQUESTS = pytest.mark.parametrize("kind", BY_REQUEST, ids=lambda kind: kind.__name__)
 NOW = Arrival(0, "")
@@ -137,24 +137,24 @@ INFO = QueueInfo(
 @pytest.mark.parametrize(
     ("kind", "result"),
     [
-        (answers.Queues, [INFO]),
-        (answers.Redriven, MoveResult(3, complete=False)),
-        (answers.Purged, MoveResult(3)),
-        (answers.Sent, [1, 0]),
-        (answers.Settled, None),
-        (answers.Deleted, None),
-        (answers.Done, None),
+        (responses.Queues, [INFO]),
+        (responses.Redriven, MoveResult(3, complete=False)),
+        (responses.Purged, MoveResult(3)),
+        (responses.Sent, [1, 0]),
+        (responses.Settled, None),
+        (responses.Deleted, None),
+        (responses.Done, None),
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-def test_a_result_survives_its_answer(kind: type[answers.Answer[Any]], result: Any) -> None:
+def test_a_result_survives_its_answer(kind: type[responses.Answer[Any]], result: Any) -> None:
     again = msgspec.json.decode(encode(kind.of(result)), type=kind)
     assert again.result(NOW) == result
 
 
 def test_what_was_refused_by_itself_is_an_error_in_its_slot() -> None:
-    slots = [answers.SlotResult(4), answers.SlotResult(code="already_exists", message="no")]
-    first, second = answers.Sent([4, 0], slots).result(NOW)
+    slots = [responses.SlotResult(4), responses.SlotResult(code="already_exists", message="no")]
+    first, second = responses.Sent([4, 0], slots).result(NOW)
     assert first == 4
     assert isinstance(second, MqliteError)
     assert (second.code, str(second)) == ("already_exists", "no")
@@ -164,7 +164,7 @@ def test_a_listing_of_a_broker_that_reports_six_fields_can_be_read() -> None:
     listing = msgspec.json.decode(
         b'{"queues":[{"name":"q","kind":"queue","lock_duration_ms":1,"max_delivery_count":2,'
         b'"default_ttl_ms":3,"dedup_window_ms":4}]}',
-        type=answers.Queues,
+        type=responses.Queues,
     )
     [info] = listing.result(NOW)
     assert info.config == QueueConfig(
@@ -173,4 +173,4 @@ def test_a_listing_of_a_broker_that_reports_six_fields_can_be_read() -> None:
 
 
 def test_an_answer_is_one_line() -> None:
-    assert encode(answers.Settled()) == b'{"ok":true}\n'
+    assert encode(responses.Settled()) == b'{"ok":true}\n'

@@ -10,7 +10,7 @@ import pytest
 
 import mqlite
 from contract.ways import Blocking, EventLoop
-from mqlite.client import discipline
+from mqlite.client import retries
 from mqlite.queue import MQ
 
 
@@ -43,4 +43,4 @@ def connect(kind: str) -> Iterator[Connect]:
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(discipline, "FIRST_PAUSE", 0.001)
+    monkeypatch.setattr(retries, "FIRST_PAUSE", 0.001)

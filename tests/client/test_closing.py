@@ -18,7 +18,7 @@ from client.conftest import Connect
 from client.peer import STATS, Peer, scripted
 from forking import forks
 from mqlite.errors import Closed, MqliteError, OutcomeUnknown
-from mqlite.transport import HttpClientConnection
+from mqlite.transport.http import HttpClientConnection
 from patience import eventually, start
 
 
@@ -99,7 +99,7 @@ def test_closing_waits_for_what_else_is_under_way(connect: Connect) -> None:
 
 
 def test_closing_ends_a_pause(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mqlite.client.discipline, "FIRST_PAUSE", 60.0)
+    monkeypatch.setattr(mqlite.client.retries, "FIRST_PAUSE", 60.0)
     cut = threading.Event()
 
     def script(peer: Peer) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from client.conftest import Connect
 from client.peer import NOTHING, OK, SENT, STATS, Peer, answer, reset, scripted
-from mqlite.client import discipline
+from mqlite.client import retries
 from mqlite.errors import MessageTooLarge, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.queue import MQ
 from patience import start
@@ -127,14 +127,14 @@ def test_a_settlement_is_repeated_as_the_exact_request(connect: Connect, call: s
 
 def test_a_settlement_that_is_never_answered_is_unknown(connect: Connect) -> None:
     def script(peer: Peer) -> None:
-        for _ in range(discipline.ATTEMPTS):
+        for _ in range(retries.ATTEMPTS):
             peer.cut()
 
     with scripted(script) as peer:
         mq = connect(peer.url)
         with pytest.raises(OutcomeUnknown):
             mq.complete("q", 1, "t")
-    assert len(peer.bodies) == discipline.ATTEMPTS
+    assert len(peer.bodies) == retries.ATTEMPTS
 
 
 def test_no_repeats_where_the_caller_wants_none(connect: Connect) -> None:
@@ -161,7 +161,7 @@ def test_a_read_is_repeated(connect: Connect, call: str) -> None:
 
 def test_a_read_that_is_never_answered_is_unavailable(connect: Connect) -> None:
     def script(peer: Peer) -> None:
-        for _ in range(discipline.ATTEMPTS):
+        for _ in range(retries.ATTEMPTS):
             peer.cut()
 
     with scripted(script) as peer:

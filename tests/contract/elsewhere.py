@@ -20,7 +20,7 @@ from typing import Any
 import mqlite
 from mqlite.clock import ManualClock
 from mqlite.requests import jobs, publishing, sending
-from mqlite.requests.asking import Request
+from mqlite.requests.base import Request
 
 ROLES = ("sender", "administrator")
 _ADMINISTRATIVE = ("queues", "topics", "keys", "schedules")

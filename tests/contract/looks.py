@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from mqlite.api.messages import Message
 from mqlite.jobs import Job
-from mqlite.messages import Message
 from mqlite.model import MessageData, QueueInfo
 from mqlite.queue import MQ
 

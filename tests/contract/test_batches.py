@@ -9,7 +9,7 @@ import pytest
 import mqlite
 from contract.looks import HOUR, NOBODY, SECOND, counts, one, peeked, seqs
 from contract.ways import World
-from mqlite.messages import Message
+from mqlite.api.messages import Message
 from mqlite.model import SettleResult
 from mqlite.queue import MQ
 

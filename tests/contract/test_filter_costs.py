@@ -17,7 +17,8 @@ from contract.looks import counts
 from forking import forks
 from mqlite import OutMessage
 from mqlite.embedded import sending
-from mqlite.engine import filters, routing
+from mqlite.engine import filters
+from mqlite.engine.messages import routing
 from mqlite.queue import MQ, AsyncMQ
 from patience import PATIENCE_S
 

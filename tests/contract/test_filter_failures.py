@@ -23,7 +23,7 @@ from mqlite import OutMessage
 from mqlite.embedded import sending
 from mqlite.embedded.dispatch import in_transaction
 from mqlite.embedded.transaction import transaction, transaction_async
-from mqlite.engine import routing
+from mqlite.engine.messages import routing
 from mqlite.engine.steps import Event
 from mqlite.expr import Budget
 from mqlite.expr.message import Filter
@@ -153,7 +153,7 @@ def test_the_work_of_a_call_is_bounded(
     logged: list[logging.LogRecord],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("mqlite.engine.routing.budget_of", lambda *_: Budget(20_000))
+    monkeypatch.setattr("mqlite.engine.messages.routing.budget_of", lambda *_: Budget(20_000))
     mq = world.mq
     for name in ("h1", "h2", "h3"):
         mq.subscribe("t", name, expr=HOSTILE)

@@ -7,7 +7,7 @@ import pytest
 import mqlite
 from contract.looks import MINUTE, SECOND, one
 from contract.ways import World
-from mqlite.embedded import past
+from mqlite.embedded import stats_history
 
 
 def test_all_queues_in_one_look(world: World) -> None:
@@ -59,8 +59,8 @@ def test_what_happened_minute_by_minute(world: World) -> None:
 
 
 def test_the_past_has_an_end(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(past, "_KEPT_OF_QUEUE", 2)
-    monkeypatch.setattr(past, "_QUEUES", 1)
+    monkeypatch.setattr(stats_history, "_KEPT_OF_QUEUE", 2)
+    monkeypatch.setattr(stats_history, "_QUEUES", 1)
     mq = world.mq
     for name in ("a", "b"):
         mq.create_queue(name)

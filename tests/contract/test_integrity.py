@@ -15,7 +15,7 @@ import mqlite
 from contract.looks import SECOND, bodies, counts, one
 from contract.ways import SERVERS, World, together
 from mqlite import OutMessage
-from mqlite.messages import Message
+from mqlite.api.messages import Message
 from mqlite.queue import MQ
 from patience import start
 

@@ -12,7 +12,7 @@ import pytest
 import mqlite
 from contract.looks import DAY, HOUR, MINUTE, NOBODY, SECOND, counts, info, one, states
 from contract.ways import World, together
-from mqlite.engine.jobs import end_of
+from mqlite.engine.state.job_state import end_of
 from mqlite.queue import MQ
 from mqlite.requests.receiving import CancelReceive
 from patience import eventually, start

@@ -7,7 +7,9 @@ import itertools
 import pytest
 
 import mqlite
-from mqlite.engine import browse, receive, send, sizes, topics
+from mqlite.engine import sizes
+from mqlite.engine.admin import topics
+from mqlite.engine.messages import browse, receive, send
 from mqlite.model import MAX_PROPERTIES, MAX_PROPERTIES_BYTES, MAX_TEXT_BYTES, MESSAGE_TEXTS
 
 PAGE_BYTES = 10_000

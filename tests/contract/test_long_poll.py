@@ -11,7 +11,7 @@ import mqlite
 from contract.looks import HOUR, SECOND, bodies, counts, dead_letter, one
 from contract.ways import World
 from mqlite import OutMessage
-from mqlite.messages import Message
+from mqlite.api.messages import Message
 from mqlite.queue import MQ
 from patience import eventually, start
 

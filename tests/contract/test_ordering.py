@@ -7,7 +7,7 @@ import pytest
 from contract.looks import MINUTE, SECOND, bodies, counts, one, seqs
 from contract.ways import RECLAIMED_ON_OPEN, World
 from mqlite import OutMessage
-from mqlite.messages import Message
+from mqlite.api.messages import Message
 from mqlite.queue import MQ
 
 MODES = ["standard", "group_fifo"]

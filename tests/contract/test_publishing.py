@@ -21,7 +21,7 @@ import mqlite
 from contract.looks import DAY, SECOND, bodies, counts, one
 from contract.ways import World
 from mqlite import publication
-from mqlite.embedded import background
+from mqlite.embedded import publish_buffer
 from mqlite.queue import MQ
 from patience import eventually, start
 
@@ -307,8 +307,8 @@ def test_closing_writes_all_that_is_left_however_long_it_takes(
     world: World, mq: MQ, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seconds = itertools.count()
-    monkeypatch.setattr(background, "monotonic", lambda: next(seconds))
-    monkeypatch.setattr(background, "_AT_ONCE", 1)
+    monkeypatch.setattr(publish_buffer, "monotonic", lambda: next(seconds))
+    monkeypatch.setattr(publish_buffer, "_AT_ONCE", 1)
     with busy(world):
         for _ in range(30):
             publish_soon(mq, b"x")
@@ -323,9 +323,9 @@ def test_closing_ends_where_nothing_can_be_written(
         raise mqlite.Unavailable("the disk is full", reason="disk_full")
 
     seconds = itertools.count()
-    monkeypatch.setattr(background, "monotonic", lambda: next(seconds))
-    monkeypatch.setattr(background, "time", SimpleNamespace(sleep=lambda _: None))
-    monkeypatch.setattr(background, "_AT_ONCE", 1)
+    monkeypatch.setattr(publish_buffer, "monotonic", lambda: next(seconds))
+    monkeypatch.setattr(publish_buffer, "time", SimpleNamespace(sleep=lambda _: None))
+    monkeypatch.setattr(publish_buffer, "_AT_ONCE", 1)
     mq.publish("t", b"the topic is known now")
     monkeypatch.setattr(world.core.store, "run", full)
     for _ in range(3):
@@ -339,7 +339,7 @@ def test_a_topic_takes_along_what_is_still_to_be_written(
 ) -> None:
     """Also where another one has its name by then."""
     pause = threading.Event()
-    monkeypatch.setattr(background, "time", SimpleNamespace(sleep=lambda _: pause.wait()))
+    monkeypatch.setattr(publish_buffer, "time", SimpleNamespace(sleep=lambda _: pause.wait()))
     mq.publish("t", b"x", wait=False)
     eventually(lambda: counts(mq, "a"))
     mq.publish("t", b"old", idempotency_key="k", wait=False)

@@ -9,8 +9,8 @@ import pytest
 import mqlite
 from contract.looks import MINUTE, SECOND, counts, one, peeked
 from contract.ways import World
+from mqlite.api.messages import Message
 from mqlite.clock import ManualClock
-from mqlite.messages import Message
 from mqlite.queue import MQ
 
 Settle = Callable[[Message], object]

@@ -11,7 +11,7 @@ import pytest
 
 from contract.looks import MINUTE, bodies, counts, one
 from contract.ways import World
-from mqlite.engine import receive as engine
+from mqlite.engine.messages import receive as engine
 from mqlite.engine.steps import Event
 from mqlite.errors import Canceled
 from patience import eventually

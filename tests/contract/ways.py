@@ -25,13 +25,13 @@ import libsql
 import mqlite
 import postgres
 from contract.elsewhere import spread
+from mqlite.api.messages import AsyncMessage, Message
 from mqlite.clock import ManualClock
 from mqlite.embedded.core import Core
 from mqlite.engine import doctor
-from mqlite.messages import AsyncMessage, Message
 from mqlite.model import RenewResult
 from mqlite.queue import MQ
-from mqlite.stores.names import NoNames
+from mqlite.stores.name_cache import NoNames
 from mqlite.stores.sqlite.runner import SqliteRunner
 from patience import PATIENCE_S, eventually, start
 

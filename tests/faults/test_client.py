@@ -16,7 +16,7 @@ import mqlite
 from client.conftest import Connect
 from client.peer import PATIENCE
 from faults.brokers import TOKEN, BrokerProcess, proxy
-from mqlite.client import discipline
+from mqlite.client import retries
 from mqlite.errors import LockLost, OutcomeUnknown, Unavailable
 from patience import eventually, start
 
@@ -242,7 +242,7 @@ def test_a_job_in_progress_is_not_given_to_another_by_a_restart(
 def test_a_long_poll_rides_out_a_restart(
     broker: BrokerProcess, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(discipline, "ATTEMPTS", 1000)  # a busy machine starts brokers slowly
+    monkeypatch.setattr(retries, "ATTEMPTS", 1000)  # a busy machine starts brokers slowly
     mq = connect(broker.url)
     poll = start(mq.receive, "q", wait="20s")
     with mqlite.connect(broker.url, token=TOKEN) as other:

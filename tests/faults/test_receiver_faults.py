@@ -16,7 +16,7 @@ import mqlite
 from client.conftest import Connect
 from faults.brokers import TOKEN, BrokerProcess, proxy
 from mqlite.errors import LockLost, OutcomeUnknown
-from mqlite.receiver import receivers, running
+from mqlite.receiver import receivers, run_loop
 from patience import PATIENCE_S, eventually
 from receiver.driving import Consumer, end_all
 
@@ -169,7 +169,7 @@ def test_a_handler_is_told_while_the_broker_is_gone(
 def test_a_settlement_that_hangs_does_not_keep_a_receiver_from_ending(
     broker: BrokerProcess, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (receivers, running):
+    for module in (receivers, run_loop):
         monkeypatch.setattr(module, "HARD_STOP_MS", 100)
     hold = threading.Event()
     with proxy(broker.url) as between:
@@ -195,7 +195,7 @@ def test_a_settlement_that_hangs_does_not_keep_a_receiver_from_ending(
 def test_a_broker_that_hangs_does_not_keep_a_receiver_from_being_abandoned(
     broker: BrokerProcess, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (receivers, running):
+    for module in (receivers, run_loop):
         monkeypatch.setattr(module, "HARD_STOP_MS", 100)
 
     async def handle(message: Any) -> None:

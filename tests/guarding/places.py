@@ -23,9 +23,9 @@ _makes_a_key: ContextVar[bool] = ContextVar("makes_a_key", default=False)
 
 def watch() -> None:
     when_imported("logging", lambda it: after(it.Logger, "handle", _record))
-    when_imported("mqlite.endpoint", _watch_endpoints)
+    when_imported("mqlite.transport.endpoint", _watch_endpoints)
     when_imported("mqlite.errors", lambda it: after(it.MqliteError, "__init__", _error))
-    when_imported("mqlite.wire.coding", lambda it: after(it, "encode", _answer))
+    when_imported("mqlite.wire.codec", lambda it: after(it, "encode", _answer))
     when_imported("mqlite.broker.metrics", lambda it: after(it, "exposition", _metrics))
     when_imported("mqlite.broker.auth", lambda it: _watch_tokens(it.Authenticator))
     when_imported("mqlite.broker.app", lambda it: _watch_repr(it.Broker))

@@ -13,9 +13,10 @@ import pytest
 import sentry_sdk
 
 import mqlite
-from mqlite import hooks, testing
+from mqlite import testing
 from mqlite.integrations.sentry import MqliteIntegration
 from mqlite.queue import MQ
+from mqlite.requests import hooks
 from patience import eventually
 
 BODY = "a private body"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 import mqlite
-from mqlite.messages import Message
+from mqlite.api.messages import Message
 from mqlite.stores.sqlite import SqliteStore
 from patience import Running, eventually, start
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 import mqlite
-from mqlite.engine.jobs import end_of
+from mqlite.engine.state.job_state import end_of
 from patience import eventually, start
 
 from .helpers import Undo, waiting_receiver

@@ -13,7 +13,7 @@ import pytest
 from sqlalchemy import create_engine
 
 import mqlite
-from mqlite.stores.sqlite import callers, foreign
+from mqlite.stores.sqlite import caller_connections, external_commits
 
 from .helpers import noticed
 from .modes import alchemy_caller, async_alchemy_caller, django_caller, sqlite3_caller
@@ -21,13 +21,13 @@ from .modes import alchemy_caller, async_alchemy_caller, django_caller, sqlite3_
 
 @pytest.fixture(autouse=True)
 def affected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(foreign, "has_log_reset_bug", lambda version: True)
+    monkeypatch.setattr(external_commits, "has_log_reset_bug", lambda version: True)
 
 
 @pytest.fixture(autouse=True)
 def prepared_before(monkeypatch: pytest.MonkeyPatch) -> None:
     """Connections that another test has left behind are none of this test's."""
-    left = callers._known.copy()
+    left = caller_connections._known.copy()
     for known in left.values():
         monkeypatch.setattr(known, "prepared", False)
 
@@ -124,7 +124,7 @@ def test_a_sqlite_without_the_bug_says_nothing(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(foreign, "has_log_reset_bug", lambda version: False)
+    monkeypatch.setattr(external_commits, "has_log_reset_bug", lambda version: False)
     with caplog.at_level(logging.DEBUG), raw:
         mq.join(raw).send("q", b"x")
     assert not warned(mq, caplog)
@@ -132,10 +132,10 @@ def test_a_sqlite_without_the_bug_says_nothing(
 
 def test_what_was_known_of_a_connection_goes_with_it(path: Path, mq: mqlite.Embedded) -> None:
     gc.collect()
-    before = len(callers._known)
+    before = len(caller_connections._known)
     for _ in range(3):
         with closing(sqlite3.connect(path)) as connection:
             mqlite.configure(connection)
-            assert len(callers._known) == before + 1
-            assert callers.any_prepared()
-        assert len(callers._known) == before
+            assert len(caller_connections._known) == before + 1
+            assert caller_connections.any_prepared()
+        assert len(caller_connections._known) == before

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import mqlite
-from mqlite.queue import Settling
+from mqlite.api.operations import Settling
 from patience import eventually
 
 from .helpers import Undo, waiting_receiver

@@ -14,7 +14,7 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import mqlite
-from mqlite.stores.sqlite import preparing
+from mqlite.stores.sqlite.transactions import connection_setup
 
 from .helpers import Undo, bodies
 from .modes import Alchemy, alchemy_engine
@@ -181,8 +181,8 @@ def test_a_connection_that_is_cancelled_while_it_is_prepared_goes_back(
             async with engine.connect():
                 pass
 
-        prepare = preparing._prepare
-        monkeypatch.setattr(preparing, "_prepare", interrupted)
+        prepare = connection_setup._prepare
+        monkeypatch.setattr(connection_setup, "_prepare", interrupted)
         loop = asyncio.get_running_loop()
         engine = create_async_engine(f"sqlite+aiosqlite:///{path}")
         mqlite.configure(engine)

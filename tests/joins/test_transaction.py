@@ -15,7 +15,8 @@ import psycopg
 import pytest
 
 import mqlite
-from mqlite.stores.sqlite import SqliteStore, transactions
+from mqlite.stores.sqlite import SqliteStore
+from mqlite.stores.sqlite.transactions import explicit
 from patience import start
 
 from . import servers
@@ -194,7 +195,7 @@ def test_ending_it_by_sql_is_found_out(mq: mqlite.Embedded) -> None:
 def test_a_long_one_is_shown_to_others(
     mq: mqlite.Embedded, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(transactions, "LONG_S", 0.0)
+    monkeypatch.setattr(explicit, "LONG_S", 0.0)
     with caplog.at_level(logging.WARNING), mq.transaction() as tx:
         shown = start(mq.core.store.status).result()
         tx.send("q", b"x")

@@ -7,7 +7,7 @@ from typing import Any
 from hypothesis.stateful import RuleBasedStateMachine
 
 import mqlite
-from mqlite.engine.receive import ClaimedMessages
+from mqlite.engine.messages.receive import ClaimedMessages
 from mqlite.model import Lease
 
 from .beside import Beside

@@ -2,18 +2,10 @@ from __future__ import annotations
 
 import pytest
 
-from mqlite.engine import (
-    activation,
-    browse,
-    deadletters,
-    finished,
-    history,
-    janitor,
-    leases,
-    receive,
-    settle_batch,
-    sizes,
-)
+from mqlite.engine import sizes
+from mqlite.engine.maintenance import janitor
+from mqlite.engine.messages import browse, deadletters, receive, settle_batch
+from mqlite.engine.state import delayed, failure_history, finished, lease_expiry
 
 from .strategies import ANSWER_BYTES, MAX_FAILURES
 
@@ -22,8 +14,8 @@ from .strategies import ANSWER_BYTES, MAX_FAILURES
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bounds so small that a handful of messages crosses them: chunks of two, answers of a
     few large bodies."""
-    for module in (activation, deadletters, finished, janitor, leases, settle_batch):
+    for module in (delayed, deadletters, finished, janitor, lease_expiry, settle_batch):
         monkeypatch.setattr(module, "CHUNK", 2)
-    monkeypatch.setattr(history, "KEPT", MAX_FAILURES)
+    monkeypatch.setattr(failure_history, "KEPT", MAX_FAILURES)
     for module in (browse, receive, sizes):
         monkeypatch.setattr(module, "RESPONSE_BODY_BYTES", ANSWER_BYTES)

@@ -6,7 +6,8 @@ from typing import Any
 
 import msgspec
 
-from mqlite.engine import deliveries, publishing as engine, topics, tracking
+from mqlite.engine.admin import topics
+from mqlite.engine.messages import deliveries, delivery_status, publishing as engine
 from mqlite.model import Publication, QueueConfig
 
 from . import naming, publishing
@@ -135,11 +136,15 @@ class Fanout(Acting):
             ),
             "cancel": (deliveries.cancel(*one, error), (publishing.cancel, *one, error), _same),
             "cancel_message": (
-                tracking.cancel_message(*message, error),
+                delivery_status.cancel_message(*message, error),
                 (publishing.cancel_message, *message, error),
                 _statuses,
             ),
-            "look": (tracking.get_message(*message), (publishing.get_message, *message), _told),
+            "look": (
+                delivery_status.get_message(*message),
+                (publishing.get_message, *message),
+                _told,
+            ),
         }[verb]
         self._run(real, model, shown)
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 from uuid import UUID, uuid5
 
-from mqlite.engine.identity import uuid_of
+from mqlite.engine.ids import uuid_of
 
 from . import claiming, naming, settling
 from .claiming import holds

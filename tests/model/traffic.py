@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import mqlite
-from mqlite.engine import receive as engine_receive
-from mqlite.engine.receive import ClaimedMessages
+from mqlite.engine.messages import receive as engine_receive
+from mqlite.engine.messages.receive import ClaimedMessages
 
 from . import claiming, sending
 from .acting import Acting

@@ -12,7 +12,7 @@ import pytest
 import mqlite
 from contract.ways import World
 from mqlite.broker.metrics import exposition
-from mqlite.engine import inventory
+from mqlite.engine.admin import inventory
 from observation.looks import broken, ended, events, gauges
 
 
@@ -96,7 +96,7 @@ def test_a_read_that_fails_has_no_latency(
         error.sqlite_errorcode = sqlite3.SQLITE_IOERR
         raise error
 
-    monkeypatch.setattr("mqlite.stores.sqlite.probing.pragma", failing)
+    monkeypatch.setattr("mqlite.stores.sqlite.admin.health.pragma", failing)
     found = mq.observe()
     assert (found.runtime.read_available, found.runtime.ping_seconds) == (False, None)
     assert found.runtime.free_pages is None

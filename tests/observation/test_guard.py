@@ -36,7 +36,7 @@ LEAKS = {
         try: raise mqlite.NotFound('no ' + {TOKEN!r})
         except mqlite.NotFound: pass""",
     ),
-    "answer": ("an answer", f"coding.encode(answers.ErrorBody('internal', {TOKEN!r}))"),
+    "answer": ("an answer", f"codec.encode(responses.ErrorBody('internal', {TOKEN!r}))"),
     "tool": ("a tool's result", f"server._result({TOKEN!r})"),
     "metrics": (
         "the metrics",
@@ -274,7 +274,7 @@ HOLDERS = {
     "connect.Address": "connect.choose_target('http://h', '')",
     "serve.Auth": "serve.broker_auth('off')",
     "broker.BrokerClient": "broker.BrokerClient(Target('http://h', '', {}))",
-    "CreatedKey": "coding.encode(CreatedKey(None, KEY))",
+    "CreatedKey": "codec.encode(CreatedKey(None, KEY))",
 }
 LEAKS |= {
     f"repr of {kind}": ("a repr", f"with showing({kind}): {made}") for kind, made in HOLDERS.items()
@@ -283,7 +283,7 @@ FINE = {
     "nothing": "pass",
     "a new key": f"""
         key = AccessKey(id='0' * 32, name='n', permissions=('send',), created_at_ms=1)
-        server._result(coding.encode(CreatedKey(key, {KEY!r})).decode())""",
+        server._result(codec.encode(CreatedKey(key, {KEY!r})).decode())""",
     "key create": "assert not cli.main('key create --name n --permissions send'.split())",
     "announcement": "announce()",
     "announcement of a process": (
@@ -298,11 +298,12 @@ import asyncio, base64, contextlib, ctypes, http.client, logging, os, socket, su
 import urllib.request
 import pytest
 import mqlite
-from mqlite import cli, endpoint
-from mqlite.wire import answers, coding
+from mqlite import cli
+from mqlite.transport import endpoint
+from mqlite.wire import codec, responses
 from mqlite.broker import app, metrics
 from mqlite.broker.auth import Authenticator
-from mqlite.broker.server import url_of
+from mqlite.broker.server.lifecycle import url_of
 from mqlite.cli import connect, serve, streams
 from mqlite.client.target import Target
 from mqlite.keys import AccessKey, CreatedKey

@@ -112,7 +112,7 @@ def test_long_polls_wait_in_their_handler(
 ) -> None:
     time = SimpleNamespace(perf_counter=lambda: clock.now() / 1000)
     monkeypatch.setattr("mqlite.broker.app.time", time)
-    monkeypatch.setattr("mqlite.broker.direct.time", time)
+    monkeypatch.setattr("mqlite.broker.server.fast_path.time", time)
     poll = start(api.receive, "q", wait_time_ms=7000)
     eventually(lambda: clock.waiting > 0)
     clock.advance(7000)

@@ -20,7 +20,7 @@ from mqlite.errors import MqliteError
 from mqlite.observation import decoding
 from mqlite.observation.decoding import decode
 from mqlite.observation.vocabulary import EVENTS, FILTER_EVENTS
-from mqlite.wire.answers import Done
+from mqlite.wire.responses import Done
 from observation.golden import GOLDEN, TOKEN, golden, observed
 
 ENGINE = Path(mqlite.__file__).parent / "engine"

@@ -14,7 +14,7 @@ import pytest
 import insight
 import mqlite
 from mqlite.clock import ManualClock
-from mqlite.engine import queues
+from mqlite.engine.admin import queues
 from mqlite.errors import Unavailable
 from observation.looks import broken, ended, events, locked, operation
 from patience import PATIENCE_S, start
@@ -170,7 +170,7 @@ def test_a_file_that_is_taken_away_has_no_size(mq: mqlite.Embedded, path: Path) 
 def test_a_database_in_use_is_probed_for_a_moment_only(monkeypatch: pytest.MonkeyPatch) -> None:
     """In memory there is one connection, and somebody has a transaction open on it."""
     monkeypatch.delattr("mqlite.stores.sqlite.store.WAIT_S")  # operations wait for longer
-    monkeypatch.setattr("mqlite.stores.sqlite.probing.PROBE_WAIT_S", 0.0)
+    monkeypatch.setattr("mqlite.stores.sqlite.admin.health.PROBE_WAIT_S", 0.0)
     with mqlite.open(":memory:", clock=ManualClock()) as mq, mq.transaction():
         assert start(mq.core.store.probe).result().ping_s is None
 

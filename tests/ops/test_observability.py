@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from external import program
-from mqlite.links import DOCS_URL
+from mqlite.runtime.links import DOCS_URL
 from ops.exposed import selectors, series
 
 ROOT = Path(__file__).parents[2]

@@ -9,11 +9,12 @@ from contextlib import contextmanager
 from typing import Any, Final, TypeVar
 
 from mqlite.clock import ManualClock
-from mqlite.engine import queues, receive, send, topics
+from mqlite.engine.admin import queues, topics
+from mqlite.engine.messages import receive, send
 from mqlite.engine.steps import Operation
 from mqlite.model import OutMessage, QueueConfig
-from mqlite.stores.names import NameCache
-from mqlite.stores.sqlite.ledger import BOOKS
+from mqlite.stores.name_cache import NameCache
+from mqlite.stores.sqlite.file.migration_ledger import BOOKS
 from mqlite.stores.sqlite.runner import SqliteRunner
 
 from .statements import schema

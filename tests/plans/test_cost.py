@@ -11,30 +11,27 @@ from typing import Any
 import pytest
 
 import mqlite
-from mqlite.engine import (
-    activation,
+from mqlite.engine import catalog
+from mqlite.engine.admin import queues
+from mqlite.engine.catalog import Queue
+from mqlite.engine.jobs import job_enqueueing
+from mqlite.engine.maintenance import janitor, retention
+from mqlite.engine.maintenance.retention import Bounds
+from mqlite.engine.messages import (
     browse,
-    catalog,
     deadletters,
     deliveries,
-    expiry,
-    finished,
-    janitor,
-    job_enqueueing,
-    leases,
+    delivery_status,
     publishing,
-    queues,
     receive,
-    retention,
-    runs,
+    renew,
     send,
     settle,
     settle_batch,
-    tracking,
 )
-from mqlite.engine.browse import Wanted
-from mqlite.engine.catalog import Queue
-from mqlite.engine.retention import Bounds
+from mqlite.engine.messages.browse import Wanted
+from mqlite.engine.schedules import runs
+from mqlite.engine.state import delayed, finished, lease_expiry, ttl_expiry
 from mqlite.engine.steps import Operation
 from mqlite.model import OutMessage, Publication
 
@@ -198,9 +195,9 @@ CASES: dict[str, tuple[Prepare, Act]] = {
     "release": (one_held, lambda held: settle.release("q", *held)),
     "reject and promote": (one_held, lambda held: settle.reject("q", *held)),
     "defer": (one_held, lambda held: settle.defer("q", *held)),
-    "renew": (one_held, lambda held: settle.renew("q", *held)),
+    "renew": (one_held, lambda held: renew.renew("q", *held)),
     "complete a batch": (ten_held, lambda held: settle_batch.complete_batch("q", held)),
-    "renew a batch": (ten_held, lambda held: settle_batch.renew_batch("q", held)),
+    "renew a batch": (ten_held, lambda held: renew.renew_batch("q", held)),
     "publish": (published, lambda _: _publish()),
     "publish under a key": (published, lambda _: _publish("another key")),
     "publish again": (published, lambda _: _publish("key")),
@@ -211,20 +208,20 @@ CASES: dict[str, tuple[Prepare, Act]] = {
     "snooze by id": (delivered, lambda held: deliveries.snooze(*held, 1000)),
     "extend": (delivered, lambda held: deliveries.extend(*held, 1000)),
     "cancel a delivery": (delivered, lambda held: deliveries.cancel(*held[:3], "why")),
-    "cancel a message": (published, lambda id_: tracking.cancel_message("t", id_, "why")),
-    "look at a message": (published, lambda id_: tracking.get_message("t", id_)),
+    "cancel a message": (published, lambda id_: delivery_status.cancel_message("t", id_, "why")),
+    "look at a message": (published, lambda id_: delivery_status.get_message("t", id_)),
     "look at failures": (
         failed,
         lambda id_: deliveries.list_failures("t", "one", id_, 2**63 - 1, 10),
     ),
     "redrive by id": (given_up, lambda id_: deliveries.redrive("t", "one", [id_])),
     "cancel": (ten_scheduled, lambda seqs: send.cancel("q", seqs[0])),
-    "sweep leases": (ten_leases_run_out, lambda _: leases.expire()),
-    "sweep schedule": (ten_scheduled_and_due, lambda _: activation.activate()),
-    "sweep expiry": (ten_expired, lambda _: expiry.expire()),
-    "sweep nothing: leases": (nothing, lambda _: leases.expire()),
-    "sweep nothing: schedule": (nothing, lambda _: activation.activate()),
-    "sweep nothing: expiry": (nothing, lambda _: expiry.expire()),
+    "sweep leases": (ten_leases_run_out, lambda _: lease_expiry.expire()),
+    "sweep schedule": (ten_scheduled_and_due, lambda _: delayed.activate()),
+    "sweep expiry": (ten_expired, lambda _: ttl_expiry.expire()),
+    "sweep nothing: leases": (nothing, lambda _: lease_expiry.expire()),
+    "sweep nothing: schedule": (nothing, lambda _: delayed.activate()),
+    "sweep nothing: expiry": (nothing, lambda _: ttl_expiry.expire()),
     "sweep dedup": (records_of_five, lambda _: janitor.forget_duplicates()),
     "sweep attempts": (records_of_five, lambda _: janitor.forget_attempts()),
     "sweep receipts": (records_of_five, lambda _: janitor.forget_receipts_of(0, 5)),

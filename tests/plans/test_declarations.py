@@ -13,7 +13,7 @@ import pytest
 from mqlite import ManualClock
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Counted, Insert, Many, Operation, Recorded, Statement
-from mqlite.stores.names import NameCache
+from mqlite.stores.name_cache import NameCache
 from mqlite.stores.postgres import statements
 from mqlite.stores.sqlite.runner import SqliteRunner
 

@@ -10,21 +10,14 @@ from typing import Any
 import pytest
 
 from mqlite import chain, job
-from mqlite.engine import (
-    deadletters,
-    job_enqueueing,
-    job_tracking,
-    leases,
-    queues,
-    receive,
-    send,
-    settle,
-    settle_batch,
-)
+from mqlite.engine.admin import queues
+from mqlite.engine.jobs import job_enqueueing, job_tracking
+from mqlite.engine.messages import deadletters, receive, renew, send, settle, settle_batch
+from mqlite.engine.state import lease_expiry
 from mqlite.engine.steps import Insert, Last, Many, Operation, Recorded, Statement, Steps
 from mqlite.model import OutMessage
-from mqlite.stores.names import NameCache
-from mqlite.stores.sqlite.ledger import BOOKS
+from mqlite.stores.name_cache import NameCache
+from mqlite.stores.sqlite.file.migration_ledger import BOOKS
 from mqlite.stores.sqlite.runner import SqliteRunner
 
 from .ballast import FAR, MAX_BYTES, NOW, Database
@@ -97,7 +90,7 @@ def completing(**kind: Any) -> Callable[[Database], Operation[Any]]:
 def expiring(database: Database) -> Operation[Any]:
     held(database, grouped=True)
     database.clock.set(NOW + 30_000)
-    return leases.expire()
+    return lease_expiry.expire()
 
 
 def redriving(database: Database) -> Operation[Any]:
@@ -127,7 +120,7 @@ CASES: dict[str, tuple[Callable[[Database], Operation[Any]], int]] = {
     "complete heads": (completing(grouped=True), 6),
     "complete what is kept apart": (completing(size=1000), 7),
     "give back": (lambda database: receive.give_back(1, held(database)), 1),
-    "renew": (lambda database: settle_batch.renew_batch("q", held(database)), 1),
+    "renew": (lambda database: renew.renew_batch("q", held(database)), 1),
     "sweep leases": (expiring, 4),
     "redrive groups": (redriving, 4),
     "enqueue a chain": (chaining, 8),

@@ -12,7 +12,7 @@ import aiosqlite
 import pytest
 
 import mqlite
-from mqlite.stores.sqlite import watch
+from mqlite.stores.sqlite import process_watcher
 from patience import start
 
 
@@ -74,7 +74,7 @@ def test_a_receiver_is_told_of_a_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, send: Callable[[Path, mqlite.Embedded], None]
 ) -> None:
     """It does not wait until it looks by itself."""
-    monkeypatch.setattr(watch, "FAR_S", 1_000)
+    monkeypatch.setattr(process_watcher, "FAR_S", 1_000)
     path = tmp_path / "mq.db"
     with mqlite.open(path) as first:
         first.create_queue("q")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import mqlite
-from mqlite.stores.sqlite import watch
+from mqlite.stores.sqlite import process_watcher
 from patience import eventually, start
 
 
@@ -18,8 +18,8 @@ def path(request, tmp_path):
 
 @pytest.fixture
 def no_polling(monkeypatch):
-    monkeypatch.setattr(watch, "FAR_S", 1_000)
-    monkeypatch.setattr(watch, "FALLBACK_S", 1_000)
+    monkeypatch.setattr(process_watcher, "FAR_S", 1_000)
+    monkeypatch.setattr(process_watcher, "FALLBACK_S", 1_000)
 
 
 def waiting(mq, call, *arguments, **options):

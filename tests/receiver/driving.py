@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 from contract.ways import Blocking, World
-from mqlite.messages import BaseMessage
+from mqlite.api.messages import BaseMessage
 from mqlite.model import MessageData
 from mqlite.receiver.reports import Counts
 from patience import PATIENCE_S, eventually, start

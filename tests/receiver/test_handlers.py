@@ -25,7 +25,7 @@ from mqlite import (
     Unavailable,
 )
 from mqlite.requests import settling
-from mqlite.requests.asking import Request
+from mqlite.requests.base import Request
 from mqlite.testing import drain, drain_async
 from mqlite.testing.fixtures import async_mq, mq, mq_clock
 from patience import eventually, start

@@ -20,13 +20,13 @@ from mqlite import (
     Unavailable,
     Unsupported,
 )
+from mqlite.api.messages import Message
 from mqlite.clock import ManualClock
-from mqlite.messages import Message
 from mqlite.model import RenewResult
 from mqlite.queue import MQ
 from mqlite.receiver.claims import give
-from mqlite.receiver.leases import Renewer
-from mqlite.requests.asking import Request
+from mqlite.receiver.lease_renewal import Renewer
+from mqlite.requests.base import Request
 from mqlite.requests.settling import Renew, RenewBatch
 from patience import eventually
 

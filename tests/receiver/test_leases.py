@@ -12,7 +12,7 @@ import insight
 from contract.ways import World
 from mqlite import Closed, LockLost, NotFound, Reject, Unavailable
 from mqlite.model import RenewResult
-from mqlite.receiver import running
+from mqlite.receiver import run_loop
 from patience import PATIENCE_S, eventually, start
 from receiver.driving import Driven, Gate, call, only
 
@@ -304,7 +304,7 @@ def test_a_renewal_that_hangs_beyond_the_end_is_nobodys_concern(
     async def handle(message: Any) -> None:
         await gate.passed()
 
-    monkeypatch.setattr(running, "HARD_STOP_MS", 100)
+    monkeypatch.setattr(run_loop, "HARD_STOP_MS", 100)
     renewing: list[threading.Thread] = []
     hanging, go_on, gate = threading.Event(), threading.Event(), Gate()
     monkeypatch.setattr(world.mq, "renew_batch", renew_batch)

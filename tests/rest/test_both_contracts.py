@@ -10,7 +10,7 @@ import pytest
 import mqlite
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
-from mqlite.engine.identity import is_uuid
+from mqlite.engine.ids import is_uuid
 from mqlite.errors import LockLost, NotFound
 from mqlite.queue import MQ
 from mqlite.requests.publishing import Publish

@@ -11,7 +11,7 @@ import pytest
 from broker.support import connect, exchange
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
-from mqlite.engine.identity import uuid_of
+from mqlite.engine.ids import uuid_of
 from patience import eventually
 
 from .support import Rest, subscriber_path

@@ -24,7 +24,7 @@ from mqlite.stores import factory
 from mqlite.stores.factory import examine
 from mqlite.stores.postgres import copying as servers
 from mqlite.stores.postgres.connections import parse_location
-from mqlite.stores.sqlite import ledger
+from mqlite.stores.sqlite.file import migration_ledger
 
 SELECT_TABLES = """
     SELECT name FROM sqlite_master
@@ -302,10 +302,10 @@ def test_what_is_no_source_leaves_no_target(
     if what == "empty":
         file.touch()
     elif what != "missing":
-        every = ledger.migrations()
+        every = migration_ledger.migrations()
         with monkeypatch.context() as before, closing(sqlite3.connect(file)) as connection:
-            before.setattr(ledger, "migrations", lambda: every[:-1])
-            ledger.migrate(connection, now=0)
+            before.setattr(migration_ledger, "migrations", lambda: every[:-1])
+            migration_ledger.migrate(connection, now=0)
     with pytest.raises(MqliteError, match=r"does not exist|holds no queue|mqlite migrate"):
         copy(file, file.with_name("new.db"))
     assert not file.with_name("new.db").exists()

@@ -21,15 +21,15 @@ import mqlite
 from libsql import HranaServer
 from mqlite import OutMessage
 from mqlite.clock import ManualClock
-from mqlite.engine import deliveries, receive
-from mqlite.engine.send import send
+from mqlite.engine.messages import deliveries, receive
+from mqlite.engine.messages.send import send
 from mqlite.engine.steps import Merge, Operation, Steps
 from mqlite.stores.factory import examine
+from mqlite.stores.futures import Ticket
 from mqlite.stores.libsql.failures import LOST
 from mqlite.stores.libsql.hrana import Query, Server, Stream
 from mqlite.stores.libsql.location import TOKEN, parse_location
-from mqlite.stores.line import Line
-from mqlite.stores.tickets import Ticket
+from mqlite.stores.thread_pool import Line
 from patience import PATIENCE_S, start
 
 from .test_copying import contents, copy, fill

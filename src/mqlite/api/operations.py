@@ -19,12 +19,12 @@ from typing import (
 )
 from weakref import WeakSet
 
-from mqlite import hooks
+from mqlite.api.messages import AsyncMessage, Message, hand_out
 from mqlite.clock import Clock
-from mqlite.messages import AsyncMessage, Message, hand_out
 from mqlite.model import Received
 from mqlite.requests import (
     deadletters,
+    hooks,
     jobs,
     keys,
     publishing,
@@ -36,7 +36,7 @@ from mqlite.requests import (
     settling,
     topics,
 )
-from mqlite.requests.asking import Request, awaited, blocking, described
+from mqlite.requests.base import Request, awaited, blocking, described
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -36,7 +36,7 @@ from mqlite.broker.rest import contract as rest
 from mqlite.broker.routes import NO_CONTENT, RETAINED_MS, Contract, HttpResponse, Route, ServerCall
 from mqlite.durations import Duration, to_ms
 from mqlite.errors import Closed, MqliteError, PermissionDenied, Unsupported
-from mqlite.logtext import get_logger
+from mqlite.runtime.safe_logging import get_logger
 
 if TYPE_CHECKING:
     from mqlite.embedded.core import Core

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple, get_args
 
 from mqlite.broker.asgi import Header
 from mqlite.broker.crossorigin import Cors, CrossOriginProtection
-from mqlite.engine import keys
-from mqlite.engine.keys import Presented
+from mqlite.engine.admin import keys
+from mqlite.engine.admin.keys import Presented
 from mqlite.errors import InvalidArgument, Unauthenticated
 from mqlite.keys import Permission
 from mqlite.observation.vocabulary import AuthenticationOutcome

@@ -12,10 +12,10 @@ from mqlite.broker.monitoring import METRICS_PATH, METRICS_TYPE
 from mqlite.broker.rest import openapi
 from mqlite.broker.routes import HttpResponse, ServerCall
 from mqlite.errors import Closed, NotFound, PermissionDenied, Unsupported
-from mqlite.links import DOCS_URL
-from mqlite.wire.answers import NO_SUCH_PATH, DiscoveryCard
-from mqlite.wire.coding import encode
+from mqlite.runtime.links import DOCS_URL
+from mqlite.wire.codec import encode
 from mqlite.wire.contract import BY_PATH
+from mqlite.wire.responses import NO_SUCH_PATH, DiscoveryCard
 
 HEALTH_PATH: Final = "/healthz"
 LIVE_PATH: Final = "/livez"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from mqlite.wire.coding import MAX_REQUEST_BYTES
+from mqlite.wire.codec import MAX_REQUEST_BYTES
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True):

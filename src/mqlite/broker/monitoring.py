@@ -21,7 +21,7 @@ from mqlite.observation.requests import RequestMeter
 from mqlite.observation.schema import Observation
 from mqlite.observation.vocabulary import Access
 from mqlite.requests.reports import Observe, Status
-from mqlite.wire.answers import BrokerStatus
+from mqlite.wire.responses import BrokerStatus
 
 if TYPE_CHECKING:
     from mqlite.embedded.core import Core

@@ -21,7 +21,7 @@ from typing import Final
 
 import msgspec
 
-from mqlite.logtext import SafeFormatter
+from mqlite.runtime.safe_logging import SafeFormatter
 
 LOGGER: Final = logging.getLogger("mqlite.requests")
 _DELAY_SECONDS: Final = 0.1

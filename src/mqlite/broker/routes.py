@@ -15,11 +15,11 @@ from mqlite.broker.monitoring import Monitoring
 from mqlite.broker.polls import Polls
 from mqlite.broker.requestlog import Notes
 from mqlite.embedded.receiving import Waits
-from mqlite.engine import receive as claims
 from mqlite.engine.content import Room
+from mqlite.engine.messages import receive as claims
 from mqlite.engine.steps import Operation
 from mqlite.errors import Canceled, MessageTooLarge, MqliteError, Unavailable
-from mqlite.stores.tickets import Waiter
+from mqlite.stores.futures import Waiter
 from mqlite.wire.contract import Right
 
 if TYPE_CHECKING:

@@ -17,11 +17,11 @@ from mqlite.broker.requestlog import Notes
 from mqlite.broker.routes import Contract, DirectRoute, HttpResponse, Route, ServerCall, come_again
 from mqlite.embedded.core import Core
 from mqlite.embedded.dispatch import dispatch_async, submit
-from mqlite.engine.receive import ClaimedMessages
-from mqlite.engine.send import SequenceNumbers
+from mqlite.engine.messages.receive import ClaimedMessages
+from mqlite.engine.messages.send import SequenceNumbers
 from mqlite.errors import Closed, DedupConflict, MqliteError
 from mqlite.model import MessageData, MoveResult
-from mqlite.requests.asking import Request, WatchRequest
+from mqlite.requests.base import Request, WatchRequest
 from mqlite.requests.keys import CreateKey, RevokeKey
 from mqlite.requests.publishing import CancelMessage, GetMessage, Publish
 from mqlite.requests.receiving import Peek, Receive, ReceiveDeferred
@@ -29,9 +29,9 @@ from mqlite.requests.reports import Observe, Status
 from mqlite.requests.sending import Send
 from mqlite.requests.settling import Settlement
 from mqlite.requests.topics import CreateTopic, DeleteTopic, PauseTopic, ResumeTopic
-from mqlite.stores.tickets import Waiter
-from mqlite.wire import answers
-from mqlite.wire.coding import decode, encode
+from mqlite.stores.futures import Waiter
+from mqlite.wire import responses
+from mqlite.wire.codec import decode, encode
 from mqlite.wire.contract import PREFIX, TABLE, Rpc
 
 
@@ -59,7 +59,7 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
     elif isinstance(request, CreateKey | RevokeKey):  # only now is the id known to be no secret
         call.notes = ("key", request.id)
     if isinstance(result, ClaimedMessages):
-        return answers.Undeferred(result, result.truncated)
+        return responses.Undeferred(result, result.truncated)
     return rpc.told(result)
 
 
@@ -69,21 +69,21 @@ def _poll(call: ServerCall, request: Receive | WatchRequest[Any]) -> Awaitable[A
     return call.polls.run(run, call.receive) if request.wait_time_ms > 0 else run()
 
 
-async def _send_each(core: Core, request: Send) -> answers.Sent:
+async def _send_each(core: Core, request: Send) -> responses.Sent:
     """The response in which a dedup conflict concerns only its message, also a single one."""
     try:
         sent: SequenceNumbers = await dispatch_async(core, request)
     except DedupConflict as problem:
         sent = SequenceNumbers([0])
         sent.conflicts = {0: problem}
-    slots = [answers.SlotResult(seq) for seq in sent]
+    slots = [responses.SlotResult(seq) for seq in sent]
     for index, conflict in sent.conflicts.items():
-        error = answers.ErrorBody.of(conflict)
-        slots[index] = answers.SlotResult(code=error.code, message=error.message)
-    return answers.Sent([*sent], slots)
+        error = responses.ErrorBody.of(conflict)
+        slots[index] = responses.SlotResult(code=error.code, message=error.message)
+    return responses.Sent([*sent], slots)
 
 
-async def _receive(call: ServerCall, request: Receive) -> answers.Claimed:
+async def _receive(call: ServerCall, request: Receive) -> responses.Claimed:
     clock, waits = call.core.clock, request.wait_time_ms > 0
     began = clock.elapsed()
     claimed: list[MessageData] = []
@@ -94,7 +94,7 @@ async def _receive(call: ServerCall, request: Receive) -> answers.Claimed:
             raise
     call.notes += ("msgs", len(claimed))
     call.quiet = not claimed
-    return answers.Claimed(claimed, clock.elapsed() - began if claimed and waits else 0)
+    return responses.Claimed(claimed, clock.elapsed() - began if claimed and waits else 0)
 
 
 def notes(request: Any) -> Notes:
@@ -142,7 +142,7 @@ def _received(call: ServerCall, request: Receive, claimed: ClaimedMessages) -> H
     call.claimed(claimed)
     call.notes += ("msgs", len(claimed))
     call.quiet = not claimed
-    return HttpResponse(200, encode(answers.Claimed(claimed, 0)))
+    return HttpResponse(200, encode(responses.Claimed(claimed, 0)))
 
 
 async def _answer(rpc: Rpc, call: ServerCall, request: Request[Any]) -> HttpResponse:
@@ -154,7 +154,7 @@ def _read(rpc: Rpc, body: bytes | bytearray) -> Request[Any]:
 
 
 def _refusal(problem: MqliteError, path: str) -> HttpResponse:
-    body = encode(answers.ErrorBody.of(problem))
+    body = encode(responses.ErrorBody.of(problem))
     return HttpResponse(problem.status, body, JSON, come_again(problem))
 
 

@@ -28,12 +28,12 @@ from mqlite.broker.auth import Tokens
 from mqlite.broker.limits import Limits, Timeouts
 from mqlite.durations import Duration
 from mqlite.errors import InvalidArgument
-from mqlite.links import install_hint
 from mqlite.requests.checks import check_known
-from mqlite.threads import daemon
+from mqlite.runtime.links import install_hint
+from mqlite.runtime.threads import daemon
 
 if TYPE_CHECKING:
-    from mqlite.broker.server import BrokerServer
+    from mqlite.broker.server.lifecycle import BrokerServer
     from mqlite.embedded.core import Core
 
 
@@ -148,7 +148,7 @@ def _listening(
     broker: Broker, addr: str, allow_remote: bool
 ) -> Iterator[tuple[socket.socket, str]]:
     _require_extra()
-    from mqlite.broker.server import bind, is_loopback, url_of
+    from mqlite.broker.server.lifecycle import bind, is_loopback, url_of
 
     with bind(addr) as listener:
         if not (broker.auth.on or allow_remote or is_loopback(listener)):
@@ -162,7 +162,7 @@ def _listening(
 def _server(
     broker: Broker, timeouts: Timeouts | None, ready: Callable[[], None] | None
 ) -> BrokerServer:
-    from mqlite.broker.server import BrokerServer
+    from mqlite.broker.server.lifecycle import BrokerServer
 
     return BrokerServer(broker, timeouts or Timeouts(), ready)
 

@@ -19,8 +19,8 @@ from mqlite.cli.files import read_file
 from mqlite.cli.streams import CommandError
 from mqlite.durations import parse_duration
 from mqlite.integers import MAX_INT64
-from mqlite.links import install_hint
-from mqlite.texts import decode_text, unwrapped
+from mqlite.runtime.links import install_hint
+from mqlite.runtime.text_input import decode_text, unwrapped
 
 if TYPE_CHECKING:
     from yaml import Node

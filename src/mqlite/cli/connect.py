@@ -12,12 +12,12 @@ from mqlite.cli import streams
 from mqlite.cli.output import Output
 from mqlite.cli.streams import CommandError
 from mqlite.durations import parse_duration
-from mqlite.endpoint import holds_token, same_endpoint, without_credentials
 from mqlite.errors import Unavailable
 from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.queue import MQ
 from mqlite.requests.checks import bearer_token
-from mqlite.texts import unwrapped
+from mqlite.runtime.text_input import unwrapped
+from mqlite.transport.endpoint import holds_token, same_endpoint, without_credentials
 
 if TYPE_CHECKING:
     from mqlite.embedded import AsyncEmbedded, Embedded

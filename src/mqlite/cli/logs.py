@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from mqlite.broker.requestlog import LineFormatter, RequestRecord
-from mqlite.quoting import safe_json
+from mqlite.runtime.quoting import safe_json
 
 
 class JsonFormatter(logging.Formatter):

@@ -17,7 +17,7 @@ from mqlite.cli.output import FORMS, Output, Progress
 from mqlite.cli.settings import CONFIG, read_settings
 from mqlite.cli.streams import CommandError
 from mqlite.stores.urls import on_server
-from mqlite.wire.answers import BrokerStatus
+from mqlite.wire.responses import BrokerStatus
 
 _MIB: Final = 1024 * 1024
 _SYNCHRONOUS: Final[dict[str | int, str]] = {0: "OFF", 1: "NORMAL", 2: "FULL", 3: "EXTRA"}
@@ -111,7 +111,7 @@ def backup(session: Session, file: str, verify: bool | None) -> None:
             "backup reads a file; what is on a server, that backs up (PostgreSQL: pg_dump), or"
             " 'mqlite copy' brings into a file"
         )
-    from mqlite.stores.sqlite import backup as snapshots
+    from mqlite.stores.sqlite.admin import backup as snapshots
     from mqlite.stores.sqlite.location import parse_location
 
     with Progress() as progress:

@@ -9,7 +9,7 @@ from mqlite import cli
 from mqlite.cli.command import command
 from mqlite.cli.connect import sendable, variable
 from mqlite.cli.streams import CommandError
-from mqlite.links import install_hint
+from mqlite.runtime.links import install_hint
 
 
 def main() -> int:

@@ -42,7 +42,7 @@ from mqlite.model import (
     PeekedMessage,
 )
 from mqlite.queue import MQ
-from mqlite.texts import decode_text, without_bom
+from mqlite.runtime.text_input import decode_text, without_bom
 
 MAX_STDIN_BYTES: Final = 16 * 1024 * 1024
 MAX_BATCH_BYTES: Final = 256 * 1024 * 1024

@@ -11,7 +11,7 @@ import msgspec
 from mqlite.cli import streams
 from mqlite.durations import rfc3339
 from mqlite.model import Hold, MessageData, PeekedMessage
-from mqlite.quoting import in_one_line, quote, safe_json
+from mqlite.runtime.quoting import in_one_line, quote, safe_json
 
 T = TypeVar("T")
 

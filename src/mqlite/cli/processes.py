@@ -17,7 +17,7 @@ from multiprocessing.connection import Connection
 from typing import Final
 
 from mqlite.cli import OK, TERMINATED, main
-from mqlite.receiver.stopping import caught
+from mqlite.receiver.shutdown import caught
 from mqlite.receiver.workers import Workers
 
 _LOOK_UP: Final = 0.2

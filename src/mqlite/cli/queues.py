@@ -37,7 +37,7 @@ from mqlite.model import (
     SubscriptionInfo,
 )
 from mqlite.queue import MQ
-from mqlite.wire.answers import listed
+from mqlite.wire.responses import listed
 
 _UNBOUNDED = "-1"
 _OWN_DEFAULTS: Final = ("lock_duration", "max_delivery_count")

@@ -7,6 +7,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
+from mqlite.api.messages import Message
 from mqlite.cli import streams
 from mqlite.cli.command import (
     DURATION,
@@ -24,7 +25,6 @@ from mqlite.cli.output import Output, received, received_line
 from mqlite.cli.streams import CommandError
 from mqlite.durations import parse_duration
 from mqlite.errors import Unsupported
-from mqlite.messages import Message
 from mqlite.model import MAX_BATCH, MAX_WAIT_MS
 from mqlite.queue import MQ
 from mqlite.requests.checks import json_text

@@ -21,7 +21,7 @@ from mqlite.cli.streams import CommandError
 from mqlite.errors import InvalidArgument
 from mqlite.keys import generate_token
 from mqlite.requests.checks import bearer_token
-from mqlite.texts import unwrapped
+from mqlite.runtime.text_input import unwrapped
 
 if TYPE_CHECKING:
     from mqlite.broker.serve import ServeOptions

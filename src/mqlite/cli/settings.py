@@ -14,7 +14,7 @@ from mqlite.cli.command import option
 from mqlite.cli.configuration import Configuration, PgsqlSection, read
 from mqlite.cli.streams import CommandError
 from mqlite.errors import MqliteError
-from mqlite.texts import unwrapped
+from mqlite.runtime.text_input import unwrapped
 
 if TYPE_CHECKING:
     from mqlite.broker.serve import ServeOptions

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, TextIO
 
-from mqlite.quoting import in_one_line
+from mqlite.runtime.quoting import in_one_line
 
 RED: Final = 31
 GREEN: Final = 32

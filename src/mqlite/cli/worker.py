@@ -22,11 +22,11 @@ from mqlite.cli.command import Integer, OneOf, flag, option, positional, store_c
 from mqlite.cli.connect import Session
 from mqlite.cli.processes import Tally, obey, report, supervise, supervised
 from mqlite.cli.streams import CommandError
-from mqlite.logtext import SafeFormatter
 from mqlite.queue import MQ, AsyncMQ
-from mqlite.quoting import in_one_line
 from mqlite.receiver.options import DEFAULT_DRAIN, MAX_CONCURRENCY, RunOptions
 from mqlite.receiver.workers import Workers
+from mqlite.runtime.quoting import in_one_line
+from mqlite.runtime.safe_logging import SafeFormatter
 
 _EVERY: Final = 0.5
 _OURS: Final = os.path.dirname(mqlite.__file__)

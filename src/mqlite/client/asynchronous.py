@@ -12,18 +12,18 @@ from functools import partial
 from typing import Any, Final, TypeVar, Unpack, cast
 
 from mqlite.client.call import ClientCall
-from mqlite.client.discipline import FIRST_PAUSE, Attempt, BrokenOff, closed, exchange, is_unheard
-from mqlite.client.gathering import RequestGathering
+from mqlite.client.retries import FIRST_PAUSE, Attempt, BrokenOff, closed, exchange, is_unheard
+from mqlite.client.send_batching import RequestGathering
 from mqlite.client.sync import Client
 from mqlite.client.target import BrokerHandle, ClientOptions, Target
 from mqlite.clock import Clock
 from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.queue import AsyncMQ
 from mqlite.requests import checks
-from mqlite.requests.asking import Request
+from mqlite.requests.base import Request
 from mqlite.requests.receiving import Receive
 from mqlite.requests.sending import Send
-from mqlite.transport import (
+from mqlite.transport.http import (
     CUT_OFF,
     IDLE_SECONDS,
     TOO_LATE,
@@ -34,7 +34,7 @@ from mqlite.transport import (
     Response,
     Unreached,
 )
-from mqlite.wire.answers import BrokerStatus
+from mqlite.wire.responses import BrokerStatus
 
 T = TypeVar("T")
 
@@ -268,7 +268,7 @@ class AsyncConnections:
 
 
 class HttpAsyncConnection(asyncio.Protocol):
-    """`transport.HttpClientConnection` for a task."""
+    """`HttpClientConnection` for a task."""
 
     _transport: asyncio.Transport
     _silent: asyncio.TimerHandle

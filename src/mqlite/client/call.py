@@ -1,6 +1,6 @@
 """One request on its way to a broker, as data: what is sent, and how its answer is read.
 
-Nothing here does I/O. `discipline` says what happens to a call, and a transport, sync or async,
+Nothing here does I/O. `retries` says what happens to a call, and a transport, sync or async,
 carries its attempts.
 """
 
@@ -12,20 +12,20 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
-from mqlite.encoders import encode_json
 from mqlite.errors import MessageTooLarge, MqliteError, Unavailable, Unsupported, refused_with
 from mqlite.observation import decoding
 from mqlite.observation.schema import Observation
 from mqlite.requests import checks
-from mqlite.requests.asking import Request, WatchRequest
+from mqlite.requests.base import Request, WatchRequest
 from mqlite.requests.receiving import CancelReceive, Receive
 from mqlite.requests.settling import Renew, RenewBatch
-from mqlite.transport import Response
+from mqlite.serialization.encoders import encode_json
+from mqlite.transport.http import Response
 from mqlite.wire import contract
-from mqlite.wire.answers import NO_SUCH_PATH, Answer
-from mqlite.wire.arrival import Arrival
-from mqlite.wire.coding import MAX_REQUEST_BYTES
+from mqlite.wire.codec import MAX_REQUEST_BYTES
 from mqlite.wire.contract import Rpc
+from mqlite.wire.lease_deadlines import Arrival
+from mqlite.wire.responses import NO_SUCH_PATH, Answer
 
 T = TypeVar("T")
 

@@ -11,16 +11,16 @@ from contextlib import suppress
 from typing import Any, Final, Self, TypeVar, Unpack, cast
 from weakref import WeakSet
 
-from mqlite import forks
 from mqlite.client.call import ClientCall
-from mqlite.client.discipline import Attempt, BrokenOff, closed, exchange, is_unheard, last_word
+from mqlite.client.retries import Attempt, BrokenOff, closed, exchange, is_unheard, last_word
 from mqlite.client.target import BrokerHandle, ClientOptions, Target
 from mqlite.clock import Clock
 from mqlite.errors import Closed
-from mqlite.interrupts import Elsewhere, InterruptibleEvent, detach
 from mqlite.queue import MQ
-from mqlite.requests.asking import Request
-from mqlite.transport import (
+from mqlite.requests.base import Request
+from mqlite.runtime import forks
+from mqlite.runtime.interrupts import Elsewhere, InterruptibleEvent, detach
+from mqlite.transport.http import (
     AttemptResult,
     HttpClientConnection,
     IdleConnections,
@@ -29,7 +29,7 @@ from mqlite.transport import (
     is_the_callers,
     reason,
 )
-from mqlite.wire.answers import BrokerStatus
+from mqlite.wire.responses import BrokerStatus
 
 T = TypeVar("T")
 R = TypeVar("R")

@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING, Final, TypedDict
 from urllib.parse import urlsplit
 
 from mqlite import __version__
-from mqlite.client.discipline import Patience
+from mqlite.client.retries import Patience
 from mqlite.clock import Clock, SystemClock
 from mqlite.durations import Duration, to_ms
-from mqlite.endpoint import parse_endpoint, without_credentials
 from mqlite.errors import InvalidArgument, Unauthenticated
 from mqlite.requests import checks
-from mqlite.texts import is_placeholder, unwrapped
-from mqlite.transport import Origin
+from mqlite.runtime.text_input import is_placeholder, unwrapped
+from mqlite.transport.endpoint import parse_endpoint, without_credentials
+from mqlite.transport.http import Origin
 
 if TYPE_CHECKING:
     import ssl

@@ -1,7 +1,7 @@
 """The in-process queue: the engine on a store, without a server."""
 
 from mqlite.embedded.handles import AsyncEmbedded, Embedded, open_async, open_queue as open
-from mqlite.embedded.joining import AsyncJoined, AsyncOutbox, Joined, Outbox, outbox
+from mqlite.embedded.joined import AsyncJoined, AsyncOutbox, Joined, Outbox, outbox
 from mqlite.embedded.transaction import AsyncTransaction, Transaction
 from mqlite.stores.factory import configure
 

@@ -9,31 +9,32 @@ from contextlib import contextmanager, suppress
 from typing import Any, TypedDict, TypeVar
 
 from mqlite.clock import Clock, ManualClock
-from mqlite.deferred import asyncio
 from mqlite.durations import Duration, to_ms
-from mqlite.embedded.background import BackgroundPublisher, Pending
-from mqlite.embedded.gathering import Gathering
 from mqlite.embedded.observing import Observer
-from mqlite.embedded.past import INTERVAL_MS
+from mqlite.embedded.publish_buffer import BackgroundPublisher, Pending
 from mqlite.embedded.receiving import Receiving
+from mqlite.embedded.send_batching import Gathering
 from mqlite.embedded.sending import Outgoing, Sender, as_told, target_of
-from mqlite.engine import catalog, sweeps
-from mqlite.engine.retention import Bounds
-from mqlite.engine.routing import Routes
-from mqlite.engine.send import SequenceNumbers
+from mqlite.embedded.stats_history import INTERVAL_MS
+from mqlite.engine import catalog
+from mqlite.engine.maintenance import sweeps
+from mqlite.engine.maintenance.retention import Bounds
+from mqlite.engine.messages.routing import Routes
+from mqlite.engine.messages.send import SequenceNumbers
 from mqlite.engine.steps import Pause, Plan, Work
 from mqlite.errors import Closed, InvalidArgument, MqliteError, OutcomeUnknown
 from mqlite.integers import MAX_INT64
-from mqlite.interrupts import InterruptibleEvent, undisturbed
 from mqlite.model import MAX_MESSAGE_BYTES, Publication, Published
 from mqlite.requests import checks
 from mqlite.requests.publishing import Publish
 from mqlite.requests.sending import Send
+from mqlite.runtime.interrupts import InterruptibleEvent, undisturbed
+from mqlite.runtime.lazy_imports import asyncio
+from mqlite.runtime.threads import daemon
 from mqlite.stores.factory import open_store
-from mqlite.stores.plans import Stop, drive, drive_async
+from mqlite.stores.futures import Waiter
+from mqlite.stores.plan_driver import Stop, drive, drive_async
 from mqlite.stores.store import Store
-from mqlite.stores.tickets import Waiter
-from mqlite.threads import daemon
 
 T = TypeVar("T")
 

@@ -14,31 +14,31 @@ from typing import Any, Final, Protocol, TypeVar
 from mqlite.embedded.core import Core
 from mqlite.embedded.receiving import Waits
 from mqlite.embedded.sending import Outgoing, Sender, target_of
-from mqlite.embedded.watching import watch, watch_async
-from mqlite.engine import (
-    activation,
+from mqlite.embedded.watches import watch, watch_async
+from mqlite.engine import filters
+from mqlite.engine.admin import (
+    inventory,
+    keys as access,
+    queues as engine_queues,
+    topics as engine_topics,
+)
+from mqlite.engine.content import Room
+from mqlite.engine.jobs import job_enqueueing, job_tracking
+from mqlite.engine.messages import (
+    batching,
     browse,
     deadletters as dead,
     deliveries,
-    filters,
-    history,
-    inventory,
-    job_enqueueing,
-    job_tracking,
-    keys as access,
-    queues as engine_queues,
+    delivery_status,
     receive,
-    runs,
-    schedules as engine_schedules,
+    renew,
     send,
     settle,
     settle_batch,
-    together,
-    topics as engine_topics,
-    tracking,
 )
-from mqlite.engine.content import Room
-from mqlite.engine.schedules import Which
+from mqlite.engine.schedules import runs, schedules as engine_schedules
+from mqlite.engine.schedules.schedules import Which
+from mqlite.engine.state import delayed, failure_history
 from mqlite.engine.steps import Operation, Plan, Work
 from mqlite.errors import InvalidArgument
 from mqlite.model import DEFAULT_PEEK, MAX_PEEK, STATES, FilterTest, Lease, PeekedMessages
@@ -47,6 +47,7 @@ from mqlite.requests import (
     deadletters,
     jobs,
     keys,
+    maintenance,
     publishing,
     queues,
     receiving,
@@ -56,12 +57,11 @@ from mqlite.requests import (
     settings,
     settling,
     topics,
-    upkeep,
 )
-from mqlite.requests.asking import Request, WatchRequest
+from mqlite.requests.base import Request, WatchRequest
 from mqlite.schedules import DEFAULT_NEXT_RUNS, DEFAULT_RUNS, MAX_NEXT_RUNS, MAX_RUNS
-from mqlite.stores.names import Names
-from mqlite.stores.tickets import Waiter
+from mqlite.stores.futures import Waiter
+from mqlite.stores.name_cache import Names
 
 T = TypeVar("T")
 
@@ -239,14 +239,14 @@ def _schedule_runs(request: schedules.ScheduleRuns) -> Operation[Any]:
 
 _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
     sending.Cancel: lambda r: send.cancel(r.queue, r.seq_number),
-    sending.DeliverNow: lambda r: activation.deliver_now(r.queue, r.seq_numbers),
+    sending.DeliverNow: lambda r: delayed.deliver_now(r.queue, r.seq_numbers),
     sending.ForceCancel: lambda r: deliveries.cancel_by_number(r.queue, r.seq_number, r.reason),
     receiving.CancelReceive: lambda r: receive.cancel_receive(
         r.queue, r.receive_attempt_id, repeated=r.repeated
     ),
     receiving.ReceiveDeferred: lambda r: receive.receive_deferred(r.queue, r.seq_numbers),
     receiving.Stats: lambda r: browse.stats(r.queue),
-    receiving.Failures: lambda r: history.failures(r.queue, r.seq_number),
+    receiving.Failures: lambda r: failure_history.failures(r.queue, r.seq_number),
     settling.Complete: _complete,
     settling.Abandon: lambda r: settle.abandon(*_held(r), r.delay_ms, r.snooze, r.error),
     settling.Release: lambda r: settle.release(*_held(r)),
@@ -254,10 +254,10 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
         *_held(r), r.dead_letter_reason, r.dead_letter_description
     ),
     settling.Defer: lambda r: settle.defer(*_held(r)),
-    settling.Renew: lambda r: settle.renew(*_held(r)),
+    settling.Renew: lambda r: renew.renew(*_held(r)),
     settling.CompleteBatch: _complete_batch,
     settling.ReleaseBatch: lambda r: settle_batch.release_batch(r.queue, _leases(r)),
-    settling.RenewBatch: lambda r: settle_batch.renew_batch(r.queue, _leases(r)),
+    settling.RenewBatch: lambda r: renew.renew_batch(r.queue, _leases(r)),
     jobs.ListJobs: lambda r: job_tracking.list_jobs(
         r.queue, r.state, r.workflow, r.before_seq, r.limit
     ),
@@ -271,8 +271,10 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
     queues.ResumeQueue: lambda r: engine_queues.set_paused(r.name, False),
     reports.ListStats: lambda r: inventory.list_stats(),
     queues.ListQueues: lambda r: engine_queues.list_queues(),
-    publishing.GetMessage: lambda r: tracking.get_message(r.topic, r.message_id),
-    publishing.CancelMessage: lambda r: tracking.cancel_message(r.topic, r.message_id, r.reason),
+    publishing.GetMessage: lambda r: delivery_status.get_message(r.topic, r.message_id),
+    publishing.CancelMessage: lambda r: delivery_status.cancel_message(
+        r.topic, r.message_id, r.reason
+    ),
     topics.CreateTopic: lambda r: engine_topics.create_topic(r.name),
     topics.DeleteTopic: lambda r: engine_topics.delete_topic(r.name),
     topics.PauseTopic: lambda r: engine_topics.set_topic_paused(r.name, True),
@@ -295,7 +297,7 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
 
 _MERGEABLE: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
     **_OPERATIONS,
-    settling.Complete: lambda r: together.complete(*_held(r)) if r.result is None else _complete(r),
+    settling.Complete: lambda r: batching.complete(*_held(r)) if r.result is None else _complete(r),
 }
 _OPERATIONS_FOR: Final = {False: _OPERATIONS, True: _MERGEABLE}
 """By `Store.merges`."""
@@ -397,10 +399,10 @@ _STEPS: Final[dict[type[Request[Any]], Callable[[Core, Any], Operation[Any] | Wo
     reports.Status: lambda core, r: Work(core.observer.status),
     reports.Observe: lambda core, r: Work(core.observer.observe),
     reports.History: lambda core, r: Work(partial(core.observer.past, r.queue, r.since_ms)),
-    upkeep.Vacuum: lambda core, r: Work(partial(core.store.vacuum, full=r.full)),
-    upkeep.Examine: lambda core, r: Work(core.store.examine),
-    upkeep.Repair: lambda core, r: Work(core.store.repair),
-    upkeep.Maintain: lambda core, r: Work(core.store.maintain),
+    maintenance.Vacuum: lambda core, r: Work(partial(core.store.vacuum, full=r.full)),
+    maintenance.Examine: lambda core, r: Work(core.store.examine),
+    maintenance.Repair: lambda core, r: Work(core.store.repair),
+    maintenance.Maintain: lambda core, r: Work(core.store.maintain),
 }
 """Requests of one step that needs the queue's settings, or blocks outside of the store."""
 

@@ -11,10 +11,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack, overload
 import msgspec
 
 from mqlite.clock import Clock
-from mqlite.deferred import asyncio
 from mqlite.embedded.core import Core, OpenOptions
 from mqlite.embedded.dispatch import LocalContext, dispatch, dispatch_async
-from mqlite.embedded.joining import AsyncConnection, AsyncJoined, Joined, join
+from mqlite.embedded.joined import AsyncConnection, AsyncJoined, Joined, join
 from mqlite.embedded.opened import Opened
 from mqlite.embedded.transaction import (
     AsyncTransaction,
@@ -22,14 +21,15 @@ from mqlite.embedded.transaction import (
     transaction,
     transaction_async,
 )
-from mqlite.engine.receive import ClaimedMessages
-from mqlite.engine.settle_batch import Renewals
+from mqlite.engine.messages.receive import ClaimedMessages
+from mqlite.engine.messages.renew import Renewals
 from mqlite.errors import MqliteError
-from mqlite.interrupts import Block, Elsewhere, detach, undisturbed
 from mqlite.model import Received
 from mqlite.queue import MQ, AsyncMQ
-from mqlite.requests import upkeep
-from mqlite.requests.asking import Request, awaited, blocking
+from mqlite.requests import maintenance
+from mqlite.requests.base import Request, awaited, blocking
+from mqlite.runtime.interrupts import Block, Elsewhere, detach, undisturbed
+from mqlite.runtime.lazy_imports import asyncio
 
 if TYPE_CHECKING:
     from mqlite.broker.auth import Tokens
@@ -44,19 +44,19 @@ _LEASED: Final = (ClaimedMessages, Renewals)
 class Upkeep:
     """What only programs on the machine of a database can do with it."""
 
-    vacuum = blocking(upkeep.vacuum)
-    examine = blocking(upkeep.examine)
-    repair = blocking(upkeep.repair)
-    maintain = blocking(upkeep.maintain)
+    vacuum = blocking(maintenance.vacuum)
+    examine = blocking(maintenance.examine)
+    repair = blocking(maintenance.repair)
+    maintain = blocking(maintenance.maintain)
 
 
 class AsyncUpkeep:
     """`Upkeep` for async callers."""
 
-    vacuum = awaited(upkeep.vacuum)
-    examine = awaited(upkeep.examine)
-    repair = awaited(upkeep.repair)
-    maintain = awaited(upkeep.maintain)
+    vacuum = awaited(maintenance.vacuum)
+    examine = awaited(maintenance.examine)
+    repair = awaited(maintenance.repair)
+    maintain = awaited(maintenance.maintain)
 
 
 class _Handle:

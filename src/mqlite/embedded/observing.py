@@ -7,9 +7,10 @@ from time import perf_counter
 from typing import Final
 
 from mqlite import __version__
-from mqlite.embedded.past import Past
-from mqlite.engine import browse, inventory
-from mqlite.engine.inventory import Inventory, QueueCounts
+from mqlite.embedded.stats_history import Past
+from mqlite.engine.admin import inventory
+from mqlite.engine.admin.inventory import Inventory, QueueCounts
+from mqlite.engine.messages import browse
 from mqlite.errors import Closed, InTransaction, WrongProcess
 from mqlite.model import STATES, StoreStatus
 from mqlite.observation.faults import fault_of

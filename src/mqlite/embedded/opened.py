@@ -8,11 +8,11 @@ import threading
 from contextlib import suppress
 from typing import Final
 
-from mqlite import forks
-from mqlite.embedded.background import BackgroundPublisher
 from mqlite.embedded.core import Core, OpenOptions
+from mqlite.embedded.publish_buffer import BackgroundPublisher
 from mqlite.errors import Closed, MqliteError
-from mqlite.interrupts import undisturbed
+from mqlite.runtime import forks
+from mqlite.runtime.interrupts import undisturbed
 
 _all: Final[set[Opened]] = set()
 """Those that are not closed. Messages and brokers may outlive the handle."""

@@ -10,17 +10,17 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final, TypeVar
 
-from mqlite.deferred import asyncio
-from mqlite.engine import receive, together
 from mqlite.engine.content import Room
-from mqlite.engine.receive import ClaimedMessages, Taker
+from mqlite.engine.messages import batching, receive
+from mqlite.engine.messages.receive import ClaimedMessages, Taker
 from mqlite.engine.sizes import size_of
 from mqlite.engine.steps import Operation
-from mqlite.interrupts import UNDOING_S, detach, taken
 from mqlite.model import MAX_BATCH, MAX_WAIT_MS
 from mqlite.requests.receiving import RECEIVE_AND_DELETE, Receive
+from mqlite.runtime.interrupts import UNDOING_S, detach, taken
+from mqlite.runtime.lazy_imports import asyncio
+from mqlite.stores.futures import Waiter
 from mqlite.stores.store import Store
-from mqlite.stores.tickets import Waiter
 from mqlite.stores.waiters import Place
 
 T = TypeVar("T")
@@ -80,7 +80,7 @@ class Receiving:
         deletes = request.receive_mode == RECEIVE_AND_DELETE
         plain = not deletes and not request.receive_attempt_id
         if self.store.merges and limit == 1 and plain:
-            return together.claim_one(request.queue, remote=remote, taker=taker)
+            return batching.claim_one(request.queue, remote=remote, taker=taker)
         claim = receive.claim(
             request.queue,
             limit,

@@ -10,17 +10,17 @@ from functools import partial
 from typing import Any, Final, TypeAlias
 
 from mqlite.clock import Clock
-from mqlite.deferred import asyncio
-from mqlite.engine import send
 from mqlite.engine.catalog import Queue, Topic
-from mqlite.engine.publishing import due_at, publish
-from mqlite.engine.routing import Routes, route, route_quickly
+from mqlite.engine.messages import send
+from mqlite.engine.messages.publishing import due_at, publish
+from mqlite.engine.messages.routing import Routes, route, route_quickly
 from mqlite.engine.steps import Operation
 from mqlite.errors import OutcomeUnknown, Unavailable
-from mqlite.executors import LastingExecutor
 from mqlite.model import OutMessage, Publication
 from mqlite.requests.publishing import Publish
 from mqlite.requests.sending import Send
+from mqlite.runtime.executors import LastingExecutor
+from mqlite.runtime.lazy_imports import asyncio
 from mqlite.stores.store import WAIT_S
 
 Outgoing = Send | Publish

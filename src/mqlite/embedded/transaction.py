@@ -7,16 +7,16 @@ from collections.abc import AsyncGenerator, Generator, Iterable
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
-from mqlite import forks
+from mqlite.api.operations import AsyncSettling, Settling
 from mqlite.clock import Clock
 from mqlite.embedded.dispatch import in_transaction
 from mqlite.embedded.sending import Sender
-from mqlite.interrupts import Block
-from mqlite.queue import AsyncSettling, Settling
-from mqlite.requests.asking import Request
-from mqlite.stores.names import Names
+from mqlite.requests.base import Request
+from mqlite.runtime import forks
+from mqlite.runtime.interrupts import Block
+from mqlite.stores.name_cache import Names
 from mqlite.stores.store import Store
-from mqlite.stores.transaction import (
+from mqlite.stores.transactions.lifecycle import (
     HeldAsyncTransaction,
     HeldTransaction,
     Parameters,

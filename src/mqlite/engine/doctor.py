@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from mqlite.engine import content, janitor, job_limits, lines, topics
+from mqlite.engine import content
+from mqlite.engine.admin import topics
 from mqlite.engine.catalog import kept
+from mqlite.engine.maintenance import janitor
+from mqlite.engine.state import fifo, job_limits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Changed, Statement, Steps, operation
 
@@ -164,4 +167,4 @@ def repair() -> Steps[None]:
     stranded = yield Statement(SELECT_STRANDED)
     yield from job_limits.admit(key for (key,) in stranded)
     for (queue_id,) in (yield Statement(SELECT_LIVE)):
-        yield from lines.wake(queue_id)
+        yield from fifo.wake(queue_id)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from math import isinf
 from typing import NamedTuple
 
-from mqlite.quoting import quote
+from mqlite.runtime.quoting import quote
 
 from .errors import ExprSyntaxError
 from .text import WHITE_SPACE, is_identifier_char

@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
 from operator import attrgetter
 
-from mqlite.quoting import quote
-from mqlite.texts import without_bom
+from mqlite.runtime.quoting import quote
+from mqlite.runtime.text_input import without_bom
 
 from .arithmetic import to_int
 from .budget import Budget

@@ -10,12 +10,12 @@ from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from mqlite.hooks import Handling
 from mqlite.model import TRACE_PROPERTIES, MessageData, OutMessage, Publication
 from mqlite.receiver.outcomes import Abandon, Outcome, Reject
 from mqlite.receiver.replies import PREFIX as REPLIES
 from mqlite.requests import settling
-from mqlite.requests.asking import Request
+from mqlite.requests.base import Request
+from mqlite.requests.hooks import Handling
 from mqlite.requests.jobs import Enqueue
 from mqlite.requests.publishing import Publish
 from mqlite.requests.receiving import Receive, ReceiveDeferred

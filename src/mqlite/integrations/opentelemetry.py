@@ -12,12 +12,13 @@ from opentelemetry import context, propagate, trace
 from opentelemetry.context import Context
 from opentelemetry.trace import Link, NonRecordingSpan, Span, SpanContext, SpanKind, StatusCode
 
-from mqlite import __version__, hooks
+from mqlite import __version__
 from mqlite.errors import Closed, LockLost
-from mqlite.hooks import Handling, Requesting
 from mqlite.integrations import conventions
 from mqlite.integrations.conventions import Activity
 from mqlite.model import MessageData
+from mqlite.requests import hooks
+from mqlite.requests.hooks import Handling, Requesting
 
 __all__ = ["instrument", "uninstrument"]
 

@@ -14,11 +14,11 @@ from sentry_sdk.integrations import Integration
 from sentry_sdk.scope import add_global_event_processor
 from sentry_sdk.utils import event_from_exception
 
-from mqlite import hooks
-from mqlite.hooks import Handling, Requesting
 from mqlite.integrations import conventions
 from mqlite.integrations.conventions import Activity
 from mqlite.receiver.outcomes import InvalidPayload, Outcome
+from mqlite.requests import hooks
+from mqlite.requests.hooks import Handling, Requesting
 
 if TYPE_CHECKING:
     from sentry_sdk.traces import Span

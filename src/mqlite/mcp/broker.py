@@ -14,13 +14,13 @@ import msgspec
 from mcp.server.mcpserver.exceptions import ToolError
 
 from mqlite.client.call import envelope_of, from_a_gateway
-from mqlite.client.discipline import Attempt
+from mqlite.client.retries import Attempt
 from mqlite.client.sync import Connections
 from mqlite.client.target import Target
 from mqlite.errors import InvalidArgument
-from mqlite.transport import AttemptResult, Lost, Response, Unreached
-from mqlite.wire.answers import NO_SUCH_PATH
+from mqlite.transport.http import AttemptResult, Lost, Response, Unreached
 from mqlite.wire.contract import Rpc, Safety
+from mqlite.wire.responses import NO_SUCH_PATH
 
 DEFAULT_ENDPOINT: Final = "http://127.0.0.1:6754"
 

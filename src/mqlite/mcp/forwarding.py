@@ -18,7 +18,7 @@ from msgspec.inspect import type_info
 
 from mqlite.errors import InvalidArgument
 from mqlite.mcp.broker import MAX_SHOWN, BrokerClient, tool_error
-from mqlite.requests.asking import Request
+from mqlite.requests.base import Request
 from mqlite.requests.checks import json_text
 from mqlite.requests.queues import ListQueues
 from mqlite.wire.contract import BY_REQUEST, Rpc

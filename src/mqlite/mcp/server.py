@@ -14,11 +14,11 @@ from mcp.server.mcpserver.exceptions import ToolError
 from mcp.server.stdio import stdio_server
 
 from mqlite import __version__
-from mqlite.logtext import get_logger
 from mqlite.mcp.broker import BrokerClient, tool_error
 from mqlite.mcp.forwarding import Tool, call, schema
 from mqlite.mcp.tools import INSTRUCTIONS, TOOLS
-from mqlite.wire.coding import MAX_REQUEST_BYTES
+from mqlite.runtime.safe_logging import get_logger
+from mqlite.wire.codec import MAX_REQUEST_BYTES
 from mqlite.wire.contract import Safety
 
 NAME: Final = "mqlite-mcp"

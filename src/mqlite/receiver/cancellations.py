@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 from mqlite.errors import MqliteError
 from mqlite.model import MAX_WAIT_MS
+from mqlite.receiver.backoff import lasting, pause_ms, wait_until
 from mqlite.receiver.claims import Claim
-from mqlite.receiver.leases import Held
+from mqlite.receiver.lease_renewal import Held
 from mqlite.receiver.reports import Reporter
-from mqlite.receiver.waiting import lasting, pause_ms, wait_until
 from mqlite.requests.jobs import CanceledJobs
-from mqlite.threads import daemon
+from mqlite.runtime.threads import daemon
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ

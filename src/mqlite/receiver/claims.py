@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import msgspec
 
+from mqlite.api.messages import AsyncMessage, BaseMessage, Message
 from mqlite.clock import Clock
 from mqlite.errors import LockLost
-from mqlite.messages import AsyncMessage, BaseMessage, Message
 from mqlite.model import OutMessage, RenewResult
 from mqlite.receiver.outcomes import COMPLETE, Complete, Outcome, Reject, outcome_of
-from mqlite.requests.asking import AsyncDoer, Doer, Request
+from mqlite.requests.base import AsyncDoer, Doer, Request
 from mqlite.requests.settling import Renew, RenewBatch, Settlement
 
 if TYPE_CHECKING:

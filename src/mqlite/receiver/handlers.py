@@ -13,9 +13,10 @@ from functools import partial
 from traceback import format_exception_only
 from typing import Any
 
+from mqlite.api.messages import BaseMessage
 from mqlite.durations import to_ms
-from mqlite.messages import BaseMessage
 from mqlite.model import MAX_ERROR_BYTES
+from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.claims import Batch, Claim
 from mqlite.receiver.options import ReceiverSettings
 from mqlite.receiver.outcomes import (
@@ -31,9 +32,8 @@ from mqlite.receiver.outcomes import (
 from mqlite.receiver.payloads import Prepare
 from mqlite.receiver.replies import reply_of
 from mqlite.receiver.reports import HANDLER_FAILED, Reporter
-from mqlite.receiver.waiting import NEVER
 from mqlite.requests import checks
-from mqlite.threads import daemon
+from mqlite.runtime.threads import daemon
 
 Began = Callable[[Batch], bool]
 """Told that a handler is about to be called; false where no message is left for it."""

@@ -7,9 +7,9 @@ from typing import Any, Final, TypedDict
 
 import msgspec
 
+from mqlite.api.messages import BaseMessage
 from mqlite.durations import Duration, to_ms
 from mqlite.errors import InvalidArgument
-from mqlite.messages import BaseMessage
 from mqlite.model import MAX_BATCH
 from mqlite.receiver.payloads import is_async
 from mqlite.receiver.reports import OnError

@@ -9,10 +9,8 @@ from typing import Any
 
 import msgspec
 
-from mqlite import hooks
-from mqlite.decoders import decoder, misfit
+from mqlite.api.messages import BaseMessage
 from mqlite.errors import InvalidArgument
-from mqlite.messages import BaseMessage
 from mqlite.receiver.outcomes import Decided, Handler, InvalidPayload, judge
 from mqlite.receiver.signatures import (
     POSITIONAL,
@@ -21,7 +19,9 @@ from mqlite.receiver.signatures import (
     resolved,
     signature_of,
 )
-from mqlite.texts import without_bom
+from mqlite.requests import hooks
+from mqlite.runtime.text_input import without_bom
+from mqlite.serialization.decoders import decoder, misfit
 
 Prepared = tuple[tuple[Any, ...], Callable[[Any], list[Decided]]]
 """What a handler is to be called with, nothing if it is not to be called; and what tells from that

@@ -9,13 +9,13 @@ import time
 from itertools import count
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from mqlite.api.messages import Message
 from mqlite.clock import Clock
 from mqlite.errors import Closed, MqliteError
-from mqlite.messages import Message
+from mqlite.receiver.backoff import lasting, pause_ms, wait_until
 from mqlite.receiver.options import ReceiverSettings
 from mqlite.receiver.reports import Reporter
-from mqlite.receiver.waiting import lasting, pause_ms, wait_until
-from mqlite.threads import daemon
+from mqlite.runtime.threads import daemon
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ

@@ -17,9 +17,9 @@ from mqlite.receiver.outcomes import Handler
 from mqlite.receiver.payloads import is_async, preparing_for
 from mqlite.receiver.polling import Source
 from mqlite.receiver.reports import Counts, Reporter
-from mqlite.receiver.running import HARD_STOP_MS, Run
-from mqlite.receiver.stopping import run_together, run_together_async
-from mqlite.threads import daemon
+from mqlite.receiver.run_loop import HARD_STOP_MS, Run
+from mqlite.receiver.shutdown import run_together, run_together_async
+from mqlite.runtime.threads import daemon
 
 if TYPE_CHECKING:
     from mqlite.api.operations import AsyncBaseMQ, BaseHandle, BaseMQ

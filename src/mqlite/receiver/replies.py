@@ -6,14 +6,14 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from mqlite.api.messages import BaseMessage
 from mqlite.errors import MqliteError, NotFound, OutcomeUnknown, Unavailable
-from mqlite.messages import BaseMessage
 from mqlite.model import OutMessage
-from mqlite.quoting import in_one_line
 from mqlite.receiver.claims import Claim
 from mqlite.receiver.outcomes import Complete
 from mqlite.receiver.reports import log
 from mqlite.requests.sending import message
+from mqlite.runtime.quoting import in_one_line
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 import msgspec
 
-from mqlite.logtext import get_logger
-from mqlite.messages import BaseMessage
+from mqlite.api.messages import BaseMessage
+from mqlite.runtime.safe_logging import get_logger
 
 OnError = Callable[[BaseException, BaseMessage | None], object]
 

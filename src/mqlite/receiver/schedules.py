@@ -11,12 +11,12 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from mqlite.api.messages import BaseMessage
 from mqlite.errors import InvalidArgument, NameConflict, VersionConflict
-from mqlite.messages import BaseMessage
 from mqlite.receiver.outcomes import Handler
 from mqlite.receiver.payloads import check_takes_message, is_async, preparing_for
 from mqlite.receiver.signatures import POSITIONAL, may_be_message, parameters, resolved
-from mqlite.requests.asking import READ_CLOCK, Asking
+from mqlite.requests.base import READ_CLOCK, Asking
 from mqlite.requests.queues import ListQueues, create_queue
 from mqlite.requests.schedules import CreateSchedule, ListSchedules, UpdateSchedule
 from mqlite.schedules import Schedule, ScheduleConfig

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Final
 from mqlite.clock import Clock
 from mqlite.errors import InvalidArgument, LockLost, MqliteError, OutcomeUnknown, Unsupported
 from mqlite.model import MAX_BATCH, MAX_TEXT_BYTES, SettleResult
+from mqlite.receiver.backoff import NEVER, lasting, pause_ms, wait_until
 from mqlite.receiver.claims import Claim, ClaimState
 from mqlite.receiver.inflight import InFlight
 from mqlite.receiver.outcomes import Complete, Release, settle
 from mqlite.receiver.replies import failure_of, send_replies
 from mqlite.receiver.reports import Reporter
-from mqlite.receiver.waiting import NEVER, lasting, pause_ms, wait_until
-from mqlite.threads import daemon
+from mqlite.runtime.threads import daemon
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ

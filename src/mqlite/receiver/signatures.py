@@ -9,7 +9,7 @@ from functools import partial
 from types import SimpleNamespace, UnionType
 from typing import Any, Final, Union, get_args, get_origin, get_type_hints
 
-from mqlite.messages import BaseMessage
+from mqlite.api.messages import BaseMessage
 from mqlite.receiver.outcomes import Handler
 
 POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)

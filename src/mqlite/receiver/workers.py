@@ -18,9 +18,7 @@ from typing import (
 )
 
 from mqlite.cron import Cron
-from mqlite.decoders import decoder
 from mqlite.durations import Duration, When
-from mqlite.encoders import to_json_for
 from mqlite.errors import InvalidArgument
 from mqlite.jobs import Job, OutJob
 from mqlite.model import MessageFields
@@ -30,12 +28,14 @@ from mqlite.receiver.payloads import annotated_payload, is_async, preparing_for
 from mqlite.receiver.receivers import AsyncReceiver, Receiver, check_async, check_sync, receiver_on
 from mqlite.receiver.reports import Counts, log
 from mqlite.receiver.schedules import PREFIX, CronFunction, cron_handler, establish, module_of
+from mqlite.receiver.shutdown import Begin, run_together, run_together_async
 from mqlite.receiver.signatures import returned
-from mqlite.receiver.stopping import Begin, run_together, run_together_async
-from mqlite.requests import asking, jobs, sending
+from mqlite.requests import base, jobs, sending
 from mqlite.requests.jobs import JobOptions, JobRef
 from mqlite.requests.schedules import schedule_config
 from mqlite.schedules import ScheduleSettings
+from mqlite.serialization.decoders import decoder
+from mqlite.serialization.encoders import to_json_for
 
 if TYPE_CHECKING:
     from mqlite.api.operations import AsyncBaseMQ, AsyncSending, BaseMQ, Sending
@@ -324,7 +324,7 @@ class Workers:
         `Receiver.run`."""
         check_sync(mq, instead="run_async")
         begins = self._begins(mq)
-        asking.run(mq, self.establish(mq))
+        base.run(mq, self.establish(mq))
         return run_together(begins, handle_signals=handle_signals)
 
     async def run_async(self, mq: AsyncBaseMQ, *, handle_signals: bool = False) -> bool:
@@ -332,10 +332,10 @@ class Workers:
         `AsyncReceiver.run`."""
         check_async(mq, instead="run")
         begins = self._begins(mq)
-        await asking.run_async(mq, self.establish(mq))
+        await base.run_async(mq, self.establish(mq))
         return await run_together_async(begins, handle_signals=handle_signals)
 
-    def establish(self, mq: BaseMQ | AsyncBaseMQ) -> asking.Asking[None]:
+    def establish(self, mq: BaseMQ | AsyncBaseMQ) -> base.Asking[None]:
         """See to it that there are the schedules that are declared here."""
         if self._schedules or not mq.remote:  # over a broker that takes a right of its own
             yield from establish(self._schedules)

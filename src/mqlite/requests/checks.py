@@ -14,7 +14,6 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from mqlite.durations import Duration, When, read_when, to_ms
-from mqlite.encoders import to_json
 from mqlite.errors import InvalidArgument, MessageTooLarge
 from mqlite.integers import MAX_INT64, MIN_INT64
 from mqlite.jobs import MAX_RESULT_BYTES, MAX_RESULT_DEPTH
@@ -35,7 +34,8 @@ from mqlite.model import (
     ReceiveMode,
     SendFields,
 )
-from mqlite.texts import is_placeholder, unwrapped
+from mqlite.runtime.text_input import is_placeholder, unwrapped
+from mqlite.serialization.encoders import to_json
 
 T = TypeVar("T")
 M = TypeVar("M", bound=OutMessage)

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from mqlite.durations import Duration, to_ms
 from mqlite.model import Int64, MoveResult
 from mqlite.requests import checks
-from mqlite.requests.asking import Request
+from mqlite.requests.base import Request
 
 
 class Redrive(Request[MoveResult]):

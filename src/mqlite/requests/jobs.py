@@ -9,13 +9,13 @@ from uuid import uuid4
 
 import msgspec
 
-from mqlite.decoders import decoder, misfit
 from mqlite.durations import MAX_MS, Duration, When, to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument, JobFailed, MessageTooLarge
 from mqlite.jobs import DEFAULT_LISTED, MAX_LIMIT, MAX_LISTED, Job, JobState, Limit, OutJob
 from mqlite.model import MAX_ITEMS, MAX_WAIT_MS, Body, Int64, MessageFields, SendFields
 from mqlite.requests import checks
-from mqlite.requests.asking import Asking, Request, WatchRequest
+from mqlite.requests.base import Asking, Request, WatchRequest
+from mqlite.serialization.decoders import decoder, misfit
 
 JobRef = Job | OutJob | str
 """A job, or its id."""

@@ -17,7 +17,7 @@ from mqlite.keys import (
 )
 from mqlite.model import Int64
 from mqlite.requests import checks
-from mqlite.requests.asking import READ_CLOCK, Asking, Request
+from mqlite.requests.base import READ_CLOCK, Asking, Request
 
 
 class CreateKey(Request[CreatedKey]):

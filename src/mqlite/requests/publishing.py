@@ -18,7 +18,7 @@ from mqlite.model import (
     SendFields,
 )
 from mqlite.requests import checks
-from mqlite.requests.asking import Asking, Request
+from mqlite.requests.base import Asking, Request
 
 
 class Publish(Request[list[Published]]):

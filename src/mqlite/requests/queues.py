@@ -7,7 +7,7 @@ from typing import Unpack
 from mqlite.errors import NotFound
 from mqlite.model import QueueInfo, QueueKind, QueueSettings
 from mqlite.requests import checks
-from mqlite.requests.asking import Asking, Request
+from mqlite.requests.base import Asking, Request
 from mqlite.requests.settings import ConfigFields, stored
 
 

@@ -16,7 +16,7 @@ from mqlite.model import (
     State,
 )
 from mqlite.requests import checks
-from mqlite.requests.asking import Asking, Request
+from mqlite.requests.base import Asking, Request
 
 RECEIVE_AND_DELETE = 1
 

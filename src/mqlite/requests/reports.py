@@ -8,7 +8,7 @@ from mqlite.errors import Unsupported
 from mqlite.model import Int64, QueueOverview, StoreStatus
 from mqlite.observation.schema import Observation, Samples
 from mqlite.requests import checks
-from mqlite.requests.asking import Asking, Request
+from mqlite.requests.base import Asking, Request
 from mqlite.requests.queues import ListQueues
 from mqlite.requests.receiving import Stats
 

@@ -12,7 +12,7 @@ from mqlite.errors import Unsupported
 from mqlite.integers import MAX_INT64
 from mqlite.model import Int64, SendFields
 from mqlite.requests import checks
-from mqlite.requests.asking import Asking, Request
+from mqlite.requests.base import Asking, Request
 from mqlite.schedules import (
     DEFAULT_NEXT_RUNS,
     DEFAULT_RUNS,

@@ -9,7 +9,7 @@ from mqlite.durations import Duration, When, to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.model import Body, Int64, OutMessage, SendFields
 from mqlite.requests import checks
-from mqlite.requests.asking import READ_CLOCK, Asking, Request
+from mqlite.requests.base import READ_CLOCK, Asking, Request
 
 _SKEW_MS: Final = 5000
 """A broker's clock may be so far ahead without a short delay being refused."""

@@ -15,7 +15,7 @@ from mqlite.errors import InvalidArgument
 from mqlite.integers import MAX_INT64
 from mqlite.model import SETTING_TYPES, Int64, QueueSettings
 from mqlite.requests import checks
-from mqlite.requests.asking import Fields
+from mqlite.requests.base import Fields
 
 _POSITIVE: Final = ("lock_duration", "max_delivery_count")
 _UNBOUNDED: Final = -1

@@ -9,7 +9,7 @@ from mqlite.durations import Duration, to_ms
 from mqlite.errors import LockLost, Unsupported
 from mqlite.model import Int64, Lease, Leased, RenewResult, SettleResult
 from mqlite.requests import checks
-from mqlite.requests.asking import Asking, Fields, Request
+from mqlite.requests.base import Asking, Fields, Request
 
 T = TypeVar("T")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from mqlite.durations import When, read_when, to_epoch_ms
 from mqlite.model import Body, FilterTest, Int64, OutMessage, SubscriptionInfo, TopicInfo
 from mqlite.requests import checks
-from mqlite.requests.asking import READ_CLOCK, Asking, Fields, Request
+from mqlite.requests.base import READ_CLOCK, Asking, Fields, Request
 from mqlite.requests.queues import ListQueues, present_generation
 
 

@@ -9,8 +9,8 @@ from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any
 
 from mqlite.errors import InvalidArgument
-from mqlite.links import install_hint
-from mqlite.stores.orm import on_postgres
+from mqlite.runtime.links import install_hint
+from mqlite.stores.transactions.orm import on_postgres
 from mqlite.stores.urls import normalized, on_libsql, on_server
 
 if TYPE_CHECKING:
@@ -65,10 +65,10 @@ def examine(database: str) -> list[str]:
     if on_server(database):
         with closing(open_store(database)) as store:
             return store.examine()
-    from mqlite.stores.sqlite import examination
+    from mqlite.stores.sqlite.admin import integrity_check
     from mqlite.stores.sqlite.location import parse_location
 
-    return examination.examine(parse_location(database))
+    return integrity_check.examine(parse_location(database))
 
 
 def copy(source: str, target: str, tell: Tell) -> Copied:
@@ -87,7 +87,7 @@ def _kind(database: str) -> Kind:
         with packages_of_postgres():
             from mqlite.stores.postgres import copying as postgres
         return postgres
-    from mqlite.stores.sqlite import copying as sqlite
+    from mqlite.stores.sqlite.admin import copying as sqlite
 
     return sqlite
 
@@ -100,7 +100,7 @@ def join(connection: Any, clock: Clock, schema: str) -> JoinedTransaction | Asyn
         from mqlite.stores.postgres import joined as postgres_joined
 
         return postgres_joined.join(connection, clock, schema)
-    from mqlite.stores.sqlite import joined
+    from mqlite.stores.sqlite.transactions import joined
 
     return joined.join(connection, clock)
 
@@ -117,6 +117,6 @@ def configure(connection: Any) -> None:
     of this, and is left as it is.
     """
     if not on_postgres(connection):
-        from mqlite.stores.sqlite import preparing
+        from mqlite.stores.sqlite.transactions import connection_setup
 
-        preparing.configure(connection)
+        connection_setup.configure(connection)

@@ -11,11 +11,11 @@ from typing import Any, Final
 from mqlite.clock import Clock
 from mqlite.engine.steps import Operation, Pass
 from mqlite.errors import Canceled
-from mqlite.interrupts import InterruptibleEvent
 from mqlite.observation.maintenance import MaintenanceMeter
+from mqlite.runtime.interrupts import InterruptibleEvent
+from mqlite.runtime.threads import daemon
 from mqlite.stores.deadlines import NEVER, UNKNOWN, Deadlines
-from mqlite.stores.plans import Stop, drive
-from mqlite.threads import daemon
+from mqlite.stores.plan_driver import Stop, drive
 
 Run = Callable[[Operation[Any]], Any]
 

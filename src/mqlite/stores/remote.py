@@ -13,18 +13,22 @@ from contextlib import suppress
 from time import monotonic
 from typing import Any, TypeVar
 
-from mqlite import forks
 from mqlite.clock import Clock
 from mqlite.engine.steps import Effect, Operation, Pass
 from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
-from mqlite.interrupts import undisturbed
 from mqlite.observation.storage import Measured, MeasuredWaiter
-from mqlite.stores.line import Line
-from mqlite.stores.names import Names
-from mqlite.stores.shielding import ShieldedTransaction
+from mqlite.runtime import forks
+from mqlite.runtime.interrupts import undisturbed
+from mqlite.stores.futures import AsyncTicket, LoopsTasks, SyncTicket, Ticket, Waiter, too_late
+from mqlite.stores.name_cache import Names
+from mqlite.stores.signal_shield import ShieldedTransaction
 from mqlite.stores.store import WAIT_S, Contended, Location, Probe, Store
-from mqlite.stores.tickets import AsyncTicket, LoopsTasks, SyncTicket, Ticket, Waiter, too_late
-from mqlite.stores.transaction import BackendTransaction, HeldAsyncTransaction, HeldTransaction
+from mqlite.stores.thread_pool import Line
+from mqlite.stores.transactions.lifecycle import (
+    BackendTransaction,
+    HeldAsyncTransaction,
+    HeldTransaction,
+)
 
 T = TypeVar("T")
 

@@ -8,22 +8,22 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeVar
 
-from mqlite import forks
 from mqlite.clock import Clock
 from mqlite.engine import doctor
 from mqlite.engine.migrations import SCHEMA_VERSION, Migration
 from mqlite.engine.steps import Operation, Pass
 from mqlite.errors import Closed, InvalidArgument, Unavailable, WrongProcess
-from mqlite.interrupts import Log
 from mqlite.model import StoreStatus
 from mqlite.observation.recorder import Recorder
 from mqlite.observation.schema import Pool
+from mqlite.runtime import forks
+from mqlite.runtime.interrupts import Log
 from mqlite.stores.deadlines import Deadlines
 from mqlite.stores.effects import Publisher
+from mqlite.stores.futures import Waiter
 from mqlite.stores.maintenance import Maintenance
-from mqlite.stores.names import Names
-from mqlite.stores.tickets import Waiter
-from mqlite.stores.transaction import (
+from mqlite.stores.name_cache import Names
+from mqlite.stores.transactions.lifecycle import (
     HeldAsyncTransaction,
     HeldTransaction,
     held_here,

@@ -7,7 +7,7 @@ import re
 from typing import Final, TypeGuard
 
 from mqlite.errors import InvalidArgument
-from mqlite.texts import unwrapped
+from mqlite.runtime.text_input import unwrapped
 
 _SERVER_URL: Final = re.compile(r"(postgres(?:ql)?)(\+\w+)?://|(libsql|https?)://", re.IGNORECASE)
 _UNEXPANDED: Final = r"\$\{[^}]*\}|[:/=]\$[A-Z_][A-Z0-9_]*(?:[:@&]|$)"

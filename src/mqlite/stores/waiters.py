@@ -17,9 +17,9 @@ from types import TracebackType
 from typing import Final, Self
 
 from mqlite.clock import Clock
-from mqlite.deferred import asyncio
 from mqlite.errors import Closed
-from mqlite.interrupts import InterruptibleEvent
+from mqlite.runtime.interrupts import InterruptibleEvent
+from mqlite.runtime.lazy_imports import asyncio
 
 _POLL_MS: Final = 50
 

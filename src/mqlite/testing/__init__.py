@@ -25,7 +25,7 @@ from mqlite.receiver.receivers import check_async, check_sync
 from mqlite.receiver.replies import failure_of, send_replies
 from mqlite.receiver.reports import Counts, Reporter
 from mqlite.receiver.workers import Workers
-from mqlite.requests.asking import run, run_async
+from mqlite.requests.base import run, run_async
 
 __all__ = [
     "ManualClock",

@@ -1,5 +1,5 @@
 """What travels between a broker and its clients: the mqlite.v1 contract.
 
-`contract` is the table of its operations, `answers` what they are answered with; the requests are
+`contract` is the table of its operations, `responses` has their response bodies; the requests are
 those of `mqlite.requests`. Times are epoch milliseconds, durations milliseconds.
 """

@@ -37,10 +37,10 @@ from mqlite.requests import (
     settling,
     topics,
 )
-from mqlite.requests.asking import Request
+from mqlite.requests.base import Request
 from mqlite.schedules import Schedule, ScheduleRun
-from mqlite.wire import answers
-from mqlite.wire.answers import holding
+from mqlite.wire import responses
+from mqlite.wire.responses import holding
 
 PREFIX: Final = "/mqlite.v1."
 Right = Literal["send", "listen", "send or listen", "manage", "observe", "keys"]
@@ -83,7 +83,7 @@ class Rpc(msgspec.Struct, frozen=True, dict=True):
     def told(self, result: Any) -> msgspec.Struct:
         """The answer, where the queue answers this."""
         told: msgspec.Struct = (
-            self.answer.of(result) if issubclass(self.answer, answers.Answer) else result
+            self.answer.of(result) if issubclass(self.answer, responses.Answer) else result
         )
         return told
 
@@ -120,7 +120,7 @@ _admin = partial(_rpc, "AdminService", right="manage")
 _keys = partial(_rpc, "AuthService", right="keys")
 
 
-def _settle(request: type[Request[Any]], answer: type[msgspec.Struct] = answers.Settled) -> Rpc:
+def _settle(request: type[Request[Any]], answer: type[msgspec.Struct] = responses.Settled) -> Rpc:
     return _queue(request, answer, REPEATABLE, settles=True)
 
 
@@ -133,32 +133,32 @@ _GONE: Final = (NotFound, QueueChanged)
 # generation, so all of them may be. A broker remembers for 30 minutes what it has settled, and
 # answers a repeat alike; a renewal never shortens a lease.
 TABLE: Final = (
-    _queue(sending.Send, answers.Sent, ONCE, right="send"),
-    _queue(receiving.Receive, answers.Claimed, REPEATABLE),
+    _queue(sending.Send, responses.Sent, ONCE, right="send"),
+    _queue(receiving.Receive, responses.Claimed, REPEATABLE),
     _settle(settling.Complete),
     _settle(settling.CompleteBatch, holding("results", list[SettleResult])),
-    _settle(settling.RenewBatch, answers.Renewed),
-    _settle(settling.Abandon, answers.Abandoned),
+    _settle(settling.RenewBatch, responses.Renewed),
+    _settle(settling.Abandon, responses.Abandoned),
     _settle(settling.Reject),
     _settle(settling.Defer),
-    _queue(receiving.ReceiveDeferred, answers.Undeferred, ONCE),
+    _queue(receiving.ReceiveDeferred, responses.Undeferred, ONCE),
     _settle(settling.Renew),
-    _queue(sending.ScheduleMessage, answers.Sent, ONCE, right="send", method="Schedule"),
-    _queue(sending.Cancel, answers.Settled, ONCE, right="send"),
-    _queue(receiving.Peek, answers.Peeked, READ),
+    _queue(sending.ScheduleMessage, responses.Sent, ONCE, right="send", method="Schedule"),
+    _queue(sending.Cancel, responses.Settled, ONCE, right="send"),
+    _queue(receiving.Peek, responses.Peeked, READ),
     _queue(receiving.Stats, QueueStats, READ),
-    _admin(queues.CreateQueue, answers.Done, REPEATABLE),
-    _admin(topics.Subscribe, answers.Done, REPEATABLE),
-    _admin(queues.ListQueues, answers.Queues, READ),
+    _admin(queues.CreateQueue, responses.Done, REPEATABLE),
+    _admin(topics.Subscribe, responses.Done, REPEATABLE),
+    _admin(queues.ListQueues, responses.Queues, READ),
     _admin(topics.ListSubscriptions, holding("subscriptions", list[SubscriptionInfo]), READ),
     _admin(topics.TestFilter, FilterTest, READ),
-    _admin(deadletters.Redrive, answers.Redriven, ONCE, work_ms=answers.MOVE_MS),
-    _admin(deadletters.Purge, answers.Purged, ONCE, work_ms=answers.MOVE_MS),
-    _admin(reports.Status, answers.BrokerStatus, READ),
-    _admin(queues.DeleteQueue, answers.Deleted, REPEATABLE, done_if=_GONE),
-    _admin(topics.Unsubscribe, answers.Deleted, REPEATABLE, done_if=_GONE),
-    _admin(queues.PauseQueue, answers.Done, REPEATABLE),
-    _admin(queues.ResumeQueue, answers.Done, REPEATABLE),
+    _admin(deadletters.Redrive, responses.Redriven, ONCE, work_ms=responses.MOVE_MS),
+    _admin(deadletters.Purge, responses.Purged, ONCE, work_ms=responses.MOVE_MS),
+    _admin(reports.Status, responses.BrokerStatus, READ),
+    _admin(queues.DeleteQueue, responses.Deleted, REPEATABLE, done_if=_GONE),
+    _admin(topics.Unsubscribe, responses.Deleted, REPEATABLE, done_if=_GONE),
+    _admin(queues.PauseQueue, responses.Done, REPEATABLE),
+    _admin(queues.ResumeQueue, responses.Done, REPEATABLE),
     _settle(settling.Release),
     _settle(settling.ReleaseBatch, holding("results", list[SettleResult])),
     _settle(receiving.CancelReceive),
@@ -169,18 +169,18 @@ TABLE: Final = (
     _queue(publishing.GetMessage, MessageStatus, READ),
     _queue(receiving.Failures, holding("failures", list[Failure]), READ),
     _admin(sending.DeliverNow, holding("moved", int), REPEATABLE),
-    _admin(sending.ForceCancel, answers.Settled, ONCE),
+    _admin(sending.ForceCancel, responses.Settled, ONCE),
     _admin(publishing.CancelMessage, holding("deliveries", list[DeliveryStatus]), ONCE),
-    _admin(topics.CreateTopic, answers.Done, REPEATABLE),
-    _admin(topics.DeleteTopic, answers.Deleted, ONCE),
-    _admin(topics.PauseTopic, answers.Done, REPEATABLE),
-    _admin(topics.ResumeTopic, answers.Done, REPEATABLE),
+    _admin(topics.CreateTopic, responses.Done, REPEATABLE),
+    _admin(topics.DeleteTopic, responses.Deleted, ONCE),
+    _admin(topics.PauseTopic, responses.Done, REPEATABLE),
+    _admin(topics.ResumeTopic, responses.Done, REPEATABLE),
     _admin(topics.ListTopics, holding("topics", list[TopicInfo]), READ),
     _admin(schedules.CreateSchedule, Schedule, ONCE),
     _admin(schedules.UpdateSchedule, Schedule, ONCE),
-    _admin(schedules.DeleteSchedule, answers.Done, ONCE),
-    _admin(schedules.PauseSchedule, answers.Done, REPEATABLE),
-    _admin(schedules.ResumeSchedule, answers.Done, REPEATABLE),
+    _admin(schedules.DeleteSchedule, responses.Done, ONCE),
+    _admin(schedules.PauseSchedule, responses.Done, REPEATABLE),
+    _admin(schedules.ResumeSchedule, responses.Done, REPEATABLE),
     _admin(schedules.RunSchedule, ScheduleRun, ONCE),
     _admin(schedules.ScheduleRuns, holding("runs", list[ScheduleRun]), READ),
     _admin(schedules.NextRuns, holding("at_ms", list[int]), READ),
@@ -196,7 +196,7 @@ TABLE: Final = (
     # The answer to a repeated creation would be a conflict, and the token lost.
     _keys(keys.CreateKey, CreatedKey, ONCE),
     _keys(keys.ListKeys, KeyPage, READ),
-    _keys(keys.RevokeKey, answers.Settled, REPEATABLE),
+    _keys(keys.RevokeKey, responses.Settled, REPEATABLE),
 )
 """In the order in which the discovery card lists them: upstream's, then the newer ones."""
 

@@ -32,7 +32,7 @@ from mqlite.errors import (
     Unavailable,
     Unsupported,
 )
-from mqlite.stores.tickets import Waiter
+from mqlite.stores.futures import Waiter
 from mqlite.wire.blockqueue import outputs
 
 _PROBLEM: Final[Header] = (b"content-type", b"application/problem+json")

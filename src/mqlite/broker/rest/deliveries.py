@@ -8,10 +8,10 @@ from typing import Any, Final
 
 from mqlite.broker.rest.endpoints import PAGE, SUBSCRIBER, Reply, RestRequest, Table, page
 from mqlite.durations import rfc3339
-from mqlite.engine import deliveries
-from mqlite.engine.deliveries import Item, Listed, shown_id
-from mqlite.engine.identity import uuid_of
-from mqlite.engine.receive import ClaimedMessages, undo
+from mqlite.engine.ids import uuid_of
+from mqlite.engine.messages import deliveries
+from mqlite.engine.messages.deliveries import Item, Listed, shown_id
+from mqlite.engine.messages.receive import ClaimedMessages, undo
 from mqlite.errors import Closed, LockLost, MqliteError
 from mqlite.model import MessageData
 from mqlite.wire.blockqueue import inputs, notation, outputs

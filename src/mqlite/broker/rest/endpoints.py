@@ -17,7 +17,7 @@ from mqlite.broker.requestlog import Notes
 from mqlite.broker.routes import NO_CONTENT, HttpResponse, Route, ServerCall
 from mqlite.engine import catalog
 from mqlite.engine.catalog import Topic
-from mqlite.engine.identity import IdentityKind, number_of
+from mqlite.engine.ids import IdentityKind, number_of
 from mqlite.engine.steps import Operation
 from mqlite.errors import InvalidArgument, MessageTooLarge, MqliteError, NotFound
 from mqlite.integers import MAX_INT64

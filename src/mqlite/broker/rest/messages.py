@@ -11,8 +11,8 @@ from mqlite.broker.asgi import Header, prefix_of
 from mqlite.broker.rest.endpoints import Reply, RestRequest, Table, first
 from mqlite.durations import rfc3339
 from mqlite.embedded.dispatch import dispatch_async
-from mqlite.engine import tracking
-from mqlite.engine.identity import uuid_of
+from mqlite.engine.ids import uuid_of
+from mqlite.engine.messages import delivery_status
 from mqlite.errors import InvalidArgument
 from mqlite.model import DeliveryStatus, Publication, Published
 from mqlite.requests.publishing import Publish
@@ -141,7 +141,7 @@ async def _publish(asked: RestRequest, messages: Sequence[Publication]) -> list[
 async def get_message(asked: RestRequest) -> Reply:
     """Read a message and how far each subscriber is with it."""
     topic, id_ = asked.known_topic, asked.path["id"]
-    found = await asked.run(tracking.get_message(topic.name, id_))
+    found = await asked.run(delivery_status.get_message(topic.name, id_))
     message = found.message
     return Reply(
         outputs.MessageStatus(
@@ -190,7 +190,7 @@ def subscriber_id(found: DeliveryStatus) -> str:
 async def cancel_message(asked: RestRequest, given: inputs.Cancellation) -> Reply:
     """Cancel every delivery of a message that is not finished."""
     id_ = asked.path["id"]
-    found = await asked.run(tracking.cancel_message(asked.path["topic"], id_, given.reason))
+    found = await asked.run(delivery_status.cancel_message(asked.path["topic"], id_, given.reason))
     return Reply(
         [
             outputs.CancelledDelivery(

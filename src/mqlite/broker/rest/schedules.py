@@ -8,8 +8,8 @@ from mqlite.broker.rest.endpoints import PAGE, Reply, RestRequest, Table, page
 from mqlite.broker.rest.messages import checked_body
 from mqlite.cron import Cron
 from mqlite.durations import rfc3339
-from mqlite.engine import runs, schedules
-from mqlite.engine.schedules import Which
+from mqlite.engine.schedules import runs, schedules
+from mqlite.engine.schedules.schedules import Which
 from mqlite.errors import InvalidArgument
 from mqlite.model import OutMessage
 from mqlite.schedules import Schedule, ScheduleConfig, ScheduleRun

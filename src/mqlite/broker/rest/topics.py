@@ -17,9 +17,9 @@ from mqlite.broker.rest.endpoints import (
 )
 from mqlite.broker.routes import RETAINED_MS
 from mqlite.durations import rfc3339
-from mqlite.engine import topics
+from mqlite.engine.admin import topics
 from mqlite.engine.catalog import Topic
-from mqlite.engine.identity import uuid_of
+from mqlite.engine.ids import uuid_of
 from mqlite.errors import InvalidArgument, NameConflict
 from mqlite.model import QueueConfig, TopicInfo
 from mqlite.wire.blockqueue import fields, inputs, notation, outputs

@@ -10,7 +10,7 @@ from mqlite.expr.gotime.clock import LOCAL, Duration, Time, TimeZone, load, pars
 from mqlite.expr.gotime.layout import DATE_LAYOUTS, BadTime, parse_time
 from mqlite.expr.types import DURATION, LOCATION, STRING, TIME, CheckFailed, Type
 from mqlite.expr.values import Value, need_string
-from mqlite.quoting import quote
+from mqlite.runtime.quoting import quote
 
 from .registry import builtin, exactly, judged, signature
 

@@ -13,7 +13,7 @@ import mqlite
 from mqlite.integrations.django.backend import MqliteBackend
 from mqlite.integrations.django.compat import task_backends
 from mqlite.integrations.django.database import is_supported
-from mqlite.stores.sqlite.callers import remember_engine
+from mqlite.stores.sqlite.caller_connections import remember_engine
 
 
 class MqliteConfig(AppConfig):  # type: ignore[misc]  # Django has no types

@@ -27,10 +27,10 @@ from mqlite.integrations.django.compat import (
 )
 from mqlite.integrations.django.results import TaskAttempt, TaskCall, TaskRecord
 from mqlite.jobs import JobState
-from mqlite.logtext import get_logger
 from mqlite.receiver.options import ReceiverOptions, read_options
 from mqlite.requests.checks import positive_ms, result as encode_result
 from mqlite.requests.queues import create_queue
+from mqlite.runtime.safe_logging import get_logger
 
 _APP: Final = "mqlite.integrations.django"
 _SPARE_DELIVERIES: Final = 2

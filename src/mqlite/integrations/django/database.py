@@ -11,8 +11,10 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, transaction
 
 from mqlite.clock import SystemClock
-from mqlite.engine import browse, history, job_tracking
+from mqlite.engine.jobs import job_tracking
+from mqlite.engine.messages import browse
 from mqlite.engine.names import check_name
+from mqlite.engine.state import failure_history
 from mqlite.engine.steps import Steps, operation
 from mqlite.errors import InvalidArgument, MqliteError, NotFound, SchemaMismatch, Unavailable
 from mqlite.integers import MAX_INT64
@@ -104,7 +106,7 @@ def _read_job(job_id: str) -> Steps[StoredJob]:
     job = yield from job_tracking.get_job(job_id).start()
     if job.state in ("completed", "canceled"):
         return job, None, []
-    failures = yield from history.read(job.seq_number, MAX_INT64, history.KEPT)
+    failures = yield from failure_history.read(job.seq_number, MAX_INT64, failure_history.KEPT)
     for message in (yield from browse.look(job.queue, browse.Wanted(), job.seq_number, 1).start()):
         if message.job_id == job_id:
             return job, message, [failure.error for failure in reversed(failures)]

@@ -17,7 +17,7 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from mqlite.durations import from_epoch_ms
-from mqlite.engine.leaving import MAX_DELIVERIES
+from mqlite.engine.state.removal import MAX_DELIVERIES
 from mqlite.errors import JobFailed
 from mqlite.integrations.django.compat import base
 from mqlite.jobs import MAX_RESULT_BYTES, Job

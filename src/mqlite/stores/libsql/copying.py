@@ -17,7 +17,7 @@ from mqlite.stores.libsql import schema
 from mqlite.stores.libsql.failures import LOST, row_too_large, too_much, translated
 from mqlite.stores.libsql.hrana import Query, Server, Stream
 from mqlite.stores.libsql.location import LibsqlLocation, parse_location
-from mqlite.stores.sqlite.copying import SqliteSide
+from mqlite.stores.sqlite.admin.copying import SqliteSide
 
 if TYPE_CHECKING:
     from mqlite.stores.copying import CopiedTable, Rows

@@ -24,7 +24,7 @@ from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument
 from mqlite.stores.libsql.failures import Refused, Unheard, Unreachable, statement_error
 from mqlite.stores.libsql.location import LibsqlLocation
-from mqlite.transport import (
+from mqlite.transport.http import (
     AttemptResult,
     HttpClientConnection,
     IdleConnections,

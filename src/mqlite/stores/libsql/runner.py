@@ -12,9 +12,10 @@ from typing import Any, Final
 import msgspec
 
 from mqlite.clock import Clock
-from mqlite.engine import leases, receive, settle_batch
 from mqlite.engine.catalog import Queue, Topic
+from mqlite.engine.messages import receive, renew
 from mqlite.engine.sizes import PORTION_BYTES, utf8_bytes
+from mqlite.engine.state import lease_expiry
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     Changed,
@@ -28,10 +29,10 @@ from mqlite.engine.steps import (
     key_column,
 )
 from mqlite.errors import InvalidArgument, MessageTooLarge
-from mqlite.stores.driving import Driver, know_nothing
+from mqlite.stores.driver import Driver, know_nothing
 from mqlite.stores.libsql.failures import LOST, Unheard, unknown
 from mqlite.stores.libsql.hrana import Query, QueryResult, Server, Stream
-from mqlite.stores.names import NameCache, Names
+from mqlite.stores.name_cache import NameCache, Names
 from mqlite.stores.remote import MustBeAlone
 
 _ROWS: Final = 500
@@ -53,7 +54,8 @@ _CHOSEN: Final = """
            AND held.lock_token = json_extract(lease.value, '$[1]'))
 """
 _OWN: Final = {
-    sql: sql.text.replace(_JOINED, _CHOSEN) for sql in (settle_batch.RENEW, leases.RELEASE_SEVERAL)
+    sql: sql.text.replace(_JOINED, _CHOSEN)
+    for sql in (renew.RENEW_BATCH, lease_expiry.RELEASE_SEVERAL)
 }
 """Turso would look through all messages for each lease."""
 _BUDGETED: Final = frozenset({receive.CLAIM, receive.MEASURE, receive.TAKE})

@@ -17,8 +17,8 @@ from mqlite.engine.steps import Row
 from mqlite.errors import SchemaMismatch
 from mqlite.stores.libsql.hrana import Query, Server, Stream
 from mqlite.stores.libsql.location import LibsqlLocation
-from mqlite.stores.sqlite import ledger
-from mqlite.stores.sqlite.preflight import GO_TABLES
+from mqlite.stores.sqlite.file import migration_ledger
+from mqlite.stores.sqlite.file.preflight import GO_TABLES
 
 _SELECT_TABLES: Final = Query("SELECT name FROM sqlite_master WHERE type = 'table'")
 
@@ -49,7 +49,7 @@ def check(
     if UNFINISHED in tables and not unfinished:
         raise unfinished_copy(location)
     if "mqlite_ledger" in tables:
-        [found] = Stream(server).ask([Query(ledger.SELECT_APPLIED)], deadline, last=True)
+        [found] = Stream(server).ask([Query(migration_ledger.SELECT_APPLIED)], deadline, last=True)
         return found.rows()
     if tables >= GO_TABLES:
         raise SchemaMismatch(f"{location} belongs to the Go program mqlite: give another database")
@@ -58,12 +58,12 @@ def check(
 
 def _steps(todo: tuple[Migration, ...], now: int) -> Iterator[Query]:
     yield Query("BEGIN IMMEDIATE", rows=False)
-    yield from _statements(ledger.BOOKS)
+    yield from _statements(migration_ledger.BOOKS)
     for each in todo:
         yield from _statements(each.script)
         row = (each.version, each.name, each.checksum, now)
-        yield Query(ledger.INSERT_APPLIED, row, rows=False)
-    yield Query(ledger.INSERT_VERSION, (SCHEMA_VERSION,), rows=False)
+        yield Query(migration_ledger.INSERT_APPLIED, row, rows=False)
+    yield Query(migration_ledger.INSERT_VERSION, (SCHEMA_VERSION,), rows=False)
     yield Query("COMMIT", rows=False)
 
 

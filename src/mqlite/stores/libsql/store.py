@@ -12,19 +12,19 @@ from mqlite.clock import Clock, SystemClock
 from mqlite.engine.steps import Operation, Pass
 from mqlite.errors import InvalidArgument, OutcomeUnknown, Unsupported
 from mqlite.observation.schema import Pool
+from mqlite.stores.futures import Ticket, TransactionTurn
 from mqlite.stores.libsql import schema
 from mqlite.stores.libsql.failures import LOST, pause_after, reraise, too_much, translated
-from mqlite.stores.libsql.gate import Gate
 from mqlite.stores.libsql.hrana import Query, Server, Stream
 from mqlite.stores.libsql.location import LibsqlLocation, parse_location
 from mqlite.stores.libsql.runner import LibsqlRunner
 from mqlite.stores.libsql.transactions import LibsqlTransaction
-from mqlite.stores.line import Line
+from mqlite.stores.libsql.write_lock import Gate
 from mqlite.stores.maintenance import Maintenance
-from mqlite.stores.names import NameCache
+from mqlite.stores.name_cache import NameCache
 from mqlite.stores.remote import MustBeAlone, RemoteStore, patiently
 from mqlite.stores.store import WAIT_S, Probe, parse_synchronous
-from mqlite.stores.tickets import Ticket, TransactionTurn
+from mqlite.stores.thread_pool import Line
 
 T = TypeVar("T")
 

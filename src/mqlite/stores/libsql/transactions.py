@@ -8,12 +8,12 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
 from mqlite.engine.steps import Effect, Operation, Row
+from mqlite.stores.futures import TransactionTurn
 from mqlite.stores.libsql.failures import LOST, reraise
 from mqlite.stores.libsql.hrana import Query, QueryResult
 from mqlite.stores.libsql.runner import LibsqlRunner
 from mqlite.stores.store import WAIT_S
-from mqlite.stores.tickets import TransactionTurn
-from mqlite.stores.transaction import BackendTransaction, Parameters
+from mqlite.stores.transactions.lifecycle import BackendTransaction, Parameters
 
 if TYPE_CHECKING:
     from mqlite.stores.libsql.store import LibsqlStore

@@ -26,9 +26,9 @@ from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq import TransactionStatus
 from psycopg.types.numeric import Int8Dumper
 
-from mqlite import forks
 from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument
+from mqlite.runtime import forks
 
 CONNECTIONS: Final = 8
 _OWN: Final = ("schema", "connections")

@@ -1,6 +1,6 @@
 """`mqlite_send`, a function in the database: for triggers, and for programs in any language.
 
-It does what `engine/send.py` does for one message, with the engine's own statements where they fit, and
+It does what `engine/messages/send.py` does for one message, with the engine's own statements where they fit, and
 refuses what only Python can do.
 """
 
@@ -9,7 +9,9 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from mqlite.engine import content, dedup, lines, names, send
+from mqlite.engine import content, names
+from mqlite.engine.messages import send
+from mqlite.engine.state import dedup, fifo
 from mqlite.engine.statements import Sql
 from mqlite.model import (
     MAX_MESSAGE_BYTES,
@@ -171,7 +173,7 @@ BEGIN
     place := CASE target.ordering_mode WHEN 'strict_fifo' THEN '' ELSE nullif(group_id, '') END;
     IF place IS NOT NULL THEN
         {_lock("place")};
-        {_with(lines.SELECT_TAKEN, "target.id", "place").strip().replace("SELECT", "PERFORM", 1)};
+        {_with(fifo.SELECT_TAKEN, "target.id", "place").strip().replace("SELECT", "PERFORM", 1)};
         first := CASE WHEN FOUND THEN 0 ELSE 1 END;
     END IF;
     IF length(body) + octet_length(described) > {content.INLINE_BYTES} THEN

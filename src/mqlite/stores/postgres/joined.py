@@ -25,15 +25,15 @@ from mqlite.errors import (
     TransactionNotWritable,
 )
 from mqlite.stores.effects import report
-from mqlite.stores.orm import is_async
 from mqlite.stores.postgres import fence, settings
-from mqlite.stores.postgres.awaiting import run_awaiting
-from mqlite.stores.postgres.callers import PostgresCaller, recognise
+from mqlite.stores.postgres.caller_connections import PostgresCaller, recognise
 from mqlite.stores.postgres.connections import Connection, check_schema
 from mqlite.stores.postgres.failures import IN_THE_WAY, overtaken, reraise
+from mqlite.stores.postgres.greenlet_bridge import run_awaiting
 from mqlite.stores.postgres.runner import PostgresRunner, SharedNames, qualified
 from mqlite.stores.postgres.wakeups import NOTIFY, channel_of, payload_of
 from mqlite.stores.store import AsyncJoinedTransaction
+from mqlite.stores.transactions.orm import is_async
 
 T = TypeVar("T")
 

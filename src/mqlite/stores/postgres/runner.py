@@ -27,8 +27,8 @@ from mqlite.engine.steps import (
     key_column,
 )
 from mqlite.errors import MqliteError
-from mqlite.stores.driving import Driver, know_nothing
-from mqlite.stores.names import NameCache
+from mqlite.stores.driver import Driver, know_nothing
+from mqlite.stores.name_cache import NameCache
 from mqlite.stores.postgres import columns, fence, settings, statements
 from mqlite.stores.postgres.columns import Columns
 from mqlite.stores.postgres.failures import FenceBusy, committing

@@ -16,7 +16,6 @@ from mqlite.clock import Clock
 from mqlite.engine.steps import Effect, Operation, Pass
 from mqlite.errors import Unavailable
 from mqlite.observation.schema import Pool
-from mqlite.stores.line import Line
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.postgres import failures, joined, schema, settings
 from mqlite.stores.postgres.clock import DatabaseClock
@@ -41,6 +40,7 @@ from mqlite.stores.store import (
     Probe,
     parse_synchronous,
 )
+from mqlite.stores.thread_pool import Line
 
 T = TypeVar("T")
 

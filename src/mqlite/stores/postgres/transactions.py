@@ -16,7 +16,7 @@ from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.failures import committing, overtaken, reraise
 from mqlite.stores.postgres.runner import PostgresRunner
 from mqlite.stores.store import WAIT_S
-from mqlite.stores.transaction import BackendTransaction, Parameters
+from mqlite.stores.transactions.lifecycle import BackendTransaction, Parameters
 
 if TYPE_CHECKING:
     from mqlite.stores.postgres.store import PostgresStore

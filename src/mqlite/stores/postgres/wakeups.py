@@ -16,12 +16,12 @@ from typing import Final
 import psycopg
 
 from mqlite.engine.steps import Effect, Gone, HeldBack, Signal
-from mqlite.interrupts import Log
+from mqlite.runtime.interrupts import Log
+from mqlite.runtime.threads import daemon
 from mqlite.stores.postgres.clock import ASK_EVERY_S, DatabaseClock
 from mqlite.stores.postgres.connections import Connection, is_direct
 from mqlite.stores.postgres.runner import qualified
 from mqlite.stores.waiters import Waiters
-from mqlite.threads import daemon
 
 _EVERY_S: Final = 0.02
 """At most so often: each notification is a commit that all others wait for."""

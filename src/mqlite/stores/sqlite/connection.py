@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 
 from mqlite.errors import Unavailable
 from mqlite.stores.sqlite.failures import is_busy, refuse
-from mqlite.stores.sqlite.forking import check_usable
+from mqlite.stores.sqlite.fork_safety import check_usable
 from mqlite.stores.sqlite.location import SqliteLocation
 
 T = TypeVar("T")

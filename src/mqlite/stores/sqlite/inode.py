@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
-from mqlite import forks
-from mqlite.interrupts import pass_over
-from mqlite.stores.sqlite.processes.companions import open_descriptor
+from mqlite.runtime import forks
+from mqlite.runtime.interrupts import pass_over
+from mqlite.stores.sqlite.companion_files import open_descriptor
 
 if sys.platform == "linux":
     import fcntl

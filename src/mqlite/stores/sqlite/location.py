@@ -12,7 +12,7 @@ from typing import Final
 from urllib.parse import parse_qs, unquote
 
 from mqlite.errors import InvalidArgument
-from mqlite.texts import QUOTES, is_placeholder, unwrapped
+from mqlite.runtime.text_input import QUOTES, is_placeholder, unwrapped
 
 # Two characters at least: one is a drive letter.
 _SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):")

@@ -10,16 +10,16 @@ from time import monotonic
 from typing import Final, TypeVar
 
 from mqlite.clock import Clock
-from mqlite.deferred import asyncio
 from mqlite.engine.steps import Operation, Row, Statement
 from mqlite.errors import Closed, Unavailable
-from mqlite.executors import LastingExecutor
-from mqlite.interrupts import taken
-from mqlite.stores.names import NoNames
+from mqlite.runtime.executors import LastingExecutor
+from mqlite.runtime.interrupts import taken
+from mqlite.runtime.lazy_imports import asyncio
+from mqlite.stores.name_cache import NoNames
 from mqlite.stores.sqlite.failures import refuse
-from mqlite.stores.sqlite.presence import Presence
+from mqlite.stores.sqlite.file.presence import Presence
+from mqlite.stores.sqlite.loop_stalls import Stalls
 from mqlite.stores.sqlite.runner import SqliteRunner
-from mqlite.stores.sqlite.stalls import Stalls
 
 T = TypeVar("T")
 

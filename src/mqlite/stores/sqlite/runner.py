@@ -12,9 +12,9 @@ from typing import Any, Final
 
 from mqlite.clock import Clock
 from mqlite.engine.steps import Changed, Counted, Effect, Insert, Last, Many, Row, Statement
-from mqlite.stores.driving import Driver, know_nothing
-from mqlite.stores.names import Names
-from mqlite.stores.sqlite.names import SET_VERSION, FileNames
+from mqlite.stores.driver import Driver, know_nothing
+from mqlite.stores.name_cache import Names
+from mqlite.stores.sqlite.name_cache import SET_VERSION, FileNames
 
 MAX_ROWS: Final = 64
 """Rows in one INSERT. Each statement gives up the interpreter's lock, and beside a busy

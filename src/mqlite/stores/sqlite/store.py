@@ -12,40 +12,42 @@ from pathlib import Path
 from time import monotonic, perf_counter
 from typing import Any, Final, TypeVar
 
-from mqlite import forks
 from mqlite.clock import Clock, SystemClock
-from mqlite.engine import sweeps
+from mqlite.engine.maintenance import sweeps
 from mqlite.engine.steps import Operation, Pass
 from mqlite.errors import Canceled, Closed, InTransaction, InvalidArgument, Unavailable
-from mqlite.interrupts import InterruptibleEvent, undisturbed
 from mqlite.observation.schema import Pool
 from mqlite.observation.storage import Measured, MeasuredWaiter
+from mqlite.runtime import forks
+from mqlite.runtime.interrupts import InterruptibleEvent, undisturbed
+from mqlite.stores.futures import MAX_PENDING, MAX_PENDING_BYTES, Backlog, Waiter
 from mqlite.stores.maintenance import Maintenance
-from mqlite.stores.plans import Stop, drive
-from mqlite.stores.sqlite import connection as connections, examination, ledger, probing
-from mqlite.stores.sqlite.callers import same_file
-from mqlite.stores.sqlite.committer import Committer, WouldWait
+from mqlite.stores.plan_driver import Stop, drive
+from mqlite.stores.sqlite import connection as connections
+from mqlite.stores.sqlite.admin import health, integrity_check
+from mqlite.stores.sqlite.caller_connections import same_file
+from mqlite.stores.sqlite.companion_files import companion_of, copy_permissions
+from mqlite.stores.sqlite.external_commits import ForeignCommits
 from mqlite.stores.sqlite.failures import refuse
-from mqlite.stores.sqlite.foreign import ForeignCommits
-from mqlite.stores.sqlite.forking import ForkGuard, check_usable, no_fork
-from mqlite.stores.sqlite.housekeeping import Housekeeper
+from mqlite.stores.sqlite.file import migration_ledger
+from mqlite.stores.sqlite.file.disk_reserve import Reserve
+from mqlite.stores.sqlite.file.preflight import check_file, check_library
+from mqlite.stores.sqlite.file.presence import Presence
+from mqlite.stores.sqlite.fork_safety import ForkGuard, check_usable, no_fork
 from mqlite.stores.sqlite.inode import mark_in_use
-from mqlite.stores.sqlite.joined import AsyncSqliteJoined, SqliteJoined, join
 from mqlite.stores.sqlite.location import SqliteLocation, parse_location
-from mqlite.stores.sqlite.names import FileNames
-from mqlite.stores.sqlite.preflight import check_file, check_library
-from mqlite.stores.sqlite.presence import Presence
-from mqlite.stores.sqlite.processes.companions import companion_of, copy_permissions
+from mqlite.stores.sqlite.maintenance.checkpoints import Housekeeper
+from mqlite.stores.sqlite.maintenance.periodic import FileUpkeep
+from mqlite.stores.sqlite.name_cache import FileNames
+from mqlite.stores.sqlite.process_watcher import Watch
 from mqlite.stores.sqlite.processes.membership import Membership
 from mqlite.stores.sqlite.reader import Reader
-from mqlite.stores.sqlite.reserve import Reserve
-from mqlite.stores.sqlite.transactions import SqliteTransaction, Transactions
-from mqlite.stores.sqlite.upkeep import FileUpkeep
-from mqlite.stores.sqlite.watch import Watch
-from mqlite.stores.sqlite.writer import Writer
+from mqlite.stores.sqlite.transactions.explicit import SqliteTransaction, Transactions
+from mqlite.stores.sqlite.transactions.joined import AsyncSqliteJoined, SqliteJoined, join
+from mqlite.stores.sqlite.write.group_commit import Committer, WouldWait
+from mqlite.stores.sqlite.write.writer import Writer
 from mqlite.stores.store import WAIT_S, Probe, Store, parse_synchronous
-from mqlite.stores.tickets import MAX_PENDING, MAX_PENDING_BYTES, Backlog, Waiter
-from mqlite.stores.transaction import HeldAsyncTransaction
+from mqlite.stores.transactions.lifecycle import HeldAsyncTransaction
 
 T = TypeVar("T")
 
@@ -107,7 +109,9 @@ class SqliteStore(Store):
         check_file(self.location, in_use=not alone)
         connection = self._connection = connections.open_writer(self.location, synchronous)
         undo.callback(connection.close)
-        self.migrated = ledger.upgrade(connection, self.location, self.clock, alone, self._logger)
+        self.migrated = migration_ledger.upgrade(
+            connection, self.location, self.clock, alone, self._logger
+        )
         connections.end_waiting(connection)
         marks = {} if path is None else mark_in_use(path)
         for mark in marks.values():
@@ -404,7 +408,7 @@ class SqliteStore(Store):
         if self.location.path is None:
             return super().examine()
         try:
-            return examination.examine(self.location)
+            return integrity_check.examine(self.location)
         except Unavailable as error:
             if error.reason != "storage":
                 raise
@@ -413,7 +417,7 @@ class SqliteStore(Store):
     def repair(self) -> None:
         self.admit()
         if self.location.path is not None:
-            examination.check_whole(self.location)
+            integrity_check.check_whole(self.location)
         super().repair()
 
     def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
@@ -444,7 +448,7 @@ class SqliteStore(Store):
             "free_pages": probe.free_pages or 0,
             "sqlite_version": sqlite3.sqlite_version,
             "pragmas": self._pragmas,
-            "warnings": probing.warnings(
+            "warnings": health.warnings(
                 probe,
                 self._pragmas,
                 self.location,
@@ -456,16 +460,16 @@ class SqliteStore(Store):
         }
 
     def probe(self) -> Probe:
-        return probing.probe(
+        return health.probe(
             self._look, self.location.path, self.presence, self.reserve, self._house, self._meter
         )
 
     def pool(self) -> Pool:
         readers = [each for each in (self._reader, self._seeker) if each is not None]
-        return probing.pool(self._backlog, self._writer, readers, self._house)
+        return health.pool(self._backlog, self._writer, readers, self._house)
 
     def _look(self, question: Callable[[sqlite3.Connection], T]) -> T:
-        deadline = monotonic() + probing.PROBE_WAIT_S
+        deadline = monotonic() + health.PROBE_WAIT_S
         if self._reader is not None:
             return self._reader.look(question, deadline)
         with self._writer.exclusive(deadline):

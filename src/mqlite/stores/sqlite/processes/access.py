@@ -14,12 +14,12 @@ from time import monotonic
 from typing import Final
 
 from mqlite.errors import DatabaseLocked, Unavailable
-from mqlite.interrupts import pass_over
+from mqlite.runtime.interrupts import pass_over
+from mqlite.stores.sqlite.companion_files import Companion, open_descriptor, remove
 from mqlite.stores.sqlite.inode import InodeLock, lock_by_name, same
 from mqlite.stores.sqlite.location import log_of
 from mqlite.stores.sqlite.processes import announcement
 from mqlite.stores.sqlite.processes.board import INODE, STATE, Board
-from mqlite.stores.sqlite.processes.companions import Companion, open_descriptor, remove
 from mqlite.stores.sqlite.processes.registry import Registry
 
 _LOCK: Final = ".lock"

@@ -16,8 +16,8 @@ from typing import Final
 import msgspec
 
 from mqlite.errors import DatabaseLocked
-from mqlite.interrupts import pass_over
-from mqlite.stores.sqlite.processes.companions import Companion, companion_of
+from mqlite.runtime.interrupts import pass_over
+from mqlite.stores.sqlite.companion_files import Companion, companion_of
 
 SUFFIX: Final = ".owner"
 

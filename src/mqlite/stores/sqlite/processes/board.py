@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from mqlite.stores.sqlite.processes.companions import Companion
+from mqlite.stores.sqlite.companion_files import Companion
 
 STATE: Final = "-state"
 SLOTS: Final = 256

@@ -18,7 +18,7 @@ from typing import Final
 from mqlite.engine.steps import Event
 from mqlite.observation.recorder import Recorder
 from mqlite.observation.vocabulary import EVENTS, FILTER_EVENTS, STORAGE_BOUNDS
-from mqlite.stores.sqlite.processes.companions import Companion
+from mqlite.stores.sqlite.companion_files import Companion
 from mqlite.stores.sqlite.processes.registry import slot_suffix, slots
 
 _WIDTH: Final = 32

@@ -18,9 +18,9 @@ from time import monotonic
 from typing import Final
 
 from mqlite.errors import DatabaseLocked
+from mqlite.stores.sqlite.companion_files import Companion, companion_of, remove
 from mqlite.stores.sqlite.processes import board
 from mqlite.stores.sqlite.processes.board import STATE, Board
-from mqlite.stores.sqlite.processes.companions import Companion, companion_of, remove
 
 MARK_BYTES: Final = 8
 

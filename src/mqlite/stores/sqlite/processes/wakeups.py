@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Final
 
 from mqlite.engine.steps import DUE_KINDS
-from mqlite.interrupts import pass_over
+from mqlite.runtime.interrupts import pass_over
+from mqlite.stores.sqlite.companion_files import companion_of, copy_permissions, remove
 from mqlite.stores.sqlite.inode import Identity, identity
 from mqlite.stores.sqlite.processes.board import (
     ADDRESSES,
@@ -27,7 +28,6 @@ from mqlite.stores.sqlite.processes.board import (
     STATE,
     Board,
 )
-from mqlite.stores.sqlite.processes.companions import companion_of, copy_permissions, remove
 from mqlite.stores.sqlite.processes.registry import socket_suffix
 
 OUTBOX: Final = 0

@@ -1,0 +1,129 @@
+"""Received messages, with the methods that settle them on the queue they came from."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+import msgspec
+
+from mqlite.model import Lease, MessageData, Received
+from mqlite.requests import jobs, settling
+from mqlite.requests.base import Asked, Asking, AsyncDoer, Doer, described, run, run_async
+
+P = ParamSpec("P")
+T = TypeVar("T")
+M = TypeVar("M", bound="BaseMessage")
+
+_LEASE = 3
+"""How many arguments of a settlement the message knows: its queue, number and token."""
+
+
+class BaseMessage(MessageData):
+    """What sync and async messages share. The fields never change after receipt; renewals
+    are reported in results, not written back.
+
+    The lease surely lasts until `lease_deadline`, in seconds of the handle's clock
+    (`mq.clock.elapsed() / 1000`, by default that of `time.monotonic()`); 0 where there is none."""
+
+    queue: str = ""
+    lease_deadline: float = 0.0
+
+    @property
+    def lease(self) -> Lease:
+        return self.seq_number, self.lock_token
+
+    def __repr__(self) -> str:
+        return (
+            f"<{type(self).__name__} {self.queue!r} seq_number={self.seq_number} "
+            f"delivery_count={self.delivery_count} body={len(self.body)} bytes>"
+        )
+
+
+def _blocking(
+    ask: Callable[Concatenate[str, int, str, P], Asked[T]],
+) -> Callable[Concatenate[Message, P], T]:
+    def method(message: Message, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        asked = ask(message.queue, message.seq_number, message.lock_token, *args, **kwargs)
+        return run(message._doer, asked)
+
+    return described(method, ask, _LEASE)
+
+
+def _awaited(
+    ask: Callable[Concatenate[str, int, str, P], Asked[T]],
+) -> Callable[Concatenate[AsyncMessage, P], Awaitable[T]]:
+    async def method(message: AsyncMessage, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        asked = ask(message.queue, message.seq_number, message.lock_token, *args, **kwargs)
+        return await run_async(message._doer, asked)
+
+    return described(method, ask, _LEASE)
+
+
+class Message(BaseMessage):
+    """A received message that settles itself through the queue it came from."""
+
+    mq: Doer | None = None
+
+    complete = _blocking(settling.complete)
+    abandon = _blocking(settling.abandon)
+    release = _blocking(settling.release)
+    reject = _blocking(settling.reject)
+    defer = _blocking(settling.defer)
+    renew = _blocking(settling.renew)
+    report_progress = _blocking(jobs.report_progress)
+
+    def inputs(self, type: Any = None) -> list[Any]:
+        """The results of the jobs that this message's job comes `after`, in that order, each decoded
+        to the `type` if one is given."""
+        return run(self._doer, _inputs(self.job_id, type))
+
+    @property
+    def _doer(self) -> Doer:
+        if self.mq is None:
+            raise _not_received()
+        return self.mq
+
+
+class AsyncMessage(BaseMessage):
+    """A received message that settles itself through the queue it came from."""
+
+    mq: AsyncDoer | None = None
+
+    complete = _awaited(settling.complete)
+    abandon = _awaited(settling.abandon)
+    release = _awaited(settling.release)
+    reject = _awaited(settling.reject)
+    defer = _awaited(settling.defer)
+    renew = _awaited(settling.renew)
+    report_progress = _awaited(jobs.report_progress)
+
+    async def inputs(self, type: Any = None) -> list[Any]:
+        """`Message.inputs`."""
+        return await run_async(self._doer, _inputs(self.job_id, type))
+
+    @property
+    def _doer(self) -> AsyncDoer:
+        if self.mq is None:
+            raise _not_received()
+        return self.mq
+
+
+def _inputs(job_id: str, type: Any) -> Asking[list[Any]]:
+    results = []
+    for before in (yield from jobs.get_job(job_id)).after if job_id else ():
+        results.append((yield from jobs.wait_job(before, timeout=0, type=type)))
+    return results
+
+
+def _not_received() -> TypeError:
+    return TypeError("this message was not received from a queue")
+
+
+def hand_out(kind: Callable[..., M], queue: str, received: Received, mq: Any) -> list[M]:
+    """Claimed messages as what settles itself through `mq`."""
+    astuple = msgspec.structs.astuple
+    return [
+        kind(*astuple(message), queue, deadline, mq)
+        for message, deadline in zip(received.messages, received.deadlines, strict=True)
+    ]

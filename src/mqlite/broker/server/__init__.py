@@ -1,0 +1,1 @@
+"""The built-in HTTP server. This is the only package that imports uvicorn."""

@@ -1,0 +1,96 @@
+"""`mq.join` and `mqlite.outbox`: sends and settlements in a transaction on the caller's connection."""
+
+from __future__ import annotations
+
+from typing import Any, Protocol, TypeVar, overload
+
+from mqlite.api.operations import AsyncSending, AsyncSettling, Sending, Settling
+from mqlite.clock import Clock, SystemClock
+from mqlite.embedded.dispatch import in_transaction
+from mqlite.embedded.sending import Sender
+from mqlite.model import MAX_MESSAGE_BYTES
+from mqlite.requests.base import Request
+from mqlite.runtime import forks
+from mqlite.stores import factory
+from mqlite.stores.store import AsyncJoinedTransaction, JoinedTransaction, Store
+
+T = TypeVar("T")
+
+
+class AsyncConnection(Protocol):
+    """What tells a connection, or a session, whose methods are awaited."""
+
+    async def __aenter__(self) -> Any: ...
+
+
+class Outbox(Sending):
+    """Sends, and only sends, inside the caller's transaction; owns nothing. They become true with
+    the caller's commit; a sequence number means nothing until then."""
+
+    def __init__(self, joined: JoinedTransaction, sender: Sender, clock: Clock) -> None:
+        self.clock = clock
+        self._sender = sender
+        self._joined = joined
+
+    def do(self, request: Request[T], /) -> T:
+        """What the queue answers, if the caller commits."""
+        return self._joined.run(in_transaction(request, self._sender))
+
+
+class Joined(Settling, Outbox):
+    """A queue inside a transaction that the caller has on the same database."""
+
+
+class AsyncOutbox(AsyncSending):
+    """`Outbox` on a connection whose methods are awaited, as these are."""
+
+    def __init__(self, joined: AsyncJoinedTransaction, sender: Sender, clock: Clock) -> None:
+        self.clock = clock
+        self._sender = sender
+        self._joined = joined
+
+    async def do(self, request: Request[T], /) -> T:
+        """See `Outbox.do`."""
+        return await self._joined.run(in_transaction(request, self._sender))
+
+
+class AsyncJoined(AsyncSettling, AsyncOutbox):
+    """`Joined` on a connection whose methods are awaited, as these are."""
+
+
+def join(store: Store, sender: Sender, connection: Any) -> Joined | AsyncJoined:
+    """The queue inside the caller's transaction. Raises what `Store.join` raises."""
+    joined = store.join(connection)
+    if isinstance(joined, AsyncJoinedTransaction):
+        return AsyncJoined(joined, sender, store.clock)
+    return Joined(joined, sender, store.clock)
+
+
+@overload
+def outbox(
+    connection: AsyncConnection, *, schema: str = ..., max_message_bytes: int = ...
+) -> AsyncOutbox: ...
+@overload
+def outbox(connection: Any, *, schema: str = ..., max_message_bytes: int = ...) -> Outbox: ...
+def outbox(
+    connection: Any, *, schema: str = "public", max_message_bytes: int = MAX_MESSAGE_BYTES
+) -> Outbox | AsyncOutbox:
+    """Send inside the caller's transaction, from any process.
+
+    `connection` is a SQLAlchemy `Connection` or `Session`, Django's connection, or one of `sqlite3`
+    or aiosqlite, on the file of a queue that some process has created; waiting
+    receivers notice the commit within 100 ms. Or one of these, of psycopg or asyncpg, to a PostgreSQL
+    database that has a queue in `schema`; receivers wake with the commit. For an async
+    connection or session the sends are awaited. Rolled back, nothing was sent.
+
+    Raises InvalidArgument for other connections, DatabaseLocked where the queue is open by
+    another name of the file, SchemaMismatch where there is no queue of this version, Unavailable;
+    for an async connection, and on PostgreSQL, the first send does.
+    """
+    forks.check()
+    clock = SystemClock()
+    joined = factory.join(connection, clock, schema)
+    sender = Sender(clock, max_message_bytes)
+    if isinstance(joined, AsyncJoinedTransaction):
+        return AsyncOutbox(joined, sender, clock)
+    return Outbox(joined, sender, clock)

@@ -1,0 +1,1 @@
+"""Administration of queues, topics and access keys, and counts over all queues."""

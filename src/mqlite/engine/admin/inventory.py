@@ -1,0 +1,144 @@
+"""Counts the messages of all queues by state, and measures the lag of maintenance."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from mqlite.engine.messages import browse
+from mqlite.engine.state import delayed, lease_expiry, ttl_expiry
+from mqlite.engine.state.fifo import count
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import NOW, Row, Statement, Steps, operation
+from mqlite.model import STATES, QueueKind, QueueOverview
+
+PAGE: Final = 64
+"""Queues in one statement: between two, a read that takes long goes on in a new snapshot."""
+
+COUNT_LOCKED: Final = Sql.no_lock("""
+    SELECT l.queue_id, l.number, l.ends, m.enqueued_at FROM (
+        SELECT queue_id, count(*) AS number, min(seq) AS first, min(locked_until) AS ends
+          FROM mqlite_messages WHERE state = 'locked' GROUP BY queue_id) AS l
+      JOIN mqlite_messages AS m ON m.seq = l.first
+""")
+_OLDEST_ACTIVE: Final = ", ".join(
+    f"({sql.text.replace('?', 'q.id')})"
+    for place, sql in browse.OLDEST.items()
+    if place != "locked"
+)
+COUNT_PAGE: Final = Sql.no_lock(f"""
+    SELECT q.id, q.name, q.kind, q.deleted_at, q.paused,
+           (SELECT count(*) FROM mqlite_messages
+             WHERE queue_id = q.id AND failure_count > 0 AND state <> 'dead_lettered'),
+           {count("active", "q.id")}, {count("deferred", "q.id")},
+           {count("scheduled", "q.id")}, {count("dead_lettered", "q.id")},
+           {_OLDEST_ACTIVE}
+      FROM mqlite_queues AS q WHERE q.id > ? ORDER BY q.id LIMIT ?
+""")
+SELECT_TOPICS: Final = Sql.no_lock("""
+    SELECT s.queue_id, t.name, t.paused
+      FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
+""")
+NEXT_DUE: Final = {
+    "locks": lease_expiry.NEXT_EXPIRY,
+    "scheduled": delayed.NEXT_DUE,
+    "ttl": ttl_expiry.NEXT_EXPIRY,
+}
+"""When the earliest work falls due, by maintenance task."""
+
+
+class QueueCounts(msgspec.Struct, frozen=True):
+    """A queue and its messages by state. `oldest_at` is when the oldest active or locked one
+    was enqueued, None where there is none, and `lease_ends_at` when the next lease does, or 0."""
+
+    id: int
+    name: str
+    kind: QueueKind
+    paused: bool
+    retrying: int
+    active: int
+    locked: int
+    deferred: int
+    scheduled: int
+    dead_lettered: int
+    oldest_at: int | None
+    lease_ends_at: int
+
+
+class Inventory(msgspec.Struct, frozen=True):
+    """All live queues by name, as they were at `at`; `lags` is for how many milliseconds the
+    earliest work of a maintenance task has been due, 0 where none is."""
+
+    at: int
+    queues: list[QueueCounts]
+    lags: dict[str, int]
+
+
+@operation(reads=True)
+def count_messages() -> Steps[Inventory]:
+    """Count everything. Costs about 5 ms for each 100,000 messages: an index with the state
+    in it answers each count, and no row is looked at."""
+    now: int = yield NOW
+    queues = yield from _count()
+    lags = {}
+    for task, sql in NEXT_DUE.items():
+        due = yield Statement(sql)
+        lags[task] = max(now - due[0][0], 0) if due else 0
+    return Inventory(now, queues, lags)
+
+
+@operation(reads=True)
+def list_stats() -> Steps[list[QueueOverview]]:
+    """Counts and pauses of all queues, by name."""
+    now: int = yield NOW
+    topics = {row[0]: row[1:] for row in (yield Statement(SELECT_TOPICS))}
+    queues = yield from _count()
+    return [_overview(queue, now, *topics.get(queue.id, ("", 0))) for queue in queues]
+
+
+def _overview(queue: QueueCounts, now: int, topic: str, topic_paused: int) -> QueueOverview:
+    states = {state: getattr(queue, state) for state in STATES}
+    return QueueOverview(
+        queue=queue.name,
+        kind=queue.kind,
+        topic=topic,
+        paused=queue.paused,
+        topic_paused=bool(topic_paused),
+        retrying=queue.retrying,
+        total=sum(states.values()),
+        next_lease_end_ms=queue.lease_ends_at,
+        oldest_message_age_ms=0 if queue.oldest_at is None else max(now - queue.oldest_at, 0),
+        **states,
+    )
+
+
+def _count() -> Steps[list[QueueCounts]]:
+    locked = {row[0]: row for row in (yield Statement(COUNT_LOCKED))}
+    queues: dict[str, QueueCounts] = {}
+    after = 0
+    while page := (yield Statement(COUNT_PAGE, (after, PAGE))):
+        after = page[-1][0]
+        # By name: one that was deleted and made again between two snapshots is met twice.
+        queues |= {row[1]: _counts(row, locked.get(row[0])) for row in page if row[3] is None}
+    return [queues[name] for name in sorted(queues)]
+
+
+def _counts(row: Row, locked: Row | None) -> QueueCounts:
+    id_, name, kind, _, paused, retrying, active, deferred, scheduled, dead_lettered, *oldest = row
+    _, number, lease_ends, first = locked or (id_, 0, 0, None)
+    ages = [at for at in (*oldest, first) if at is not None]
+    return QueueCounts(
+        id_,
+        name,
+        kind,
+        bool(paused),
+        retrying,
+        active,
+        number,
+        deferred,
+        scheduled,
+        dead_lettered,
+        min(ages, default=None),
+        lease_ends,
+    )

@@ -1,0 +1,230 @@
+"""Creates, updates, pauses, deletes and lists queues."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, Final, Literal, get_args, get_origin
+
+import msgspec
+
+from mqlite.engine.catalog import (
+    SELECT_QUEUES,
+    SETTINGS,
+    Queue,
+    Topic,
+    existing_queue,
+    queue_from_row,
+)
+from mqlite.engine.names import check_choice, check_name, check_range
+from mqlite.engine.schedules import schedules
+from mqlite.engine.state import fifo, job_limits
+from mqlite.engine.state.fifo import IN_STATE
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    NOW,
+    REPEATABLE,
+    Changed,
+    Gone,
+    HeldBack,
+    Resolve,
+    Statement,
+    Steps,
+    operation,
+)
+from mqlite.errors import InvalidArgument, NameConflict, QueueChanged, QueueNotEmpty
+from mqlite.model import EXTENSION_SETTINGS, SETTING_TYPES, QueueConfig, QueueInfo
+
+LONGEST_MS: Final = 2**62
+"""Longest duration that can be added to a time without leaving 64 bits."""
+
+INSERT_QUEUE: Final = Sql.write(f"""
+    INSERT INTO mqlite_queues (name, kind, created_at, updated_at, {", ".join(SETTINGS)})
+    VALUES (?, ?, ?, ?, {", ".join("?" * len(SETTINGS))})
+""")
+UPDATE_QUEUE: Final = Sql.write(f"""
+    UPDATE mqlite_queues SET updated_at = ?, {", ".join(f"{name} = ?" for name in SETTINGS)}
+     WHERE id = ?
+""")
+SET_PAUSED: Final = Sql.write("UPDATE mqlite_queues SET paused = ?, updated_at = ? WHERE id = ?")
+UNLOCK: Final = Sql.write("""
+    UPDATE mqlite_messages SET state = 'active', lock_token = NULL, locked_until = 0
+     WHERE queue_id = ? AND state = 'locked'
+""")
+MARK_DELETED: Final = Sql.exclusive("UPDATE mqlite_queues SET deleted_at = ? WHERE id = ?")
+_COUNTED: Final = 1000
+COUNT_SOME: Final = Sql.no_lock(
+    " UNION ALL ".join(
+        f"SELECT '{place}', count(*) FROM (SELECT 1 FROM mqlite_messages"
+        f" WHERE queue_id = ? AND {found} LIMIT {_COUNTED + 1}) AS of_state"
+        for place, found in IN_STATE.items()
+    )
+)
+"""How many messages of each state there are, counted just beyond `_COUNTED`."""
+_WAYS_OUT: Final = {
+    "active": "receive and complete",
+    "locked": "complete",
+    "deferred": "receive by number and complete",
+    "scheduled": "cancel",
+    "dead_lettered": "purge or redrive",
+}
+
+
+def merge_settings(settings: Mapping[str, Any], present: QueueConfig | None) -> QueueConfig:
+    """The settings a queue gets: a documented one that is left out takes its default, an
+    additional one keeps its value. Raises InvalidArgument naming the setting."""
+    merged = dict(settings)
+    if present is not None:
+        for name in EXTENSION_SETTINGS - merged.keys():
+            merged[name] = getattr(present, name)
+    config = QueueConfig(**merged)
+    defaults = QueueConfig()
+    config = msgspec.structs.replace(
+        config,
+        lock_duration_ms=config.lock_duration_ms or defaults.lock_duration_ms,
+        max_delivery_count=config.max_delivery_count or defaults.max_delivery_count,
+        ordering_mode=config.ordering_mode or defaults.ordering_mode,
+    )
+    _check_config(config)
+    return config
+
+
+def _check_config(config: QueueConfig) -> None:
+    for name, kind in SETTING_TYPES.items():
+        value = getattr(config, name)
+        if name.startswith("dlq_"):
+            check_range(name, value, -1, LONGEST_MS)
+        elif name.endswith("_ms"):
+            check_range(name, value, 0, LONGEST_MS)
+        elif get_origin(kind) is Literal:
+            check_choice(name, value, get_args(kind))
+    check_range("max_delivery_count", config.max_delivery_count, 1, 2**31 - 1)
+    if not (math.isfinite(config.retry_multiplier) and config.retry_multiplier >= 1):
+        raise InvalidArgument(
+            f"retry_multiplier must be a finite number of at least 1, got {config.retry_multiplier}"
+        )
+    if not 0 <= config.retry_jitter <= 1:
+        raise InvalidArgument(f"retry_jitter must be 0 to 1, got {config.retry_jitter}")
+    if 0 < config.retry_max_delay_ms < config.retry_initial_delay_ms:
+        raise InvalidArgument("retry_max_delay_ms must not be below retry_initial_delay_ms")
+
+
+@operation()
+def create_queue(name: str, kind: str, settings: Mapping[str, Any]) -> Steps[None]:
+    """Create a queue, or update one of the same kind; its messages stay as they are.
+
+    `settings` are fields of `QueueConfig`. Raises InvalidArgument, NameConflict.
+    """
+    check_name(name)
+    kind = kind or "queue"
+    check_choice("kind", kind, ("queue", "subscription"))
+    fresh = merge_settings(settings, None)
+    yield REPEATABLE
+    queue: Queue | Topic | None = yield Resolve(name)
+    if isinstance(queue, Topic):
+        raise NameConflict(f"{name!r} is a topic")
+    if queue is None:
+        yield from insert_queue(name, kind, fresh)
+    elif queue.kind != kind:
+        raise NameConflict(
+            f"{name!r} already exists as a {queue.kind}; to change its settings say kind {queue.kind}"
+        )
+    else:
+        yield from update(queue, merge_settings(settings, queue.config))
+
+
+def insert_queue(name: str, kind: str, config: QueueConfig) -> Steps[None]:
+    now: int = yield NOW
+    yield Statement(INSERT_QUEUE, (name, kind, now, now, *msgspec.structs.astuple(config)))
+    yield Changed(name)
+
+
+def update(queue: Queue, config: QueueConfig) -> Steps[None]:
+    """Replace the settings of a queue; its messages stay as they are."""
+    now: int = yield NOW
+    yield Statement(UPDATE_QUEUE, (now, *msgspec.structs.astuple(config), queue.id))
+    yield Changed(queue.name)
+    strict = config.ordering_mode == "strict_fifo"
+    if strict != queue.strict:
+        yield from fifo.reorder(queue.id, strict=strict)
+        if strict:
+            yield from job_limits.check_none(queue)
+
+
+@operation()
+def set_paused(name: str, paused: bool) -> Steps[None]:
+    """Stop or allow claims; sends and settlements go on. Raises NotFound."""
+    yield REPEATABLE
+    queue = yield from existing_queue(name, "name")
+    now: int = yield NOW
+    yield Statement(SET_PAUSED, (paused, now, queue.id))
+    yield from hold_back(queue, paused)
+
+
+def hold_back(queue: Queue, paused: bool) -> Steps[None]:
+    """Tell whoever waits for the queue's messages that it, or its topic, is paused now or no more."""
+    yield Changed(queue.name)
+    if paused:
+        yield HeldBack(queue.id)
+    else:
+        yield from fifo.wake(queue.id)
+
+
+@operation()
+def delete_queue(name: str, expected: str, discard_messages: bool) -> Steps[None]:
+    """Delete a plain queue if it is still that of the `expected` generation.
+
+    Raises InvalidArgument (no generation, a backing queue), NotFound, QueueChanged,
+    QueueNotEmpty.
+    """
+    queue = yield from existing_queue(name, "name")
+    if queue.kind != "queue":
+        raise InvalidArgument(f"{name!r} is a subscription; unsubscribe removes it")
+    yield from retire(queue, expected, discard_messages)
+
+
+def retire(queue: Queue, expected: str, discard_messages: bool) -> Steps[None]:
+    """`discard` for a queue that must still be that of the `expected` generation, and empty unless
+    it shall `discard_messages`."""
+    if not expected:
+        raise InvalidArgument("generation must be given; list_queues reports it")
+    if expected != queue.generation:
+        raise QueueChanged(f"{queue.name!r} is now another queue than generation {expected!r}")
+    if not discard_messages:
+        counts = dict((yield Statement(COUNT_SOME, (queue.id,) * len(IN_STATE))))
+        counts["active"] += counts.pop("aside")
+        if held := [_held(state, number) for state, number in counts.items() if number]:
+            raise QueueNotEmpty(f"{queue.name!r} still holds messages: {', '.join(held)}")
+    yield from discard(queue)
+
+
+def discard(queue: Queue) -> Steps[None]:
+    """Mark a queue as deleted, with whatever it holds: its name is free, and what is left of it
+    goes in chunks, later."""
+    now: int = yield NOW
+    yield Statement(UNLOCK, (queue.id,))
+    yield Statement(MARK_DELETED, (now, queue.id))
+    yield from schedules.forget(queue.name)
+    yield Changed(queue.name)
+    yield Gone(queue.id, queue.name)
+
+
+def _held(state: str, number: int) -> str:
+    shown = f"more than {_COUNTED}" if number > _COUNTED else number
+    return f"{shown} {state} ({_WAYS_OUT[state]})"
+
+
+@operation(reads=True)
+def list_queues() -> Steps[list[QueueInfo]]:
+    """Queues and backing queues, ascending by the bytes of their names."""
+    rows = yield Statement(SELECT_QUEUES)
+    return [
+        QueueInfo(
+            name=queue.name,
+            kind=queue.kind,
+            generation=queue.generation,
+            config=queue.config,
+            paused=queue.paused,
+        )
+        for queue in map(queue_from_row, rows)
+    ]

@@ -1,0 +1,280 @@
+"""Manages topics and their subscriptions, each of which has a backing queue."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+from uuid import uuid4
+
+import msgspec
+
+from mqlite.engine.admin import queues
+from mqlite.engine.catalog import Queue, Topic, backing_queue, existing_topic, resolve_queue
+from mqlite.engine.filters import usable
+from mqlite.engine.names import check_name, check_present
+from mqlite.engine.schedules import schedules
+from mqlite.engine.sizes import check_text
+from mqlite.engine.state.fifo import count
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    NOW,
+    REPEATABLE,
+    Changed,
+    QueueById,
+    Resolve,
+    Statement,
+    Steps,
+    operation,
+)
+from mqlite.errors import InvalidArgument, NameConflict, NotFound
+from mqlite.model import MAX_SUBSCRIPTIONS, QueueConfig, SubscriptionInfo, TopicInfo
+
+SELECT_TOPIC_OF: Final = Sql.no_lock("SELECT topic FROM mqlite_subscriptions WHERE queue_id = ?")
+INSERT_TOPIC: Final = Sql.write("""
+    INSERT INTO mqlite_topics (uuid, name, lasting, created_at) VALUES (?, ?, ?, ?)
+        ON CONFLICT (name) DO UPDATE SET lasting = max(mqlite_topics.lasting, excluded.lasting)
+""")
+DELETE_TOPIC: Final = Sql.write("DELETE FROM mqlite_topics WHERE name = ?")
+DELETE_FORGOTTEN_TOPIC: Final = Sql.write("""
+    DELETE FROM mqlite_topics WHERE name = ? AND lasting = 0
+       AND NOT EXISTS (SELECT 1 FROM mqlite_subscriptions WHERE topic = mqlite_topics.name)
+""")
+SET_TOPIC_PAUSED: Final = Sql.write("UPDATE mqlite_topics SET paused = ? WHERE name = ?")
+SELECT_TOPICS: Final = Sql.no_lock("""
+    SELECT name, uuid, paused, created_at FROM mqlite_topics WHERE name > ? ORDER BY name LIMIT ?
+""")
+INSERT_SUBSCRIPTION: Final = Sql.write("""
+    INSERT INTO mqlite_subscriptions (queue_id, topic, name, expr, created_at, updated_at)
+    VALUES (?, ?, ?, ?, ?, ?)
+""")
+UPDATE_EXPR: Final = Sql.write(
+    "UPDATE mqlite_subscriptions SET expr = ?, updated_at = ? WHERE queue_id = ?"
+)
+DELETE_SUBSCRIPTION: Final = Sql.write("DELETE FROM mqlite_subscriptions WHERE queue_id = ?")
+COUNT_UNFINISHED: Final = Sql.no_lock(f"""
+    SELECT {count("active")} + {count("scheduled")} + {count("deferred")}, {count("locked")}
+""")
+SELECT_SUBSCRIPTIONS: Final = Sql.no_lock("""
+    SELECT s.topic, q.name, s.expr FROM mqlite_subscriptions AS s
+      JOIN mqlite_queues AS q ON q.id = s.queue_id ORDER BY s.topic, q.name
+""")
+
+
+@operation()
+def subscribe(topic: str, name: str, expr: str = "") -> Steps[None]:
+    """Create a subscription with a backing queue of its name, or replace its filter.
+
+    Raises InvalidArgument, NameConflict.
+    """
+    check_name(topic, "topic")
+    check_name(name, "name")
+    if topic == name:
+        raise NameConflict("a subscription cannot have the name of its topic")
+    usable(expr)
+    check_text(expr, "expr")  # a blank filter is usable at any length
+    yield REPEATABLE
+    yield from keep_topic(topic, lasting=False)
+    found: Queue | Topic | None = yield Resolve(name)
+    if isinstance(found, Topic):
+        raise NameConflict(f"{name!r} is a topic")
+    if found is None:
+        found = yield from _new_queue(name, QueueConfig())
+    elif found.kind != "subscription":
+        raise NameConflict(f"{name!r} is a queue; a subscription has one of its own, of its name")
+    yield from _attach(found, topic, expr)
+    yield Changed(topic)
+
+
+def keep_topic(name: str, *, lasting: bool) -> Steps[None]:
+    """See to it that there is a topic of this name. Raises NameConflict."""
+    if (yield from resolve_queue(name)) is not None:
+        raise NameConflict(f"topic {name!r} already names a queue or subscription")
+    now: int = yield NOW
+    yield Statement(INSERT_TOPIC, (str(uuid4()), name, lasting, now))
+    yield Changed(name)
+
+
+def _check_room(topic: Topic, more: int) -> None:
+    """Raises InvalidArgument where the topic cannot take so many more subscriptions."""
+    if len(topic.subscriptions) + more > MAX_SUBSCRIPTIONS:
+        raise InvalidArgument(
+            f"topic {topic.name!r} can have at most {MAX_SUBSCRIPTIONS} subscriptions"
+        )
+
+
+def _new_queue(name: str, config: QueueConfig) -> Steps[Queue]:
+    yield from queues.insert_queue(name, "subscription", config)
+    queue: Queue = yield Resolve(name)
+    return queue
+
+
+def _attach(queue: Queue, topic: str, expr: str) -> Steps[None]:
+    now: int = yield NOW
+    owner = yield Statement(SELECT_TOPIC_OF, (queue.id,))
+    if not owner:
+        found = yield from existing_topic(topic)
+        if queue.name in [subscription.name for subscription in found.subscriptions]:
+            raise NameConflict(f"topic {topic!r} already has a subscription {queue.name!r}")
+        _check_room(found, 1)
+        yield Statement(INSERT_SUBSCRIPTION, (queue.id, topic, queue.name, expr, now, now))
+        yield Changed(queue.name)
+    elif owner[0][0] != topic:
+        raise NameConflict(f"{queue.name!r} is a subscription of topic {owner[0][0]!r}")
+    else:
+        yield Statement(UPDATE_EXPR, (expr, now, queue.id))
+
+
+@operation()
+def unsubscribe(topic: str, name: str, expected: str, discard_messages: bool) -> Steps[None]:
+    """Remove a subscription and its backing queue, if it is still that of the `expected`
+    generation; a topic that nobody created goes with its last one.
+
+    Raises InvalidArgument, NotFound, QueueChanged, QueueNotEmpty.
+    """
+    queue = yield from _subscribed_queue(topic, name)
+    yield from queues.retire(queue, expected, discard_messages)
+    yield Statement(DELETE_SUBSCRIPTION, (queue.id,))
+    yield Statement(DELETE_FORGOTTEN_TOPIC, (topic,))
+    yield Changed(topic)
+
+
+def _subscribed_queue(topic: str, name: str) -> Steps[Queue]:
+    """The backing queue of this name, if it is one of the topic."""
+    check_present(topic, "topic")
+    check_present(name, "name")
+    queue = yield from resolve_queue(name)
+    owner = (yield Statement(SELECT_TOPIC_OF, (queue.id,))) if queue else []
+    if queue is None or not owner or owner[0][0] != topic:
+        raise NotFound(f"topic {topic!r} has no subscription {name!r}")
+    return queue
+
+
+@operation(reads=True)
+def list_subscriptions() -> Steps[list[SubscriptionInfo]]:
+    """All subscriptions, by the names of their queues, ascending by topic, then name."""
+    rows = yield Statement(SELECT_SUBSCRIPTIONS)
+    return [SubscriptionInfo(topic=row[0], name=row[1], expr=row[2]) for row in rows]
+
+
+@operation()
+def create_topic(name: str) -> Steps[None]:
+    """Create a topic that stays until it is deleted; one that is there stays as it is, but for
+    that. Raises InvalidArgument, NameConflict."""
+    check_name(name)
+    yield REPEATABLE
+    yield from keep_topic(name, lasting=True)
+
+
+@operation()
+def create_with_subscribers(name: str, subscribers: Mapping[str, QueueConfig]) -> Steps[Topic]:
+    """Create a topic that is not there yet, with subscribers. Raises NameConflict, nothing made."""
+    if (yield Resolve(name)) is not None:
+        raise NameConflict(f"the name {name!r} is taken")
+    yield from keep_topic(name, lasting=True)
+    yield from _add_subscribers(name, subscribers)
+    return (yield from existing_topic(name))
+
+
+@operation()
+def add_subscribers(topic: str, subscribers: Mapping[str, QueueConfig]) -> Steps[None]:
+    """Add subscribers that are not there yet. Raises NotFound, NameConflict, nothing added."""
+    found = yield from existing_topic(topic)
+    taken = {subscription.name for subscription in found.subscriptions} & subscribers.keys()
+    if taken:
+        raise NameConflict(f"topic {topic!r} already has a subscription {min(taken)!r}")
+    yield from _add_subscribers(topic, subscribers)
+
+
+@operation()
+def configure(topic: str, name: str, settings: Mapping[str, Any]) -> Steps[None]:
+    """Change settings of the queue behind a subscription, and no others. Raises NotFound."""
+    queue = yield from backing_queue(topic, name)
+    yield from queues.update(queue, msgspec.structs.replace(queue.config, **settings))
+
+
+def _add_subscribers(topic: str, subscribers: Mapping[str, QueueConfig]) -> Steps[None]:
+    """Add subscriptions whose backing queues are named `<topic>/<name>`."""
+    _check_room((yield from existing_topic(topic)), len(subscribers))
+    now: int = yield NOW
+    for name, config in subscribers.items():
+        queue_name = f"{topic}/{name}"
+        if (yield Resolve(queue_name)) is not None:
+            raise NameConflict(f"the name {queue_name!r} is taken")
+        queue = yield from _new_queue(queue_name, config)
+        yield Statement(INSERT_SUBSCRIPTION, (queue.id, topic, name, "", now, now))
+        yield Changed(queue_name)
+    yield Changed(topic)
+
+
+@operation()
+def discard_subscription(topic: str, name: str) -> Steps[None]:
+    """Remove a subscription with all its messages. Raises NotFound."""
+    queue = yield from backing_queue(topic, name)
+    yield from queues.discard(queue)
+    yield Statement(DELETE_SUBSCRIPTION, (queue.id,))
+    yield Statement(DELETE_FORGOTTEN_TOPIC, (topic,))
+    yield Changed(topic)
+
+
+@operation()
+def delete_topic(name: str) -> Steps[None]:
+    """Remove a topic with its subscriptions and all their messages. Raises NotFound."""
+    topic = yield from existing_topic(name)
+    for subscription in topic.subscriptions:
+        yield from queues.discard((yield QueueById(subscription.queue_id)))
+        yield Statement(DELETE_SUBSCRIPTION, (subscription.queue_id,))
+    yield Statement(DELETE_TOPIC, (name,))
+    yield from schedules.forget(name)
+    yield Changed(name)
+
+
+@operation()
+def set_topic_paused(name: str, paused: bool) -> Steps[None]:
+    """Stop or allow claims from all subscriptions; a subscription's own pause is another thing.
+    Raises NotFound."""
+    yield REPEATABLE
+    topic = yield from existing_topic(name)
+    yield Statement(SET_TOPIC_PAUSED, (paused, name))
+    yield Changed(name)
+    for subscription in topic.subscriptions:
+        yield from queues.hold_back((yield QueueById(subscription.queue_id)), paused)
+
+
+@operation(reads=True)
+def list_topics(after: str = "", limit: int = -1) -> Steps[list[TopicInfo]]:
+    """Topics whose names come after one, ascending by the bytes of their names."""
+    rows = yield Statement(SELECT_TOPICS, (after, limit))
+    return [
+        TopicInfo(name=name, id=uuid, paused=bool(paused), created_at_ms=created_at)
+        for name, uuid, paused, created_at in rows
+    ]
+
+
+@operation()
+def set_subscription_paused(topic: str, name: str, paused: bool) -> Steps[None]:
+    """Stop or allow claims from one subscription. Raises NotFound."""
+    queue = yield from backing_queue(topic, name)
+    yield from queues.set_paused(queue.name, paused).start()
+
+
+@operation(reads=True)
+def get_subscription(topic: str, subscription: str) -> Steps[tuple[Queue, int, int]]:
+    """The queue behind a subscription, how many messages wait in it, and how many are locked.
+    Raises NotFound."""
+    queue = yield from backing_queue(topic, subscription)
+    [(waiting, locked)] = yield Statement(COUNT_UNFINISHED, (queue.id,))
+    return queue, waiting, locked
+
+
+@operation(reads=True)
+def list_subscriptions_of(
+    topic: str, after: str, limit: int
+) -> Steps[list[tuple[str, int, int, int]]]:
+    """The name and queue id of a topic's subscriptions behind a name, with how many messages wait
+    and how many are locked. Raises NotFound."""
+    found = yield from existing_topic(topic)
+    listed = []
+    for each in [each for each in found.subscriptions if each.name > after][:limit]:
+        [(waiting, locked)] = yield Statement(COUNT_UNFINISHED, (each.queue_id,))
+        listed.append((each.name, each.queue_id, waiting, locked))
+    return listed

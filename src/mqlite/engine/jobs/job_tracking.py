@@ -1,0 +1,176 @@
+"""Reads the state and result of jobs, records progress, and cancels jobs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection
+from typing import Any, Final
+
+import msgspec
+
+from mqlite.engine.catalog import Queue, existing_queue
+from mqlite.engine.messages import settle
+from mqlite.engine.messages.deliveries import cancel_live
+from mqlite.engine.names import check_choice, check_name
+from mqlite.engine.state import failure_history, fifo, removal
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import NOW, Last, Many, QueueById, Row, Statement, Steps, operation
+from mqlite.errors import InvalidArgument, NotFound
+from mqlite.integers import MAX_INT64
+from mqlite.jobs import DEFAULT_LISTED, JOB_STATES, MAX_LISTED, MAX_NOTE_CHARS, Job
+
+_OPEN: Final = ("scheduled", "queued", "running", "deferred")
+_STATE: Final = """
+    CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
+         WHEN m.state = 'locked' THEN 'running' ELSE m.state END
+"""
+_LISTED: Final = {
+    "id": "j.job_id",
+    "queue": "j.queue_name",
+    "seq_number": "j.seq",
+    "state": _STATE,
+    "subject": "j.subject",
+    "attempts": "CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END",
+    "progress": "CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END",
+    "note": "j.note",
+    "error": f"substr(j.error, 1, {MAX_NOTE_CHARS})",
+    "enqueued_at_ms": "j.enqueued_at",
+    "due_at_ms": "CASE WHEN j.forget_at = 0 AND m.state = 'scheduled' THEN m.visible_at ELSE 0 END",
+    "finished_at_ms": "j.finished_at",
+    "limit_key": "j.limit_key",
+    "waiting_for": "j.waiting_for",
+    "step": "j.step",
+}
+"""The fields of a `Job` that every answer has."""
+_COLUMNS: Final = ", ".join(_LISTED.values())
+_JOBS: Final = "mqlite_jobs AS j LEFT JOIN mqlite_messages AS m ON m.seq = j.seq"
+
+SELECT_JOB: Final = Sql.no_lock(
+    f"SELECT j.error, j.result, {_COLUMNS} FROM {_JOBS} WHERE j.job_id = ?"
+)
+SELECT_JOBS: Final = Sql.no_lock(f"""
+    SELECT {_COLUMNS} FROM {_JOBS} WHERE j.job_id IN (SELECT value FROM json_each(?))
+""")
+SELECT_AFTER: Final = Sql.no_lock(
+    "SELECT after_id FROM mqlite_dependencies WHERE job_id = ? ORDER BY place"
+)
+SELECT_PAGE: Final = {
+    by: Sql.no_lock(f"""
+    SELECT {_COLUMNS} FROM {_JOBS}
+     WHERE {found} AND j.seq < ? AND ? IN ('', j.queue_name) AND ? IN ('', {_STATE})
+     ORDER BY j.seq DESC LIMIT ?
+    """)
+    for by, found in {
+        "workflow": "j.workflow = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)",
+        "phase": "j.phase = ?",
+        "queue": "j.queue_name = ?",
+        "number": "j.seq > ?",
+    }.items()
+}
+SELECT_UNFINISHED: Final = Sql.for_update(f"""
+    SELECT {fifo.REF}, queue_id FROM mqlite_messages
+     WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = ? AND j.forget_at = 0)
+       AND state <> 'dead_lettered'
+""")
+SELECT_INTERRUPTED: Final = Sql.no_lock("""
+    SELECT job_id FROM mqlite_jobs WHERE queue_id = ? AND lease_until > ? AND lease_until > 0
+""")
+REPORT: Final = Sql.write(
+    "UPDATE mqlite_jobs SET progress = ?, note = ? WHERE seq = ? AND forget_at = 0",
+    diagnostics=True,
+)
+
+
+def _job(row: Row) -> Job:
+    """A zero is left to the default: the wire would not omit another 0.0."""
+    return Job(**{field: value for field, value in zip(_LISTED, row, strict=True) if value})
+
+
+def no_job(job_id: str) -> NotFound:
+    return NotFound(f"job {job_id!r} does not exist, or is no longer retained")
+
+
+def find(ids: Collection[str]) -> Steps[dict[str, Job]]:
+    """Those of these jobs that exist, as in a list."""
+    rows = yield Statement(SELECT_JOBS, (json.dumps([*ids]),))
+    return {job.id: job for job in map(_job, rows)}
+
+
+@operation(reads=True)
+def get_job(job_id: str) -> Steps[Job]:
+    """All that is known of a job. Raises InvalidArgument, NotFound."""
+    check_name(job_id, "id")
+    rows = yield Statement(SELECT_JOB, (job_id,))
+    if not rows:
+        raise no_job(job_id)
+    job = _job(rows[0][2:])
+    job.error, result = rows[0][:2]
+    if result is not None:
+        job.result = msgspec.json.decode(result)
+    if job.step:
+        job.after = [id_ for (id_,) in (yield Statement(SELECT_AFTER, (job_id,)))]
+    return job
+
+
+@operation(reads=True)
+def list_jobs(queue: str, state: str, workflow: str, before: int, limit: int) -> Steps[list[Job]]:
+    """A page of jobs, newest first; what is empty lets all through. Raises InvalidArgument, and
+    NotFound for a queue that neither exists nor has left jobs behind."""
+    narrowest: tuple[str, Any] = "number", 0
+    if queue:
+        check_name(queue, "queue")
+        narrowest = "queue", queue
+    if state:
+        check_choice("state", state, JOB_STATES)
+        narrowest = "phase", "open" if state in _OPEN else state
+    if workflow:
+        check_name(workflow, "workflow")
+        narrowest = "workflow", workflow
+    by, value = narrowest
+    limit = min(limit, MAX_LISTED) if limit > 0 else DEFAULT_LISTED
+    rows = yield Statement(SELECT_PAGE[by], (value, before or MAX_INT64, queue, state, limit))
+    if queue and not rows:
+        newest = yield Statement(SELECT_PAGE["queue"], (queue, MAX_INT64, queue, "", 1))
+        if not newest:
+            yield from existing_queue(queue)
+    return [*map(_job, rows)]
+
+
+@operation(settles=True)
+def cancel_job(job_id: str, reason: str) -> Steps[Job]:
+    """End a job, whoever works on it; one that has ended stays as it is. Raises InvalidArgument,
+    NotFound."""
+    check_name(job_id, "id")
+    for row in (yield Statement(SELECT_UNFINISHED, (job_id,))):
+        queue: Queue | None = yield QueueById(row[-1])
+        if queue is None:
+            yield from removal.discard([fifo.ref(row)])
+        else:
+            yield from cancel_live(queue, fifo.ref(row), reason)
+    return (yield from get_job(job_id).start())
+
+
+@operation(reads=True)
+def interrupted(queue_name: str) -> Steps[list[str]]:
+    """The jobs of a queue that were canceled while a worker had them, who may not know yet: until
+    their leases would have run out. Raises NotFound."""
+    queue = yield from existing_queue(queue_name)
+    now: int = yield NOW
+    return [id_ for (id_,) in (yield Statement(SELECT_INTERRUPTED, (queue.id, now)))]
+
+
+@operation(settles=True, brief=True)
+def report_progress(
+    queue_name: str, seq: int, token: str, progress: float, note: str
+) -> Steps[None]:
+    """Note how far the holder of a message is with its job, if it has one. Raises InvalidArgument,
+    NotFound, LockLost."""
+    if not 0 <= progress <= 1:
+        raise InvalidArgument(f"progress must be 0 to 1, got {progress}")
+    if len(note) > MAX_NOTE_CHARS:
+        raise InvalidArgument(f"note must be at most {MAX_NOTE_CHARS} characters, got {len(note)}")
+    queue = yield from existing_queue(queue_name)
+    now: int = yield NOW
+    if not (yield Statement(settle.SELECT_HELD, (seq, queue.id, token, now))):
+        raise settle.lock_lost(seq)
+    yield Last(Many(REPORT, [(float(progress), failure_history.shortened(note), seq)]))

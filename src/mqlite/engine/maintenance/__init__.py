@@ -1,0 +1,1 @@
+"""Background passes that expire, retain and clean up."""

@@ -1,0 +1,171 @@
+"""Deletes expired and orphaned records, in bounded chunks."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from mqlite.engine import content
+from mqlite.engine.state import finished, removal
+from mqlite.engine.state.fifo import IN_STATE, REF, MessageRef
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import NOW, UNLOCKED, Many, Plan, Statement, Steps, operation
+
+CHUNK: Final = 1000
+
+SELECT_WIDEST_WINDOW: Final = Sql.no_lock("""
+    SELECT coalesce(max(dedup_window_ms), 0) FROM mqlite_queues WHERE deleted_at IS NULL
+""")
+SELECT_DEDUP: Final = Sql.skip_locked("""
+    SELECT queue_id, key FROM mqlite_dedup WHERE seen_at <= ? ORDER BY seen_at LIMIT ?
+""")
+DELETE_DEDUP: Final = Sql.write("DELETE FROM mqlite_dedup WHERE queue_id = ? AND key = ?")
+SELECT_LAST_RECEIPT: Final = Sql.no_lock("""
+    SELECT max(seq) FROM (
+        SELECT seq FROM mqlite_receipts WHERE seq > ? ORDER BY seq LIMIT ?) AS chunk
+""")
+SELECT_RECEIPTS: Final = Sql.skip_locked("""
+    SELECT seq, digest FROM mqlite_receipts WHERE seq > ? AND seq <= ? AND expires_at <= ?
+""")
+DELETE_RECEIPT: Final = Sql.write("DELETE FROM mqlite_receipts WHERE seq = ? AND digest = ?")
+SELECT_ATTEMPTS: Final = Sql.skip_locked("""
+    SELECT queue_id, attempt_id FROM mqlite_attempts
+     WHERE expires_at <= ? ORDER BY expires_at LIMIT ?
+""")
+DELETE_ATTEMPT: Final = Sql.write(
+    "DELETE FROM mqlite_attempts WHERE queue_id = ? AND attempt_id = ?"
+)
+SELECT_DELETED_QUEUE: Final = Sql.no_lock("""
+    SELECT id FROM mqlite_queues WHERE deleted_at IS NOT NULL ORDER BY id LIMIT 1
+""")
+_UNLOCKED: Final = [found for place, found in IN_STATE.items() if place != "locked"]
+"""A deleted queue has no locked messages: see `queues.discard`."""
+SELECT_OF_QUEUE: Final = Sql.no_lock(
+    " UNION ALL ".join(
+        f"""SELECT * FROM (SELECT {REF} FROM mqlite_messages
+         WHERE queue_id = ? AND {found} LIMIT ?) AS of_state"""
+        for found in _UNLOCKED
+    )
+)
+DELETE_OF_QUEUE: Final = (
+    Sql.write("""DELETE FROM mqlite_dedup WHERE queue_id = ? AND key IN (
+        SELECT key FROM mqlite_dedup WHERE queue_id = ? LIMIT ?) RETURNING 1"""),
+    Sql.write("""DELETE FROM mqlite_attempts WHERE queue_id = ? AND attempt_id IN (
+        SELECT attempt_id FROM mqlite_attempts WHERE queue_id = ? LIMIT ?) RETURNING 1"""),
+)
+DELETE_QUEUE: Final = Sql.write("DELETE FROM mqlite_queues WHERE id = ?")
+OF_NO_MESSAGE: Final = """
+    NOT EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.seq = mqlite_failures.seq)
+    AND NOT EXISTS (SELECT 1 FROM mqlite_finished AS f WHERE f.seq = mqlite_failures.seq)
+"""
+"""Whether the message of a failure is gone, live or finished."""
+_OF_NO_SCHEDULE: Final = """
+    NOT EXISTS (SELECT 1 FROM mqlite_schedules AS s WHERE s.id = mqlite_runs.schedule_id)
+"""
+_ORPHANS: Final = {
+    "mqlite_payloads": content.UNUSED,
+    "mqlite_failures": OF_NO_MESSAGE,
+    "mqlite_runs": _OF_NO_SCHEDULE,
+}
+DELETE_ORPHANS: Final = {
+    table: Sql.write(f"""
+    DELETE FROM {table} WHERE id > ? AND id <= ? AND {orphaned}
+    """)
+    for table, orphaned in _ORPHANS.items()
+}
+ANY_ORPHAN: Final = {
+    table: Sql.no_lock(f"SELECT 1 FROM {table} WHERE id > ? AND id <= ? AND {orphaned} LIMIT 1")
+    for table, orphaned in _ORPHANS.items()
+}
+SELECT_LAST_OF_CHUNK: Final = {
+    table: Sql.no_lock(
+        f"SELECT max(id) FROM (SELECT id FROM {table} WHERE id > ? ORDER BY id LIMIT ?) AS chunk"
+    )
+    for table in _ORPHANS
+}
+
+
+@operation()
+def forget_duplicates(limit: int = CHUNK) -> Steps[int]:
+    """Prune dedup records older than the widest window of any queue, all of them where no
+    queue has one; answers how many."""
+    now: int = yield NOW
+    widest = (yield Statement(SELECT_WIDEST_WINDOW))[0][0]
+    return (yield from _prune(SELECT_DEDUP, DELETE_DEDUP, now - widest, limit))
+
+
+@operation()
+def forget_attempts(limit: int = CHUNK) -> Steps[int]:
+    """Prune receive attempts that have expired; answers how many."""
+    now: int = yield NOW
+    return (yield from _prune(SELECT_ATTEMPTS, DELETE_ATTEMPT, now, limit))
+
+
+def forget_receipts(*, all_of_them: bool = False) -> Plan[None]:
+    """Prune expired settlement receipts. They are stored by sequence number, which is nearly the
+    order of expiry, so this stops at the first chunk without any, unless `all_of_them`."""
+    after, removed = 0, 1
+    while after is not None and (removed or all_of_them):
+        after, removed = yield forget_receipts_of(after)
+
+
+@operation()
+def forget_receipts_of(after: int, limit: int = CHUNK) -> Steps[tuple[int | None, int]]:
+    """Prune the chunk of receipts that follows the message `after`; answers where the next one
+    starts, None at the end, and how many went."""
+    last = (yield Statement(SELECT_LAST_RECEIPT, (after, limit)))[0][0]
+    if last is None:
+        return None, 0
+    now: int = yield NOW
+    return last, (yield from _prune(SELECT_RECEIPTS, DELETE_RECEIPT, after, last, now))
+
+
+def _prune(select: Sql, delete: Sql, *which: int) -> Steps[int]:
+    """Delete by key: a DELETE over a list of two-column keys would walk the first column."""
+    rows = yield Statement(select, which)
+    if rows:
+        yield Many(delete, rows)
+    return len(rows)
+
+
+@operation()
+def clear_deleted_queue(limit: int = CHUNK) -> Steps[int]:
+    """Remove a chunk of what a deleted queue left behind, the queue itself last; answers how
+    many rows went."""
+    found = yield Statement(SELECT_DELETED_QUEUE)
+    if not found:
+        return 0
+    queue_id = found[0][0]
+    share = max(limit // len(_UNLOCKED), 1)
+    held = yield Statement(SELECT_OF_QUEUE, (queue_id, share) * len(_UNLOCKED))
+    if held:
+        yield from removal.discard([MessageRef(*row) for row in held])
+        return len(held)
+    removed = yield from finished.clear(queue_id, limit)
+    for sql in DELETE_OF_QUEUE:
+        removed += len((yield Statement(sql, (queue_id, queue_id, limit))))
+    if removed == 0:
+        yield Statement(DELETE_QUEUE, (queue_id,))
+        removed = 1
+    return removed
+
+
+def drop_orphans() -> Plan[None]:
+    """Delete what hangs on messages or schedules that are gone, and did not go with them; and the
+    expired receipts that were not at hand before."""
+    for table in _ORPHANS:
+        after = 0
+        while after := (yield drop_orphans_of(table, after)):
+            pass
+    yield from forget_receipts(all_of_them=True)
+
+
+@operation()
+def drop_orphans_of(table: str, after: int, limit: int = CHUNK) -> Steps[int]:
+    """Delete the orphans in the chunk of a table that follows `after`; answers where the next one
+    starts, 0 at the end."""
+    last = (yield Statement(SELECT_LAST_OF_CHUNK[table], (after, limit)))[0][0]
+    if last is None:
+        return 0
+    if not (yield UNLOCKED) or (yield Statement(ANY_ORPHAN[table], (after, last))):
+        yield Statement(DELETE_ORPHANS[table], (after, last))
+    return int(last)

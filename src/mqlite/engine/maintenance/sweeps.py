@@ -1,0 +1,82 @@
+"""The list of maintenance passes, in the order in which they run.
+
+Deadline-driven passes run when the earliest known work falls due; the periods are the
+safety net (source: mqlite). Each works in bounded chunks, so that a backlog never stalls
+the writer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from mqlite.engine.maintenance import janitor, retention
+from mqlite.engine.maintenance.retention import Bounds
+from mqlite.engine.schedules import runs
+from mqlite.engine.state import delayed, finished, job_limits, job_state, lease_expiry, ttl_expiry
+from mqlite.engine.steps import (
+    ACTIVATION_DUE,
+    EXPIRY_DUE,
+    LOCK_DUE,
+    RUN_DUE,
+    SLOT_DUE,
+    Operation,
+    Pass,
+    Plan,
+)
+
+SECOND_MS: Final = 1000
+
+
+def passes(bounds: Bounds, retain_runs_ms: int) -> Sequence[Pass]:
+    """All passes of the engine; `bounds` are those that queues inherit for dead letters, and finished
+    runs of schedules are kept for `retain_runs_ms`."""
+    return (
+        Pass(
+            "locks", SECOND_MS, lambda: _exhaust(lease_expiry.expire, lease_expiry.CHUNK), LOCK_DUE
+        ),
+        Pass(
+            "scheduled",
+            SECOND_MS,
+            lambda: _exhaust(delayed.activate, delayed.CHUNK),
+            ACTIVATION_DUE,
+        ),
+        Pass(
+            "ttl", 10 * SECOND_MS, lambda: _exhaust(ttl_expiry.expire, ttl_expiry.CHUNK), EXPIRY_DUE
+        ),
+        Pass("schedules", 10 * SECOND_MS, runs.run_due, RUN_DUE),
+        Pass(
+            "limits",
+            10 * SECOND_MS,
+            lambda: _exhaust(job_limits.free_slots, job_limits.CHUNK),
+            SLOT_DUE,
+        ),
+        Pass("dedup", 60 * SECOND_MS, lambda: _exhaust(janitor.forget_duplicates, janitor.CHUNK)),
+        Pass("receipts", 10 * SECOND_MS, _forget_requests),
+        Pass("retention", 60 * SECOND_MS, lambda: retention.retain(bounds)),
+        Pass("finished", 60 * SECOND_MS, _forget_finished),
+        Pass("runs", 60 * SECOND_MS, lambda: runs.tidy(retain_runs_ms)),
+        Pass("deleted", 60 * SECOND_MS, lambda: _exhaust(janitor.clear_deleted_queue, 1)),
+        Pass("payloads", 3600 * SECOND_MS, janitor.drop_orphans),
+    )
+
+
+def recover(holder: str = "") -> Plan[None]:
+    """Reclaim the leases of a process that has ended; without a `holder`, of all processes."""
+    return _exhaust(lambda: lease_expiry.recover(holder), lease_expiry.CHUNK)
+
+
+def _forget_requests() -> Plan[None]:
+    yield from janitor.forget_receipts()
+    yield from _exhaust(janitor.forget_attempts, janitor.CHUNK)
+
+
+def _forget_finished() -> Plan[None]:
+    yield from _exhaust(finished.forget, finished.CHUNK)
+    yield from _exhaust(job_state.forget_jobs, job_state.CHUNK)
+
+
+def _exhaust(chunk: Callable[[], Operation[int]], size: int) -> Plan[None]:
+    """Run a chunk after the other until one finds less than `size`."""
+    while (yield chunk()) >= size:
+        pass

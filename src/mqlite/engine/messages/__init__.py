@@ -1,0 +1,1 @@
+"""Operations on messages: send, publish, receive, settle, renew, browse and redrive."""

@@ -1,0 +1,76 @@
+"""Merges concurrent single operations into one, with a separate result for each."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from mqlite.engine.messages import receive, settle, settle_batch
+from mqlite.engine.messages.receive import ClaimedMessages, Taker
+from mqlite.engine.steps import Merge, Operation, Steps, operation
+from mqlite.errors import LockLost
+from mqlite.model import Lease
+
+
+def complete(queue_name: str, seq: int, token: str) -> Operation[None]:
+    """See `settle.complete`; as a batch of one, which such stores do at once."""
+    alone = _complete_one(queue_name, (seq, token))
+    alone.name = "complete"
+    alone.merge = Merge(("complete", queue_name), (queue_name, (seq, token)), _complete_each)
+    return alone
+
+
+def _complete_each(items: Sequence[tuple[str, Lease]]) -> Operation[list[LockLost | None]]:
+    return _complete(items[0][0], [lease for _, lease in items])
+
+
+@operation(settles=True)
+def _complete_one(queue_name: str, lease: Lease) -> Steps[None]:
+    [lost] = yield from _complete(queue_name, [lease]).start()
+    if lost is not None:
+        raise lost
+
+
+@operation(settles=True)
+def _complete(queue_name: str, leases: Sequence[Lease]) -> Steps[list[LockLost | None]]:
+    done = yield from settle_batch.complete_batch(queue_name, leases).start()
+    return [None if each.ok else settle.lock_lost(each.seq_number) for each in done]
+
+
+def claim_one(
+    queue_name: str, *, remote: bool, taker: Taker | None = None
+) -> Operation[ClaimedMessages]:
+    """See `receive.claim`."""
+    alone = receive.claim(queue_name, 1, remote=remote, taker=taker)
+    item = (queue_name, remote, taker)
+    alone.merge = Merge(("claim", queue_name, remote), item, _claim_each)
+    return alone
+
+
+def _claim_each(items: Sequence[tuple[str, bool, Taker | None]]) -> Operation[Shares]:
+    queue_name, remote, _ = items[0]
+    return _claim(queue_name, remote, [taker for _, _, taker in items])
+
+
+class Shares(list[ClaimedMessages]):
+    """What was claimed for each."""
+
+    def recheck(self, now: int) -> Shares:
+        """See `ClaimedMessages.recheck`."""
+        return Shares(share.recheck(now) for share in self)
+
+
+@operation()
+def _claim(queue_name: str, remote: bool, takers: Sequence[Taker | None]) -> Steps[Shares]:
+    found = yield from receive.claim(queue_name, len(takers), remote=remote).start()
+    shares = Shares(_share(found, at) for at in range(len(takers)))
+    for taker, share in zip(takers, shares, strict=True):
+        if taker is not None:
+            taker(share)
+    return shares
+
+
+def _share(claimed: ClaimedMessages, at: int) -> ClaimedMessages:
+    """The message at this index, if there are so many, as if it had been claimed alone."""
+    share = ClaimedMessages(claimed[at : at + 1], queue_id=claimed.queue_id)
+    share.visible_at = {each.seq_number: claimed.visible_at[each.seq_number] for each in share}
+    return share

@@ -1,0 +1,302 @@
+"""Read-only views of a queue: peek, search, and counts by state."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from functools import partial
+from itertools import chain
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec.structs import astuple
+
+from mqlite.engine import columns, filters
+from mqlite.engine.catalog import Queue, existing_queue, resolve_queue
+from mqlite.engine.content import Room
+from mqlite.engine.names import check_present
+from mqlite.engine.sizes import LISTED_SIZE, listed_size_of, page, portions
+from mqlite.engine.state import job_state
+from mqlite.engine.state.fifo import IN_STATE, count, places
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import NOW, Plan, Row, Statement, Steps, Work, operation
+from mqlite.integers import MAX_INT64
+from mqlite.model import (
+    RESPONSE_BODY_BYTES,
+    STATES,
+    Hold,
+    PeekedMessage,
+    PeekedMessages,
+    QueueStats,
+)
+
+if TYPE_CHECKING:
+    from mqlite.expr.message import Filter
+
+MOST_EXAMINED: Final = 10_000
+"""A search stops after about this many messages, and returns a cursor."""
+_CHUNK: Final = 1_000
+_CHUNK_BYTES: Final = 8 * 1024 * 1024
+_FILTER_S: Final = 0.2
+"""The processor time that a filter may spend on one chunk."""
+_ERROR_CHARS: Final = 1_000
+
+SEQ: Final = dict.fromkeys(IN_STATE, "seq") | {"locked": "+seq"}
+# Locked rows are indexed by deadline only, which every claim pays for; so few are locked at
+# a time that sorting them here is cheaper. The plus keeps the planner off the whole table.
+_SOURCES: Final = {
+    **{place: (IN_STATE[place], seq) for place, seq in SEQ.items()},
+    "line": ("line = ?", "seq"),
+    "id": ("message_id = ? AND message_id <> ''", "+seq"),
+}
+"""Where messages are found: by state, in a line, by message id."""
+SELECT_EARLIEST: Final = {
+    source: Sql.no_lock(f"""
+    SELECT seq FROM mqlite_messages
+     WHERE queue_id = ? AND {found} AND {seq} >= ? ORDER BY {seq} LIMIT ?
+    """)
+    for source, (found, seq) in _SOURCES.items()
+}
+SELECT_LATEST: Final = {
+    source: Sql.no_lock(f"""
+    SELECT seq FROM mqlite_messages
+     WHERE queue_id = ? AND {found} AND {seq} <= ? ORDER BY {seq} DESC LIMIT ?
+    """)
+    for source, (found, seq) in _SOURCES.items()
+}
+SELECT_SIZES: Final = Sql.no_lock(f"""
+    SELECT seq, {LISTED_SIZE} FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
+""")
+_LATEST_FAILURE: Final = """(
+    SELECT {} FROM mqlite_failures AS f WHERE f.seq = mqlite_messages.seq ORDER BY f.id DESC LIMIT 1)"""
+SELECT_MESSAGES: Final = Sql.no_lock(f"""
+    SELECT {columns.PEEKED}, {job_state.PHASE}, head, (
+               SELECT h.seq FROM mqlite_messages AS h
+                WHERE h.queue_id = mqlite_messages.queue_id AND h.line = mqlite_messages.line
+                  AND h.head = 1),
+           coalesce({_LATEST_FAILURE.format(f"substr(f.error, 1, {_ERROR_CHARS})")}, ''),
+           coalesce({_LATEST_FAILURE.format("f.failed_at")}, 0), dead_lettered_at
+      FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
+""")
+COUNT: Final = {state: Sql.no_lock(f"SELECT {count(state)}") for state in STATES}
+COUNT_ALL: Final = Sql.no_lock(f"SELECT {', '.join(map(count, STATES))}")
+"""In one statement: between two of them a message could change its state, and be counted in none."""
+OLDEST: Final = {
+    place: Sql.no_lock(f"""
+    SELECT enqueued_at FROM mqlite_messages
+     WHERE queue_id = ? AND {IN_STATE[place]} ORDER BY {SEQ[place]} LIMIT 1
+    """)
+    for place in places(("active", "locked"))
+} | {
+    "next job": Sql.no_lock("""
+    SELECT CASE WHEN job_id <> '' THEN enqueued_at END FROM mqlite_messages
+     WHERE queue_id = ? AND state = 'active' AND head = 1 ORDER BY priority DESC, sort_at, seq LIMIT 1
+    """)
+}
+"""The candidates for the oldest message. A job that was blocked is younger than its number says, and
+must not hide those that are claimed before it."""
+COUNT_QUEUES: Final = Sql.no_lock(
+    "SELECT count(*) FROM mqlite_queues WHERE deleted_at IS NULL AND kind = 'queue'"
+)
+COUNT_SUBSCRIPTIONS: Final = Sql.no_lock("SELECT count(*) FROM mqlite_subscriptions")
+
+
+class Wanted(msgspec.Struct, frozen=True, kw_only=True):
+    """Which messages are wanted, and in which order. What is empty lets all through.
+
+    With `explained` they tell what holds them and what has failed, and an unknown queue is an error;
+    otherwise it has none."""
+
+    states: Sequence[str] = STATES
+    newest_first: bool = False
+    explained: bool = False
+    message_id: str = ""
+    group_id: str = ""
+    subject: str = ""
+    properties: dict[str, str] = {}
+    expr: str = ""
+
+    @property
+    def searched(self) -> bool:
+        """Whether messages have to be looked at to know."""
+        return any(
+            (self.message_id, self.group_id, self.subject, self.properties, self.expr.strip())
+        )
+
+    def sources(self, queue: Queue) -> Sequence[tuple[str, str]]:
+        """The narrowest places that hold all of them, each with what is sought there."""
+        if self.message_id:
+            return [("id", self.message_id)]
+        states = [(place, "") for place in places(self.states)]
+        if self.group_id and not queue.strict:
+            dead = [place for place in states if place[0] == "dead_lettered"]  # in no line
+            return [("line", self.group_id), *dead]
+        return states
+
+    def alike(self, message: PeekedMessage) -> bool:
+        """Whether this is one of them, but for the filter."""
+        return (
+            message.state in self.states
+            and self.message_id in ("", message.message_id)
+            and self.group_id in ("", message.group_id)
+            and self.subject in ("", message.subject)
+            and self.properties.items() <= message.properties.items()
+        )
+
+
+def peek(
+    queue_name: str, wanted: Wanted, from_seq: int, limit: int, room: Room | None = None
+) -> Plan[PeekedMessages]:
+    """Up to `limit` messages from a sequence number on, 0 being the first in either order; and where
+    to go on.
+
+    Stops at 32 MiB, after at least one message. A search stops, too, when it has looked
+    at `MOST_EXAMINED`, or its filter has taken long. Raises NotFound, InvalidArgument for a filter
+    that cannot be used, and what `room` raises.
+    """
+    if not wanted.searched:
+        whole: PeekedMessages = yield look(queue_name, wanted, from_seq, limit, room=room)
+        return whole
+    passes: Filter = yield Work(partial(filters.usable, wanted.expr))
+    found = PeekedMessages(next_from_seq=from_seq)
+    size, stopped = limit, False
+    while not stopped:
+        chunk: PeekedMessages = yield look(
+            queue_name, wanted, found.next_from_seq, size, most_bytes=_CHUNK_BYTES
+        )
+        stopped = yield Work(partial(_sift, chunk, wanted, passes, found, limit))
+        stopped = stopped or not found.next_from_seq or found.examined >= MOST_EXAMINED
+        size = min(2 * size, _CHUNK)
+    if room is not None:
+        room(sum(map(listed_size_of, found)))
+    return found
+
+
+def _sift(
+    chunk: PeekedMessages, wanted: Wanted, passes: Filter, found: PeekedMessages, limit: int
+) -> bool:
+    """Add to `found` what is wanted of a chunk. True if that is enough, or the filter takes too
+    long: then it goes on behind the last message that was looked at."""
+    budget = filters.budget_of(chunk, 1, _FILTER_S)
+    size = sum(map(listed_size_of, found))
+    found.next_from_seq = chunk.next_from_seq
+    for index, message in enumerate(chunk):
+        if wanted.alike(message):
+            try:
+                sample = filters.sample_of(message, message.enqueued_at_ms, message.visible_at_ms)
+                matches = passes.matches(sample, budget)
+            except Exception:  # as for a subscription, which would not get it
+                matches = False
+                if budget.work < 0 and index:
+                    return True
+            if matches:
+                found.append(message)
+                size += listed_size_of(message)
+        found.examined += 1
+        rest = chunk[index + 1 : index + 2]
+        found.next_from_seq = rest[0].seq_number if rest else chunk.next_from_seq
+        if len(found) == limit or size >= RESPONSE_BODY_BYTES:
+            return True
+    return False
+
+
+@operation(reads=True)
+def look(
+    queue_name: str,
+    wanted: Wanted,
+    from_seq: int,
+    limit: int,
+    *,
+    most_bytes: int = 0,
+    room: Room | None = None,
+) -> Steps[PeekedMessages]:
+    """A page of the places that hold the wanted messages, with others that are there."""
+    check_present(queue_name)
+    resolve = existing_queue if wanted.explained else resolve_queue
+    queue = yield from resolve(queue_name)
+    if queue is None:
+        return PeekedMessages()
+    newest = wanted.newest_first
+    select, first = (SELECT_LATEST, MAX_INT64) if newest else (SELECT_EARLIEST, 0)
+    asked = [
+        Statement(select[source], (queue.id, *([key] if key else ()), from_seq or first, limit + 1))
+        for source, key in wanted.sources(queue)
+    ]
+    seqs = sorted((seq for (seq,) in chain.from_iterable((yield tuple(asked)))), reverse=newest)
+    rows, number = yield from read_page(SELECT_MESSAGES, seqs[:limit], room, most_bytes)
+    now: int = yield NOW
+    found = PeekedMessages(_peeked(row, queue, now, wanted.explained) for row in rows)
+    found.sort(key=attrgetter("seq_number"), reverse=newest)
+    if number < len(seqs):
+        found.next_from_seq = seqs[number - 1] + (-1 if newest else 1)
+    return found
+
+
+def read_page(
+    select: Sql, seqs: Sequence[int], room: Room | None, most_bytes: int = 0
+) -> Steps[tuple[list[Row], int]]:
+    """The rows of the first of these messages that fit into one response, and how many of the numbers
+    that covers. Raises what `room` raises."""
+    found = dict((yield Statement(SELECT_SIZES, (json.dumps(seqs),)))) if seqs else {}
+    sizes = [(seq, found.get(seq, 0)) for seq in seqs]
+    number, total = page(sizes, most_bytes)
+    if room is not None:
+        room(total)
+    rows: list[Row] = []
+    for portion in portions(sizes[:number]):
+        rows += yield Statement(select, (json.dumps(portion),))
+    return rows, number
+
+
+def _peeked(row: Row, queue: Queue, now: int, explained: bool) -> PeekedMessage:
+    message = PeekedMessage(*astuple(columns.message(row)))
+    if explained:
+        phase, head, first, *failure = row[columns.WIDTH :]
+        if phase in ("blocked", "limited"):
+            message.hold = Hold(phase)
+        else:
+            message.hold = _hold(message, queue, None if head else first, now)
+        message.last_error, message.last_failed_at_ms, message.dead_lettered_at_ms = failure
+    return message
+
+
+def _hold(message: PeekedMessage, queue: Queue, before: int | None, now: int) -> Hold:
+    """Why a message is not being delivered. `before` is the head of its line, if that is another
+    message."""
+    match message.state:
+        case "scheduled":
+            return Hold("scheduled", until_ms=message.visible_at_ms)
+        case "locked":
+            return Hold("locked", until_ms=message.locked_until_ms)
+        case "active":
+            if 0 < message.expires_at_ms <= now:
+                return Hold("expired")
+            if before is not None:
+                return Hold("behind", seq_number=before)
+            if queue.held_back:
+                return Hold("queue_paused" if queue.paused else "topic_paused")
+            return Hold("ready")
+    return Hold(message.state)
+
+
+@operation(reads=True)
+def stats(queue_name: str) -> Steps[QueueStats]:
+    """Counts by state, and the age of the oldest active or locked message. Raises NotFound."""
+    queue = yield from existing_queue(queue_name)
+    now: int = yield NOW
+    oldest_of = [Statement(sql, (queue.id,)) for sql in OLDEST.values()]
+    [numbers], *found = yield (Statement(COUNT_ALL, (queue.id,)), *oldest_of)
+    counts: dict[str, int] = dict(zip(STATES, numbers, strict=True))
+    oldest = [at for rows in found for (at,) in rows if at is not None]
+    age = max(now - min(oldest), 0) if oldest else 0
+    return QueueStats(
+        queue=queue_name, total=sum(counts.values()), oldest_message_age_ms=age, **counts
+    )
+
+
+@operation(reads=True)
+def counts() -> Steps[tuple[int, int]]:
+    """How many plain queues and how many subscriptions there are."""
+    queues, subscriptions = yield (Statement(COUNT_QUEUES), Statement(COUNT_SUBSCRIPTIONS))
+    return queues[0][0], subscriptions[0][0]

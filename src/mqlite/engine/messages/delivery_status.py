@@ -1,0 +1,138 @@
+"""Reports the status of a published message in each subscription of its topic."""
+
+from __future__ import annotations
+
+from operator import attrgetter
+from typing import Final
+
+import msgspec
+
+from mqlite.engine import columns
+from mqlite.engine.catalog import Queue, Topic, existing_topic
+from mqlite.engine.ids import number_of
+from mqlite.engine.messages.deliveries import (
+    BY_ID,
+    DEAD_SINCE,
+    SELECT_LIVE_BY_SEQ,
+    WAITING,
+    cancel_live,
+)
+from mqlite.engine.state import failure_history
+from mqlite.engine.state.fifo import MessageRef
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import NOW, QueueById, Statement, Steps, operation
+from mqlite.errors import NotFound
+from mqlite.model import DeliveryStatus, MessageStatus
+
+_UNFINISHED: Final = (*WAITING, "locked")
+_order: Final = attrgetter("subscription", "seq_number")
+_STATUS: Final = "queue_id, seq, {state}, delivery_count, failure_count, visible_at, {rest}"
+_LIVE_STATUS: Final = _STATUS.format(state="state", rest=f"{DEAD_SINCE}, ''")
+_FINISHED_STATUS: Final = _STATUS.format(state="outcome", rest="finished_at, coalesce(reason, '')")
+SELECT_DELIVERIES: Final = Sql.no_lock(f"""
+    SELECT {_LIVE_STATUS} FROM mqlite_messages WHERE {BY_ID}
+    UNION ALL SELECT {_FINISHED_STATUS} FROM mqlite_finished WHERE {BY_ID}
+""")
+SELECT_DELIVERY: Final = Sql.no_lock(f"""
+    SELECT {_LIVE_STATUS} FROM mqlite_messages WHERE seq = ?
+    UNION ALL SELECT {_FINISHED_STATUS} FROM mqlite_finished WHERE seq = ?
+""")
+SELECT_SAID: Final = tuple(
+    Sql.no_lock(f"SELECT enqueued_at, payload_id, {columns.SAID} FROM {table} WHERE seq = ?")
+    for table in ("mqlite_messages", "mqlite_finished")
+)
+SELECT_PUBLICATION: Final = Sql.no_lock("""
+    SELECT coalesce(idempotency_key, ''), scheduled_at, coalesce(conflicts, 0)
+      FROM mqlite_payloads WHERE id = ?
+""")
+
+
+@operation()
+def cancel_message(topic: str, message_id: str, reason: str) -> Steps[list[DeliveryStatus]]:
+    """`cancel` every delivery that is not finished; answers all of them. Raises NotFound."""
+    found = yield from existing_topic(topic)
+    now: int = yield NOW
+    canceled: dict[int, DeliveryStatus] = {}
+    for delivery in (yield from _deliveries(found, message_id)):
+        if delivery.state not in _UNFINISHED:
+            continue
+        queue: Queue = yield QueueById(int(delivery.generation))
+        # Only this locks the row: on PostgreSQL it may have been settled since it was listed.
+        rows = yield Statement(SELECT_LIVE_BY_SEQ, (delivery.seq_number, queue.id))
+        for seq, state, _, *ref in rows:
+            if state in _UNFINISHED:
+                yield from cancel_live(queue, MessageRef(*ref), reason)
+                canceled[seq] = msgspec.structs.replace(
+                    delivery,
+                    state="canceled",
+                    finished_at_ms=now,
+                    reason=failure_history.shortened(reason),
+                )  # perhaps nothing is left of it to be read
+    kept = {each.seq_number: each for each in (yield from _deliveries(found, message_id))}
+    if not (kept or canceled):
+        raise _no_message(topic, message_id)
+    return sorted((kept | canceled).values(), key=_order)
+
+
+@operation(reads=True)
+def get_message(topic: str, message_id: str) -> Steps[MessageStatus]:
+    """What was published, and how far each delivery is. Raises NotFound."""
+    found = yield from existing_topic(topic)
+    deliveries = yield from _deliveries(found, message_id)
+    for delivery in deliveries:
+        if status := (yield from _status(delivery.seq_number, deliveries)):
+            return status
+    raise _no_message(topic, message_id)
+
+
+def _status(seq: int, deliveries: list[DeliveryStatus]) -> Steps[MessageStatus | None]:
+    """The message, read from one of its deliveries. None if that has just been removed: on a server
+    each statement has its own snapshot."""
+    live, finished = SELECT_SAID
+    rows = (yield Statement(live, (seq,))) or (yield Statement(finished, (seq,)))
+    if not rows:
+        return None
+    published_at, payload_id, *said = rows[0]
+    key, scheduled_at, conflicts = "", None, 0
+    if payload_id is not None:
+        rows = yield Statement(SELECT_PUBLICATION, (payload_id,))
+        if not rows:
+            return None
+        [(key, scheduled_at, conflicts)] = rows
+    return MessageStatus(
+        message=columns.said(tuple(said)),
+        idempotency_key=key,
+        scheduled_at_ms=published_at if scheduled_at is None else scheduled_at,
+        published_at_ms=published_at,
+        conflicts=conflicts,
+        deliveries=deliveries,
+    )
+
+
+def _deliveries(topic: Topic, message_id: str) -> Steps[list[DeliveryStatus]]:
+    """The live and retained deliveries of a message, by the names of their subscriptions."""
+    names = {each.queue_id: each.name for each in topic.subscriptions}
+    if number := number_of("message", message_id):
+        rows = yield Statement(SELECT_DELIVERY, (number, number))
+    else:
+        rows = yield Statement(SELECT_DELIVERIES, (message_id, message_id))
+    found = [
+        DeliveryStatus(
+            subscription=names[queue_id],
+            generation=str(queue_id),
+            seq_number=seq,
+            state=state,
+            delivery_count=deliveries,
+            failure_count=failures,
+            visible_at_ms=visible_at,
+            finished_at_ms=finished_at,
+            reason=reason,
+        )
+        for queue_id, seq, state, deliveries, failures, visible_at, finished_at, reason in rows
+        if queue_id in names
+    ]
+    return sorted(found, key=_order)
+
+
+def _no_message(topic: str, message_id: str) -> NotFound:
+    return NotFound(f"topic {topic!r} has no message {message_id!r}")

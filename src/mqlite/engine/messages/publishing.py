@@ -1,0 +1,298 @@
+"""Publishes a message with an id to every subscription of a topic.
+
+What is published under an idempotency key is published once, for as long as any of its deliveries
+is kept; the key and everything else that was asked stand in the payload that they share.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from functools import partial
+from hashlib import blake2b
+from operator import attrgetter
+from types import MappingProxyType
+from typing import Any, Final
+
+import msgspec
+
+from mqlite.durations import MAX_MS
+from mqlite.engine import content
+from mqlite.engine.catalog import Queue, Topic, existing_topic, kept
+from mqlite.engine.content import Content, encode_properties
+from mqlite.engine.ids import message_id_of, new_message_id
+from mqlite.engine.messages import send
+from mqlite.engine.messages.routing import Routes, route
+from mqlite.engine.sizes import check_fan_out, check_text
+from mqlite.engine.state import dedup
+from mqlite.engine.statements import LockKey, Sql
+from mqlite.engine.steps import NOW, Event, Insert, Operation, QueueById, Row, Statement, Steps
+from mqlite.errors import DedupConflict, InvalidArgument, NoSubscription
+from mqlite.model import TRACE_PROPERTIES, MessageData, OutMessage, Publication, Published
+
+_PAYLOAD_OF: Final = f"""
+      FROM {{table}} AS d CROSS JOIN mqlite_payloads AS p ON p.id = d.payload_id
+     WHERE d.message_id = ?1 AND d.message_id <> '' AND p.fingerprint IS NOT NULL
+       AND {kept("d")}
+"""
+SELECT_KNOWN: Final = Sql.advisory(
+    f"""
+    SELECT p.id, p.fingerprint, p.scheduled_at {_PAYLOAD_OF.format(table="mqlite_messages")}
+    UNION ALL
+    SELECT p.id, p.fingerprint, p.scheduled_at {_PAYLOAD_OF.format(table="mqlite_finished")}
+     LIMIT 1
+    """,
+    key=LockKey((0,)),
+)
+"""Whoever passes a message on may send it under the same id, with a payload of its own."""
+COUNT_CONFLICT: Final = Sql.write("""
+    UPDATE mqlite_payloads SET conflicts = coalesce(conflicts, 0) + 1 WHERE id = ?
+""")
+INTO_PAYLOADS: Final = Sql.write("""
+    INSERT INTO mqlite_payloads (
+        body, properties, idempotency_key, fingerprint, scheduled_at, conflicts
+    ) VALUES
+""")
+PAYLOAD: Final = "(?, ?, ?, ?, ?, ?)"
+TERMS: Final = """
+    coalesce((
+        SELECT CAST(json_array(
+                   p.idempotency_key, hex(p.fingerprint), p.scheduled_at, p.conflicts) AS TEXT)
+          FROM mqlite_payloads AS p WHERE p.id = payload_id AND p.scheduled_at IS NOT NULL), '')
+"""
+"""SQL: the key, fingerprint, time and conflicts of a publication as a JSON array, or '';
+`place_again` reads it."""
+_terms: Final = attrgetter("idempotency_key", "delay_ms", "scheduled_at_ms")
+_NO_TERMS: Final = _terms(Publication())
+_encoder: Final = msgspec.json.Encoder(order="deterministic")
+
+
+class Answers(list[Published]):
+    """What became of each message. One whose key is that of another message is in `conflicts`, by
+    its index."""
+
+    conflicts: Mapping[int, DedupConflict] = MappingProxyType({})
+
+
+def publish(
+    topic: str,
+    messages: Sequence[Publication],
+    *,
+    max_bytes: int | None,
+    routes: Routes | None = None,
+    together: bool = True,
+    heard: bool = True,
+) -> Operation[Answers]:
+    """Publish to a topic in one transaction. `together`, a message that cannot be published fails
+    all; else a conflict concerns its message alone, and is counted where nobody has `heard` of it.
+
+    Raises InvalidArgument, MessageTooLarge, NotFound, NoSubscription, GroupRequired,
+    DedupConflict."""
+    steps = partial(_publish, topic, messages, max_bytes, routes, together, heard)
+    return Operation("publish", steps, size=send.weight(messages))
+
+
+def due_at(message: Publication, now: int) -> int:
+    """When the message is to be visible, which may have passed; `now` unless it says otherwise.
+    Raises InvalidArgument."""
+    if message.scheduled_at_ms is not None:
+        if message.delay_ms is not None:
+            raise InvalidArgument("delay_ms and scheduled_at_ms exclude each other")
+        return message.scheduled_at_ms
+    delay = message.delay_ms or 0
+    if not 0 <= delay <= MAX_MS - now:
+        raise InvalidArgument("delay_ms must not be negative, or end beyond what can be stored")
+    return now + delay
+
+
+def accept(
+    topic: Topic,
+    messages: Sequence[Publication],
+    max_bytes: int | None,
+    now: int,
+    duplicate: bool | None = None,
+) -> list[Published]:
+    """Give each message its id, if it has none yet. The answer to who does not wait until they are
+    written. Raises what can be told by then."""
+    send.check_messages(messages, max_bytes)
+    if not topic.subscriptions:
+        raise NoSubscription(
+            f"topic {topic.name!r} has no subscription: nobody would get the message"
+        )
+    if not topic.filtered:
+        check_fan_out(len(messages) * len(topic.subscriptions))
+    accepted: list[Published] = []
+    for message in messages:
+        if message.idempotency_key:
+            check_text(message.idempotency_key, "idempotency_key")
+        if not message.message_id:
+            key = message.idempotency_key
+            message.message_id = message_id_of(topic.uuid, key) if key else new_message_id(now)
+        due = now if _terms(message) == _NO_TERMS else due_at(message, now)
+        accepted.append(Published(message.message_id, due, duplicate))
+    return accepted
+
+
+def _publish(
+    name: str,
+    messages: Sequence[Publication],
+    max_bytes: int | None,
+    routes: Routes | None,
+    together: bool,
+    heard: bool,
+) -> Steps[Answers]:
+    topic = yield from existing_topic(name)
+    now: int = yield NOW
+    answers = Answers(accept(topic, messages, max_bytes, now, duplicate=False))
+    due = [each.scheduled_at_ms for each in answers]
+    queues = yield from _receivers(topic, messages)
+    if queues:
+        contents = yield from content.place(messages, [len(queues)] * len(messages))
+        for queue in queues:
+            yield from send.insert(queue, messages, contents, send.Shape(now, now, 0))
+        return answers
+    new = yield from _screen(messages, answers, together, heard)
+    if new:
+        if routes is None or routes.topic != topic:
+            routes = route(topic, messages, now, due)
+        yield from _store(routes, messages, new, due, now)
+    return answers
+
+
+def _receivers(topic: Topic, messages: Sequence[Publication]) -> Steps[list[Queue]]:
+    """The queues of the subscriptions, if each is to get all of these messages, now: then nothing
+    has to be looked up for any of them."""
+    if topic.filtered or set(map(_terms, messages)) != {_NO_TERMS}:
+        return []
+    queues: list[Queue] = []
+    for subscription in topic.subscriptions:
+        queue: Queue = yield QueueById(subscription.queue_id)
+        if queue.config.dedup_window_ms:
+            return []
+        send.check_groups(queue, messages)
+        queues.append(queue)
+    return queues
+
+
+def _screen(
+    messages: Sequence[Publication], answers: Answers, together: bool, heard: bool
+) -> Steps[list[int]]:
+    """Which messages are new; the others are answered. Raises DedupConflict, and InvalidArgument
+    for two that differ under one key, if all are published `together`."""
+    new: list[int] = []
+    conflicts: dict[int, DedupConflict] = {}
+    first: dict[str, tuple[bytes, int]] = {}
+    for index, message in enumerate(messages):
+        if not message.idempotency_key:
+            new.append(index)
+            continue
+        asked = _fingerprint(message)
+        if message.message_id in first:
+            known, at = first[message.message_id]
+            if asked != known and together:
+                raise InvalidArgument(
+                    f"messages[{index}].idempotency_key is that of another message of this call"
+                )
+        else:
+            found = yield Statement(SELECT_KNOWN, (message.message_id,))
+            if not found:
+                first[message.message_id] = asked, answers[index].scheduled_at_ms
+                new.append(index)
+                continue
+            payload_id, known, at = found[0]
+            if asked != known:
+                if together:
+                    raise _conflict()
+                if not heard:
+                    yield Statement(COUNT_CONFLICT, (payload_id,))
+        if asked == known:
+            answers[index] = Published(message.message_id, at, True)
+        else:
+            conflicts[index] = _conflict()
+    answers.conflicts = conflicts
+    return new
+
+
+def _conflict() -> DedupConflict:
+    return DedupConflict("the idempotency key was already used with another message")
+
+
+def _fingerprint(message: Publication) -> bytes:
+    """What must be equal for two publications to be the same one."""
+    if not TRACE_PROPERTIES.isdisjoint(message.properties):
+        own = {k: v for k, v in message.properties.items() if k not in TRACE_PROPERTIES}
+        message = msgspec.structs.replace(message, properties=own)
+    return blake2b(_encoder.encode(message), digest_size=16).digest()
+
+
+def _store(
+    routes: Routes, messages: Sequence[Publication], new: Sequence[int], due: list[int], now: int
+) -> Steps[None]:
+    wanted = set(new)
+    deliveries = dict.fromkeys(new, 0)
+    admitted: list[tuple[Queue, dedup.Screened]] = []
+    for failure in routes.failures:
+        yield failure
+        yield Event(send.FAILURES[failure.stage], failure.queue_id, failure.number)
+    for subscription, accepted in routes.accepted:
+        queue: Queue = yield QueueById(subscription.queue_id)
+        indexes = [index for index in accepted if index in wanted]
+        send.check_groups(queue, [messages[index] for index in indexes])
+        screened = yield from dedup.screen(queue, messages, indexes, now)
+        admitted.append((queue, screened))
+        for index in screened.new:
+            deliveries[index] += 1
+    contents = yield from _place(messages, deliveries, due)
+    for queue, screened in admitted:
+        seqs: dict[int, int] = {}
+        by_time: dict[int, list[int]] = {}
+        for index in screened.new:
+            by_time.setdefault(due[index], []).append(index)
+        for at, same in by_time.items():
+            shape = send.Shape(now, at, 0)
+            keys = yield from send.insert(
+                queue,
+                [messages[index] for index in same],
+                [contents[index] for index in same],
+                shape,
+            )
+            seqs.update(zip(same, keys, strict=True))
+        yield from dedup.remember(queue, screened, seqs, now)
+
+
+def _place(
+    messages: Sequence[Publication], deliveries: dict[int, int], due: list[int]
+) -> Steps[dict[int, Content]]:
+    """Store what the deliveries of a message share. What was asked for under a key, or for another
+    time, is always kept there."""
+    delivered = [index for index, number in deliveries.items() if number]
+    plain = [index for index in delivered if _terms(messages[index]) == _NO_TERMS]
+    placed = yield from content.place(
+        [messages[index] for index in plain], [deliveries[index] for index in plain]
+    )
+    contents = dict(zip(plain, placed, strict=True))
+    if told := [index for index in delivered if index not in contents]:
+        rows: list[Row] = []
+        for index in told:
+            message, key = messages[index], messages[index].idempotency_key or None
+            rows.append(_payload(message, key, key and _fingerprint(message), due[index], None))
+        ids: list[int] = yield Insert(INTO_PAYLOADS, PAYLOAD, rows)
+        contents.update((index, (id_, "", b"")) for index, id_ in zip(told, ids, strict=True))
+    return contents
+
+
+def _payload(message: OutMessage | MessageData, *terms: Any) -> Row:
+    return (message.body, encode_properties(message.properties), *terms)
+
+
+def place_again(message: MessageData, terms: str) -> Steps[Content]:
+    """Store the content of a message that was deleted too early, with its `TERMS`. Where another
+    delivery of it is kept, they share it again."""
+    key, digits, scheduled_at, conflicts = json.loads(terms)
+    fingerprint = bytes.fromhex(digits) if digits else None
+    known = yield Statement(SELECT_KNOWN, (message.message_id,))
+    if known and known[0][1] == fingerprint:
+        return known[0][0], "", b""
+    row = _payload(message, key, fingerprint, scheduled_at, conflicts)
+    [id_] = yield Insert(INTO_PAYLOADS, PAYLOAD, [row])
+    return id_, "", b""

@@ -1,0 +1,493 @@
+"""Claims messages, fetches deferred ones, and undoes claims whose receiver is gone."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from operator import itemgetter
+from typing import Final
+
+from mqlite.engine import columns
+from mqlite.engine.catalog import Queue, existing_queue, resolve_queue
+from mqlite.engine.content import Room
+from mqlite.engine.messages import receive_attempts, restoring
+from mqlite.engine.messages.receive_attempts import ReceiveAttempt
+from mqlite.engine.messages.restoring import Taken
+from mqlite.engine.names import check_present, key_of, stored_keys
+from mqlite.engine.sizes import SIZE, page, portions, size_of
+from mqlite.engine.state import job_state, lease_expiry, receipts, removal
+from mqlite.engine.state.fifo import REF, MessageRef
+from mqlite.engine.state.ttl_expiry import expire_active
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    EXPIRY_DUE,
+    HOLDER,
+    LOCK_DUE,
+    NOW,
+    REPEATABLE,
+    UNLOCKED,
+    Due,
+    Earliest,
+    Event,
+    Last,
+    Many,
+    Operation,
+    QueueById,
+    Ready,
+    Row,
+    Statement,
+    Steps,
+    operation,
+)
+from mqlite.errors import InvalidArgument
+from mqlite.model import MAX_DEFERRED_BATCH, RESPONSE_BODY_BYTES, Lease, MessageData, ReceiveMode
+
+_READY: Final = """
+    queue_id = ? AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > ?)
+    ORDER BY priority DESC, sort_at, seq
+"""
+ANY_READY: Final = Sql.no_lock(f"SELECT 1 FROM mqlite_messages WHERE {_READY} LIMIT 1")
+_MORE: Final = """
+    EXISTS (SELECT 1 FROM mqlite_messages AS other INDEXED BY mqlite_messages_ready
+             WHERE other.queue_id = mqlite_messages.queue_id AND other.state = 'active'
+               AND other.head = 1 AND other.seq <> mqlite_messages.seq)
+"""
+"""Whether others are left: true of the row that is changed last, and perhaps of no other."""
+_LOCKED: Final = f"{columns.CLAIMED}, sort_at, visible_at"
+_PG_READY: Final = """
+    queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
+    AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $3 AND paused = 0 AND deleted_at IS NULL)
+    AND NOT EXISTS (
+        SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
+         WHERE s.queue_id = $3 AND t.paused = 1)
+    ORDER BY priority DESC, sort_at, seq
+"""
+"""Whoever claims may not have heard of a pause yet."""
+_PG_MORE: Final = """
+    (SELECT count(*) FROM (
+        SELECT 1 FROM mqlite_messages WHERE {queue} AND state = 'active' AND head = 1
+         ORDER BY priority DESC, sort_at, seq LIMIT {limit} + 1) AS ready)
+    > (SELECT count(*) FROM fit)
+"""
+"""Whether more were ready than this statement takes. The ORDER BY only makes the planner use the
+index."""
+_PG_FIT: Final = """
+    fit AS MATERIALIZED (
+        SELECT place FROM (
+            SELECT seq AS place, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS before
+              FROM next) AS summed
+         WHERE before < {budget})
+"""
+_PG_IS_FIT: Final = "seq = ANY (ARRAY(SELECT place FROM fit))"
+"""A join might read the whole table: nobody can tell from a plan how few these are."""
+CLAIM_ONE: Final = Sql.write(
+    f"""
+    UPDATE mqlite_messages
+       SET state = 'locked', locked_until = ?, lock_token = ?, delivery_count = delivery_count + 1
+     WHERE seq = (SELECT seq FROM mqlite_messages WHERE {_READY} LIMIT 1)
+    RETURNING {_LOCKED}, {_MORE}
+    """,
+    postgres=f"""
+    WITH fit AS MATERIALIZED (
+        SELECT seq AS place FROM mqlite_messages WHERE {_PG_READY} LIMIT 1 FOR UPDATE SKIP LOCKED)
+    UPDATE mqlite_messages
+       SET state = 'locked', locked_until = $1, lock_token = $2, delivery_count = delivery_count + 1
+     WHERE {_PG_IS_FIT}
+    RETURNING {_LOCKED}, {_PG_MORE.format(queue="queue_id = $3", limit="1")}
+    """,
+    lease=True,
+)
+_FIT: Final = f"""(
+    SELECT seq, size FROM (
+        SELECT seq, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS before
+          FROM (SELECT seq, {SIZE} AS size FROM mqlite_messages WHERE {_READY} LIMIT ?) AS ready
+        ) AS summed
+     WHERE before < ?) AS fit
+"""
+"""Those that fit into one answer; the one that crosses the line still does."""
+MEASURE: Final = Sql.no_lock(f"SELECT coalesce(sum(size), 0) FROM {_FIT}")
+_LOCK: Final = """
+       SET state = 'locked', locked_until = ?, lock_token = ? || printf('%08x', seq & 0xffffffff),
+           delivery_count = delivery_count + 1
+"""
+"""Each message has a token of its own; who has another of the batch could guess it, and no one else."""
+CLAIM: Final = Sql.write(
+    f"""
+    UPDATE mqlite_messages {_LOCK} WHERE seq IN (SELECT seq FROM {_FIT})
+    RETURNING {_LOCKED}, {_MORE}
+    """,
+    postgres=f"""
+    WITH next AS MATERIALIZED (
+        SELECT seq, {SIZE} AS size, priority, sort_at FROM mqlite_messages
+         WHERE {_PG_READY} LIMIT $5 FOR UPDATE SKIP LOCKED),
+    {_PG_FIT.format(budget="$6")}
+    UPDATE mqlite_messages
+       SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
+           delivery_count = delivery_count + 1
+     WHERE {_PG_IS_FIT}
+    RETURNING {_LOCKED}, {_PG_MORE.format(queue="queue_id = $3", limit="$5")}
+    """,
+    lease=True,
+)
+LOCK: Final = Sql.write(
+    f"""
+    UPDATE mqlite_messages {_LOCK} WHERE seq IN (SELECT value FROM json_each(?))
+    RETURNING {_LOCKED}
+    """,
+    lease=True,
+)
+SIZE_OR_END: Final = f"""
+    CASE WHEN line IS NOT NULL AND (
+            SELECT next.seq FROM mqlite_messages AS next
+             WHERE next.queue_id = this.queue_id AND next.line = this.line AND next.seq > this.seq
+             ORDER BY next.seq LIMIT 1) IS NOT NULL
+         THEN {2**40} ELSE {SIZE} END
+"""
+"""No room is left after one that is followed in its line: its follower may be the next to take."""
+TAKE: Final = Sql.write(
+    f"""
+    DELETE FROM mqlite_messages
+     WHERE seq IN (
+        SELECT seq FROM (
+            SELECT seq, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS before
+              FROM (SELECT seq, {SIZE_OR_END} AS size
+                      FROM mqlite_messages AS this WHERE {_READY} LIMIT ?) AS ready
+            ) AS summed
+         WHERE before < ?)
+    RETURNING {restoring.TAKEN}, {REF}, {_MORE}
+    """,
+    postgres=f"""
+    WITH next AS MATERIALIZED (
+        SELECT seq, {SIZE_OR_END} AS size, priority, sort_at FROM mqlite_messages AS this
+         WHERE {_PG_READY.replace("$3", "$1").replace("$4", "$2")} LIMIT $3 FOR UPDATE SKIP LOCKED),
+    {_PG_FIT.format(budget="$4")}
+    DELETE FROM mqlite_messages WHERE {_PG_IS_FIT}
+    RETURNING {restoring.TAKEN}, {REF}, {_PG_MORE.format(queue="queue_id = $1", limit="$3")}
+    """,
+)
+SELECT_THERE: Final = Sql.no_lock("""
+    SELECT seq FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
+""")
+SELECT_DEFERRED: Final = Sql.for_update(f"""
+    SELECT seq, {SIZE} FROM mqlite_messages
+     WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'deferred'
+       AND coalesce({job_state.PHASE}, 'open') = 'open'
+""")
+_PRIORITY: Final = MessageData.__struct_fields__.index("priority")
+_VISIBLE_AT: Final = columns.WIDTH + 1
+
+
+class ClaimedMessages(list[MessageData]):
+    """Messages handed to a receiver.
+
+    `queue_id` is the queue that was looked at, `more` says that it has further claimable
+    messages, `replayed` that the batch is that of an earlier attempt, `truncated` that the
+    byte budget ended it, `deferred` that they were set aside before. `taken` is what was
+    deleted with its delivery, `batch_id` what the record of an attempt knows the batch by.
+    `visible_at` tells by sequence number since when locked messages were claimable.
+    """
+
+    more = False
+    replayed = False
+    truncated = False
+    deferred = False
+    batch_id = b""
+
+    def __init__(
+        self, messages: Iterable[MessageData] = (), *, queue_id: int = 0, attempt_id: str = ""
+    ) -> None:
+        self.extend(messages)
+        self.queue_id = queue_id
+        self.attempt_id = attempt_id
+        self.taken: list[Taken] = []
+        self.visible_at: dict[int, int] = {}
+
+    def leases(self) -> list[Lease]:
+        return [(message.seq_number, message.lock_token) for message in self]
+
+    def recheck(self, now: int) -> ClaimedMessages:
+        """Without the leases that have already run out, with what remains of the others."""
+        lost = False
+        for message in self:
+            if message.locked_until_ms > now:
+                message.lease_ms = message.locked_until_ms - now
+            elif message.locked_until_ms:
+                message.lease_ms, lost = 0, True
+        if lost:
+            self[:] = [m for m in self if not m.locked_until_ms or m.lease_ms]
+        return self
+
+
+Taker = Callable[[ClaimedMessages], object]
+"""Is told what was claimed for it, before that is committed; perhaps more than once."""
+
+
+@operation(optimistic=True)
+def claim(
+    queue_name: str,
+    limit: int,
+    *,
+    mode: ReceiveMode = "peek_lock",
+    attempt_id: str = "",
+    lease_ms: int = 0,
+    room: Room | None = None,
+    remote: bool = False,
+    taker: Taker | None = None,
+) -> Steps[ClaimedMessages]:
+    """Claim up to `limit` messages in order of priority, then sequence.
+
+    The batch stops at 32 MiB, after at least one message. `lease_ms` replaces the
+    queue's lock duration. A retry under the same `attempt_id` answers the first batch. The
+    leases of a `remote` receiver outlive this process. Raises NotFound, InvalidArgument, and
+    what `room` raises, with nothing claimed.
+    """
+    queue = yield from existing_queue(queue_name)
+    now: int = yield NOW
+    claimed = ClaimedMessages(queue_id=queue.id, attempt_id=attempt_id and key_of(attempt_id))
+    if mode == "peek_lock" or attempt_id:
+        yield REPEATABLE  # leases nobody has heard of run out
+    if attempt_id and (yield from receive_attempts.replay(queue, claimed, attempt_id, mode, now)):
+        if room is not None:
+            room(sum(map(size_of, claimed)))
+        yield Ready(queue.id, 1)  # it may have been woken for a message, which it leaves
+        return claimed
+    if queue.held_back:
+        return claimed
+    if (yield Earliest(EXPIRY_DUE)) <= now:
+        yield from expire_active(queue, now)
+    if (yield UNLOCKED) and not (yield Statement(ANY_READY, (queue.id, now))):
+        return claimed
+    if mode == "receive_and_delete":
+        yield from _take(queue, claimed, limit, now, room)
+    else:
+        until = now + (lease_ms or queue.config.lock_duration_ms)
+        lock = _lock_one if limit == 1 else partial(_lock_several, limit=limit)
+        yield from lock(queue, claimed, now, until, room, remote)
+    if claimed and attempt_id:
+        yield from receive_attempts.record(queue, claimed, mode, now)
+    if claimed.more:
+        yield Ready(queue.id, 1)
+    if taker is not None:
+        taker(claimed)
+    return claimed
+
+
+def _lock_one(
+    queue: Queue, claimed: ClaimedMessages, now: int, until: int, room: Room | None, remote: bool
+) -> Steps[None]:
+    """Reads the body before there is room for it: one is not much."""
+    token = lease_expiry.new_token(None if remote else (yield HOLDER))
+    claim = Statement(CLAIM_ONE, (until, token, queue.id, now))
+    undone = room is not None or claimed.attempt_id
+    found: list[Row] = yield claim if undone else Last(claim)
+    if found:
+        claimed.more = bool(found[0][-1])
+        claimed.append(columns.message(found[0]))
+        claimed.visible_at[found[0][0]] = found[0][_VISIBLE_AT]
+        if room is not None:
+            room(size_of(claimed[0]))
+        yield Due(LOCK_DUE, until)
+        yield Event("delivered", queue.id)
+        if claimed[0].delivery_count > 1:
+            yield Event("redelivered", queue.id)
+
+
+def _lock_several(
+    queue: Queue,
+    claimed: ClaimedMessages,
+    now: int,
+    until: int,
+    room: Room | None,
+    remote: bool,
+    *,
+    limit: int,
+) -> Steps[None]:
+    first = (queue.id, now, limit, RESPONSE_BODY_BYTES)
+    if room is not None:
+        room(int((yield Statement(MEASURE, first))[0][0]))
+    token = lease_expiry.new_token(None if remote else (yield HOLDER))[:-8]
+    claim = Statement(CLAIM, (until, token, *first))
+    found: list[Row] = yield claim if claimed.attempt_id else Last(claim)
+    if found:
+        _sort(found)
+        claimed.more = all(map(itemgetter(-1), found))
+        claimed.extend(map(columns.message, found))
+        claimed.visible_at = {row[0]: row[_VISIBLE_AT] for row in found}
+        yield Due(LOCK_DUE, until)
+        yield from _count(queue, claimed)
+
+
+def _sort(rows: list[Row]) -> None:
+    """As claims go: by priority, then by time where the queue wants that, then by number."""
+    rows.sort(key=itemgetter(0))
+    rows.sort(key=itemgetter(columns.WIDTH))
+    rows.sort(key=itemgetter(_PRIORITY), reverse=True)
+
+
+def _lock(
+    queue: Queue, claimed: ClaimedMessages, seqs: Sequence[int], until: int, remote: bool
+) -> Steps[None]:
+    """Claim these messages, in this order."""
+    if not seqs:
+        return
+    token = lease_expiry.new_token(None if remote else (yield HOLDER))[:-8]
+    found = yield Statement(LOCK, (until, token, json.dumps(seqs)))
+    locked = {message.seq_number: message for message in map(columns.message, found)}
+    claimed.extend(locked[seq] for seq in seqs)
+    claimed.visible_at = {row[0]: row[_VISIBLE_AT] for row in found}
+    yield Due(LOCK_DUE, until)
+    yield from _count(queue, claimed)
+
+
+def _count(queue: Queue, delivered: Sequence[MessageData]) -> Steps[None]:
+    yield Event("delivered", queue.id, len(delivered))
+    again = sum([message.delivery_count > 1 for message in delivered])
+    if again:
+        yield Event("redelivered", queue.id, again)
+
+
+def _take(
+    queue: Queue, taken: ClaimedMessages, limit: int, now: int, room: Room | None
+) -> Steps[None]:
+    """Receive-and-delete: take, promote, take again, so that a batch may hold several
+    messages of one line, in order."""
+    budget, spare, size = RESPONSE_BODY_BYTES, 0, limit
+    while size and budget > 0:
+        first = (queue.id, now, size, budget)
+        if room is not None:
+            wanted = int((yield Statement(MEASURE, first))[0][0])
+            room(max(wanted - spare, 0))
+            spare = max(wanted, spare)
+        rows: list[Row] = yield Statement(TAKE, first)
+        _sort(rows)
+        refs = [MessageRef(*row[restoring.WIDTH : -1]) for row in rows]
+        deleted = [restoring.taken(row) for row in rows]
+        yield from restoring.keep_keys(queue, deleted, refs, now)
+        yield from removal.gone(queue.id, refs)
+        if of_jobs := [each.message for each in deleted if each.message.job_id]:
+            yield Many(job_state.KEEP_ATTEMPTS, [(m.delivery_count, m.seq_number) for m in of_jobs])
+            yield from removal.end_jobs(refs, "completed")
+        taken.taken += deleted
+        taken.extend(each.message for each in deleted)
+        taken.more = bool(rows) and all(row[-1] for row in rows)
+        used = sum([size_of(each.message) for each in deleted])
+        budget, spare = budget - used, spare - used
+        size = min(limit - len(taken), 2 * len(rows))
+    if taken:
+        yield from _count(queue, taken)
+        yield Event("receive_deleted", queue.id, len(taken))
+
+
+def undo(claimed: ClaimedMessages) -> Operation[int] | None:
+    """What undoes a committed claim that nobody was told of, as if it had never been; answers
+    how many messages that concerned. None where there is nothing to undo: a replayed batch is that
+    of whoever was answered first."""
+    if not claimed or claimed.replayed:
+        return None
+    if claimed.attempt_id:
+        return undo_attempt(claimed.queue_id, claimed.attempt_id, claimed.batch_id)
+    if claimed.taken:
+        putting = put_back(claimed.queue_id, claimed.taken, lease_expiry.new_token(""))
+        putting.size = sum(map(size_of, claimed))
+        return putting
+    return give_back(claimed.queue_id, claimed.leases(), deferred=claimed.deferred)
+
+
+@operation(settles=True)
+def give_back(queue_id: int, held: Sequence[Lease], *, deferred: bool = False) -> Steps[int]:
+    """Release the leases of a receiver that is gone."""
+    queue: Queue | None = yield QueueById(queue_id)
+    if queue is None:
+        return 0
+    now: int = yield NOW
+    return (yield from lease_expiry.release(queue, held, now, "deferred" if deferred else "active"))
+
+
+@operation(settles=True)
+def put_back(queue_id: int, taken: Sequence[Taken], token: str) -> Steps[int]:
+    """Bring back what was deleted for a receiver that is gone. What is still there was not: the
+    claim was interrupted before it was committed. Under one token this is done once: somebody else
+    may have taken the messages since."""
+    queue: Queue | None = yield QueueById(queue_id)
+    if queue is None:
+        return 0
+    now: int = yield NOW
+    seq = taken[0].message.seq_number
+    request = receipts.digest(queue_id, seq, token, "put back")
+    if (yield from receipts.exists(seq, request, now)):
+        return 0
+    seqs = json.dumps([each.message.seq_number for each in taken])
+    there = {seq for (seq,) in (yield Statement(SELECT_THERE, (seqs,)))}
+    deleted = [each for each in taken if each.message.seq_number not in there]
+    restored = (yield from restoring.restore(queue, deleted)) if deleted else 0
+    yield receipts.receipt(seq, request, now)
+    return restored
+
+
+@operation(settles=True)
+def undo_attempt(queue_id: int, attempt_id: str, batch_id: bytes) -> Steps[int]:
+    """Undo what was claimed under an attempt id, unless a retry has been answered since."""
+    queue: Queue | None = yield QueueById(queue_id)
+    if queue is None:
+        return 0
+    now: int = yield NOW
+    attempt = yield from receive_attempts.find(queue, attempt_id, now)
+    if attempt is None or attempt.repeated or attempt.id != batch_id:
+        return 0
+    return (yield from _undo_recorded(queue, attempt_id, attempt, now))
+
+
+@operation(settles=True)
+def cancel_receive(queue_name: str, attempt_id: str, *, repeated: bool) -> Steps[int]:
+    """Undo a receive of which its receiver knows no more than the attempt id; also one that was
+    `repeated`, if nobody else has made the attempt. Raises InvalidArgument."""
+    if not attempt_id:
+        raise InvalidArgument("receive_attempt_id must be given")
+    check_present(queue_name)
+    queue = yield from resolve_queue(queue_name)
+    if queue is None:
+        return 0
+    now: int = yield NOW
+    for key in stored_keys(attempt_id):
+        attempt = yield from receive_attempts.find(queue, key, now)
+        if attempt is not None and (repeated or not attempt.repeated):
+            return (yield from _undo_recorded(queue, key, attempt, now))
+    return 0
+
+
+def _undo_recorded(queue: Queue, attempt_id: str, attempt: ReceiveAttempt, now: int) -> Steps[int]:
+    yield from receive_attempts.forget(queue, attempt_id)
+    if attempt.taken:
+        return (yield from restoring.restore(queue, attempt.taken))
+    return (yield from lease_expiry.release(queue, attempt.locked, now))
+
+
+@operation()
+def receive_deferred(
+    queue_name: str, seqs: Sequence[int], room: Room | None = None, *, remote: bool = False
+) -> Steps[ClaimedMessages]:
+    """Lock deferred messages in the order asked for; numbers that are not deferred here are
+    skipped. Stops at 32 MiB and then says `truncated`. `remote` is that of `claim`.
+    Raises NotFound, InvalidArgument above 256 numbers, and what `room` raises.
+    """
+    if len(seqs) > MAX_DEFERRED_BATCH:
+        raise InvalidArgument(
+            f"seq_numbers must be at most {MAX_DEFERRED_BATCH} numbers, got {len(seqs)}"
+        )
+    queue = yield from existing_queue(queue_name)
+    now: int = yield NOW
+    asked = list(dict.fromkeys(seqs))
+    found = yield Statement(SELECT_DEFERRED, (json.dumps(asked), queue.id))
+    sizes = {row[0]: row[1] for row in found}
+    deferred = [(seq, sizes[seq]) for seq in asked if seq in sizes]
+    fitting, total = page(deferred)
+    if room is not None:
+        room(total)
+    claimed = ClaimedMessages(queue_id=queue.id)
+    claimed.deferred = True
+    until = now + queue.config.lock_duration_ms
+    for portion in portions(deferred[:fitting]):
+        yield from _lock(queue, claimed, portion, until, remote)
+    claimed.truncated = fitting < len(deferred)
+    return claimed

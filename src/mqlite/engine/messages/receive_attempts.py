@@ -1,0 +1,136 @@
+"""Idempotent receives: a retried receive returns its first batch instead of claiming another.
+
+A record keeps which messages were claimed under which tokens; their bodies only for
+receive-and-delete, where the rows are gone.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from mqlite.engine import columns
+from mqlite.engine.catalog import Queue
+from mqlite.engine.messages.restoring import Taken
+from mqlite.engine.names import stored_keys
+from mqlite.engine.statements import LockKey, Sql
+from mqlite.engine.steps import Statement, Steps
+from mqlite.errors import InvalidArgument
+from mqlite.model import Lease, MessageData, ReceiveMode
+
+if TYPE_CHECKING:
+    from mqlite.engine.messages.receive import ClaimedMessages
+
+LIFETIME_MS: Final = 5 * 60 * 1000
+
+SELECT_ATTEMPT: Final = Sql.advisory(
+    """
+    SELECT mode, answer FROM mqlite_attempts
+     WHERE queue_id = ? AND attempt_id = ? AND expires_at > ?
+    """,
+    key=LockKey((0, 1)),
+)
+SELECT_STILL_LOCKED: Final = Sql.no_lock(f"""
+    SELECT {columns.CLAIMED} FROM mqlite_messages
+     WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
+       AND locked_until > ?
+""")
+RECORD: Final = Sql.write("""
+    INSERT INTO mqlite_attempts (queue_id, attempt_id, mode, answer, expires_at)
+    VALUES (?, ?, ?, ?, ?) ON CONFLICT (queue_id, attempt_id) DO UPDATE
+       SET mode = excluded.mode, answer = excluded.answer, expires_at = excluded.expires_at
+""")
+REPEATED: Final = Sql.write("""
+    UPDATE mqlite_attempts SET answer = ? WHERE queue_id = ? AND attempt_id = ?
+""")
+FORGET: Final = Sql.write("DELETE FROM mqlite_attempts WHERE queue_id = ? AND attempt_id = ?")
+
+
+class ReceiveAttempt(msgspec.Struct, array_like=True):
+    """What a record keeps: the leases of what was locked, all of what was deleted.
+
+    `id` tells it from an earlier batch under the same attempt id. Once it was `repeated`, nobody
+    can say for others that it was not heard of.
+    """
+
+    id: bytes
+    repeated: bool = False
+    locked: list[Lease] = []
+    taken: list[Taken] = []
+
+
+_encode: Final = msgspec.msgpack.encode
+_attempts: Final = msgspec.msgpack.Decoder(ReceiveAttempt)
+
+
+def _decode(mode: ReceiveMode, answer: bytes) -> ReceiveAttempt:
+    try:
+        return _attempts.decode(answer)
+    except msgspec.ValidationError:
+        # Up to migration 2 a record was a bare list, and the restart for an upgrade is just when
+        # receives are repeated.
+        if mode == "receive_and_delete":
+            messages = msgspec.msgpack.decode(answer, type=list[MessageData])
+            return ReceiveAttempt(b"", taken=[Taken(each, 0, 0, 0, 0) for each in messages])
+        claims = msgspec.msgpack.decode(answer)
+        return ReceiveAttempt(b"", locked=[(seq, token) for seq, token, *_ in claims])
+
+
+def replay(
+    queue: Queue, claimed: ClaimedMessages, attempt_id: str, mode: ReceiveMode, now: int
+) -> Steps[bool]:
+    """Answer the batch of an earlier receive under the same id; False if there was none.
+
+    Messages that are no longer locked under the same token are left out.
+    Raises InvalidArgument where the earlier receive used another mode.
+    """
+    for key in stored_keys(attempt_id):
+        if found := (yield Statement(SELECT_ATTEMPT, (queue.id, key, now))):
+            break
+    else:
+        return False
+    recorded, answer = found[0]
+    if recorded != mode:
+        raise InvalidArgument(
+            f"attempt {claimed.attempt_id!r} was made in {recorded} mode, not in {mode}"
+        )
+    attempt = _decode(recorded, answer)
+    claimed.replayed = True
+    if not attempt.repeated:
+        attempt.repeated = True
+        yield Statement(REPEATED, (_encode(attempt), queue.id, key))
+    if attempt.taken:
+        claimed.extend(each.message for each in attempt.taken)
+        return True
+    seqs = json.dumps([seq for seq, _ in attempt.locked])
+    locked = yield Statement(SELECT_STILL_LOCKED, (seqs, queue.id, now))
+    held = {
+        (message.seq_number, message.lock_token): message
+        for message in map(columns.message, locked)
+    }
+    claimed.extend(held[lease] for lease in attempt.locked if lease in held)
+    return True
+
+
+def record(queue: Queue, claimed: ClaimedMessages, mode: ReceiveMode, now: int) -> Steps[None]:
+    """Keep the batch for the longer of five minutes and the queue's lock duration."""
+    claimed.batch_id = os.urandom(8)
+    attempt = ReceiveAttempt(claimed.batch_id, taken=claimed.taken)
+    if not claimed.taken:
+        attempt.locked = claimed.leases()
+    expires_at = now + max(queue.config.lock_duration_ms, LIFETIME_MS)
+    yield Statement(RECORD, (queue.id, claimed.attempt_id, mode, _encode(attempt), expires_at))
+
+
+def find(queue: Queue, attempt_id: str, now: int) -> Steps[ReceiveAttempt | None]:
+    """What was recorded under the id."""
+    found = yield Statement(SELECT_ATTEMPT, (queue.id, attempt_id, now))
+    return _decode(*found[0]) if found else None
+
+
+def forget(queue: Queue, attempt_id: str) -> Steps[None]:
+    """After the batch was given back: a retry may claim again."""
+    yield Statement(FORGET, (queue.id, attempt_id))

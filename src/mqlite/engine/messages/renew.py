@@ -1,0 +1,96 @@
+"""Renews the lease of one message, or those of a batch."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final
+
+from mqlite.engine.catalog import existing_queue
+from mqlite.engine.messages.settle import FENCE, lock_lost
+from mqlite.engine.names import check_present
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import LOCK_DUE, NOW, Due, Last, Statement, Steps, operation
+from mqlite.errors import InvalidArgument
+from mqlite.model import MAX_RENEW_BATCH, Lease, RenewResult
+
+RENEW: Final = Sql.write(
+    f"""
+    UPDATE mqlite_messages SET locked_until = max(locked_until, ?) WHERE {FENCE}
+    RETURNING locked_until
+    """,
+    lease=True,
+)
+RENEW_BATCH: Final = Sql.write(
+    """
+    UPDATE mqlite_messages AS m SET locked_until = max(m.locked_until, ?)
+      FROM json_each(?) AS lease
+     WHERE m.seq = json_extract(lease.value, '$[0]')
+       AND m.lock_token = json_extract(lease.value, '$[1]')
+       AND m.queue_id = ? AND m.state = 'locked' AND m.locked_until > ?
+    RETURNING seq, lock_token, locked_until
+    """,
+    lease=True,
+)
+
+
+class Renewal(RenewResult, frozen=True):
+    """A renewed lease, as long as it lasts."""
+
+    def recheck(self, now: int) -> Renewal:
+        """With what remains of the lease. Raises LockLost where nothing does."""
+        if self.locked_until_ms <= now:
+            raise lock_lost(self.seq_number)
+        return Renewal(self.seq_number, True, self.locked_until_ms, self.locked_until_ms - now)
+
+
+@operation(settles=True, brief=True)
+def renew(queue_name: str, seq: int, token: str) -> Steps[Renewal]:
+    """Extend a live lease by the queue's lock duration, never shortening it. Raises NotFound,
+    LockLost."""
+    queue = yield from existing_queue(queue_name)
+    if not token:
+        raise lock_lost(seq)
+    now: int = yield NOW
+    until = now + queue.config.lock_duration_ms
+    rows = yield Last(Statement(RENEW, (until, seq, queue.id, token, now)))
+    if not rows:
+        raise lock_lost(seq)
+    yield Due(LOCK_DUE, rows[0][0])
+    return Renewal(seq, True, rows[0][0])
+
+
+class Renewals(list[RenewResult]):
+    """Renewed leases: a promise about the future, so checked again after the commit."""
+
+    def recheck(self, now: int) -> Renewals:
+        return Renewals(
+            RenewResult(r.seq_number, True, r.locked_until_ms, r.locked_until_ms - now)
+            if r.locked_until_ms > now
+            else RenewResult(r.seq_number, False)
+            for r in self
+        )
+
+
+@operation(settles=True)
+def renew_batch(queue_name: str, leases: Sequence[Lease]) -> Steps[Renewals]:
+    """Extend live leases by the queue's lock duration in one statement, never shortening one;
+    at most 512, blank tokens counted. Raises NotFound, InvalidArgument."""
+    check_present(queue_name)
+    if len(leases) > MAX_RENEW_BATCH:
+        raise InvalidArgument(
+            f"messages must be at most {MAX_RENEW_BATCH} in one renewal, got {len(leases)}"
+        )
+    wanted = [lease for lease in leases if lease[1]]
+    if not wanted:
+        return Renewals(RenewResult(seq, False) for seq, _ in leases)
+    queue = yield from existing_queue(queue_name)
+    now: int = yield NOW
+    until = now + queue.config.lock_duration_ms
+    rows = yield Last(Statement(RENEW_BATCH, (until, json.dumps(wanted), queue.id, now)))
+    renewed = {(row[0], row[1]): row[2] for row in rows}
+    if renewed:
+        yield Due(LOCK_DUE, min(renewed.values()))
+    return Renewals(
+        RenewResult(lease[0], lease in renewed, renewed.get(lease, 0)) for lease in leases
+    )

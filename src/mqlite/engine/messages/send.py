@@ -1,0 +1,341 @@
+"""Sends and schedules messages to a queue or topic, and cancels scheduled ones."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from types import MappingProxyType
+from typing import Final
+
+import msgspec
+
+from mqlite.durations import MAX_MS
+from mqlite.engine import columns, content
+from mqlite.engine.catalog import Queue, Topic, existing_queue
+from mqlite.engine.content import Content
+from mqlite.engine.messages.routing import Routes, route
+from mqlite.engine.names import check_present, no_queue
+from mqlite.engine.sizes import check_metadata, size_of
+from mqlite.engine.state import dedup, fifo, removal
+from mqlite.engine.state.dedup import Screened
+from mqlite.engine.state.fifo import REF, MessageRef
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    ACTIVATION_DUE,
+    EXPIRY_DUE,
+    NOW,
+    REPEATABLE,
+    UNLOCKED,
+    Append,
+    Due,
+    Effect,
+    Event,
+    Insert,
+    Last,
+    Operation,
+    QueueById,
+    Ready,
+    Resolve,
+    Row,
+    Stage,
+    Statement,
+    Steps,
+    operation,
+)
+from mqlite.errors import DedupConflict, GroupRequired, InvalidArgument, MessageTooLarge, NotFound
+from mqlite.model import (
+    MAX_PRIORITY,
+    MAX_PROPERTIES,
+    MAX_SEND,
+    MAX_SEND_BYTES,
+    MAX_TEXT_BYTES,
+    OutMessage,
+)
+
+_REPEATED_MS: Final = 10_000
+"""Within this time a store has made its last attempt."""
+ROW_BYTES: Final = 512
+"""What a message weighs besides its content."""
+
+PLACED: Final = "queue_id, state, sort_at, visible_at, enqueued_at, ttl_ms, expires_at"
+"""The columns that say where and when a new message waits."""
+INTO_MESSAGES: Final = Sql.write(
+    f"INSERT INTO mqlite_messages ({PLACED}, {columns.SENT}, line, head) VALUES "
+)
+OUTSIDE_LINES: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, NULL, 1)"
+IN_LINE: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, ?, ?)"
+SELECT_CANCELABLE: Final = Sql.for_update(f"""
+    SELECT {REF} FROM mqlite_messages
+     WHERE seq = ? AND queue_id = ? AND state = 'scheduled' AND delivery_count = 0
+""")
+
+
+FAILURES: Final[dict[Stage, str]] = {
+    "compile": "filter_uncompiled",
+    "evaluate": "filter_failed",
+}
+
+
+class Shape(msgspec.Struct, frozen=True):
+    """What all messages of a call have in common."""
+
+    now: int
+    visible_at: int
+    ttl_ms: int
+
+
+class SequenceNumbers(list[int]):
+    """The sequence number of each message: of a topic's copies the last accepting one's, 0
+    where none accepted, or where the message was refused by itself, which `conflicts` tells
+    by index."""
+
+    conflicts: Mapping[int, DedupConflict] = MappingProxyType({})
+
+
+def send(
+    target: str,
+    messages: Sequence[OutMessage],
+    *,
+    at: int = 0,
+    ttl_ms: int = 0,
+    max_bytes: int | None,
+    routes: Routes | None = None,
+) -> Operation[SequenceNumbers]:
+    """Send to a queue or topic in one transaction.
+
+    `at` (epoch ms, 0: now) schedules. Raises InvalidArgument, MessageTooLarge, NotFound,
+    GroupRequired; DedupConflict for a single message.
+    """
+    steps = partial(_send, target, messages, at, ttl_ms, max_bytes, routes)
+    return Operation("send", steps, size=weight(messages), optimistic=routes is None)
+
+
+def weight(messages: Sequence[OutMessage]) -> int:
+    """What messages weigh for admission, in bytes."""
+    size = ROW_BYTES * len(messages)
+    for message in messages:
+        size += size_of(message)
+    return size
+
+
+def _send(
+    target: str,
+    messages: Sequence[OutMessage],
+    at: int,
+    ttl_ms: int,
+    max_bytes: int | None,
+    routes: Routes | None,
+) -> Steps[SequenceNumbers]:
+    check_present(target)
+    if at < 0:
+        raise InvalidArgument("scheduled_enqueue_time_ms must not be negative")
+    check_messages(messages, max_bytes)
+    now: int = yield NOW
+    if at and at <= now:
+        raise InvalidArgument("the scheduled time must be in the future")
+    shape = Shape(now, at or now, ttl_ms)
+    found: Queue | Topic | None = yield Resolve(target)
+    if found is None:
+        raise no_queue(target)
+    if isinstance(found, Topic):
+        return (yield from _send_to_topic(found, messages, shape, routes))
+    check_groups(found, messages)
+    if not found.config.dedup_window_ms:
+        contents = content.inline(messages)
+        plain = contents and not (messages[0].group_id or found.strict)
+        if not plain and len(messages) == 1 and (yield UNLOCKED):
+            return SequenceNumbers([(yield from append(found, messages[0], shape))])
+        contents = contents or (yield from content.place(messages))
+        return SequenceNumbers((yield from insert(found, messages, contents, shape, last=True)))
+    if found.config.dedup_window_ms >= _REPEATED_MS:
+        yield REPEATABLE  # a repeat finds what the first has remembered
+    screened = yield from dedup.screen(found, messages, range(len(messages)), now)
+    return (yield from _store([(found, screened)], messages, shape))
+
+
+def _send_to_topic(
+    topic: Topic, messages: Sequence[OutMessage], shape: Shape, routes: Routes | None
+) -> Steps[SequenceNumbers]:
+    if routes is None or routes.topic != topic:
+        routes = route(topic, messages, shape.now, [shape.visible_at] * len(messages))
+    for failure in routes.failures:
+        yield failure
+        yield Event(FAILURES[failure.stage], failure.queue_id, failure.number)
+    admitted: list[tuple[Queue, Screened]] = []
+    for subscription, indexes in routes.accepted:
+        queue: Queue = yield QueueById(subscription.queue_id)
+        check_groups(queue, [messages[index] for index in indexes])
+        admitted.append((queue, (yield from dedup.screen(queue, messages, indexes, shape.now))))
+    return (yield from _store(admitted, messages, shape))
+
+
+def check_messages(
+    messages: Sequence[OutMessage], max_bytes: int | None, place: str = "messages[{}]."
+) -> None:
+    """Raises InvalidArgument and MessageTooLarge, naming the message by its index in `place`.
+    `max_bytes` is None for a stored message, which was accepted under the limits of its time."""
+    if max_bytes is None:
+        return
+    if len(messages) > MAX_SEND:
+        raise MessageTooLarge(f"{len(messages)} messages in one send, the limit is {MAX_SEND}")
+    total = 0
+    for index, message in enumerate(messages):
+        size = size_of(message)
+        if size - len(message.body) > MAX_TEXT_BYTES or len(message.properties) > MAX_PROPERTIES:
+            check_metadata(message, place.format(index))
+        total += size
+        if total > MAX_SEND_BYTES:
+            raise MessageTooLarge(f"the messages of one send are over {MAX_SEND_BYTES} bytes")
+        if len(message.body) > max_bytes:
+            raise MessageTooLarge(
+                f"{place.format(index)}body is {len(message.body)} bytes, the limit is {max_bytes} bytes"
+            )
+        if not -MAX_PRIORITY <= message.priority <= MAX_PRIORITY:
+            raise InvalidArgument(
+                f"{place.format(index)}priority must be {-MAX_PRIORITY} to {MAX_PRIORITY}"
+            )
+
+
+def check_groups(queue: Queue, messages: Iterable[OutMessage]) -> None:
+    if queue.config.ordering_mode == "group_fifo" and not all(m.group_id for m in messages):
+        raise GroupRequired(f"queue {queue.name!r} requires a group_id")
+
+
+def _expiry(queue: Queue, shape: Shape) -> tuple[int, int]:
+    """The time to live and when it ends. It counts from when the message becomes visible;
+    the queue's default caps it."""
+    default = queue.config.default_ttl_ms
+    ttl = shape.ttl_ms if shape.ttl_ms > 0 else default
+    if not ttl:
+        return 0, 0
+    if default:
+        ttl = min(ttl, default)
+    expires_at = shape.visible_at + ttl
+    if expires_at > MAX_MS:
+        raise InvalidArgument("the time to live ends beyond the largest time that can be stored")
+    return ttl, expires_at
+
+
+def _store(
+    admitted: Sequence[tuple[Queue, Screened]], messages: Sequence[OutMessage], shape: Shape
+) -> Steps[SequenceNumbers]:
+    """Write the new copies queue by queue, each payload once. Raises DedupConflict, where
+    nothing was to be written."""
+    deliveries = [0] * len(messages)
+    for _, screened in admitted:
+        for index in screened.new:
+            deliveries[index] += 1
+    stored = [index for index, count in enumerate(deliveries) if count]
+    placed = yield from content.place(
+        [messages[index] for index in stored], [deliveries[index] for index in stored]
+    )
+    contents = dict(zip(stored, placed, strict=True))
+    answer = SequenceNumbers([0] * len(messages))
+    for queue, screened in admitted:
+        seqs = dict(screened.known)
+        if screened.new:
+            keys = yield from insert(
+                queue,
+                [messages[index] for index in screened.new],
+                [contents[index] for index in screened.new],
+                shape,
+            )
+            seqs.update(zip(screened.new, keys, strict=True))
+            yield from dedup.remember(queue, screened, seqs, shape.now)
+        for index, first in screened.repeats.items():
+            seqs[index] = seqs[first]
+        for index, seq in seqs.items():
+            answer[index] = seq
+    answer.conflicts = {
+        index: _conflict(messages[index])
+        for _, screened in admitted
+        for index in screened.conflicts
+        if not answer[index]
+    }
+    if answer.conflicts and len(messages) == 1:
+        raise answer.conflicts[0]
+    return answer
+
+
+def insert(
+    queue: Queue,
+    messages: Sequence[OutMessage],
+    contents: Sequence[Content],
+    shape: Shape,
+    *,
+    last: bool = False,
+) -> Steps[list[int]]:
+    """Write messages into one queue, as the operation's `last` step if nothing else comes;
+    answers their sequence numbers."""
+    if not messages:
+        return []
+    common = _placed(queue, shape, queue.sort_at(shape.visible_at))
+    rows: list[Row] = []
+    in_lines = queue.strict
+    for index, message in enumerate(messages):
+        rows.append(common + columns.sent(message, contents[index]))
+        if message.group_id:
+            in_lines = True
+    ready = len(rows)
+    if in_lines:
+        places = [queue.line_of(message.group_id) for message in messages]
+        heads = yield from fifo.heads(queue.id, places)
+        ready = sum(heads)
+        rows = [
+            row + place for row, place in zip(rows, zip(places, heads, strict=True), strict=True)
+        ]
+    yield from _effects(queue, len(rows), ready, shape, common[-1])
+    insert = Insert(INTO_MESSAGES, IN_LINE if in_lines else OUTSIDE_LINES, rows)
+    keys: list[int] = yield Last(insert) if last else insert
+    return keys
+
+
+def append(
+    queue: Queue, message: OutMessage, shape: Shape, job: tuple[str, str, int] | None = None
+) -> Steps[int]:
+    """`insert` for one message of an operation that is `UNLOCKED`. A `job` is given by its id, its
+    subject and how long it is retained."""
+    placed = _placed(queue, shape, shape.visible_at if job else queue.sort_at(shape.visible_at))
+    properties = content.encode_properties(message.properties)
+    row = placed + columns.sent(message, (None, properties, message.body))
+    apart = len(message.body) + len(properties) > content.INLINE_BYTES
+    yield from _effects(queue, 1, 1, shape, expires_at=placed[-1])
+    seq: int = yield Append(row, apart, queue.line_of(message.group_id), *job or ())
+    return seq
+
+
+def _placed(queue: Queue, shape: Shape, sort_at: int) -> Row:
+    """The values of `PLACED`."""
+    later = shape.visible_at > shape.now  # what is published may be for a time that is past
+    state = "scheduled" if later else "active"
+    return (queue.id, state, sort_at, shape.visible_at, shape.now, *_expiry(queue, shape))
+
+
+def _effects(queue: Queue, number: int, ready: int, shape: Shape, expires_at: int) -> list[Effect]:
+    """They come before the write, which may be a statement that commits by itself."""
+    effects: list[Effect] = [Event("enqueued", queue.id, number)]
+    if expires_at:
+        effects.append(Due(EXPIRY_DUE, expires_at))
+    if shape.visible_at > shape.now:
+        effects += Event("scheduled", queue.id, number), Due(ACTIVATION_DUE, shape.visible_at)
+    elif ready:
+        effects.append(Ready(queue.id, ready))
+    return effects
+
+
+def _conflict(message: OutMessage) -> DedupConflict:
+    return DedupConflict(
+        f"message_id {message.message_id!r} was already used with another body "
+        "within the dedup window"
+    )
+
+
+@operation()
+def cancel(queue_name: str, seq: int) -> Steps[None]:
+    """Delete a scheduled message that was never delivered. Raises NotFound."""
+    queue = yield from existing_queue(queue_name)
+    rows = yield Statement(SELECT_CANCELABLE, (seq, queue.id))
+    if not rows:
+        raise NotFound(f"queue {queue_name!r} has no scheduled message {seq} to cancel")
+    yield from removal.finish(queue, [MessageRef(*rows[0])], "canceled")
+    yield Event("canceled", queue.id)

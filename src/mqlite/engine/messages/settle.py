@@ -1,0 +1,184 @@
+"""Completes, abandons, releases, rejects or defers one message. Each needs the current token and a
+live lease.
+
+Equality with the deadline is already expired (source: mqlite). What was already settled by
+the same request succeeds again; see `receipts`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from mqlite.engine.catalog import Queue, Topic
+from mqlite.engine.names import check_present
+from mqlite.engine.state import (
+    failure_history,
+    fifo,
+    job_state,
+    lease_expiry,
+    receipts,
+    removal,
+    retries,
+)
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    NOW,
+    Counted,
+    Event,
+    Many,
+    Resolve,
+    Row,
+    Statement,
+    Steps,
+    operation,
+)
+from mqlite.errors import LockLost
+from mqlite.model import MAX_TEXT_BYTES
+
+FENCE: Final = """
+    seq = ? AND queue_id = ? AND state = 'locked' AND lock_token = ? AND locked_until > ?
+"""
+SIMPLE: Final = """
+    line IS NULL AND payload_id IS NULL AND failure_count = 0 AND dead_lettered_at = 0 AND job_id = ''
+"""
+"""Of messages on which nothing hangs."""
+COMPLETE: Final = Sql.write(f"DELETE FROM mqlite_messages WHERE {FENCE} AND {SIMPLE}")
+"""The short way, for them."""
+SELECT_HELD: Final = Sql.for_update(f"SELECT {retries.COLUMNS} FROM mqlite_messages WHERE {FENCE}")
+DEFER: Final = Sql.write("""
+    UPDATE mqlite_messages SET state = 'deferred', lock_token = NULL, locked_until = 0
+     WHERE seq = ?
+""")
+
+
+@operation(settles=True, brief=True)
+def complete(queue_name: str, seq: int, token: str, result: bytes = b"") -> Steps[None]:
+    """Remove the message; its job, if it has one, keeps the `result`. Raises LockLost."""
+    queue = yield from _held_queue(queue_name, seq, token)
+    now: int = yield NOW
+    request = receipts.digest(queue.id, seq, token, "completed")
+    retained = queue.config.retain_completed_ms
+    if retained or not (yield Counted(COMPLETE, (seq, queue.id, token, now))):
+        rows: list[Row] = yield Statement(SELECT_HELD, (seq, queue.id, token, now))
+        if not rows:
+            if not receipts.is_completed(
+                (yield from receipts.known([seq], now)), queue.id, seq, token
+            ):
+                raise lock_lost(seq)
+            return
+        ref = fifo.ref(rows[0])
+        if result:
+            yield from job_state.keep_results([(result, ref)])
+        yield from removal.finish(queue, [ref], "completed")
+    yield Event("completed", queue.id)
+    yield receipts.receipt(seq, request, now)
+
+
+@operation(settles=True, brief=True)
+def abandon(
+    queue_name: str,
+    seq: int,
+    token: str,
+    delay_ms: int = 0,
+    snooze: bool = False,
+    error: str = "",
+) -> Steps[bool]:
+    """Give the message back; a positive `delay_ms` parks it, holding its place in line. At
+    the queue's limit it is dead-lettered whatever the delay, described by the `error`, which
+    goes to its history in any case. A `snooze` counts no failure. Answers whether it was
+    dead-lettered by this very request. Raises LockLost."""
+    queue = yield from _held_queue(queue_name, seq, token)
+    now: int = yield NOW
+    outcome = "snoozed" if snooze else "abandoned"
+    said = [error] if error else []
+    request = receipts.digest(queue.id, seq, token, outcome, str(delay_ms), *said)
+    row = yield from _held(queue, seq, token, now, request)
+    if row is None:
+        return False
+    [due] = yield from retries.fail(
+        queue,
+        [row],
+        now,
+        delay_ms=delay_ms if delay_ms > 0 else None,
+        visible_at=now,
+        snooze=snooze,
+        error=(yield from failure_history.kept(error)),
+    )
+    yield Event(outcome, queue.id)
+    yield receipts.receipt(seq, request, now)
+    return due is None
+
+
+@operation(settles=True, brief=True)
+def release(queue_name: str, seq: int, token: str) -> Steps[None]:
+    """Give the message back as if it had not been delivered. Raises LockLost."""
+    queue = yield from _held_queue(queue_name, seq, token)
+    now: int = yield NOW
+    request = receipts.digest(queue.id, seq, token, "released")
+    if not (yield from lease_expiry.release(queue, [(seq, token)], now)):
+        yield from _require_receipt(seq, request, now)
+        return
+    yield receipts.receipt(seq, request, now)
+
+
+@operation(settles=True, brief=True)
+def reject(
+    queue_name: str, seq: int, token: str, reason: str = "", description: str = ""
+) -> Steps[None]:
+    """Dead-letter the message; an empty reason is the same request as AppRequested. Raises
+    LockLost."""
+    reason = reason or removal.APP_REQUESTED
+    queue = yield from _held_queue(queue_name, seq, token)
+    now: int = yield NOW
+    request = receipts.digest(queue.id, seq, token, "dead_lettered", reason, description)
+    row = yield from _held(queue, seq, token, now, request)
+    if row is None:
+        return
+    reason = yield from failure_history.kept(reason, MAX_TEXT_BYTES)
+    description = yield from failure_history.kept(description, MAX_TEXT_BYTES)
+    yield from removal.dead_letter(
+        queue.id, [fifo.ref(row)], reason, description=description or None
+    )
+    yield Event("rejected", queue.id)
+    yield receipts.receipt(seq, request, now)
+
+
+@operation(settles=True, brief=True)
+def defer(queue_name: str, seq: int, token: str) -> Steps[None]:
+    """Set the message aside; it keeps its place in line. Raises LockLost."""
+    queue = yield from _held_queue(queue_name, seq, token)
+    now: int = yield NOW
+    request = receipts.digest(queue.id, seq, token, "deferred")
+    row = yield from _held(queue, seq, token, now, request)
+    if row is None:
+        return
+    yield Many(DEFER, [(seq,)])
+    yield Event("deferred", queue.id)
+    yield receipts.receipt(seq, request, now)
+
+
+def lock_lost(seq: int) -> LockLost:
+    return LockLost(f"the lock token does not hold a live lease on message {seq}")
+
+
+def _held_queue(queue_name: str, seq: int, token: str) -> Steps[Queue]:
+    """The queue of a settlement. Whatever cannot hold a lease is a lost lock."""
+    check_present(queue_name)
+    found: Queue | Topic | None = (yield Resolve(queue_name)) if token else None
+    if not isinstance(found, Queue):
+        raise lock_lost(seq)
+    return found
+
+
+def _held(queue: Queue, seq: int, token: str, now: int, request: bytes) -> Steps[Row | None]:
+    """The locked message; None where the same request has already been carried out."""
+    rows: list[Row] = yield Statement(SELECT_HELD, (seq, queue.id, token, now))
+    if rows:
+        return rows[0]
+    yield from _require_receipt(seq, request, now)
+    return None
+
+
+def _require_receipt(seq: int, request: bytes, now: int) -> Steps[None]:
+    if not (yield from receipts.exists(seq, request, now)):
+        raise lock_lost(seq)

@@ -1,0 +1,155 @@
+"""Completes or releases a batch of messages in one transaction, with a result for each."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from mqlite.engine.catalog import Queue, resolve_queue
+from mqlite.engine.messages.settle import SIMPLE
+from mqlite.engine.names import check_present
+from mqlite.engine.state import job_state, receipts, removal
+from mqlite.engine.state.fifo import REF, MessageRef
+from mqlite.engine.state.lease_expiry import release
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    NOW,
+    Event,
+    Last,
+    Many,
+    Recorded,
+    Row,
+    Statement,
+    Steps,
+    operation,
+)
+from mqlite.model import Lease, SettleResult
+
+CHUNK: Final = 512
+
+_SIMPLE_HELD: Final = f"""
+      FROM json_each(?1) AS lease CROSS JOIN mqlite_messages AS m
+        ON m.seq = CAST(lease.key AS INTEGER) AND m.lock_token = lease.value
+     WHERE m.queue_id = ?2 AND m.state = 'locked' AND m.locked_until > ?3 AND {SIMPLE}
+"""
+COMPLETE: Final = Sql.write(
+    f"DELETE FROM mqlite_messages WHERE seq IN (SELECT m.seq {_SIMPLE_HELD})",
+    postgres=f"""
+    WITH gone AS (
+        DELETE FROM mqlite_messages
+         USING (SELECT key, value FROM jsonb_each($1::text::jsonb)
+                 WHERE jsonb_typeof(value) = 'string') AS lease
+         WHERE seq = key::bigint AND lock_token = value #>> '{{}}' AND queue_id = $2
+           AND state || '' = 'locked' AND locked_until > $3 AND {SIMPLE}
+        RETURNING seq, convert_to(queue_id || ' ' || lock_token, 'UTF8') AS digest),
+    noted AS (
+        INSERT INTO mqlite_receipts (seq, digest, expires_at)
+        SELECT seq, digest, $3 + {receipts.LIFETIME_MS} FROM gone {receipts.AGAIN})
+    SELECT count(*) FROM gone
+    """,
+)
+"""The short way, for messages on which nothing hangs. On PostgreSQL it also writes the receipts:
+between two statements somebody else could change the messages. The state is compared there in a way
+that no index knows, or all that is locked might be read."""
+RECORD: Final = Sql.write(
+    f"""
+    INSERT INTO mqlite_receipts (seq, digest, expires_at)
+    SELECT m.seq, {receipts.COMPLETED}, ?3 + {receipts.LIFETIME_MS} {_SIMPLE_HELD} {receipts.AGAIN}
+    """,
+    postgres="SELECT 1",
+)
+SELECT_HELD: Final = Sql.for_update(f"""
+    SELECT lock_token, {REF} FROM mqlite_messages
+     WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
+       AND locked_until > ?
+""")
+
+
+@operation(settles=True)
+def complete_batch(
+    queue_name: str, leases: Sequence[Lease], results: Mapping[Lease, bytes] | None = None
+) -> Steps[list[SettleResult]]:
+    """Remove messages; any number. A slot is not ok where its token holds no live lease and
+    the same request was not already carried out. Their jobs keep the `results`."""
+    check_present(queue_name)
+    queue = yield from resolve_queue(queue_name)
+    if queue is None:
+        return [SettleResult(seq, False) for seq, _ in leases]
+    now: int = yield NOW
+    # No token has a NUL, where SQLite would cut what is asked.
+    lost = {lease for lease in leases if not lease[1] or "\0" in lease[1]}
+    wanted = [lease for lease in dict.fromkeys(leases) if lease not in lost]
+    completed = 0
+    kept: list[Lease] = []
+    for at in range(0, len(wanted), CHUNK):
+        chunk = wanted[at : at + CHUNK]
+        simple = 0
+        if not queue.config.retain_completed_ms and queue.config.ordering_mode == "standard":
+            # Of several tokens for one message the last is asked for here, and the others below.
+            asked = (json.dumps(dict(chunk)), queue.id, now)
+            simple = yield Recorded(COMPLETE, RECORD, asked)
+            completed += simple
+        if simple < len(chunk):
+            held = yield from _finish_held(queue, chunk, results or {}, now)
+            kept += held
+            if simple + len(held) < len(chunk):
+                known = yield from receipts.known([seq for seq, _ in chunk], now)
+                others = set(chunk).difference(held)
+                lost |= {
+                    each for each in others if not receipts.is_completed(known, queue.id, *each)
+                }
+    completed += len(kept)
+    if completed:
+        yield Event("completed", queue.id, completed)
+    if kept:
+        rows = [receipts.row(each[0], _request(queue, each), now) for each in kept]
+        yield Last(Many(receipts.INSERT_RECEIPT, rows))
+    return [SettleResult(lease[0], lease not in lost) for lease in leases]
+
+
+def _request(queue: Queue, lease: Lease) -> bytes:
+    return receipts.digest(queue.id, *lease, "completed")
+
+
+def _finish_held(
+    queue: Queue, leases: Sequence[Lease], results: Mapping[Lease, bytes], now: int
+) -> Steps[list[Lease]]:
+    """Complete those on which something hangs, or of which something is retained; answers which
+    these are."""
+    asked = json.dumps([seq for seq, _ in leases])
+    found = yield Statement(SELECT_HELD, (asked, queue.id, now))
+    held = {(row[1], row[0]): MessageRef(*row[1:]) for row in found}
+    held = {lease: held[lease] for lease in leases if lease in held}
+    if given := [(results[lease], ref) for lease, ref in held.items() if results.get(lease)]:
+        yield from job_state.keep_results(given)
+    if held:
+        yield from removal.finish(queue, [*held.values()], "completed")
+    return [*held]
+
+
+@operation(settles=True)
+def release_batch(queue_name: str, leases: Sequence[Lease]) -> Steps[list[SettleResult]]:
+    """Give messages back as if they had not been delivered; a slot is ok as in `complete_batch`."""
+    check_present(queue_name)
+    queue = yield from resolve_queue(queue_name)
+    if queue is None:
+        return [SettleResult(seq, False) for seq, _ in leases]
+    now: int = yield NOW
+    wanted = {
+        (token, seq): receipts.digest(queue.id, seq, token, "released")
+        for seq, token in leases
+        if token
+    }
+    seqs = {seq for _, seq in wanted}
+    found = yield Statement(SELECT_HELD, (json.dumps([*seqs]), queue.id, now))
+    released = {row[:2] for row in found if row[:2] in wanted}
+    known: set[Row] = set()
+    if len(released) < len(wanted):
+        known = yield from receipts.known(seqs, now)
+    if released:
+        yield from release(queue, [(seq, token) for token, seq in released], now)
+        rows = [receipts.row(each[1], wanted[each], now) for each in released]
+        yield Last(Many(receipts.INSERT_RECEIPT, rows))
+    done = released | {each for each, digest in wanted.items() if (digest, each[1]) in known}
+    return [SettleResult(seq, (token, seq) in done) for seq, token in leases]

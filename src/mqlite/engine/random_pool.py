@@ -1,0 +1,41 @@
+"""A pool of random strings, refilled in batches.
+
+`urandom` releases the GIL, and beside a busy writer thread it takes longer to get that back than all
+the rest of a publish or a claim.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from mqlite.runtime import forks
+
+_AT_ONCE: Final = 256
+
+
+class Randoms:
+    """Calling it answers the next: what `form` makes of so many random `digits`, in base 16. No two
+    processes have the same."""
+
+    def __init__(self, digits: int, form: Callable[[str], str] = str) -> None:
+        self._digits = digits
+        self._form = form
+        self._drawn: deque[str] = deque()
+        forks.on_fork(self._drawn.clear)
+
+    def __call__(self) -> str:
+        forks.check()
+        try:
+            return self._drawn.popleft()
+        except IndexError:
+            first, *others = self._draw()
+            self._drawn.extend(others)
+            return first
+
+    def _draw(self) -> list[str]:
+        size = self._digits
+        fresh = os.urandom(size * _AT_ONCE // 2).hex()
+        return [self._form(fresh[at : at + size]) for at in range(0, len(fresh), size)]

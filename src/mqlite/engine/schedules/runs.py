@@ -1,0 +1,430 @@
+"""Sends the message of a schedule that is due. Each run is a row, written in the transaction that
+sends the message and advances the schedule, so no run is lost or repeated."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from mqlite.cron import Cron
+from mqlite.durations import MAX_MS, rfc3339
+from mqlite.engine import catalog
+from mqlite.engine.catalog import Queue, Topic
+from mqlite.engine.ids import message_id_of, uuid_of
+from mqlite.engine.messages import publishing, send
+from mqlite.engine.messages.routing import Routes, route
+from mqlite.engine.schedules import schedules
+from mqlite.engine.schedules.schedules import Which
+from mqlite.engine.state import failure_history
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    NOW,
+    RUN_DUE,
+    UNLOCKED,
+    Due,
+    Operation,
+    Plan,
+    Resolve,
+    Row,
+    Statement,
+    Steps,
+    Work,
+    operation,
+)
+from mqlite.errors import (
+    DedupConflict,
+    GroupRequired,
+    InvalidArgument,
+    MessageTooLarge,
+    NoSubscription,
+    NotFound,
+)
+from mqlite.model import OutMessage, Publication
+from mqlite.schedules import RunStatus, Schedule, ScheduleRun
+
+CHUNK: Final = 1000
+PUNCTUAL_MS: Final = 60_000
+"""A run that is late by no more has not missed its time, also where missed ones are left out."""
+MINUTE_MS: Final = 60_000
+MOST_QUEUED: Final = 100
+_LOOK_AGAIN_MS: Final = 1000
+"""How often queued runs are polled: to signal the end of the run before would cost every
+message."""
+
+_TRY_AGAIN_MS: Final = 3_600_000
+"""The delay before retrying a schedule whose time zone this machine does not know."""
+
+_PERMANENT: Final = (
+    DedupConflict,
+    GroupRequired,
+    InvalidArgument,
+    MessageTooLarge,
+    NoSubscription,
+    NotFound,
+)
+"""What another attempt at the same run would meet again."""
+
+_COLUMNS: Final = "id, scheduled_for, status, message_id, started_at, finished_at, error"
+_LIVE: Final = f"""
+    EXISTS (SELECT 1 FROM mqlite_messages AS m
+             WHERE m.message_id = r.message_id AND m.message_id <> ''
+               AND m.state <> 'dead_lettered' AND {catalog.kept("m")})
+"""
+"""Whether the message of run `r` is still to be worked on by anybody."""
+_FINISHED_AT: Final = """
+    (SELECT coalesce(max(at), 0) FROM (
+        SELECT f.finished_at AS at FROM mqlite_finished AS f
+         WHERE f.message_id = r.message_id AND f.message_id <> ''
+        UNION ALL SELECT m.dead_lettered_at FROM mqlite_messages AS m
+         WHERE m.message_id = r.message_id AND m.message_id <> '') AS ends)
+"""
+
+SELECT_NEXT: Final = Sql.no_lock("""
+    SELECT id, next_run_at FROM mqlite_schedules
+     WHERE paused = 0 AND next_run_at > 0 ORDER BY next_run_at LIMIT 1
+""")
+MOVE_ON: Final = Sql.write("UPDATE mqlite_schedules SET next_run_at = ? WHERE id = ?")
+SELECT_RUN: Final = Sql.no_lock(f"""
+    SELECT {_COLUMNS} FROM mqlite_runs WHERE schedule_id = ? AND scheduled_for = ?
+""")
+SELECT_RUNS: Final = Sql.no_lock(f"""
+    SELECT {_COLUMNS} FROM mqlite_runs WHERE schedule_id = ? AND scheduled_for < ?
+     ORDER BY scheduled_for DESC LIMIT ?
+""")
+RECORD: Final = Sql.write(
+    f"""
+    INSERT INTO mqlite_runs (
+        schedule_id, scheduled_for, status, message_id, started_at, finished_at, error)
+    VALUES (?, ?, ?, ?, ?, ?, ?)
+        ON CONFLICT (schedule_id, scheduled_for) DO UPDATE SET
+        status = excluded.status, message_id = excluded.message_id, error = excluded.error,
+        started_at = excluded.started_at, finished_at = excluded.finished_at
+        WHERE mqlite_runs.status = 'queued'
+    RETURNING {_COLUMNS}
+    """,
+    diagnostics=True,
+)
+SELECT_UNFINISHED: Final = Sql.no_lock(f"""
+    SELECT 1 FROM mqlite_runs AS r WHERE schedule_id = ? AND status = 'running' AND {_LIVE} LIMIT 1
+""")
+SELECT_QUEUED: Final = Sql.no_lock("""
+    SELECT scheduled_for FROM mqlite_runs WHERE schedule_id = ? AND status = 'queued'
+     ORDER BY scheduled_for
+""")
+SELECT_ALL_QUEUED: Final = Sql.no_lock("""
+    SELECT schedule_id, min(scheduled_for) FROM mqlite_runs WHERE status = 'queued'
+     GROUP BY schedule_id
+""")
+SELECT_RUNNING: Final = Sql.no_lock("""
+    SELECT id, schedule_id, scheduled_for FROM mqlite_runs
+     WHERE status = 'running' AND (schedule_id, scheduled_for) > (?, ?)
+     ORDER BY schedule_id, scheduled_for LIMIT ?
+""")
+COMPLETE: Final = Sql.write(f"""
+    UPDATE mqlite_runs AS r
+       SET status = 'completed', finished_at = coalesce(nullif({_FINISHED_AT}, 0), ?)
+     WHERE id IN (SELECT value FROM json_each(?)) AND NOT {_LIVE}
+""")
+SELECT_AHEAD: Final = Sql.no_lock("""
+    SELECT id FROM mqlite_schedules AS s WHERE next_run_at > 0 AND (?1 < updated_at OR ?1 < (
+        SELECT started_at FROM mqlite_runs AS r
+         WHERE r.schedule_id = s.id ORDER BY scheduled_for DESC LIMIT 1))
+""")
+"""Those that were changed, or have last run, later than it is: the clock was set back since."""
+ANY_OLD: Final = Sql.no_lock(
+    "SELECT 1 FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= ? LIMIT 1"
+)
+FORGET: Final = Sql.write("""
+    DELETE FROM mqlite_runs WHERE id IN (
+        SELECT id FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= ? LIMIT ?)
+    RETURNING 1
+""")
+
+
+def run_due() -> Plan[None]:
+    """Carry out what is due, each run in a transaction of its own."""
+    while (found := (yield next_due())) is not None:
+        schedule, at = found
+        try:
+            routes = yield from _routes(schedule)
+            yield _weighed(run(schedule.id, at, routes), schedule)
+        except _PERMANENT as refusal:
+            yield fail(schedule.id, at, str(refusal))
+
+
+def run_now(which: Which, *, force: bool = False) -> Plan[ScheduleRun]:
+    """Run a schedule outside its times, which stay as they are, paused or not. `force` does so
+    whatever the overlap policy says. Raises NotFound; and, with a failed run in the history, what
+    sending raises."""
+    schedule = yield schedules.get(which)
+    routes = yield from _routes(schedule)
+    try:
+        started: ScheduleRun = yield _weighed(run_extra(schedule.id, force, routes), schedule)
+        return started
+    except _PERMANENT as refusal:
+        yield fail_extra(schedule.id, str(refusal))
+        raise
+
+
+def _weighed(sending: Operation[Any], schedule: Schedule) -> Operation[Any]:
+    """A run is a send: on a full disk it must not take the room that is kept for consumers."""
+    return msgspec.structs.replace(sending, size=send.weight([schedule.message]))
+
+
+def _routes(schedule: Schedule) -> Plan[Routes | None]:
+    """Where the message goes, if to a topic with filters: they run before any transaction."""
+    target: Queue | Topic | None = yield catalog.look_up(schedule.queue)
+    if not isinstance(target, Topic) or not target.filtered:
+        return None
+    now: int = yield present()
+    routes: Routes = yield Work(partial(route, target, [schedule.message], now, [now]))
+    return routes
+
+
+@operation(reads=True)
+def present() -> Steps[int]:
+    """The store's time."""
+    now: int = yield NOW
+    return now
+
+
+@operation()
+def next_due() -> Steps[tuple[Schedule, int] | None]:
+    """A schedule and the time for which it is to run now; None where none is."""
+    now: int = yield NOW
+    following = yield Statement(SELECT_NEXT)
+    if following and following[0][1] <= now:
+        id_, at = following[0]
+        return (yield from _schedule(id_)), at
+    for id_, at in (queued := (yield Statement(SELECT_ALL_QUEUED))):
+        if not (yield Statement(SELECT_UNFINISHED, (id_,))):
+            return (yield from _schedule(id_)), at
+    if following:
+        yield Due(RUN_DUE, following[0][1])
+    if queued:
+        yield Due(RUN_DUE, now + _LOOK_AGAIN_MS)
+    return None
+
+
+def _schedule(id_: int) -> Steps[Schedule]:
+    return (yield from schedules.find(Which(id=uuid_of("schedule", id_))))
+
+
+@operation()
+def run(schedule_id: str, at: int, routes: Routes | None = None) -> Steps[None]:
+    """Run a schedule for a time at which it is due, or was queued for. Raises what sending does."""
+    schedule = yield from _still_due(schedule_id, at)
+    if schedule is None:
+        return
+    now: int = yield NOW
+    grace = {"fire_once": MAX_MS, "skip": PUNCTUAL_MS, "within": schedule.misfire_grace_ms}
+    earliest = now - grace[schedule.misfire_policy]
+    if at != schedule.next_run_at_ms:
+        yield from _carry_out(schedule, at, now, routes)
+    elif at >= earliest:
+        yield from _move_on(schedule, now)
+        yield from _carry_out(schedule, at, now, routes)
+    else:
+        yield from _move_on(schedule, earliest - 1)
+        yield from _record(schedule, at, now, "skipped", error="missed: it could not run in time")
+
+
+@operation()
+def fail(schedule_id: str, at: int, error: str) -> Steps[None]:
+    """Record that a schedule could not run for a time at which it is due; it goes on."""
+    schedule = yield from _still_due(schedule_id, at)
+    if schedule is None:
+        return
+    now: int = yield NOW
+    if at == schedule.next_run_at_ms:
+        try:
+            yield from _move_on(schedule, now)
+        except InvalidArgument:  # a time zone that this machine does not know
+            yield Statement(MOVE_ON, (now + _TRY_AGAIN_MS, schedules.number(schedule)))
+    yield from _record(schedule, at, now, "failed", error=error)
+
+
+def _still_due(schedule_id: str, at: int) -> Steps[Schedule | None]:
+    """The schedule, unless it was changed or deleted since it was due, or queued, for this time."""
+    try:
+        schedule = yield from schedules.find(Which(id=schedule_id))
+    except NotFound:
+        return None
+    if schedule.next_run_at_ms == at and not schedule.paused:
+        return schedule
+    known = yield Statement(SELECT_RUN, (schedules.number(schedule), at))
+    return schedule if known and known[0][2] == "queued" else None
+
+
+@operation()
+def run_extra(schedule_id: str, force: bool, routes: Routes | None = None) -> Steps[ScheduleRun]:
+    """Run a schedule for the present time. Raises NotFound, and what sending does."""
+    schedule = yield from schedules.find(Which(id=schedule_id))
+    now: int = yield NOW
+    at = yield from _free_time(schedule, now)
+    return (yield from _carry_out(schedule, at, now, routes, forced=force))
+
+
+@operation()
+def fail_extra(schedule_id: str, error: str) -> Steps[None]:
+    """Record that a schedule could not run for the present time. Raises NotFound."""
+    schedule = yield from schedules.find(Which(id=schedule_id))
+    now: int = yield NOW
+    at = yield from _free_time(schedule, now)
+    yield from _record(schedule, at, now, "failed", error=error)
+
+
+def _free_time(schedule: Schedule, now: int) -> Steps[int]:
+    """A time for which there is no run. Whole minutes are left to cron."""
+    at = now
+    while at % MINUTE_MS == 0 or (yield Statement(SELECT_RUN, (schedules.number(schedule), at))):
+        at += 1
+    return at
+
+
+def _move_on(schedule: Schedule, after: int) -> Steps[None]:
+    due = Cron.parse(schedule.cron, schedule.timezone).after(after)
+    yield Statement(MOVE_ON, (due or 0, schedules.number(schedule)))
+
+
+def _carry_out(
+    schedule: Schedule, at: int, now: int, routes: Routes | None, *, forced: bool = False
+) -> Steps[ScheduleRun]:
+    """Send the message of a run, unless that has been done, or the run before is in its way."""
+    known = yield Statement(SELECT_RUN, (schedules.number(schedule), at))
+    if known and known[0][2] != "queued":
+        return _run(schedule, known[0])
+    held_up = None if forced else (yield from _held_up(schedule, at))
+    if held_up is not None:
+        return (yield from _record(schedule, at, now, *held_up))
+    found: Queue | Topic | None = yield Resolve(schedule.queue)
+    key = f"{schedule.id}:{rfc3339(at)}"
+    message_id = message_id_of(found.uuid if isinstance(found, Topic) else schedule.id, key)
+    started = yield from _record(schedule, at, now, "running", message_id)
+    fields: dict[str, Any] = msgspec.structs.asdict(schedule.message) | {"message_id": message_id}
+    if isinstance(found, Topic):
+        publication = Publication(**fields, idempotency_key=key)
+        yield from publishing.publish(
+            found.name, [publication], max_bytes=None, routes=routes
+        ).start()
+    else:
+        yield from send.send(schedule.queue, [OutMessage(**fields)], max_bytes=None).start()
+    return started
+
+
+def _held_up(schedule: Schedule, at: int) -> Steps[tuple[RunStatus, str, str] | None]:
+    """What becomes of a run that may not begin because of those before it: its status, no message,
+    and why."""
+    if schedule.overlap_policy == "allow":
+        return None
+    id_ = schedules.number(schedule)
+    queued = [time for (time,) in (yield Statement(SELECT_QUEUED, (id_,)))]
+    before = [time for time in queued if time < at]
+    if not before and not (yield Statement(SELECT_UNFINISHED, (id_,))):
+        return None
+    if schedule.overlap_policy == "skip":
+        return "skipped", "", "the message of the run before is not finished"
+    if len(before) >= MOST_QUEUED:
+        return "skipped", "", f"{MOST_QUEUED} runs are queued already"
+    return "queued", "", ""
+
+
+def _record(
+    schedule: Schedule,
+    at: int,
+    now: int,
+    status: RunStatus,
+    message_id: str = "",
+    error: str = "",
+) -> Steps[ScheduleRun]:
+    finished_at = 0 if status in ("queued", "running") else now
+    row = (status, message_id, now, finished_at, failure_history.shortened(error))
+    rows = yield Statement(RECORD, (schedules.number(schedule), at, *row))
+    if not rows:  # what became of a run stays true, also when a clock is set back
+        rows = yield Statement(SELECT_RUN, (schedules.number(schedule), at))
+    if status == "queued":
+        yield Due(RUN_DUE, now + _LOOK_AGAIN_MS)
+    return _run(schedule, rows[0])
+
+
+def _run(schedule: Schedule, row: Row) -> ScheduleRun:
+    id_, scheduled_for, status, message_id, started_at, finished_at, error = row
+    return ScheduleRun(
+        id=uuid_of("run", id_),
+        schedule_id=schedule.id,
+        scheduled_for_ms=scheduled_for,
+        status=status,
+        message_id=message_id,
+        started_at_ms=started_at,
+        finished_at_ms=finished_at,
+        error=error,
+    )
+
+
+@operation()
+def list_runs(which: Which, before: int, limit: int) -> Steps[list[ScheduleRun]]:
+    """Runs for times before one (epoch ms, 0: all), newest first. Raises NotFound."""
+    schedule = yield from schedules.find(which)
+    page = (schedules.number(schedule), before or MAX_MS, limit)
+    rows = yield Statement(SELECT_RUNS, page)
+    if running := [row[0] for row in rows if row[2] == "running"]:
+        yield from _complete(running)
+        rows = yield Statement(SELECT_RUNS, page)
+    return [_run(schedule, row) for row in rows]
+
+
+def _complete(ids: Sequence[int]) -> Steps[None]:
+    """Complete those whose message nobody has to work on any more."""
+    now: int = yield NOW
+    yield Statement(COMPLETE, (now, json.dumps(ids)))
+
+
+def tidy(retained_ms: int) -> Plan[None]:
+    """Complete runs that nobody asks for, and forget finished ones after `retained_ms`. And let no
+    schedule wait for a time that only a wrong clock has shown."""
+    yield come_back()
+    after: tuple[int, int] | None = (0, 0)
+    while after is not None:
+        after = yield complete_after(*after)
+    while (yield forget(retained_ms)) >= CHUNK:
+        pass
+
+
+@operation()
+def come_back() -> Steps[None]:
+    """Make schedules due at their next time from now, where the clock was set back by more than a
+    little. What has had its run by then has none again."""
+    now: int = yield NOW
+    for (id_,) in (yield Statement(SELECT_AHEAD, (now + MINUTE_MS,))):
+        schedule = yield from _schedule(id_)
+        try:
+            due = Cron.parse(schedule.cron, schedule.timezone).after(now)
+        except InvalidArgument:  # a time zone that this machine does not know
+            continue
+        if due is not None and due < schedule.next_run_at_ms:
+            yield Statement(MOVE_ON, (due, id_))
+            yield Due(RUN_DUE, due)
+
+
+@operation()
+def complete_after(
+    schedule_id: int, scheduled_for: int, limit: int = CHUNK
+) -> Steps[tuple[int, int] | None]:
+    """Complete a chunk of runs; answers after which the next one begins, None at the end."""
+    rows = yield Statement(SELECT_RUNNING, (schedule_id, scheduled_for, limit))
+    if rows:
+        yield from _complete([row[0] for row in rows])
+    return rows[-1][1:] if len(rows) == limit else None
+
+
+@operation()
+def forget(retained_ms: int, limit: int = CHUNK) -> Steps[int]:
+    """Delete a chunk of old runs; answers how many."""
+    now: int = yield NOW
+    if (yield UNLOCKED) and not (yield Statement(ANY_OLD, (now - retained_ms,))):
+        return 0
+    return len((yield Statement(FORGET, (now - retained_ms, limit))))

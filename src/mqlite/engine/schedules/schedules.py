@@ -1,0 +1,281 @@
+"""Creates, changes and lists cron schedules.
+
+`runs` sends their messages.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Final, NamedTuple, get_args
+
+import msgspec
+
+from mqlite.cron import Cron
+from mqlite.engine.catalog import Queue, Topic
+from mqlite.engine.ids import number_of, uuid_of
+from mqlite.engine.messages import send
+from mqlite.engine.names import check_choice, check_present, no_queue
+from mqlite.engine.sizes import page
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import NOW, RUN_DUE, Due, Resolve, Row, Statement, Steps, operation
+from mqlite.errors import InvalidArgument, NameConflict, NotFound, VersionConflict
+from mqlite.model import MAX_NAME_BYTES, OutMessage
+from mqlite.schedules import MisfirePolicy, OverlapPolicy, Schedule, ScheduleConfig
+
+_CONFIG: Final = """
+    name, cron, timezone, message, misfire_policy, misfire_grace_ms, overlap_policy, next_run_at,
+    updated_at
+"""
+_COLUMNS: Final = f"id, target, version, paused, created_at, {_CONFIG}"
+
+SELECT_SCHEDULE: Final = Sql.for_update(f"SELECT {_COLUMNS} FROM mqlite_schedules WHERE id = ?")
+SELECT_NAMED: Final = Sql.no_lock(
+    f"SELECT {_COLUMNS} FROM mqlite_schedules WHERE target = ? AND name = ?"
+)
+SELECT_NAMED_ANYWHERE: Final = Sql.no_lock(f"""
+    SELECT {_COLUMNS} FROM mqlite_schedules WHERE name = ? ORDER BY target LIMIT 2
+""")
+SELECT_SCHEDULES: Final = Sql.no_lock(
+    f"SELECT {_COLUMNS} FROM mqlite_schedules ORDER BY target, name"
+)
+SELECT_SIZES: Final = Sql.no_lock("""
+    SELECT id, length(message) FROM mqlite_schedules
+     WHERE (target, name) > (?, ?) ORDER BY target, name LIMIT ?
+""")
+SELECT_SIZES_OF: Final = Sql.no_lock("""
+    SELECT id, length(message) FROM mqlite_schedules
+     WHERE target = ? AND name > ? ORDER BY name LIMIT ?
+""")
+SELECT_THESE: Final = Sql.no_lock(f"""
+    SELECT {_COLUMNS} FROM mqlite_schedules
+     WHERE id IN (SELECT value FROM json_each(?)) ORDER BY target, name
+""")
+INSERT_SCHEDULE: Final = Sql.write(f"""
+    INSERT INTO mqlite_schedules (target, created_at, {_CONFIG})
+    VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
+""")
+UPDATE_SCHEDULE: Final = Sql.write(f"""
+    UPDATE mqlite_schedules SET version = version + 1, ({_CONFIG}) = (?, ?, ?, ?, ?, ?, ?, ?, ?)
+     WHERE id = ?
+""")
+SET_PAUSED: Final = Sql.write("""
+    UPDATE mqlite_schedules SET paused = ?, version = version + 1, updated_at = ? WHERE id = ?
+""")
+KEEP_TOPIC: Final = Sql.write("UPDATE mqlite_topics SET lasting = 1 WHERE name = ?")
+DELETE_QUEUED_RUNS: Final = Sql.write("""
+    DELETE FROM mqlite_runs WHERE status = 'queued'
+       AND schedule_id IN (SELECT id FROM mqlite_schedules WHERE target = ? AND name = coalesce(?, name))
+""")
+DELETE_SCHEDULES: Final = Sql.write(
+    "DELETE FROM mqlite_schedules WHERE target = ? AND name = coalesce(?, name)"
+)
+
+_message_decoder: Final = msgspec.msgpack.Decoder(OutMessage)
+
+
+class Which(NamedTuple):
+    """A schedule, by its id or by its name; `target` is its queue or topic, and may be left out
+    where no other has a schedule of that name."""
+
+    target: str = ""
+    name: str = ""
+    id: str = ""
+
+
+@operation()
+def create(target: str, config: ScheduleConfig, max_bytes: int) -> Steps[Schedule]:
+    """Create a schedule of a queue or topic; a topic then stays without subscriptions, too. Raises
+    InvalidArgument, MessageTooLarge, GroupRequired, NotFound, NameConflict."""
+    now: int = yield NOW
+    due = _first_run(config, max_bytes, now)
+    yield from _check_target(target, config.message)
+    if (yield Statement(SELECT_NAMED, (target, config.name))):
+        raise _taken(target, config.name)
+    yield Statement(INSERT_SCHEDULE, (target, now, *_row(config, due, now)))
+    yield Statement(KEEP_TOPIC, (target,))
+    yield Due(RUN_DUE, due)
+    return (yield from find(Which(target, config.name)))
+
+
+@operation()
+def update(
+    which: Which, config: ScheduleConfig, version: int | None, max_bytes: int
+) -> Steps[Schedule]:
+    """Replace all that was configured, if the schedule still has this version, where one is given.
+    It is next due after now. Raises as `create`, and VersionConflict."""
+    now: int = yield NOW
+    due = _first_run(config, max_bytes, now)
+    found = yield from find(which)
+    if not which.id:  # only a lookup by id locks the row on PostgreSQL
+        found = yield from find(Which(id=found.id))
+    yield from _check_target(found.queue, config.message)
+    if version is not None and version != found.version:
+        raise VersionConflict(f"schedule {found.name!r} has version {found.version}, not {version}")
+    if config.name != found.name and (yield Statement(SELECT_NAMED, (found.queue, config.name))):
+        raise _taken(found.queue, config.name)
+    yield Statement(UPDATE_SCHEDULE, (*_row(config, due, now), number(found)))
+    yield Due(RUN_DUE, due)
+    return (yield from find(Which(id=found.id)))
+
+
+@operation()
+def set_paused(which: Which, paused: bool) -> Steps[None]:
+    """Let no time of the schedule be due, or let them again. Raises NotFound."""
+    found = yield from find(which)
+    now: int = yield NOW
+    yield Statement(SET_PAUSED, (paused, now, number(found)))
+    if not paused and found.next_run_at_ms:
+        yield Due(RUN_DUE, found.next_run_at_ms)
+
+
+@operation()
+def delete(which: Which) -> Steps[None]:
+    """Delete a schedule; what it has sent stays. Raises NotFound."""
+    found = yield from find(which)
+    yield from forget(found.queue, found.name)
+
+
+def forget(target: str, name: str | None = None) -> Steps[None]:
+    """Delete a schedule of a queue or topic, or all of them. The runs go later, in chunks."""
+    yield Statement(DELETE_QUEUED_RUNS, (target, name))
+    yield Statement(DELETE_SCHEDULES, (target, name))
+
+
+@operation(reads=True)
+def get(which: Which) -> Steps[Schedule]:
+    """Raises NotFound."""
+    return (yield from find(which))
+
+
+@operation(reads=True)
+def list_all() -> Steps[list[Schedule]]:
+    """All schedules, ascending by queue or topic, then name."""
+    return [from_row(row) for row in (yield Statement(SELECT_SCHEDULES))]
+
+
+@operation(reads=True)
+def list_after(target: str, name: str, limit: int) -> Steps[list[Schedule]]:
+    """A page of `list_all` that begins after this schedule, and stops at 32 MiB."""
+    found, _ = yield from _page(SELECT_SIZES, target, name, limit)
+    return found
+
+
+@operation(reads=True)
+def list_of(target: str, after: str, limit: int) -> Steps[tuple[list[Schedule], bool]]:
+    """A page of the schedules of a queue or topic whose names come after one, ascending by name; and
+    whether there are more. Stops at 32 MiB."""
+    return (yield from _page(SELECT_SIZES_OF, target, after, limit))
+
+
+def _page(select: Sql, target: str, after: str, limit: int) -> Steps[tuple[list[Schedule], bool]]:
+    while sizes := (yield Statement(select, (target, after, limit + 1))):
+        number, _ = page(sizes[:limit])
+        ids = [id_ for id_, _ in sizes[:number]]
+        # An empty page ends the listing, so one that was deleted meanwhile is measured again.
+        if rows := (yield Statement(SELECT_THESE, (json.dumps(ids),))):
+            return [from_row(row) for row in rows], len(ids) < len(sizes)
+    return [], False
+
+
+def find(which: Which) -> Steps[Schedule]:
+    """Raises NotFound, and InvalidArgument for a name that several queues have a schedule of."""
+    target, name, id_ = which
+    if id_:
+        rows = yield Statement(SELECT_SCHEDULE, (number_of("schedule", id_),))
+        rows = [row for row in rows if target in ("", row[1])]
+    else:
+        check_present(name, "name")
+        if target:
+            rows = yield Statement(SELECT_NAMED, (target, name))
+        else:
+            rows = yield Statement(SELECT_NAMED_ANYWHERE, (name,))
+    if not rows:
+        where = f"{target!r} has" if target else "there is"
+        raise NotFound(f"{where} no schedule {name or id_!r}")
+    if len(rows) > 1:
+        raise InvalidArgument(
+            f"queue must be given: {rows[0][1]!r} and {rows[1][1]!r} both have a schedule {name!r}"
+        )
+    return from_row(rows[0])
+
+
+def from_row(row: Row) -> Schedule:
+    """What a row of all columns says."""
+    id_, target, version, paused, created_at, name, cron, timezone, message, *rest = row
+    misfire, grace, overlap, next_run_at, updated_at = rest
+    return Schedule(
+        id=uuid_of("schedule", id_),
+        queue=target,
+        version=version,
+        paused=bool(paused),
+        next_run_at_ms=next_run_at,
+        created_at_ms=created_at,
+        updated_at_ms=updated_at,
+        name=name,
+        cron=cron,
+        timezone=timezone,
+        message=_message_decoder.decode(message),
+        misfire_policy=misfire,
+        misfire_grace_ms=grace,
+        overlap_policy=overlap,
+    )
+
+
+def number(schedule: Schedule) -> int:
+    """The key of its row."""
+    return number_of("schedule", schedule.id)
+
+
+def _row(config: ScheduleConfig, due: int, now: int) -> Row:
+    return (
+        config.name,
+        config.cron,
+        config.timezone,
+        msgspec.msgpack.encode(config.message),
+        config.misfire_policy,
+        config.misfire_grace_ms,
+        config.overlap_policy,
+        due,
+        now,
+    )
+
+
+def _first_run(config: ScheduleConfig, max_bytes: int, now: int) -> int:
+    """When such a schedule is due first. Raises InvalidArgument, MessageTooLarge."""
+    check_present(config.name, "name")
+    if len(config.name.encode()) > MAX_NAME_BYTES:
+        raise InvalidArgument(f"name must be 1 to {MAX_NAME_BYTES} bytes of UTF-8")
+    send.check_messages([config.message], max_bytes)
+    if config.message.message_id:
+        raise InvalidArgument("message_id is given by the schedule, to each run another")
+    check_choice("misfire_policy", config.misfire_policy, get_args(MisfirePolicy))
+    check_choice("overlap_policy", config.overlap_policy, get_args(OverlapPolicy))
+    if (config.misfire_grace_ms > 0) != (config.misfire_policy == "within"):
+        raise InvalidArgument("misfire_grace and misfire_policy 'within' need each other")
+    due = Cron.parse(config.cron, config.timezone).after(now)
+    if due is None:
+        raise InvalidArgument(f"cron is not due within the next five years: {config.cron!r}")
+    return due
+
+
+def next_runs(cron: str, timezone: str, now: int, limit: int) -> list[int]:
+    """The next times at which such a schedule is due. Raises InvalidArgument."""
+    expression = Cron.parse(cron, timezone)
+    found: list[int] = []
+    while len(found) < limit and (due := expression.after(found[-1] if found else now)):
+        found.append(due)
+    return found
+
+
+def _check_target(target: str, message: OutMessage) -> Steps[None]:
+    """Raises NotFound, GroupRequired."""
+    check_present(target, "queue")
+    found: Queue | Topic | None = yield Resolve(target)
+    if found is None:
+        raise no_queue(target)
+    if isinstance(found, Queue):
+        send.check_groups(found, [message])
+
+
+def _taken(target: str, name: str) -> NameConflict:
+    return NameConflict(f"{target!r} already has a schedule {name!r}")

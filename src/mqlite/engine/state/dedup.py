@@ -1,0 +1,126 @@
+"""Deduplication by message id within a queue's window.
+
+The key is the message id, or the body's digest where there is none. The window is fixed
+from the first accepted send; a suppressed duplicate does not extend it. The body alone is
+compared (source: mqlite).
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from hashlib import sha256
+from typing import Final
+
+import msgspec
+
+from mqlite.engine.catalog import Queue
+from mqlite.engine.names import INDEXED, key_of
+from mqlite.engine.state.fifo import listed
+from mqlite.engine.statements import LockKey, Sql
+from mqlite.engine.steps import Event, Many, Row, Statement, Steps
+from mqlite.model import OutMessage
+
+SELECT_KNOWN: Final = Sql.advisory(
+    """
+    SELECT key, body_digest, seq FROM mqlite_dedup WHERE queue_id = ? AND key = ? AND seen_at > ?
+    """,
+    key=LockKey((0, 1)),
+)
+SELECT_SEVERAL_KNOWN: Final = Sql.advisory(
+    """
+    SELECT key, body_digest, seq FROM mqlite_dedup
+     WHERE queue_id = ? AND key IN (SELECT value FROM json_each(?)) AND seen_at > ?
+    """,
+    key=LockKey((0,), each=1),
+)
+REMEMBER: Final = Sql.write("""
+    INSERT INTO mqlite_dedup (queue_id, key, body_digest, seq, seen_at) VALUES (?, ?, ?, ?, ?)
+    ON CONFLICT (queue_id, key) DO UPDATE
+       SET body_digest = excluded.body_digest, seq = excluded.seq, seen_at = excluded.seen_at
+""")
+
+
+class Screened(msgspec.Struct):
+    """What becomes of each message of a call in one queue, by its index in the call."""
+
+    new: list[int] = []
+    known: dict[int, int] = {}
+    """A duplicate of an earlier send: its sequence number."""
+    repeats: dict[int, int] = {}
+    """A duplicate within the call: the index of its first mention."""
+    conflicts: set[int] = set()
+    keys: dict[int, tuple[str, bytes]] = {}
+
+
+def screen(
+    queue: Queue, messages: Sequence[OutMessage], indexes: Sequence[int], now: int
+) -> Steps[Screened]:
+    """Sort the messages at `indexes` into new ones, duplicates and conflicts."""
+    window = queue.config.dedup_window_ms
+    if not window:
+        return Screened(new=list(indexes))
+    screened = Screened()
+    asked = {index: _identify(messages[index]) for index in indexes}
+    keys = {key for key, _ in asked.values()}
+    # Up to migration 2 a long id was its own key.
+    long = {id_ for index in indexes if len(id_ := messages[index].message_id) > INDEXED}
+    known = yield from _known(queue, keys | long, now - window)
+    for id_ in long & known.keys():
+        known.setdefault(key_of(id_), known[id_])
+    first: dict[str, int] = {}
+    for index, (key, digest) in asked.items():
+        if key in first:
+            same = screened.keys[first[key]][1] == digest
+            if not same:
+                screened.conflicts.add(index)
+            elif first[key] in screened.known:
+                screened.known[index] = screened.known[first[key]]
+            else:
+                screened.repeats[index] = first[key]
+            continue
+        if key in known and known[key][0] != digest:
+            screened.conflicts.add(index)
+            continue
+        first[key] = index
+        screened.keys[index] = key, digest
+        if key in known:
+            screened.known[index] = known[key][1]
+        else:
+            screened.new.append(index)
+    yield from _report(queue, screened)
+    return screened
+
+
+def _identify(message: OutMessage) -> tuple[str, bytes]:
+    """The key of a message, and its body's digest."""
+    digest = sha256(message.body)
+    return key_of(message.message_id) or digest.hexdigest(), digest.digest()
+
+
+def _known(queue: Queue, keys: set[str], since: int) -> Steps[dict[str, tuple[bytes, int]]]:
+    """What was sent under these keys: the digest of its body, and its number."""
+    found: list[Row] = []
+    for some in listed(keys):
+        if len(some) == 1:
+            found += yield Statement(SELECT_KNOWN, (queue.id, some[0], since))
+        else:
+            found += yield Statement(SELECT_SEVERAL_KNOWN, (queue.id, json.dumps(some), since))
+    return {key: (digest, seq) for key, digest, seq in found}
+
+
+def remember(queue: Queue, screened: Screened, seqs: dict[int, int], now: int) -> Steps[None]:
+    """Record the messages that were stored, in the transaction that stored them."""
+    if screened.keys and screened.new:
+        yield Many(
+            REMEMBER,
+            [(queue.id, *screened.keys[index], seqs[index], now) for index in screened.new],
+        )
+
+
+def _report(queue: Queue, screened: Screened) -> Steps[None]:
+    duplicates = len(screened.known) + len(screened.repeats)
+    if duplicates:
+        yield Event("deduplicated", queue.id, duplicates)
+    if screened.conflicts:
+        yield Event("dedup_conflict", queue.id, len(screened.conflicts))

@@ -1,0 +1,103 @@
+"""Records why deliveries of a message failed. Claims and successful settlements do not read it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final
+
+from mqlite.engine.catalog import existing_queue
+from mqlite.engine.state.fifo import MessageRef
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import HasSpace, Many, Row, Statement, Steps, operation
+from mqlite.errors import NotFound
+from mqlite.integers import MAX_INT64
+from mqlite.model import MAX_ERROR_BYTES, Failure
+
+KEPT: Final = 100
+"""How many failures of one message are kept: the latest."""
+SMALL_BYTES: Final = 256
+"""A settlement may store this much on a full disk: about what the row of a message takes."""
+_CUT: Final = "…[truncated]"
+LEASE_EXPIRED: Final = "delivery lease expired"
+
+INSERT_FAILURE: Final = Sql.write(
+    """
+    INSERT INTO mqlite_failures (seq, failure_count, delivery_count, failed_at, error)
+    VALUES (?, ?, ?, ?, ?)
+    """,
+    diagnostics=True,
+)
+DELETE_OLDEST: Final = Sql.write("""
+    DELETE FROM mqlite_failures WHERE seq = ? AND id <= (
+        SELECT id FROM mqlite_failures WHERE seq = ? ORDER BY id DESC LIMIT 1 OFFSET ?)
+""")
+SELECT_FAILURES: Final = Sql.no_lock("""
+    SELECT id, failure_count, delivery_count, failed_at, error FROM mqlite_failures
+     WHERE seq = ? AND id < ? ORDER BY id DESC LIMIT ?
+""")
+SELECT_MESSAGE: Final = Sql.no_lock("""
+    SELECT 1 FROM mqlite_messages WHERE seq = ? AND queue_id = ?
+    UNION ALL SELECT 1 FROM mqlite_finished WHERE seq = ? AND queue_id = ?
+""")
+DELETE_FAILURES: Final = Sql.write("""
+    DELETE FROM mqlite_failures WHERE seq IN (SELECT value FROM json_each(?))
+""")
+
+
+@operation(reads=True)
+def failures(queue_name: str, seq: int) -> Steps[list[Failure]]:
+    """All that is kept of a message, live or retained, newest first. Raises NotFound."""
+    queue = yield from existing_queue(queue_name)
+    if not (yield Statement(SELECT_MESSAGE, (seq, queue.id) * 2)):
+        raise NotFound(f"queue {queue_name!r} has no message {seq}")
+    return (yield from read(seq, MAX_INT64, KEPT))
+
+
+def shortened(text: str, most: int = MAX_ERROR_BYTES) -> str:
+    """A caller's text as it is stored: without NUL, which PostgreSQL cannot store, and at most `most`
+    bytes of UTF-8, cut between characters and marked as cut."""
+    text = text[: most + 1].replace("\0", "\ufffd")
+    if len(text) * 4 <= most or len(text.encode()) <= most:
+        return text
+    return text.encode()[: most - len(_CUT.encode())].decode(errors="ignore") + _CUT
+
+
+def kept(text: str, most: int = MAX_ERROR_BYTES) -> Steps[str]:
+    """`shortened`, and cut further where the rest would use the disk reserve."""
+    text = shortened(text, most)
+    size = len(text.encode())
+    if size <= SMALL_BYTES or (yield HasSpace(size)):
+        return text
+    return shortened(text, SMALL_BYTES)
+
+
+def record(failed: Sequence[tuple[MessageRef, int]], now: int, error: str) -> Steps[None]:
+    """Record a failure of each message, given with its delivery count."""
+    yield Many(
+        INSERT_FAILURE,
+        [(ref.seq, ref.failure_count + 1, deliveries, now, error) for ref, deliveries in failed],
+    )
+    if full := [
+        (ref.seq, ref.seq, KEPT)
+        for ref, _ in failed
+        if ref.failure_count >= KEPT or ref.dead_lettered_at
+    ]:
+        yield Many(DELETE_OLDEST, full)
+
+
+def read(seq: int, before: int, limit: int) -> Steps[list[Failure]]:
+    """The latest failures of a message whose ids are below `before`, newest first."""
+    rows: list[Row] = yield Statement(SELECT_FAILURES, (seq, before, limit))
+    return [Failure(*row) for row in rows]
+
+
+def forget(seqs: Sequence[int]) -> Steps[None]:
+    """Delete the history of messages that are gone."""
+    if seqs:
+        yield Many(DELETE_FAILURES, [(json.dumps(seqs),)])
+
+
+def forget_all(refs: Sequence[MessageRef]) -> Steps[None]:
+    """`forget` for those of the messages that have ever failed."""
+    yield from forget([ref.seq for ref in refs if ref.failed])

@@ -1,0 +1,98 @@
+"""Retains finished deliveries, for queues that ask for it. Live messages never depend on these
+rows.
+
+What was published under an idempotency key is always retained for a while: the key is found by it.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final, Literal
+
+from mqlite.engine import columns, content
+from mqlite.engine.catalog import Queue
+from mqlite.engine.state import failure_history
+from mqlite.engine.state.fifo import MessageRef
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import NOW, Many, Row, Statement, Steps, operation
+
+CHUNK: Final = 1000
+KEY_RETAINED_MS: Final = 24 * 3600 * 1000
+"""For how long what has a key is retained in queues that retain nothing."""
+
+KEYED: Final = """
+    EXISTS (SELECT 1 FROM mqlite_payloads AS p
+             WHERE p.id = payload_id AND p.fingerprint IS NOT NULL)
+"""
+"""Whether a message was published under a key."""
+SELECT_KEYED: Final = Sql.no_lock(f"""
+    SELECT seq FROM mqlite_messages
+     WHERE seq IN (SELECT value FROM json_each(?)) AND {KEYED}
+""")
+
+RETAIN: Final = Sql.write(
+    f"""
+    INSERT INTO mqlite_finished (
+        seq, queue_id, outcome, reason, finished_at, lock_token, delivery_count, failure_count,
+        enqueued_at, visible_at, {columns.SENT})
+    SELECT seq, queue_id, ?, nullif(?, ''), ?, lock_token, delivery_count, failure_count,
+           enqueued_at, visible_at,
+           {columns.SENT}
+      FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
+    """,
+    diagnostics=True,
+)
+SELECT_RETAINED_TOO_LONG: Final = Sql.no_lock(f"""
+    SELECT f.seq, f.payload_id FROM mqlite_queues AS q
+      JOIN mqlite_finished AS f
+        ON f.queue_id = q.id
+       AND f.finished_at <= ? - coalesce(nullif(q.retain_completed_ms, 0), {KEY_RETAINED_MS})
+     WHERE q.deleted_at IS NULL LIMIT ?
+""")
+SELECT_OF_QUEUE: Final = Sql.skip_locked("""
+    SELECT seq, payload_id FROM mqlite_finished
+     WHERE queue_id = ? ORDER BY finished_at LIMIT ?
+""")
+DELETE: Final = Sql.write("DELETE FROM mqlite_finished WHERE seq = ?")
+
+
+def retain(
+    queue: Queue,
+    refs: Sequence[MessageRef],
+    outcome: Literal["completed", "canceled"],
+    reason: str,
+    *,
+    keys_only: bool = False,
+) -> Steps[list[MessageRef]]:
+    """Keep a copy of messages that are about to be deleted, or only of those that were published
+    under a key; answers those that are not kept."""
+    kept = {ref.seq for ref in refs}
+    if keys_only or not queue.config.retain_completed_ms:
+        shared = [ref.seq for ref in refs if ref.payload_id is not None]
+        rows = (yield Statement(SELECT_KEYED, (json.dumps(shared),))) if shared else []
+        kept = {seq for (seq,) in rows}
+    if kept:
+        now: int = yield NOW
+        yield Many(RETAIN, [(outcome, reason, now, json.dumps(sorted(kept)))])
+    return [ref for ref in refs if ref.seq not in kept]
+
+
+@operation()
+def forget(limit: int = CHUNK) -> Steps[int]:
+    """Delete those that were retained for as long as their queue says; answers how many."""
+    now: int = yield NOW
+    rows = yield Statement(SELECT_RETAINED_TOO_LONG, (now, limit))
+    return (yield from _delete(rows)) if rows else 0
+
+
+def clear(queue_id: int, limit: int) -> Steps[int]:
+    """Delete a chunk of those of a deleted queue; answers how many."""
+    return (yield from _delete((yield Statement(SELECT_OF_QUEUE, (queue_id, limit)))))
+
+
+def _delete(rows: list[Row]) -> Steps[int]:
+    yield Many(DELETE, [(seq,) for seq, _ in rows])
+    yield from failure_history.forget([seq for seq, _ in rows])
+    yield from content.drop([payload_id for _, payload_id in rows])
+    return len(rows)

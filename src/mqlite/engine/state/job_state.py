@@ -1,0 +1,286 @@
+"""Updates a job in the same transaction as its message, and releases the jobs that depend on it.
+
+Messages that are no jobs never get this far. Where others write at the same time, the phase of a
+job is changed only by who holds the row of its message. A job is finished where it has a `forget_at`;
+a message of its number may still come back, as a plain one, when a receive-and-delete is undone.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Final, Literal, NamedTuple
+
+from mqlite.engine.catalog import Queue
+from mqlite.engine.state import job_limits
+from mqlite.engine.state.failure_history import SMALL_BYTES
+from mqlite.engine.state.fifo import REF, MessageRef
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    EXPIRY_DUE,
+    NOW,
+    Due,
+    HasSpace,
+    Many,
+    Signal,
+    Statement,
+    Steps,
+    operation,
+)
+from mqlite.errors import Unavailable
+from mqlite.model import MAX_WAIT_MS
+
+CHUNK: Final = 500
+_DEEP: Final = 16
+"""A cancellation follows this many steps one by one; beyond, it is cheaper to read the workflow."""
+_KEPT_ON_MS: Final = 3600 * 1000
+
+Ending = Literal["completed", "failed", "canceled"]
+
+PHASE: Final = """(
+    SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0)"""
+"""Of the unfinished job of a message. One that is blocked or limited has its message deferred."""
+_THESE: Final = "seq IN (SELECT value FROM json_each(?))"
+_OF_MESSAGE: Final = "(SELECT m.{} FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)"
+DECIDE: Final = Sql.write(f"""
+    UPDATE mqlite_jobs
+       SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'
+                        WHEN limit_key <> '' THEN 'limited' ELSE 'open' END
+     WHERE {_THESE} RETURNING seq, phase, limit_key
+""")
+SET_ASIDE: Final = Sql.write(f"UPDATE mqlite_messages SET state = 'deferred' WHERE {_THESE}")
+RETRY: Final = Sql.write(
+    f"""
+    UPDATE mqlite_jobs SET progress = 0, note = '', error = ? WHERE {_THESE} RETURNING seq, limit_key
+    """,
+    diagnostics=True,
+)
+CLEAR_PROGRESS: Final = Sql.write(f"UPDATE mqlite_jobs SET progress = 0, note = '' WHERE {_THESE}")
+REOPEN: Final = Sql.write("""
+    UPDATE mqlite_jobs
+       SET seq = ?, queue_id = ?, queue_name = ?, finished_at = 0, forget_at = 0, progress = 0,
+           note = '', error = ''
+     WHERE job_id = ?
+""")
+KEEP_RESULT: Final = Sql.write("UPDATE mqlite_jobs SET result = ? WHERE seq = ? AND forget_at = 0")
+SELECT_FREED: Final = Sql.no_lock(f"""
+    SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
+     WHERE {_THESE} AND 0 = (SELECT retain_completed_ms FROM mqlite_queues WHERE id = queue_id)
+""")
+KEEP_ATTEMPTS: Final = Sql.write("UPDATE mqlite_jobs SET attempts = ? WHERE seq = ?")
+"""For a job whose message is deleted before it ends."""
+END: Final = Sql.write(
+    f"""
+    UPDATE mqlite_jobs
+       SET phase = ?, error = ?, finished_at = ?, forget_at = ? + retain_ms, unique_key = '',
+           waiting_for = 0, attempts = coalesce({_OF_MESSAGE.format("delivery_count")}, attempts),
+           lease_until = ? * coalesce({_OF_MESSAGE.format("locked_until")}, 0)
+     WHERE {_THESE} AND forget_at = 0
+    RETURNING seq, job_id, queue_name, limit_key, followed, lease_until
+    """,
+    diagnostics=True,
+)
+KEEP_UNTIL: Final = Sql.write("UPDATE mqlite_jobs SET forget_at = max(forget_at, ?) WHERE seq = ?")
+SELECT_FOLLOWERS: Final = Sql.no_lock("""
+    SELECT j.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
+     WHERE d.after_id IN (SELECT value FROM json_each(?)) AND j.waiting_for > 0
+""")
+SELECT_WAITS_OF_WORKFLOW: Final = Sql.no_lock("""
+    SELECT d.after_id, d.job_id FROM mqlite_jobs AS j
+     CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
+     WHERE j.workflow = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)
+       AND j.waiting_for > 0
+""")
+SELECT_MESSAGES: Final = Sql.for_update(
+    f"SELECT queue_id, {REF} FROM mqlite_messages WHERE {_THESE} ORDER BY seq", in_order=True
+)
+COUNT_DOWN: Final = Sql.write(f"""
+    UPDATE mqlite_jobs SET waiting_for = waiting_for - ? WHERE {_THESE}
+    RETURNING seq, waiting_for, phase
+""")
+BEGIN_LIFE: Final = Sql.write(f"""
+    UPDATE mqlite_messages
+       SET enqueued_at = ?, expires_at = CASE WHEN ttl_ms > 0 THEN max(visible_at, ?) + ttl_ms ELSE 0 END
+     WHERE {_THESE} RETURNING expires_at
+""")
+"""The age and the time to live of a message count from when its job is no longer blocked."""
+SELECT_OLD: Final = Sql.skip_locked("""
+    SELECT job_id FROM mqlite_jobs WHERE forget_at > 0 AND forget_at <= ? ORDER BY forget_at LIMIT ?
+""")
+_NAMED: Final = "job_id IN (SELECT value FROM json_each(?))"
+KEEP_ON: Final = Sql.write(f"""
+    UPDATE mqlite_jobs SET forget_at = ?
+     WHERE {_NAMED} AND ({_OF_MESSAGE.format("seq")} IS NOT NULL OR (
+        SELECT m.seq FROM mqlite_dependencies AS d
+         CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
+         CROSS JOIN mqlite_messages AS m ON m.seq = j.seq
+         WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL)
+    RETURNING job_id
+""")
+FORGET: Final = (
+    Sql.write(f"DELETE FROM mqlite_jobs WHERE {_NAMED}"),
+    Sql.write(f"DELETE FROM mqlite_dependencies WHERE {_NAMED}"),
+)
+
+
+class _Ended(NamedTuple):
+    seq: int
+    job_id: str
+    queue_name: str
+    limit_key: str
+    followed: int
+    lease_until: int
+
+
+def end_of(job_id: str) -> Signal:
+    """What those wait for who wait for a job."""
+    return Signal.of(f"job {job_id}")
+
+
+def interruption_in(queue_name: str) -> Signal:
+    """What tells the workers of a queue that a job was canceled as it ran."""
+    return Signal.of(f"queue {queue_name}")
+
+
+def fall_due(seqs: Sequence[int]) -> Steps[list[int]]:
+    """Time holds these jobs no longer. Sets those aside that have to wait for other jobs or for a
+    slot, and answers the rest."""
+    if not seqs:
+        return []
+    rows = yield Statement(DECIDE, (json.dumps(seqs),))
+    if held := [seq for seq, phase, _ in rows if phase != "open"]:
+        yield Many(SET_ASIDE, [(json.dumps(held),)])
+        yield from job_limits.admit(key for _, phase, key in rows if phase == "limited")
+    return [seq for seq, phase, _ in rows if phase == "open"]
+
+
+def retry(due_now: Mapping[int, bool], error: str) -> Steps[None]:
+    """These jobs get another attempt, now or later, which needs a slot of its own."""
+    rows = yield Statement(RETRY, (error, json.dumps([*due_now])))
+    yield from job_limits.vacate(dict(rows))
+    yield from fall_due([seq for seq, key in rows if key and due_now[seq]])
+
+
+def reopen(queue: Queue, seqs: Mapping[str, int]) -> Steps[None]:
+    """The dead letters of these failed jobs were redriven, and have these numbers now."""
+    if seqs:
+        yield Many(REOPEN, [(seq, queue.id, queue.name, id_) for id_, seq in seqs.items()])
+        if queue.strict:
+            yield from job_limits.check_none(queue)
+        yield from fall_due([*seqs.values()])
+
+
+def keep_results(results: Sequence[tuple[bytes, MessageRef]]) -> Steps[None]:
+    """Store the results of messages that are being completed, for those that are jobs. Raises
+    Unavailable where they take more space than the messages free, and only the reserve is left."""
+    rows = [(result, ref.seq) for result, ref in results if ref.job_id]
+    growth = sum(len(result) - SMALL_BYTES for result, _ in rows)
+    if growth > 0 and not (yield HasSpace(growth)):
+        [(freed,)] = yield Statement(SELECT_FREED, (json.dumps([seq for _, seq in rows]),))
+        if growth > freed:
+            raise Unavailable(
+                "the disk is full; there is no space for a result that is larger than its message",
+                reason="disk_full",
+            )
+    yield Many(KEEP_RESULT, rows)
+
+
+def end(seqs: Sequence[int], ending: Ending, error: str) -> Steps[dict[int, list[MessageRef]]]:
+    """Record how jobs have ended, unless they have before, and start or cancel what comes after
+    them. Answers the messages of what was canceled, by queue: they are to be removed."""
+    ended = yield from _record(seqs, ending, error)
+    followed = [job.job_id for job in ended if job.followed]
+    canceled: dict[int, list[MessageRef]] = {}
+    if ending == "completed":
+        yield from _unblock(followed)
+    else:
+        canceled = yield from cancel_followers(followed, ending)
+    # Last, as in an enqueue: others of the key wait from here on.
+    yield from job_limits.vacate({job.seq: job.limit_key for job in ended})
+    return canceled
+
+
+def cancel_followers(causes: Sequence[str], ending: str) -> Steps[dict[int, list[MessageRef]]]:
+    """Cancel all that waits for these jobs, which have failed or were canceled. Answers as `end`."""
+    how = "has failed" if ending == "failed" else "was canceled"
+    canceled: dict[int, list[MessageRef]] = defaultdict(list)
+    for cause in causes:
+        ids, why, depth = [cause], f"it comes after job {cause}, which {how}", 0
+        while followers := (yield from _followers(ids)):
+            for queue_id, ref in followers:
+                canceled[queue_id].append(ref)
+            ended = yield from _record([ref.seq for _, ref in followers], "canceled", why)
+            ids = [job.job_id for job in ended if job.followed]
+            depth += 1
+            if ids and depth == _DEEP:
+                ids = yield from _with_descendants(ids)
+    return canceled
+
+
+def _with_descendants(ids: Sequence[str]) -> Steps[list[str]]:
+    """These jobs of one workflow, and all that wait for them, however indirectly. Turso has no recursive
+    queries."""
+    followers: dict[str, list[str]] = defaultdict(list)
+    for after_id, job_id in (yield Statement(SELECT_WAITS_OF_WORKFLOW, (ids[0],))):
+        followers[after_id].append(job_id)
+    found, pending = set(), [*ids]
+    while pending:
+        found.add(id_ := pending.pop())
+        pending += followers.pop(id_, ())
+    return [*found]
+
+
+def _record(seqs: Sequence[int], ending: Ending, error: str) -> Steps[list[_Ended]]:
+    now: int = yield NOW
+    interrupts = int(ending == "canceled")
+    rows = yield Statement(END, (ending, error, now, now, interrupts, json.dumps(seqs)))
+    ended = [_Ended(*row) for row in sorted(rows)]
+    for job in ended:
+        yield end_of(job.job_id)
+        if job.lease_until:
+            yield interruption_in(job.queue_name)
+            # Until their next poll workers would take a new job of this id for canceled.
+            yield Many(KEEP_UNTIL, [(job.lease_until + MAX_WAIT_MS, job.seq)])
+    return ended
+
+
+def _followers(ids: Sequence[str]) -> Steps[dict[tuple[int, MessageRef], int]]:
+    """The queues and messages of jobs that wait for these, and for how many of them."""
+    if not ids:
+        return {}
+    times = Counter(seq for (seq,) in (yield Statement(SELECT_FOLLOWERS, (json.dumps(ids),))))
+    rows = yield Statement(SELECT_MESSAGES, (json.dumps([*times]),))
+    return {(queue_id, MessageRef(*ref)): times[ref[0]] for queue_id, *ref in rows}
+
+
+def _unblock(completed: Sequence[str]) -> Steps[None]:
+    by_number: dict[int, list[int]] = defaultdict(list)
+    for (_, ref), number in (yield from _followers(completed)).items():
+        by_number[number].append(ref.seq)
+    phases: dict[int, str] = {}
+    for number, seqs in by_number.items():
+        rows = yield Statement(COUNT_DOWN, (number, json.dumps(seqs)))
+        phases |= {seq: phase for seq, left, phase in rows if not left}
+    if not phases:
+        return
+    now: int = yield NOW
+    rows = yield Statement(BEGIN_LIFE, (now, now, json.dumps([*phases])))
+    if ends := [expires_at for (expires_at,) in rows if expires_at]:
+        yield Due(EXPIRY_DUE, min(ends))
+    if free := (yield from fall_due([seq for seq in phases if phases[seq] == "blocked"])):
+        yield from job_limits.let_in(free)
+
+
+@operation()
+def forget_jobs(limit: int = CHUNK) -> Steps[int]:
+    """Delete jobs that were retained for as long as they asked; answers how many were that old. One
+    stays while it can be redriven, or another may still ask for its result."""
+    now: int = yield NOW
+    old = {id_ for (id_,) in (yield Statement(SELECT_OLD, (now, limit)))}
+    if old:
+        kept = yield Statement(KEEP_ON, (now + _KEPT_ON_MS, json.dumps([*old])))
+        gone = json.dumps([*old - {id_ for (id_,) in kept}])
+        for sql in FORGET:
+            yield Many(sql, [(gone,)])
+    return len(old)

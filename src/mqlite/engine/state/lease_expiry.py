@@ -1,0 +1,134 @@
+"""Lease tokens, and leases that end without a settlement: expired, released, or held by a dead
+process."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final, Literal
+
+from mqlite.engine.catalog import Queue
+from mqlite.engine.random_pool import Randoms
+from mqlite.engine.state import failure_history, fifo, job_state, removal, retries
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    LOCK_DUE,
+    NOW,
+    REPEATABLE,
+    Due,
+    Event,
+    Many,
+    QueueById,
+    Ready,
+    Row,
+    Statement,
+    Steps,
+    operation,
+)
+from mqlite.model import Lease
+
+CHUNK: Final = 500
+
+_IN_PROCESS: Final = "own-"
+"""The start of a token whose holder has the database open itself. The holder's mark follows."""
+_random: Final = Randoms(32)
+
+SELECT_EXPIRED: Final = Sql.skip_locked(
+    f"""
+    SELECT queue_id, {retries.COLUMNS} FROM mqlite_messages
+     WHERE state = 'locked' AND locked_until <= ? ORDER BY locked_until LIMIT ?
+    """,
+    lines=True,
+)
+NEXT_EXPIRY: Final = Sql.no_lock("""
+    SELECT locked_until FROM mqlite_messages WHERE state = 'locked' ORDER BY locked_until LIMIT 1
+""")
+SELECT_ORPHANED: Final = Sql.no_lock(f"""
+    SELECT m.queue_id, {", ".join("m." + column for column in retries.COLUMNS.split(", "))}
+      FROM mqlite_messages AS m JOIN mqlite_queues AS q ON q.id = m.queue_id
+     WHERE m.state = 'locked' AND m.lock_token LIKE ? AND q.keep_leases = 0
+     LIMIT ?
+""")
+RELEASE: Final = Sql.write("""
+    UPDATE mqlite_messages
+       SET state = ?, lock_token = NULL, locked_until = 0,
+           delivery_count = max(delivery_count - 1, 0)
+     WHERE seq = ? AND lock_token = ? AND queue_id = ? AND state = 'locked' AND locked_until > ?
+    RETURNING head, seq, job_id
+""")
+RELEASE_SEVERAL: Final = Sql.write("""
+    UPDATE mqlite_messages AS m
+       SET state = ?, lock_token = NULL, locked_until = 0,
+           delivery_count = max(m.delivery_count - 1, 0)
+      FROM json_each(?) AS lease
+     WHERE m.seq = json_extract(lease.value, '$[0]')
+       AND m.lock_token = json_extract(lease.value, '$[1]')
+       AND m.queue_id = ? AND m.state = 'locked' AND m.locked_until > ?
+    RETURNING head, seq, job_id
+""")
+
+
+def new_token(holder: str | None) -> str:
+    """The token of a new lease. `holder` is what `HOLDER` answers, or None for a remote client,
+    whose lease outlives this process."""
+    token = _random()
+    return token if holder is None else f"{_IN_PROCESS}{holder}{token}"[: len(token)]
+
+
+@operation()
+def expire(limit: int = CHUNK) -> Steps[int]:
+    """Requeue or dead-letter messages whose lease has run out, whoever held it; answers how
+    many."""
+    now: int = yield NOW
+    rows: list[Row] = yield Statement(SELECT_EXPIRED, (now, limit))
+    yield from _reclaim(rows, now, "lock_expired")
+    if len(rows) < limit:
+        following = yield Statement(NEXT_EXPIRY)
+        if following:
+            yield Due(LOCK_DUE, following[0][0])
+    return len(rows)
+
+
+@operation()
+def recover(holder: str = "", limit: int = CHUNK) -> Steps[int]:
+    """Reclaim the leases of a process that has ended, or without a `holder` those of all processes,
+    except in queues that keep leases; answers how many. Those of remote clients last until they run
+    out."""
+    now: int = yield NOW
+    rows: list[Row] = yield Statement(SELECT_ORPHANED, (f"{_IN_PROCESS}{holder}%", limit))
+    yield from _reclaim(rows, now, "recovered")
+    return len(rows)
+
+
+def _reclaim(rows: list[Row], now: int, event: str) -> Steps[None]:
+    yield REPEATABLE  # a repeat finds what is still held
+    by_queue: dict[int, list[Row]] = defaultdict(list)
+    for row in rows:
+        by_queue[row[0]].append(row[1:])
+    for queue_id, held in by_queue.items():
+        queue: Queue | None = yield QueueById(queue_id)
+        if queue is None:
+            yield from removal.discard([fifo.ref(row) for row in held])
+            continue
+        yield from retries.fail(queue, held, now, error=failure_history.LEASE_EXPIRED)
+        yield Event(event, queue_id, len(held))
+
+
+def release(
+    queue: Queue, held: Sequence[Lease], now: int, state: Literal["active", "deferred"] = "active"
+) -> Steps[int]:
+    """Return the messages of live leases to the `state` they were claimed in, as if they had
+    not been delivered; answers how many that were."""
+    if len(held) == 1:
+        released = yield Statement(RELEASE, (state, *held[0], queue.id, now))
+    else:
+        released = yield Statement(RELEASE_SEVERAL, (state, json.dumps(held), queue.id, now))
+    if released:
+        yield Event("released", queue.id, len(released))
+    if of_jobs := [seq for _, seq, job_id in released if job_id]:
+        yield Many(job_state.CLEAR_PROGRESS, [(json.dumps(of_jobs),)])
+    ready = sum([head for head, _, _ in released])
+    if ready and state == "active":
+        yield Ready(queue.id, ready)
+    return len(released)

@@ -1,0 +1,72 @@
+"""Time to live: dead-letters or discards expired messages, according to the queue's settings."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Final
+
+from mqlite.engine.catalog import Queue
+from mqlite.engine.state import removal
+from mqlite.engine.state.fifo import REF, MessageRef
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import EXPIRY_DUE, NOW, Due, Event, QueueById, Statement, Steps, operation
+
+CHUNK: Final = 500
+
+SELECT_EXPIRED_ACTIVE: Final = Sql.skip_locked(
+    f"""
+    SELECT {REF} FROM mqlite_messages
+     WHERE queue_id = ? AND state = 'active' AND expires_at > 0 AND expires_at <= ?
+     ORDER BY expires_at LIMIT ?
+    """,
+    lines=True,
+)
+SELECT_EXPIRED: Final = Sql.skip_locked(
+    f"""
+    SELECT queue_id, {REF} FROM mqlite_messages
+     WHERE expires_at > 0 AND state <> 'dead_lettered' AND expires_at <= ?
+     ORDER BY expires_at LIMIT ?
+    """,
+    lines=True,
+)
+NEXT_EXPIRY: Final = Sql.no_lock("""
+    SELECT expires_at FROM mqlite_messages
+     WHERE expires_at > 0 AND state <> 'dead_lettered' ORDER BY expires_at LIMIT 1
+""")
+
+
+def expire_active(queue: Queue, now: int) -> Steps[None]:
+    """Before a claim: take expired messages out of the queue's active ones, a bounded chunk."""
+    rows = yield Statement(SELECT_EXPIRED_ACTIVE, (queue.id, now, CHUNK))
+    if rows:
+        yield from _retire(queue, [MessageRef(*row) for row in rows])
+
+
+@operation()
+def expire(limit: int = CHUNK) -> Steps[int]:
+    """Take expired messages out of every live state, locked ones included (source: mqlite);
+    answers how many."""
+    now: int = yield NOW
+    rows = yield Statement(SELECT_EXPIRED, (now, limit))
+    refs: dict[int, list[MessageRef]] = defaultdict(list)
+    for queue_id, *ref in rows:
+        refs[queue_id].append(MessageRef(*ref))
+    for queue_id, expired in refs.items():
+        queue: Queue | None = yield QueueById(queue_id)
+        if queue is None:
+            yield from removal.discard(expired)
+        else:
+            yield from _retire(queue, expired)
+    if len(rows) < limit:
+        following = yield Statement(NEXT_EXPIRY)
+        if following:
+            yield Due(EXPIRY_DUE, following[0][0])
+    return len(rows)
+
+
+def _retire(queue: Queue, refs: list[MessageRef]) -> Steps[None]:
+    if queue.config.dead_letter_on_expire:
+        yield from removal.dead_letter(queue.id, refs, removal.TTL_EXPIRED)
+    else:
+        yield from removal.finish(queue, refs, "canceled", removal.TTL_EXPIRED, keys_only=True)
+        yield Event("ttl_discarded", queue.id, len(refs))

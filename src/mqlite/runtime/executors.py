@@ -1,0 +1,35 @@
+"""Thread executors for work that must continue until the process exits."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import ParamSpec, TypeVar
+
+from mqlite.runtime.interrupts import Elsewhere
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class LastingExecutor(ThreadPoolExecutor):
+    """The standard library's executors refuse work once the main thread has ended, although other
+    threads may keep the program running for days. This one then gives each call a thread of its own."""
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        try:
+            return super().submit(fn, *args, **kwargs)
+        except RuntimeError as error:
+            if "after interpreter shutdown" not in str(error):
+                raise
+        future: Future[T] = Future()
+
+        def run() -> None:
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(fn(*args, **kwargs))
+                except BaseException as error:
+                    future.set_exception(error)
+
+        Elsewhere(run).start()
+        return future

@@ -1,0 +1,112 @@
+"""Detects forks and gevent's monkey-patching, and resets process state after them.
+
+Python's fork hooks do not run where a server forks in C, as uWSGI does. So every public entry point
+calls `check`, and modules reset their state with `on_fork` and `on_patch`.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from types import FrameType
+from typing import Any, Final
+
+_THREADS_S: Final = 2.0
+
+pid = os.getpid()
+"""The process id as of the last `check`."""
+_lock_factory = threading.Lock
+"""gevent replaces `threading.Lock` when it patches."""
+
+_after_fork: Final[list[Callable[[], object]]] = []
+_before_patch: Final[list[Callable[[], object]]] = []
+_after_patch: Final[list[Callable[[], object]]] = []
+_resetting: Final[dict[object, threading.Lock]] = {}
+"""A lock for each process: an inherited one may be held by a thread that the child lacks."""
+
+
+def on_fork(reset: Callable[[], object]) -> None:
+    """Call `reset` in every forked child, before the child uses mqlite."""
+    _after_fork.append(reset)
+
+
+def before_patch(stop: Callable[[], object]) -> None:
+    """Call `stop` when gevent is about to patch; the latest to be registered goes first."""
+    _before_patch.append(stop)
+
+
+def on_patch(reset: Callable[[], object]) -> None:
+    """Call `reset` once gevent has patched: earlier locks and sockets would block all greenlets."""
+    _after_patch.append(reset)
+
+
+def check() -> int:
+    """Return the process id, after resetting what a fork or a patch has outdated."""
+    global pid, _lock_factory
+    current = os.getpid()
+    if current != pid or threading.Lock is not _lock_factory:
+        with _resetting.setdefault((current, threading.Lock), threading.Lock()):
+            if current != pid:
+                for reset in _after_fork:
+                    reset()
+                pid = current
+            if threading.Lock is not _lock_factory:
+                for reset in _after_patch:
+                    reset()
+                _lock_factory = threading.Lock
+    return current
+
+
+def prepare_for_patch(event: Any) -> None:
+    """A gevent plugin. gevent cannot patch safely while another thread runs: the import in which it
+    patches then fails."""
+    if patched() or not event.will_patch_module("thread"):
+        return
+    check()
+    for stop in reversed(_before_patch):
+        stop()
+    deadline = time.monotonic() + _THREADS_S
+    for thread in threading.enumerate():
+        if thread.name.startswith("mqlite") and thread is not threading.current_thread():
+            with suppress(RuntimeError):  # it is just being started
+                thread.join(max(deadline - time.monotonic(), 0))
+
+
+def patched(module: str = "threading") -> bool:
+    """Whether gevent has patched this module of the standard library."""
+    is_patched = getattr(sys.modules.get("gevent.monkey"), "is_module_patched", None)
+    return is_patched is not None and bool(is_patched(module))
+
+
+def in_master() -> bool:
+    """Whether this is a server's master process in which no thread may work in the background.
+
+    uWSGI forks at any moment: if a thread holds the interpreter's lock then, the worker hangs. A
+    gunicorn master that gevent has patched stops running greenlets, which then keep their locks.
+    """
+    uwsgi = sys.modules.get("uwsgi")
+    if uwsgi is not None and hasattr(uwsgi, "masterpid"):
+        return bool(uwsgi.worker_id() == 0 and uwsgi.masterpid() in (0, os.getpid()))
+    return "gunicorn.arbiter" in sys.modules and patched() and _in_arbiter()
+
+
+def _in_arbiter() -> bool:
+    """Only the main greenlet's stack tells gunicorn's master from its workers."""
+    main = sys.modules["greenlet"].getcurrent()
+    while main.parent is not None:
+        main = main.parent
+    frame: FrameType | None = main.gr_frame or sys._getframe()
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__"))
+        if module.startswith(("gunicorn.arbiter", "gunicorn.workers", "gunicorn.dirty")):
+            return module == "gunicorn.arbiter"
+        frame = frame.f_back
+    return False
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=check)

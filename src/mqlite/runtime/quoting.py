@@ -1,0 +1,42 @@
+"""Escapes untrusted text for one line of an error, a log or a terminal."""
+
+from __future__ import annotations
+
+import re
+
+_RAW_IN_JSON = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
+_QUOTED = {
+    '"': '\\"', "\\": "\\\\", "\a": "\\a", "\b": "\\b", "\f": "\\f",
+    "\n": "\\n", "\r": "\\r", "\t": "\\t", "\v": "\\v",
+}  # fmt: skip
+
+
+def quote(text: str) -> str:
+    """Text in double quotes with Go's escapes, so that whatever it holds is one safe line. A lone
+    surrogate that stands for a byte (`surrogateescape`) is shown as that byte."""
+    parts: list[str] = []
+    for char in text:
+        if char in _QUOTED:
+            parts.append(_QUOTED[char])
+        elif char.isprintable():
+            parts.append(char)
+        elif ord(char) < 0x80:
+            parts.append(f"\\x{ord(char):02x}")
+        elif 0xDC80 <= ord(char) <= 0xDCFF:
+            parts.append(f"\\x{ord(char) - 0xDC00:02x}")
+        else:
+            parts.append(f"\\u{ord(char):04x}" if ord(char) < 0x10000 else f"\\U{ord(char):08x}")
+    return f'"{"".join(parts)}"'
+
+
+def in_one_line(text: str) -> str:
+    """Text with a space for each line break and control character."""
+    if text.isprintable():
+        return text
+    return "".join(char if char.isprintable() else " " for char in text)
+
+
+def safe_json(encoded: bytes) -> str:
+    """The same JSON value, with escapes for the control characters, line separators and direction
+    overrides that JSON allows unescaped."""
+    return _RAW_IN_JSON.sub(lambda found: f"\\u{ord(found[0]):04x}", encoded.decode())

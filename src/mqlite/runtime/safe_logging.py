@@ -1,0 +1,53 @@
+"""Loggers that escape control characters, so that user text cannot forge a line or control a
+terminal."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from traceback import TracebackException
+
+from mqlite.runtime.quoting import in_one_line
+
+
+def get_logger(name: str) -> logging.Logger:
+    """The logger of this name. Its records are sanitized, whatever handlers the program has."""
+    logger = logging.getLogger(name)
+    logger.addFilter(sanitize)
+    return logger
+
+
+class SafeFormatter(logging.Formatter):
+    """Sanitizes the records of all loggers, also those of the user's code and of libraries."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        sanitize(record)
+        return super().format(record)
+
+
+def sanitize(record: logging.LogRecord) -> bool:
+    """A logging filter that puts the message, and the text of each exception in the traceback, on one
+    line without control characters. A record that needs none of this stays as it is."""
+    with suppress(Exception):  # the handler reports a message that cannot be formatted
+        message = record.getMessage()
+        if not message.isprintable():
+            record.msg, record.args = in_one_line(message), ()
+    if record.exc_info and (error := record.exc_info[1]) is not None:
+        trace = TracebackException(type(error), error, record.exc_info[2], lookup_lines=False)
+        if _flatten(trace):
+            record.exc_text = "".join(trace.format()).removesuffix("\n")  # formatters reuse this
+    return True
+
+
+def _flatten(trace: TracebackException) -> bool:
+    """Make each exception of the chain or group format as one line; whether any did not before."""
+    changed, pending = False, [trace]
+    while pending:
+        each = pending.pop()
+        pending += filter(None, (each.__cause__, each.__context__, *(each.exceptions or ())))
+        text = "".join(each.format_exception_only()).removesuffix("\n")
+        if not text.isprintable():
+            changed, lines = True, [f"{in_one_line(text)}\n"]
+            # The traceback module has no public way to change the text of an exception.
+            vars(each)["format_exception_only"] = lambda lines=lines, **_: lines
+    return changed

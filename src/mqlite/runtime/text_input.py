@@ -1,0 +1,70 @@
+"""Normalizes text from files and environment variables: encodings, quotes and white space."""
+
+from __future__ import annotations
+
+import codecs
+import re
+from typing import Final
+
+QUOTES: Final = "\"'\u201c\u201d\u2018\u2019"
+
+_PAIRS: Final = ('""', "''", "\u201c\u201d", "\u2018\u2019")
+_BOM: Final = "\ufeff"
+# UTF-32 first: its little-endian mark starts with that of UTF-16.
+_MARKS: Final = {
+    codecs.BOM_UTF8: "utf-8-sig",
+    codecs.BOM_UTF32_LE: "utf-32",
+    codecs.BOM_UTF32_BE: "utf-32",
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+}
+_ANY_MARK: Final = tuple(_MARKS)
+_PLACEHOLDER: Final = (
+    r"\$\{.*\}|^\$\{|\$\(.*\)|\{\{.*\}\}"
+    r"|^\$+(?:env:)?[A-Za-z_]\w*$|[_-]\$[A-Z][A-Z0-9_]{2,}$|^%[A-Za-z_]\w*%$"
+)
+
+
+def unwrapped(text: str) -> str:
+    """A setting without the whitespace, byte order mark and matching quotes around it."""
+    text = text.strip().removeprefix(_BOM).strip()
+    while len(text) > 1 and text[0] + text[-1] in _PAIRS and text[-1] not in text[1:-1]:
+        text = text[1:-1].strip()
+    return text
+
+
+def is_placeholder(text: str) -> bool:
+    """Whether a setting refers to a variable that no shell or template engine has expanded, such
+    as `$TOKEN`, `${TOKEN:?}`, `$(TOKEN)`, `%TOKEN%` or `{{ token }}`."""
+    return re.search(_PLACEHOLDER, text) is not None
+
+
+def without_bom(data: bytes) -> bytes:
+    """Text that starts with a byte order mark, as plain UTF-8. Other data is returned unchanged."""
+    if not data.startswith(_ANY_MARK):
+        return data
+    encoding = next(name for mark, name in _MARKS.items() if data.startswith(mark))
+    try:
+        return data.decode(encoding).encode()
+    except UnicodeDecodeError:
+        return data
+
+
+def decode_text(data: bytes) -> str:
+    """The text of a file: UTF-8, or UTF-16 or UTF-32 with a byte order mark. Raises ValueError,
+    which names the encoding and quotes none of the data."""
+    data = without_bom(data)
+    if data.startswith(_ANY_MARK[1:]):
+        raise ValueError("the UTF-16 or UTF-32 encoding is damaged; save it as UTF-8")
+    if b"\0" in data[:2]:
+        raise ValueError(
+            "the encoding looks like UTF-16 without a byte order mark; save it as UTF-8"
+        )
+    try:
+        return data.decode()
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        raise ValueError(
+            f"line {line} is not UTF-8 (the encoding may be Windows-1252 or Latin-1); save it as"
+            " UTF-8"
+        ) from None

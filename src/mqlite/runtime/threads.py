@@ -1,0 +1,62 @@
+"""Starts background threads, which stay in the process that started them."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Callable
+from types import MethodType
+from typing import Any, Final
+
+from mqlite.runtime import forks
+
+_OWNER: Final = "mqlite_process"
+
+
+def daemon(work: Callable[[], object], name: str) -> threading.Thread:
+    """A daemon thread that is not started yet."""
+
+    def run() -> None:
+        if forks.patched():
+            _run_confined(work)
+        else:
+            work()
+
+    return threading.Thread(target=run, name=name, daemon=True)
+
+
+def _run_confined(work: Callable[[], object]) -> None:
+    """Under gevent a thread is a greenlet, and a forked child would resume it, on its parent's
+    connections. Killing it there would run its cleanup on them too. So the child never switches to it."""
+    current = sys.modules["greenlet"].getcurrent()
+    kind, attributes = type(current), vars(current)
+
+    def switch(self: Any, *arguments: Any) -> Any:
+        return kind.switch(self, *arguments) if is_home() else None
+
+    def throw(self: Any, *arguments: Any) -> Any:
+        return kind.throw(self, *arguments) if is_home() else None
+
+    def is_home() -> bool:
+        return attributes.get(_OWNER) in (None, os.getpid())
+
+    # These reference cycles also keep the child from collecting the greenlet, which would kill it.
+    guards = {"switch": MethodType(switch, current), "throw": MethodType(throw, current)}
+    attributes.update(guards, **{_OWNER: os.getpid()})
+    try:
+        work()
+    finally:
+        for name in (*guards, _OWNER):
+            del attributes[name]
+
+
+def _keep_forking_thread() -> None:
+    """A handler may fork, and then continues in the child."""
+    if forks.patched():
+        attributes = vars(sys.modules["greenlet"].getcurrent())
+        if _OWNER in attributes:
+            attributes[_OWNER] = os.getpid()
+
+
+forks.on_fork(_keep_forking_thread)

@@ -1,0 +1,1 @@
+"""Converts users' values to JSON and back."""

@@ -1,0 +1,116 @@
+"""Decodes JSON payloads and results to the types that programs declare."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable
+from functools import cache
+from pathlib import PurePath
+from typing import Any, Final
+
+import msgspec
+
+from mqlite.errors import InvalidArgument
+
+_LONGEST: Final = 500
+_QUOTING: Final = re.compile(
+    r"(Invalid (?:enum )?value|Input tag) .*?( - at `[^`]*`| found using '\w+' does.*)?", re.DOTALL
+)
+"""What msgspec and pydantic say of a value that is none of those allowed: with the value."""
+
+
+def misfit(error: Exception) -> str:
+    """What a decoder has refused: the field that does not fit, and none of its value."""
+    return _problem(error).encode(errors="backslashreplace").decode()[:_LONGEST]
+
+
+def _problem(error: Exception) -> str:
+    details = getattr(error, "errors", None)
+    if details is None:
+        return _unquoted(str(error))
+    # Pydantic's: its text quotes the input.
+    found = details(include_input=False, include_url=False, include_context=False)
+    return "; ".join(
+        f"{'.'.join(map(str, each['loc'])) or '$'}: {_unquoted(each['msg'])}" for each in found
+    )
+
+
+def _unquoted(problem: str) -> str:
+    if quoting := _QUOTING.fullmatch(problem):
+        return quoting[1] + (quoting[2] or "")
+    return problem
+
+
+def decoder(kind: Any) -> Callable[[bytes], Any]:
+    """What reads JSON as this type. Raises InvalidArgument."""
+    custom = _custom_classes(kind)
+    if custom == []:
+        return msgspec.json.Decoder(kind).decode
+    problem = (
+        f"{kind!r}; use a msgspec.Struct, a dataclass, a TypedDict, a pydantic model, or builtin"
+        " types of these"
+    )
+    if pydantic := sys.modules.get("pydantic"):
+        try:
+            return _validator(kind)
+        except pydantic.errors.PydanticUserError as error:
+            problem = error.message
+    if custom and all(_is_model(each) or _is_path(each) for each in custom):
+        return msgspec.json.Decoder(kind, dec_hook=_decode_custom).decode
+    raise InvalidArgument(f"type cannot be decoded from JSON: {problem}")
+
+
+def _validator(kind: Any) -> Callable[[bytes], Any]:
+    from mqlite.serialization.pydantic_models import validator
+
+    return validator(sys.modules["pydantic"].TypeAdapter(kind))
+
+
+_model_validator: Final = cache(_validator)
+
+
+def _is_model(kind: Any) -> bool:
+    return hasattr(kind, "__pydantic_validator__")
+
+
+def _is_path(kind: Any) -> bool:
+    return isinstance(kind, type) and issubclass(kind, PurePath)
+
+
+def _decode_custom(kind: Any, value: Any) -> Any:
+    """A path or a pydantic model inside a type that msgspec decodes."""
+    if _is_path(kind):
+        if not isinstance(value, str):
+            raise TypeError(f"Expected `str`, got `{type(value).__name__}`")
+        return kind(value)
+    try:
+        return _model_validator(kind)(msgspec.json.encode(value))
+    except ValueError as error:
+        raise ValueError(_problem(error)) from None
+
+
+def _custom_classes(kind: Any) -> list[Any] | None:
+    """The classes in a type that msgspec leaves to others; None if it cannot describe the type
+    because of them. Raises InvalidArgument."""
+    if _is_model(kind):
+        return None
+    try:
+        waiting: list[Any] = [msgspec.inspect.type_info(kind)]
+    except TypeError as error:
+        if "custom type" in str(error):
+            return None
+        raise InvalidArgument(f"type cannot be decoded from JSON: {error}") from None
+    found, seen = [], set()
+    while waiting:
+        node = waiting.pop()
+        if isinstance(node, list | tuple):
+            waiting += node
+        elif isinstance(node, msgspec.inspect.CustomType) or _is_model(getattr(node, "cls", None)):
+            found.append(node.cls)
+        elif (
+            isinstance(node, msgspec.inspect.Type | msgspec.inspect.Field) and id(node) not in seen
+        ):
+            seen.add(id(node))
+            waiting += (getattr(node, name) for name in node.__struct_fields__)
+    return found

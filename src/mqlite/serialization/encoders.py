@@ -1,0 +1,131 @@
+"""Encodes Python values as JSON."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from datetime import datetime
+from pathlib import PurePath
+from typing import Any, Final
+
+import msgspec
+
+from mqlite.errors import InvalidArgument
+from mqlite.serialization.decoders import misfit
+
+_MASK: Final = b"**********"
+"""What pydantic writes instead of a secret."""
+_MISSING: Final = object()
+
+
+def to_json(value: Any, field: str = "json") -> bytes:
+    """The value as JSON. Raises InvalidArgument naming `field`."""
+    try:
+        return encode_json(value)
+    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+        raise InvalidArgument(f"{field} cannot be encoded: {error}") from None
+
+
+def to_json_for(decode: Callable[[bytes], Any], value: Any) -> msgspec.Raw:
+    """The value as JSON for a handler that reads it with `decode`. Raises InvalidArgument if the
+    handler would reject it or get a different value."""
+    data = to_json(value)
+    try:
+        received = decode(data)
+    except Exception as error:  # validators are the user's code
+        raise InvalidArgument(
+            f"the value does not fit the handler's type: {misfit(error)}"
+        ) from None
+    if path := _difference(value, received, "$"):
+        raise InvalidArgument(
+            f"the value would reach the handler changed at `{path}`: JSON cannot hold it, or the"
+            " handler's type excludes or converts it"
+        )
+    return msgspec.Raw(data)
+
+
+def _encodable(value: Any) -> Any:
+    """What msgspec does not know: subclasses of builtin types, paths, and pydantic models."""
+    if isinstance(value, str):
+        return str.__str__(value)  # `str()` of Django's SafeString is itself
+    if isinstance(value, int | float):
+        return int(value) if isinstance(value, int) else float(value)
+    if isinstance(value, PurePath):
+        return str(value)
+    if hasattr(value, "__pydantic_serializer__"):
+        data = value.model_dump_json(by_alias=True).encode()
+        if _MASK in data and _has_secret(value.model_dump()):
+            raise TypeError(
+                f"{type(value).__name__} has a secret field, which pydantic replaces with asterisks;"
+                " leave it out, or reveal it with a field_serializer"
+            )
+        return msgspec.Raw(data)
+    raise TypeError(f"{type(value).__name__} is no type that JSON can be made of")
+
+
+encode_json: Final = msgspec.json.Encoder(enc_hook=_encodable).encode
+
+
+def _has_secret(dumped: Any) -> bool:
+    if isinstance(dumped, Mapping):
+        return any(map(_has_secret, dumped.items()))
+    if isinstance(dumped, list | tuple | set | frozenset):
+        return any(map(_has_secret, dumped))
+    return hasattr(dumped, "get_secret_value")
+
+
+def _difference(sent: Any, received: Any, path: str) -> str:
+    """The path of the first value that is lost or changed; empty if there is none.
+
+    A conversion that the handler's type asks for is no change: a dict that becomes a model, or a
+    datetime that stays text because its field is declared as `Any`."""
+    if _equal(sent, received):
+        return ""
+    parts = _parts(sent, received)
+    if parts is None:
+        comparable = type(sent) is type(received) and _has_equality(type(sent))
+        return path if received is None or received is _MISSING or comparable else ""
+    return next(filter(None, (_difference(a, b, path + step) for step, a, b in parts)), "")
+
+
+def _has_equality(kind: type) -> bool:
+    return any("__eq__" in vars(base) for base in kind.__mro__[:-1])
+
+
+def _equal(sent: Any, received: Any) -> bool:
+    try:
+        if sent == received:
+            return True
+        if isinstance(sent, datetime) and isinstance(received, datetime):
+            return sent.timestamp() == received.timestamp()  # a repeated hour equals no other zone
+        return bool(sent != sent and received != received)  # both are NaN
+    except (TypeError, ValueError, ArithmeticError):  # arrays have no single truth value
+        return True
+
+
+def _parts(sent: Any, received: Any) -> list[tuple[str, Any, Any]] | None:
+    """The matching parts of two containers of one kind, each with its step in a path."""
+    if isinstance(sent, Mapping) and isinstance(received, Mapping):
+        if len(sent) != len(received):
+            return [("[...]", v, received.get(k, _MISSING)) for k, v in sent.items()]
+        # Keys that became text keep their order.
+        pairs = zip(sent.items(), received.values(), strict=True)
+        return [("[...]", value, received.get(key, same)) for (key, value), same in pairs]
+    if isinstance(sent, list | tuple) and isinstance(received, list | tuple):
+        if len(sent) != len(received):
+            return None
+        return [(f"[{n}]", *pair) for n, pair in enumerate(zip(sent, received, strict=True))]
+    fields = _fields(sent)
+    if fields is None or _fields(received) is None:
+        return None
+    return [(f".{n}", getattr(sent, n, _MISSING), getattr(received, n, _MISSING)) for n in fields]
+
+
+def _fields(value: Any) -> list[str] | None:
+    if isinstance(value, msgspec.Struct):
+        return [*value.__struct_fields__]
+    if dataclasses.is_dataclass(value):
+        return [field.name for field in dataclasses.fields(value)]
+    if hasattr(value, "__pydantic_fields_set__"):
+        return [*type(value).model_fields, *(value.model_extra or ())]
+    return None

@@ -1,0 +1,150 @@
+"""Decodes the JSON that a pydantic model has written.
+
+A model is sent as `model_dump_json(by_alias=True)` writes it, because consumers in other languages
+expect that form. pydantic itself cannot always read it back: a field may have one alias for writing
+and another for reading, computed fields count as extra input, and a `Json` field is written parsed.
+This module translates such a document before validation, guided by the type's core schema.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+Schema = dict[str, Any]
+
+_RECORDS: Final = ("model-fields", "dataclass-args", "typed-dict")
+_NOT_SCHEMAS: Final = ("default", "metadata", "serialization", "expected")
+# Numbers keep their digits, for fields of type Decimal.
+_parse: Final = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
+
+
+def validator(adapter: Any) -> Callable[[bytes], Any]:
+    """What reads JSON as the type of a `TypeAdapter`."""
+    validate: Callable[..., Any] = adapter.validate_json
+    schemas = [*_schemas(adapter.core_schema)]
+    # `by_name` came with pydantic 2.11.
+    if not any(map(_asymmetric, schemas)) or "by_name" not in validate.__annotations__:
+        return validate
+    translator = _Translator({each["ref"]: each for each in schemas if "ref" in each})
+
+    def read(data: bytes) -> Any:
+        try:
+            document = translator.readable(adapter.core_schema, _parse(data))
+        except msgspec.DecodeError:  # pydantic also reads NaN
+            return validate(data)
+        return validate(msgspec.json.encode(document), by_name=True)
+
+    return read
+
+
+class _ModelField(NamedTuple):
+    name: str
+    written: str
+    read: list[str]
+    """The keys under which validation looks for the field."""
+    schema: Schema
+    excluded: bool
+
+
+def _schemas(node: Any) -> Iterator[Schema]:
+    if isinstance(node, dict):
+        is_schema = isinstance(node.get("type"), str)
+        if is_schema:
+            yield node
+        node = [each for key, each in node.items() if not (is_schema and key in _NOT_SCHEMAS)]
+    if isinstance(node, list | tuple):
+        for each in node:
+            yield from _schemas(each)
+
+
+def _asymmetric(schema: Schema) -> bool:
+    if schema["type"] not in _RECORDS:
+        return bool(schema["type"] == "json")
+    # A pydantic dataclass is written by msgspec, which knows no aliases.
+    by_name = schema["type"] == "dataclass-args"
+    return bool(schema.get("computed_fields")) or any(
+        field.read != [field.written] or (by_name and field.name != field.written)
+        for field in _fields(schema)
+    )
+
+
+def _fields(record: Schema) -> list[_ModelField]:
+    given = record["fields"]
+    named = given.items() if isinstance(given, dict) else [(each["name"], each) for each in given]
+    return [
+        _ModelField(
+            name,
+            field.get("serialization_alias", name),
+            _keys(field.get("validation_alias", name)),
+            field["schema"],
+            field.get("serialization_exclude", False),
+        )
+        for name, field in named
+    ]
+
+
+def _keys(alias: Any) -> list[str]:
+    """The first keys of an alias, an `AliasPath` or `AliasChoices`."""
+    if isinstance(alias, str):
+        return [alias]
+    return [path[0] for path in alias] if isinstance(alias[0], list) else alias[:1]
+
+
+class _Translator(NamedTuple):
+    definitions: dict[str, Schema]
+
+    def readable(self, schema: Schema, data: Any, *, exact: bool = False) -> Any:
+        """`data` as validation by name accepts it. With `exact`, which is for the members of a
+        union, an object is translated only if this member could have written it."""
+        kind = schema["type"]
+        if kind == "definition-ref":
+            return self.readable(self.definitions[schema["schema_ref"]], data, exact=exact)
+        if kind in _RECORDS:
+            return self._record(schema, data, exact) if isinstance(data, dict) else data
+        if kind == "json":
+            return data if isinstance(data, str) else msgspec.json.encode(data).decode()
+        if kind == "nullable" and data is None:
+            return None
+        if choices := schema.get("choices"):
+            members = choices.values() if isinstance(choices, dict) else choices
+            unlabelled = (each[0] if isinstance(each, tuple) else each for each in members)
+            results = (self.readable(each, data, exact=True) for each in unlabelled)
+            return next((each for each in results if each != data), data)
+        if (items := schema.get("items_schema")) and isinstance(data, list):
+            items = items if isinstance(items, list) else [items]
+            return [
+                self.readable(items[min(place, len(items) - 1)], each, exact=exact)
+                for place, each in enumerate(data)
+            ]
+        if (values := schema.get("values_schema")) and isinstance(data, dict):
+            return {key: self.readable(values, each, exact=exact) for key, each in data.items()}
+        inner = schema.get("schema") or schema.get("json_schema") or schema.get("lax_schema")
+        return self.readable(inner, data, exact=exact) if inner else data
+
+    def _record(self, schema: Schema, data: dict[str, Any], exact: bool) -> dict[str, Any]:
+        fields = _fields(schema)
+        computed = {
+            each.get("alias", each["property_name"]) for each in schema.get("computed_fields", ())
+        }
+        if exact and not _could_write(fields, computed, data):
+            return data
+        read = {key for field in fields for key in field.read}
+        found = {key: each for key, each in data.items() if key in read or key not in computed}
+        for field in fields:
+            key = next((each for each in field.read if each in data), field.name)
+            if key not in data and field.written in found and field.written not in read:
+                found[key] = found.pop(field.written)
+            if key in found:
+                found[key] = self.readable(field.schema, found[key])
+        return found
+
+
+def _could_write(fields: list[_ModelField], computed: set[str], data: dict[str, Any]) -> bool:
+    written = [field for field in fields if not field.excluded]
+    if not data.keys() >= computed | {field.written for field in written}:
+        return False
+    tags = ((f.written, f.schema.get("schema", f.schema).get("expected")) for f in written)
+    return all(data[key] in allowed for key, allowed in tags if allowed)

@@ -1,0 +1,184 @@
+"""The connections callers hand over: the driver's own inside, and cursors on it that are ours, so that
+the caller's settings neither disturb us nor are disturbed by us."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from decimal import Decimal
+from typing import Any, Final, NamedTuple, Self
+
+import psycopg
+from psycopg import AsyncRawCursor, RawCursor, errors
+from psycopg.adapt import AdaptersMap
+from psycopg.pq import PipelineStatus, TransactionStatus
+from psycopg.rows import tuple_row
+from psycopg.sql import Literal
+
+from mqlite.engine.steps import Row
+from mqlite.errors import InvalidArgument
+from mqlite.stores.postgres.connections import ADAPTERS
+from mqlite.stores.postgres.greenlet_bridge import wait_for
+from mqlite.stores.transactions.orm import (
+    Unwrapped,
+    is_async,
+    no_transaction,
+    packages_of,
+    unsupported,
+    unwrap,
+)
+
+_SUPPORTED: Final = (
+    "on PostgreSQL use one of psycopg 3 or asyncpg, a SQLAlchemy"
+    " Connection or Session over these (`postgresql+psycopg://`), or Django's over psycopg 3"
+)
+
+
+class PostgresCaller(NamedTuple):
+    """A caller's connection. `check` raises InvalidArgument where it has no transaction, and
+    TransactionClosed where the one that it was handed over in has ended. `setting` returns a
+    setting that the server reports to its clients. `two_phase` tells whether the transaction is known
+    to end with PREPARE TRANSACTION."""
+
+    cursor: Callable[[], Any]
+    check: Callable[[], None]
+    setting: Callable[[str], str]
+    two_phase: Callable[[], bool]
+
+
+def recognise(connection: Any) -> PostgresCaller:
+    """Accept a psycopg or asyncpg connection, a SQLAlchemy `Connection` or `Session`, sync or async, or
+    a Django connection. Async calls wait through `wait_for`. Raises InvalidArgument for anything else."""
+    wait: Callable[[Any], Any] = wait_for if is_async(connection) else lambda result: result
+    found = unwrap(connection, wait)
+    if "asyncpg" in packages_of(found.driver):
+        if found.transaction is not None and not found.driver.is_in_transaction():
+            wait(found.wrapper.exec_driver_sql("SELECT 1"))  # it begins with its first statement
+        return _on_asyncpg(found)
+    if not isinstance(found.driver, psycopg.Connection | psycopg.AsyncConnection):
+        raise unsupported(found.driver, _SUPPORTED)
+    return _on_psycopg(found)
+
+
+def _on_asyncpg(found: Unwrapped) -> PostgresCaller:
+    connection = found.driver
+
+    def check() -> None:
+        found.check()
+        if not connection.is_in_transaction():
+            raise no_transaction(found.orm or "asyncpg")
+
+    return PostgresCaller(
+        lambda: _AsyncpgCursor(connection),
+        check,
+        lambda name: getattr(connection.get_settings(), name),
+        lambda: hasattr(found.transaction, "xid"),
+    )
+
+
+def _on_psycopg(found: Unwrapped) -> PostgresCaller:
+    connection = found.driver
+
+    def check() -> None:
+        found.check()
+        if connection.autocommit and connection.info.transaction_status == TransactionStatus.IDLE:
+            raise no_transaction(found.orm or "psycopg")
+        if connection.pgconn.pipeline_status != PipelineStatus.OFF:
+            raise InvalidArgument("the connection is in pipeline mode; join it outside of that")
+
+    def cursor() -> _Cursor | _Awaited:
+        if isinstance(connection, psycopg.Connection):
+            return _Cursor(connection, row_factory=tuple_row)
+        return _Awaited(_AsyncCursor(connection, row_factory=tuple_row))
+
+    def two_phase() -> bool:
+        if found.transaction is not None:
+            return hasattr(found.transaction, "xid")
+        return bool(getattr(connection, "_tpc", None))  # psycopg has no public way to ask
+
+    return PostgresCaller(
+        cursor, check, lambda name: connection.info.parameter_status(name) or "", two_phase
+    )
+
+
+class _Cursor(RawCursor[Row]):
+    adapters: AdaptersMap = ADAPTERS
+
+    def execute(self, *args: Any, **kwargs: Any) -> Self:
+        try:
+            return super().execute(*args, **kwargs)
+        except BaseException:
+            # psycopg tidies up after Ctrl-C, and leaves the connection busy after any other
+            # exception out of a signal handler.
+            if self._pgconn.transaction_status == TransactionStatus.ACTIVE:
+                self.connection.cancel_safe()
+                while self._pgconn.get_result() is not None:
+                    pass
+            raise
+
+
+class _AsyncCursor(AsyncRawCursor[Row]):
+    adapters: AdaptersMap = ADAPTERS
+
+
+class _Awaited:
+    """An async cursor for sync code."""
+
+    def __init__(self, cursor: _AsyncCursor) -> None:
+        self._cursor = cursor
+
+    @property
+    def description(self) -> object:
+        return self._cursor.description
+
+    def execute(self, sql: str, parameters: Sequence[Any] = ()) -> None:
+        wait_for(self._cursor.execute(sql, parameters))
+
+    def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
+        wait_for(self._cursor.executemany(sql, rows))
+
+    def fetchall(self) -> list[Row]:
+        return wait_for(self._cursor.fetchall())
+
+
+_PLACE: Final = re.compile(r"\$(\d+)")
+
+
+class _AsyncpgCursor:
+    """asyncpg wants each value as the type that the server expects, psycopg, whose way our statements
+    are written in, leaves that to the server. So here values stand in the text."""
+
+    def __init__(self, connection: Any) -> None:
+        self.description: object = None
+        self._connection = connection
+        self._rows: list[Row] = []
+
+    def execute(self, sql: str, parameters: Sequence[Any] = ()) -> None:
+        self._rows, self.description = wait_for(self._fetch(_with_values(sql, parameters)))
+
+    def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
+        for row in rows:
+            self.execute(sql, row)
+
+    def fetchall(self) -> list[Row]:
+        return self._rows
+
+    async def _fetch(self, text: str) -> tuple[list[Row], object]:
+        import asyncpg
+
+        try:
+            # Without a name, it takes no place among the statements that the caller has prepared.
+            statement = await self._connection.prepare(text, name="", record_class=asyncpg.Record)
+            rows = await statement.fetch()
+        except asyncpg.PostgresError as error:
+            raise errors.lookup(error.sqlstate)(str(error)) from error
+        return [tuple(map(_whole, row)) for row in rows], statement.get_attributes() or None
+
+
+def _with_values(sql: str, parameters: Sequence[Any]) -> str:
+    values = [Literal(value).as_string(ADAPTERS) for value in parameters]
+    return _PLACE.sub(lambda place: values[int(place[1]) - 1], sql)
+
+
+def _whole(value: Any) -> Any:
+    return int(value) if isinstance(value, Decimal) else value

@@ -1,0 +1,118 @@
+"""Runs the main thread's server transactions in another thread, out of reach of signal handlers.
+
+Drivers and pools are written in Python. Interrupted, they lose a connection, or the token without
+which the server's locks cannot be released. So the main thread only waits, and another one works.
+"""
+
+from __future__ import annotations
+
+import _thread
+import queue
+import sys
+from collections.abc import Callable, Generator, Iterable
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from mqlite.engine.steps import Operation
+from mqlite.errors import TransactionClosed
+from mqlite.runtime.interrupts import UNDOING_S, Elsewhere, InterruptibleEvent, detach
+from mqlite.stores.store import WAIT_S
+from mqlite.stores.transactions.lifecycle import (
+    ENDED,
+    BackendTransaction,
+    HeldTransaction,
+    Parameters,
+)
+
+T = TypeVar("T")
+
+_CANCEL_AFTER_S: Final = 0.1
+
+
+class ShieldedTransaction(HeldTransaction):
+    """A `HeldTransaction` whose calls run in order on a thread of its own. Only the wait for a
+    call can be interrupted."""
+
+    _inner: BackendTransaction
+
+    def __init__(self, store: object) -> None:
+        self.store = store
+        self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        """None is the last."""
+        self._begun = self._given_back = self._interrupted = False
+        self._ended = InterruptibleEvent()
+        ending = self._ending()
+        next(ending)
+        self.give_back = ending.close
+
+    def begin(self, begin: Callable[[], BackendTransaction]) -> None:
+        """Open it for the calling context. Raises what `begin` does."""
+
+        def open_inner() -> None:
+            self._inner, self._begun = begin(), True
+
+        serving = Elsewhere(self._serve)
+        try:
+            serving.start()
+            self._call(open_inner)
+            self.belongs_to_context()
+        except BaseException:
+            self.give_back()
+            raise
+
+    @property
+    def open(self) -> bool:
+        return self._begun and not self._given_back and self._inner.open
+
+    def run(self, operation: Operation[T]) -> T:
+        return self._call(partial(self._inner.run, operation))
+
+    def execute(self, sql: str, parameters: Parameters = ()) -> Any:
+        return self._call(partial(self._inner.execute, sql, parameters))
+
+    def executemany(self, sql: str, rows: Iterable[Parameters]) -> Any:
+        # The rows may come from something that belongs to the caller's thread, such as a cursor.
+        return self._call(partial(self._inner.executemany, sql, list(rows)))
+
+    def commit(self) -> None:
+        self._call(self._inner.commit)
+
+    def rollback(self) -> None:
+        was_open = self.open
+        self.give_back()
+        if was_open and not sys.is_finalizing():  # when no other thread runs any more
+            self._ended.wait(UNDOING_S if self._interrupted else WAIT_S)
+
+    def _call(self, work: Callable[[], T]) -> T:
+        call = Elsewhere(work)
+        if self._given_back:
+            raise TransactionClosed(ENDED)
+        try:
+            self._calls.put(call)
+            return call.result()
+        except BaseException:
+            self._interrupted |= not call.failed
+            raise
+
+    def _ending(self) -> Generator[None]:
+        try:
+            yield
+        finally:
+            self._given_back = True
+            self._calls.put(None)
+            if self._interrupted and self._begun:
+                _thread.start_new_thread(detach, (self._hurry,))
+
+    def _serve(self) -> None:
+        try:
+            for call in iter(self._calls.get, None):
+                call()
+            if self._begun:
+                self._inner.rollback()
+        finally:
+            self._ended.set()
+
+    def _hurry(self) -> None:
+        """A statement that nobody waits for must not hold up the rollback."""
+        while not self._ended.wait(_CANCEL_AFTER_S):
+            self._inner.cancel()

@@ -1,0 +1,1 @@
+"""Tools for operators: backup, copy, import, integrity check and health probes."""

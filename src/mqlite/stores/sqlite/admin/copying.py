@@ -1,0 +1,138 @@
+"""A SQLite file as the source or target of `mqlite copy`."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from mqlite.clock import SystemClock
+from mqlite.engine.steps import Row
+from mqlite.errors import InvalidArgument
+from mqlite.stores.sqlite import connection as connections
+from mqlite.stores.sqlite.admin import upstream_import
+from mqlite.stores.sqlite.admin.integrity_check import existing, require_queue
+from mqlite.stores.sqlite.failures import refuse
+from mqlite.stores.sqlite.file import migration_ledger
+from mqlite.stores.sqlite.file.preflight import GoFile, check_file, check_library
+from mqlite.stores.sqlite.location import SqliteLocation, parse_location
+from mqlite.stores.sqlite.processes.access import FileAccess
+from mqlite.stores.sqlite.processes.board import Board
+
+if TYPE_CHECKING:
+    from mqlite.stores.copying import CopiedTable, Rows
+
+_LOG_PAGES: Final = 1_000
+_SELECT_LAST: Final = "SELECT seq FROM sqlite_sequence WHERE name = ?"
+_UPDATE_LAST: Final = "UPDATE sqlite_sequence SET seq = ? WHERE name = ?"
+_INSERT_LAST: Final = "INSERT INTO sqlite_sequence (seq, name) VALUES (?, ?)"
+
+
+class SqliteSide:
+    """A `Database` on a connection that nobody else uses."""
+
+    def __init__(self, path: Path, connection: sqlite3.Connection) -> None:
+        self.name = str(path)
+        self._connection = connection
+
+    def execute(self, sql: str, parameters: Row = ()) -> list[Row]:
+        return self._connection.execute(sql, parameters).fetchall()
+
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        self._connection.execute("BEGIN IMMEDIATE")
+        with self._connection:
+            yield
+
+    def rows(self, table: CopiedTable, after: Row = ()) -> Rows:
+        row: Row = ()
+        try:
+            for row in self._connection.execute(table.select(after), after):
+                yield row
+        except sqlite3.Error as error:
+            if "decode to UTF-8" not in str(error):
+                refuse(error, self.name)
+                raise
+            # What the driver says has the text itself.
+            where = f"behind {table.said(row)}" if row else f"in {table.name}"
+            raise InvalidArgument(f"{self.name} has text that is not UTF-8 {where}") from None
+
+    def insert(self, table: CopiedTable, rows: Sequence[Row]) -> None:
+        values = ", ".join("?" * len(table.columns))
+        sql = f"INSERT INTO {table.name} ({', '.join(table.columns)}) VALUES ({values})"
+        try:
+            with self.transaction():
+                self._connection.executemany(sql, rows)
+        except sqlite3.IntegrityError as error:
+            raise InvalidArgument(f"SQLite cannot store this: {error}") from None
+
+    def last_number(self, table: CopiedTable) -> int:
+        found = self.execute(_SELECT_LAST, (table.name,))
+        return int(found[0][0] or 0) if found else 0
+
+    def number_after(self, table: CopiedTable, last: int) -> None:
+        # The table has no key to replace a row by, and Turso deletes nothing from it.
+        there = self.execute(_SELECT_LAST, (table.name,))
+        self.execute(_UPDATE_LAST if there else _INSERT_LAST, (last, table.name))
+
+
+@contextmanager
+def source(database: str) -> Iterator[SqliteSide]:
+    """A queue's file, also one of the Go program."""
+    check_library()
+    location = parse_location(database)
+    path = existing(location)
+    with _owned(path) as held:
+        foreign = _is_foreign(location)
+        opened = (
+            upstream_import.attached(location) if foreign else connections.open_second(location)
+        )
+        connection = held.enter_context(closing(opened))
+        # Applications that join the queue write without owning it.
+        connections.patiently(lambda: connection.execute("BEGIN IMMEDIATE"))
+        if foreign:
+            upstream_import.translate(connection)
+        require_queue(connection, path)
+        yield SqliteSide(path, connection)
+
+
+@contextmanager
+def target(database: str) -> Iterator[SqliteSide]:
+    """A file, which is made where there is none."""
+    check_library()
+    location = parse_location(database)
+    if location.path is None:
+        raise InvalidArgument("a queue in memory is gone at once: give a path")
+    with _owned(location.path) as held:
+        check_file(location, unfinished=True)
+        connection = held.enter_context(closing(connections.open_writer(location, "NORMAL")))
+        connection.execute(f"PRAGMA wal_autocheckpoint = {_LOG_PAGES}")
+        migration_ledger.migrate(connection, SystemClock().now())
+        yield SqliteSide(location.path, connection)
+
+
+def _is_foreign(location: SqliteLocation) -> bool:
+    """Whether the file is of the Go program. Raises SchemaMismatch for what cannot be read."""
+    try:
+        check_file(location)
+    except GoFile as found:
+        if found.version != upstream_import.VERSION:
+            raise
+        return True
+    return False
+
+
+@contextmanager
+def _owned(path: Path) -> Iterator[ExitStack]:
+    """The file is nobody else's. Raises DatabaseLocked, and Unavailable for what SQLite refuses."""
+    with ExitStack() as held:
+        access = FileAccess(path, Board(), share=False)
+        held.callback(access.release)
+        access.enter(0)
+        try:
+            yield held
+        except sqlite3.Error as error:
+            refuse(error, str(path))
+            raise

@@ -1,0 +1,110 @@
+"""Health probes: whether the store responds, how large it is, and how many callers wait."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from time import perf_counter
+from typing import Any, Final
+
+from mqlite.errors import Unavailable
+from mqlite.observation.schema import Pool
+from mqlite.observation.storage import StorageMeter
+from mqlite.stores.futures import Backlog
+from mqlite.stores.sqlite.connection import KEPT_BYTES, LOG_RESET_WARNING, pragma
+from mqlite.stores.sqlite.file.disk_reserve import Reserve
+from mqlite.stores.sqlite.file.presence import Presence
+from mqlite.stores.sqlite.location import SqliteLocation, bytes_on_disk
+from mqlite.stores.sqlite.maintenance.checkpoints import Housekeeper
+from mqlite.stores.sqlite.reader import Reader
+from mqlite.stores.sqlite.transactions.explicit import SqliteTransaction
+from mqlite.stores.sqlite.write.writer import Writer
+from mqlite.stores.store import Probe
+
+PROBE_WAIT_S: Final = 1.0
+"""For the connection. Who probes has waited before, to count what is there, and a scrape that
+takes 10 seconds is given up."""
+
+
+def probe(
+    look: Callable[[Callable[[sqlite3.Connection], Any]], Any],
+    path: Path | None,
+    presence: Presence,
+    reserve: Reserve,
+    house: Housekeeper | None,
+    meter: StorageMeter,
+) -> Probe:
+    """A trivial read, and the sizes. `look` asks a connection."""
+    free_pages: int | None = None
+    ping_s: float | None = None
+    started = perf_counter()
+    try:
+        free_pages = look(partial(pragma, name="freelist_count"))
+    except Unavailable as error:
+        meter.failed("read", "probe", started, error)
+    else:
+        meter.succeeded("read", started)
+        ping_s = perf_counter() - started
+    size = _size(path)
+    log = None if house is None or size is None else house.log_bytes()
+    return Probe(ping_s, free_pages, size, log, not presence.lost, reserve.in_use)
+
+
+def _size(path: Path | None) -> int | None:
+    """The bytes on disk; None where there is no file, or somebody has taken it away."""
+    try:
+        return bytes_on_disk(path) if path is not None and path.exists() else None
+    except OSError:
+        return None
+
+
+def pool(
+    backlog: Backlog, writer: Writer, readers: Sequence[Reader], house: Housekeeper | None
+) -> Pool:
+    """The connections, and the waits for the one that writes."""
+    number = 1 + len(readers) + (house is not None)
+    in_use = writer.busy + sum(reader.busy for reader in readers)
+    return Pool(
+        max_open=number,
+        open=number,
+        in_use=in_use,
+        idle=number - in_use,
+        waits=backlog.waits,
+        wait_duration_seconds=backlog.waited_s,
+    )
+
+
+def warnings(
+    probe: Probe,
+    pragmas: Mapping[str, Any],
+    location: SqliteLocation,
+    presence: Presence,
+    reserve: Reserve,
+    transaction: SqliteTransaction | None,
+    *,
+    endangered: bool,
+) -> list[str]:
+    """Problems that an operator should know about, for the store's status."""
+    found = []
+    free = (probe.free_pages or 0) * int(pragmas["page_size"])
+    if free >= KEPT_BYTES and not pragmas["auto_vacuum"]:
+        found.append(
+            f"{free // 2**20} MiB of the file are free, and kept: it had tables before this queue. "
+            "'mqlite vacuum --full' gives them to the disk, and from then on that happens by itself"
+        )
+    if presence.lost:
+        found.append(f"{location} is not where it was opened: {presence.lost}")
+    if reserve.in_use:
+        found.append("the disk is full: sends are refused, and the room left is for consumers")
+    if reserve.problem:
+        found.append(f"no room is kept on the disk for consumers: {reserve.problem}")
+    if transaction is not None and transaction.is_long:
+        found.append(
+            f"a transaction has been open for {transaction.held_s:.1f} s; nothing else can be "
+            "written"
+        )
+    if endangered:
+        found.append(LOG_RESET_WARNING)
+    return found

@@ -1,0 +1,114 @@
+"""Checks a file that may be in use for corruption and for broken invariants."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Final
+
+from mqlite.clock import SystemClock
+from mqlite.engine import doctor
+from mqlite.errors import InvalidArgument, SchemaMismatch, Unavailable
+from mqlite.stores.name_cache import NoNames
+from mqlite.stores.sqlite.failures import DAMAGED_HELP, refuse
+from mqlite.stores.sqlite.file.preflight import check_file
+from mqlite.stores.sqlite.location import SqliteLocation
+from mqlite.stores.sqlite.runner import SqliteRunner
+
+_BUSY_S: Final = 10.0
+_STEPS: Final = 100_000
+"""SQLite's own steps, some milliseconds of them, between two looks for a signal."""
+_LEDGER: Final = "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = 'mqlite_ledger'"
+_SHOWN: Final = 5
+_INTEGRITY: Final = f"PRAGMA integrity_check({_SHOWN})"
+_DANGLING: Final = f"""
+    SELECT "table", parent, count(*) FROM pragma_foreign_key_check GROUP BY 1, 2 LIMIT {_SHOWN}
+"""
+
+
+def existing(location: SqliteLocation) -> Path:
+    """The file, which is there and can be read. Raises InvalidArgument."""
+    if location.path is None:
+        raise InvalidArgument("a queue in memory has no file")
+    if not location.path.exists():
+        raise InvalidArgument(f"{location.path} does not exist")
+    if not os.access(location.path, os.R_OK):
+        raise InvalidArgument(f"{location.path} cannot be read by this user")
+    return location.path
+
+
+@contextmanager
+def reading(uri: str, shown: str) -> Iterator[sqlite3.Connection]:
+    """A connection of one's own. Ctrl-C ends what it runs. Raises Unavailable."""
+    try:
+        with closing(
+            sqlite3.connect(uri, uri=True, timeout=_BUSY_S, isolation_level=None)
+        ) as connection:
+            connection.set_progress_handler(lambda: False, _STEPS)
+            yield connection
+    except sqlite3.Error as error:
+        if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_INTERRUPT:
+            raise KeyboardInterrupt from None
+        refuse(error, shown)
+        raise
+
+
+def examine(location: SqliteLocation) -> list[str]:
+    """What does not hold in the file, a line each; empty when it is sound.
+
+    Reads all of it and changes nothing; others may work on meanwhile. Raises Unavailable
+    for a damaged file, InvalidArgument, SchemaMismatch.
+    """
+    path = existing(location)
+    check_file(location)
+    with _looking(location) as connection:
+        connection.execute("BEGIN")  # one snapshot for all
+        require_queue(connection, path)
+        require_whole(connection, str(location))
+        rules = SqliteRunner(connection.cursor(), SystemClock(), NoNames()).run(doctor.examine())
+        return [*_dangling(connection), *rules]
+
+
+def check_whole(location: SqliteLocation) -> None:
+    """Raises Unavailable for a damaged file."""
+    with _looking(location) as connection:
+        require_whole(connection, str(location))
+
+
+def require_queue(connection: sqlite3.Connection, path: Path) -> None:
+    """Raises SchemaMismatch where the file has none of our tables."""
+    if not connection.execute(_LEDGER).fetchone():
+        raise SchemaMismatch(f"{path} holds no queue")
+
+
+def require_whole(connection: sqlite3.Connection, shown: str) -> None:
+    """Raises Unavailable where SQLite's own check of the pages and indexes finds something."""
+    found = "; ".join(" ".join(text.split()) for (text,) in connection.execute(_INTEGRITY))
+    if found != "ok":
+        raise Unavailable(f"{shown} is damaged ({found}){DAMAGED_HELP}", reason="storage")
+
+
+@contextmanager
+def _looking(location: SqliteLocation) -> Iterator[sqlite3.Connection]:
+    # One that may not write would leave the log and its index behind when it is the last.
+    with reading(location.uri(mode="rw"), str(location)) as connection:
+        connection.execute("PRAGMA query_only = ON")
+        connection.execute("PRAGMA wal_autocheckpoint = 0")
+        yield connection
+
+
+def _dangling(connection: sqlite3.Connection) -> list[str]:
+    """References to rows that are not there, in the application's tables too."""
+    try:
+        rows = connection.execute(_DANGLING).fetchall()
+    except sqlite3.OperationalError as error:
+        if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
+            raise
+        return [f"foreign keys cannot be checked ({error})"]  # as they are declared
+    return [
+        f"rows of {table} refer to rows of {parent} that are not there: {number}"
+        for table, parent, number in rows
+    ]

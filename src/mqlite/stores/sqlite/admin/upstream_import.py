@@ -1,0 +1,224 @@
+"""Reads the files of mqlite v0.3, the Go program, through views in our schema.
+
+The file is attached to an empty queue in memory, and views in its words stand before the tables of
+that. What its schema does not tell: how often a delivery has failed, which counts from 0; when a
+message became a dead letter; and the time to live of one that was delivered, which is taken from
+when it was sent. What cannot be read is NULL here, which no column takes.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Mapping
+from hashlib import sha256
+from typing import Final, NamedTuple
+from uuid import NAMESPACE_URL, uuid5
+
+import msgspec
+
+from mqlite.engine.content import INLINE_BYTES
+from mqlite.engine.state import receipts
+from mqlite.engine.state.removal import APP_REQUESTED
+from mqlite.model import QueueConfig
+from mqlite.stores.sqlite.file import migration_ledger
+from mqlite.stores.sqlite.location import SqliteLocation
+
+VERSION: Final = "5"
+"""Of the schema."""
+
+_HAS_KEYS: Final = "SELECT 1 FROM upstream.sqlite_master WHERE name = 'access_keys'"
+_LAST_NUMBERS: Final = """
+    INSERT INTO main.sqlite_sequence (name, seq)
+    SELECT 'mqlite_messages', seq FROM upstream.sqlite_sequence WHERE name = 'messages'
+    UNION ALL SELECT 'mqlite_payloads', seq FROM upstream.sqlite_sequence WHERE name = 'messages'
+    UNION ALL SELECT 'mqlite_queues', max(rowid) FROM upstream.queues
+    UNION ALL SELECT 'mqlite_topics', max(rowid) FROM upstream.subscriptions
+"""
+
+_LINE: Final = """CASE WHEN m.state = 'dead_lettered' THEN NULL
+    WHEN q.ordering_mode = 'strict_fifo' THEN '' ELSE nullif(m.group_id, '') END"""
+_APART: Final = f"length(m.body) + length(coalesce(m.properties, '')) > {INLINE_BYTES}"
+_PROPERTIES: Final = """
+    CASE WHEN properties IS NULL THEN '' WHEN json_valid(properties) THEN properties END
+"""
+_MESSAGES: Final = "upstream.messages AS m LEFT JOIN upstream.queues AS q ON q.name = m.queue"
+_HEADS: Final = f"""
+    CREATE TEMP TABLE heads (seq INTEGER PRIMARY KEY);
+    INSERT INTO heads SELECT min(m.id) FROM {_MESSAGES}
+     WHERE {_LINE} IS NOT NULL GROUP BY q.rowid, {_LINE};
+"""
+
+
+class _View(NamedTuple):
+    """What the columns of a table are, where they are not called the same; those that upstream has
+    nothing for have their defaults."""
+
+    source: str
+    same: str
+    other: Mapping[str, str]
+
+
+_VIEWS: Final = {
+    "mqlite_queues": _View(
+        "upstream.queues AS q",
+        "name kind lock_duration_ms max_delivery_count dead_letter_on_expire ordering_mode created_at"
+        " updated_at",
+        {
+            "id": "q.rowid",
+            # Whatever is negative means the same.
+            "default_ttl_ms": "max(default_ttl_ms, 0)",
+            "dedup_window_ms": "max(dedup_window_ms, 0)",
+            "dlq_max_age_ms": "max(dlq_max_age_ms, -1)",
+            "dlq_max_count": "max(dlq_max_count, -1)",
+            "dlq_max_bytes": "max(dlq_max_bytes, -1)",
+        },
+    ),
+    "mqlite_subscriptions": _View(
+        "upstream.subscriptions AS s LEFT JOIN upstream.queues AS q ON q.name = s.subscription",
+        "topic",
+        {
+            "queue_id": "q.rowid",
+            "name": "subscription",
+            "expr": """CASE WHEN filter_json IS NULL THEN '' WHEN json_valid(filter_json)
+                THEN coalesce(trim(json_extract(filter_json, '$.expr'), ' \t\r\n'), '') END""",
+            "created_at": "s.created_at",
+            "updated_at": "s.created_at",
+        },
+    ),
+    "mqlite_topics": _View(
+        "upstream.subscriptions GROUP BY topic",
+        "",
+        {
+            "id": "min(rowid)",
+            "uuid": "uuid_of_topic(topic, min(created_at))",
+            "name": "topic",
+            "lasting": "0",
+            "created_at": "min(created_at)",
+        },
+    ),
+    "mqlite_payloads": _View(
+        f"upstream.messages AS m WHERE {_APART}",
+        "id body",
+        {"properties": _PROPERTIES},
+    ),
+    "mqlite_messages": _View(
+        _MESSAGES,
+        "state visible_at locked_until lock_token delivery_count enqueued_at expires_at"
+        " dead_letter_reason dead_letter_description",
+        {
+            "seq": "m.id",
+            "queue_id": "q.rowid",
+            "head": f"{_LINE} IS NULL OR m.id IN (SELECT seq FROM heads)",
+            "line": _LINE,
+            "priority": "0",
+            "sort_at": "0",
+            "ttl_ms": """CASE WHEN expires_at <= 0 THEN 0 WHEN delivery_count = 0
+                THEN max(expires_at - visible_at, 1) ELSE max(expires_at - enqueued_at, 1) END""",
+            "group_id": "nullif(group_id, '')",
+            "message_id": "coalesce(message_id, '')",
+            "correlation_id": "coalesce(correlation_id, '')",
+            "reply_to": "coalesce(reply_to, '')",
+            "content_type": "coalesce(content_type, '')",
+            "subject": "coalesce(subject, '')",
+            "body_size": "length(body)",
+            "payload_id": f"CASE WHEN {_APART} THEN m.id END",
+            "properties": f"CASE WHEN {_APART} THEN '' ELSE {_PROPERTIES} END",
+            "body": f"CASE WHEN {_APART} THEN x'' ELSE body END",
+        },
+    ),
+    "mqlite_dedup": _View(
+        "upstream.dedup AS d JOIN upstream.queues AS q ON q.name = d.queue"
+        " WHERE request_hash IS NOT NULL",
+        "seen_at",
+        {
+            "queue_id": "q.rowid",
+            "key": "message_id",
+            "body_digest": "bytes_of(request_hash)",
+            "seq": "seq_number",
+        },
+    ),
+    "mqlite_receipts": _View(
+        "upstream.settlement_receipts AS r JOIN upstream.queues AS q ON q.name = r.queue"
+        " WHERE receipt_of(q.rowid, seq_number, lock_token, operation, args) IS NOT NULL",
+        "expires_at",
+        {
+            "seq": "seq_number",
+            "digest": "receipt_of(q.rowid, seq_number, lock_token, operation, args)",
+        },
+    ),
+    "mqlite_keys": _View(
+        "upstream.access_keys",
+        "id name created_at expires_at revoked_at",
+        {
+            "digest": "token_hash",
+            "permissions": """CASE permissions WHEN 1 THEN 'send' WHEN 2 THEN 'listen'
+                WHEN 3 THEN 'send,listen' WHEN 7 THEN 'manage' END""",
+        },
+    ),
+}
+
+
+def attached(location: SqliteLocation) -> sqlite3.Connection:
+    """A connection that has the file beside an empty queue; see `translate`."""
+    connection = sqlite3.connect(":memory:", uri=True, isolation_level=None)
+    migration_ledger.migrate(connection, 0)
+    connection.execute("ATTACH ? AS upstream", (location.uri(mode="rw"),))
+    return connection
+
+
+def translate(connection: sqlite3.Connection) -> None:
+    """Let our tables show what the attached file has, in the open transaction."""
+    for function in (uuid_of_topic, bytes_of, receipt_of):
+        count = function.__code__.co_argcount
+        connection.create_function(function.__name__, count, function, deterministic=True)
+    for statement in _HEADS.split(";"):
+        connection.execute(statement)
+    connection.execute(_LAST_NUMBERS)
+    has_keys = connection.execute(_HAS_KEYS).fetchone()
+    for table, view in _VIEWS.items():
+        if table != "mqlite_keys" or has_keys:  # they came with v0.3.1
+            connection.execute(_definition(connection, table, view))
+
+
+def _definition(connection: sqlite3.Connection, table: str, view: _View) -> str:
+    defaults = {
+        name: repr(int(value) if isinstance(value, bool) else value)
+        for name, value in msgspec.structs.asdict(QueueConfig()).items()
+    }
+    meant = {**{name: name for name in view.same.split()}, **view.other}
+    columns = [
+        f"{meant.get(name) or default or defaults.get(name, 'NULL')} AS {name}"
+        for _, name, _, _, default, _ in connection.execute(f"PRAGMA main.table_info({table})")
+    ]
+    return f"CREATE TEMP VIEW {table} AS SELECT {', '.join(columns)} FROM {view.source}"
+
+
+def uuid_of_topic(name: str, created_at: int) -> str:
+    """Always the same, so that a copy can go on."""
+    return str(uuid5(NAMESPACE_URL, f"mqlite:{name}:{created_at}"))
+
+
+def bytes_of(digits: str) -> bytes | None:
+    try:
+        return bytes.fromhex(digits)
+    except ValueError:
+        return None
+
+
+def _arguments(*parts: str) -> str:
+    """How upstream keeps the arguments of a settlement."""
+    return sha256("".join(f"{len(part)}:{part}" for part in parts).encode()).hexdigest()
+
+
+_REQUESTS: Final = {
+    ("completed", ""): ("completed",),
+    ("deferred", ""): ("deferred",),
+    ("abandoned", _arguments("0")): ("abandoned", "0"),
+    ("dead_lettered", _arguments(APP_REQUESTED, "")): ("dead_lettered", APP_REQUESTED, ""),
+}
+"""The settlements that can be told from what upstream keeps of them: of others it is a digest."""
+
+
+def receipt_of(queue_id: int, seq: int, token: str, operation: str, arguments: str) -> bytes | None:
+    request = _REQUESTS.get((operation, arguments))
+    return receipts.digest(queue_id, seq, token, *request) if request else None

@@ -1,0 +1,189 @@
+"""Files next to a database: their permissions, and locks that end with the process.
+
+These are `flock` locks, or `LockFileEx` on Windows. They belong to an open file, so unlike POSIX
+locks they survive a program that opens and closes the same path, for instance to copy its folder.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from mqlite.runtime import forks
+from mqlite.runtime.interrupts import pass_over
+
+_ACL: Final = "system.posix_acl_access"
+_FLAGS: Final = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
+_STANDARD_ERROR: Final = 2
+
+_open: Final[set[Companion]] = set()
+
+
+def companion_of(database: Path, suffix: str) -> Path:
+    return database.with_name(database.name + suffix)
+
+
+def remove(database: Path, suffix: str) -> bool:
+    """Delete a companion file; False if there is none, or it cannot be deleted."""
+    try:
+        os.unlink(companion_of(database, suffix))
+    except OSError as error:
+        pass_over(error)
+        return False
+    return True
+
+
+def open_descriptor(path: Path, flags: int, mode: int = 0o600) -> int:
+    """`os.open`, never in the place of a closed standard stream, whose output the file would get."""
+    while (descriptor := os.open(os.devnull, os.O_RDONLY)) <= _STANDARD_ERROR:
+        pass
+    os.close(descriptor)
+    return os.open(path, flags, mode)
+
+
+def copy_permissions(database: Path, file: Path | int) -> None:
+    """Give a file the mode, group and access list of the database, and under root its user, as far
+    as this process may."""
+    if sys.platform == "win32":
+        return
+    with suppress(OSError):
+        wanted = database.stat()
+        found = os.fstat(file) if isinstance(file, int) else file.lstat()
+        if found.st_nlink > 1 or stat.S_ISLNK(found.st_mode):
+            return  # it may be anybody's file
+        mode = wanted.st_mode & 0o666
+        user = wanted.st_uid if os.geteuid() == 0 else found.st_uid
+        if (found.st_uid, found.st_gid) != (user, wanted.st_gid):
+            try:
+                os.chown(file, user, wanted.st_gid, follow_symlinks=isinstance(file, int))
+            except PermissionError:
+                mode &= 0o606 | (mode & 0o006) << 3  # another group gets what everybody has
+                os.chmod(file, mode)
+                return
+        if stat.S_IMODE(found.st_mode) != mode:
+            os.chmod(file, mode)
+        if sys.platform == "linux":
+            os.setxattr(file, _ACL, os.getxattr(database, _ACL))
+
+
+class Companion:
+    """An open file next to a database. A forked child closes its copy, and so holds no lock."""
+
+    def __init__(self, database: Path, suffix: str, *, create: bool = True) -> None:
+        """Raises OSError."""
+        self.path = companion_of(database, suffix)
+        try:
+            self.descriptor = open_descriptor(self.path, os.O_RDWR | _FLAGS)
+        except FileNotFoundError:
+            if not create:
+                raise
+            self.descriptor = open_descriptor(self.path, os.O_RDWR | os.O_CREAT | _FLAGS)
+        _open.add(self)
+        # Locks on Windows keep others from reading. Earlier versions lock the first byte of `.lock`.
+        self._byte = 0 if suffix == ".lock" else 2**31
+        self._exclusive = False
+        if create:
+            copy_permissions(database, self.descriptor)
+
+    def __enter__(self) -> Companion:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def read(self, size: int = -1) -> bytes:
+        """The first `size` bytes, or all."""
+        os.lseek(self.descriptor, 0, os.SEEK_SET)
+        return os.read(self.descriptor, self.size if size < 0 else size)
+
+    def write(self, data: bytes, offset: int = 0) -> None:
+        """Raises OSError, also on a full disk."""
+        os.lseek(self.descriptor, offset, os.SEEK_SET)
+        while data:
+            data = data[os.write(self.descriptor, data) :]
+
+    @property
+    def size(self) -> int:
+        return os.fstat(self.descriptor).st_size
+
+    @property
+    def in_place(self) -> bool:
+        """Whether the path still leads to this file."""
+        try:
+            return os.path.samestat(os.fstat(self.descriptor), os.stat(self.path))
+        except OSError as error:
+            pass_over(error)
+            return False
+
+    def try_lock(self, *, shared: bool = False) -> bool:
+        """Take the lock, or change its kind. After False no lock is held. Raises OSError where the
+        file system has no locks."""
+        if sys.platform == "win32":
+            downgrade = shared and self._exclusive
+            if not downgrade:
+                self.unlock()
+            locked = _windows_call("LockFileEx", self, 1 if shared else 3)
+            if downgrade:
+                self.unlock()  # of two locks, this releases the exclusive one
+            self._exclusive = locked and not shared
+            return locked
+        try:
+            fcntl.flock(
+                self.descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB
+            )
+        except BlockingIOError:
+            self.unlock()
+            return False
+        return True
+
+    def unlock(self) -> None:
+        self._exclusive = False
+        if sys.platform == "win32":
+            _windows_call("UnlockFileEx", self)
+        else:
+            fcntl.flock(self.descriptor, fcntl.LOCK_UN)
+
+    def close(self) -> None:
+        if self in _open:
+            _open.remove(self)
+            try:
+                with suppress(OSError):
+                    self.unlock()  # a child that was forked in C may still have the open file
+            finally:
+                os.close(self.descriptor)
+
+
+if sys.platform == "win32":
+    import ctypes
+    import msvcrt
+    from ctypes import wintypes
+
+    class _Overlapped(ctypes.Structure):
+        _fields_ = (
+            ("internal", ctypes.c_void_p * 2),
+            ("offset", wintypes.DWORD * 2),
+            ("event", wintypes.HANDLE),
+        )
+
+    def _windows_call(function: str, file: Companion, *flags: int) -> bool:
+        """Lock or unlock one byte. Flags: 1 fails at once, 2 is exclusive."""
+        where = _Overlapped(offset=(wintypes.DWORD * 2)(file._byte, 0))
+        handle = wintypes.HANDLE(msvcrt.get_osfhandle(file.descriptor))
+        call = getattr(ctypes.windll.kernel32, function)
+        return bool(call(handle, *flags, 0, 1, 0, ctypes.byref(where)))
+
+else:
+    import fcntl
+
+
+def _close_inherited() -> None:
+    while _open:
+        with suppress(OSError):
+            os.close(_open.pop().descriptor)
+
+
+forks.on_fork(_close_inherited)

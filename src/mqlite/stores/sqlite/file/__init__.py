@@ -1,0 +1,1 @@
+"""The database file itself: checks on opening, migrations, outside changes and disk space."""

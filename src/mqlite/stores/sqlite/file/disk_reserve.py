@@ -1,0 +1,192 @@
+"""Reserves disk space, so that consumers can drain a queue on a full disk.
+
+Receives and completions write, too. A file next to the database holds the space, and is released
+when one of them finds the disk full. Sends and job results never get that space, and are refused
+until the reserve is restored.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+import threading
+from pathlib import Path
+from typing import Final
+
+from mqlite.errors import Unavailable
+from mqlite.runtime.interrupts import pass_over
+from mqlite.runtime.lazy_imports import shutil
+from mqlite.stores.sqlite.companion_files import Companion, companion_of
+
+if sys.platform != "win32":
+    import resource
+
+RESERVE_BYTES: Final = 16 * 1024 * 1024
+
+_SUFFIX: Final = "-reserve"
+_SHARE: Final = 8
+"""Of a small disk only this part is kept."""
+_SPARE_BYTES: Final = 256 * 1024
+"""Left free, since allocating a disk's last block fails."""
+_LARGE_BYTES: Final = 1024 * 1024
+
+
+class Reserve:
+    """The reserve of a database; one in memory needs none.
+
+    `in_use` says that there is too little room for consumers, and sends are refused. `problem`
+    says why no file can keep any, where that is not for want of room.
+    """
+
+    def __init__(self, database: Path | None, *, alone: bool = True) -> None:
+        """`alone`: no other process has the database open. They all share the file."""
+        self.problem = ""
+        self._database = database
+        self._file = database and companion_of(database, _SUFFIX)
+        self.wished_bytes = 0
+        """The room that sends were refused for since the last `keep`."""
+        self._spent = False
+        self._changing = threading.Lock()
+        # What was left there may be just what it takes to open the database; `keep` is due
+        # as soon as that is done.
+        self.was_left = alone and self._free_file()
+        self._largest = _largest_file()
+        self._size = min(RESERVE_BYTES, min(self._disk()[0], self._largest) // _SHARE)
+        self.watch(0)
+
+    def is_short(self, size: int) -> bool:
+        """Whether the estimate of free room is too small for a send of `size` bytes, so that the
+        disk must be asked again. A send needs its size twice: in the log and in the file."""
+        return not self.in_use and 2 * size > self._room
+
+    def admit(self, size: int) -> None:
+        """For a send: raises Unavailable where the room is for consumers."""
+        if not self.in_use and 2 * size <= self._room:
+            self._room -= 2 * size
+            self._growth += size
+        else:
+            self.wished_bytes = max(self.wished_bytes, 2 * size)
+            raise Unavailable(
+                "the disk is full; what room is left is kept for consumers, to drain the queue",
+                reason="disk_full",
+            )
+
+    def has_space(self, size: int) -> bool:
+        """`admit` for what a settlement stores, such as a result; False in place of an error."""
+        if self.is_short(size):
+            self.watch(self._growth)
+        try:
+            self.admit(size)
+        except Unavailable:
+            return False
+        return True
+
+    def watch(self, growth: int) -> None:
+        """The file has to grow by so many bytes before the log can be used from its beginning
+        again: that must be possible, too."""
+        self._growth = growth
+        self._room = -self.lacking_bytes
+        self.in_use = self._spent or self._room < 0
+
+    @property
+    def growable_bytes(self) -> int:
+        """By how much the file can grow before anything is given up."""
+        return min(self._disk()[1], self._below_largest())
+
+    @property
+    def lacking_bytes(self) -> int:
+        """How much more room there should be, that sends find some, too."""
+        wanted = self._size + max(0, self._growth - self.covered_bytes) + _SPARE_BYTES
+        return max(
+            wanted - self._held - self._disk()[1],
+            self._size + self._growth - self._below_largest(),
+        )
+
+    @property
+    def covered_bytes(self) -> int:
+        """By how much the file can grow and leave consumers room to work."""
+        return self._size * 3 // 4
+
+    def keep(self) -> None:
+        """Hold all that is to be kept, or what there is."""
+        self.wished_bytes = 0
+        with self._changing:
+            held = self._held
+            wanted = min(self._size, held + self._disk()[1] - _SPARE_BYTES)
+            self._spent &= held < self._size  # another process may have filled it again
+            if self._database is not None and wanted > held:
+                try:
+                    _allocate(self._database, wanted)
+                    self._spent, self.problem = False, ""
+                except OSError as error:
+                    self._free_file()
+                    full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+                    self.problem = "" if full else str(error)
+        self.watch(self._growth)
+
+    def give_up(self) -> bool:
+        """Free what is held, for consumers until `keep`; False where that is nothing."""
+        with self._changing:
+            freed = self._held > 0 and self._free_file()
+            self._spent |= freed
+            return freed
+
+    def leave(self) -> None:
+        """For the last process. Where the disk is full the file stays, for whoever opens the database next."""
+        if self._disk()[1] >= self._size:
+            self._free_file()
+        else:
+            self.keep()
+
+    @property
+    def _held(self) -> int:
+        try:
+            return 0 if self._file is None else os.stat(self._file).st_size
+        except OSError as error:
+            pass_over(error)
+            return 0
+
+    def _free_file(self) -> bool:
+        """Whether there was one."""
+        if self._file is None:
+            return False
+        try:
+            self._file.unlink()
+        except OSError:
+            return False
+        return True
+
+    def _below_largest(self) -> int:
+        if self._database is None or self._largest == sys.maxsize:
+            return sys.maxsize
+        try:
+            return self._largest - self._database.stat().st_size
+        except OSError as error:
+            pass_over(error)
+            return self._largest
+
+    def _disk(self) -> tuple[int, int]:
+        """The size of the disk and what is free of it; endless where nobody knows."""
+        try:
+            disk = shutil.disk_usage(self._file.parent) if self._file else None
+        except OSError as error:
+            pass_over(error)
+            disk = None
+        return (disk.total, disk.free) if disk and disk.total else (sys.maxsize, sys.maxsize)
+
+
+def _largest_file() -> int:
+    """How large this process may make a file."""
+    limit = -1 if sys.platform == "win32" else resource.getrlimit(resource.RLIMIT_FSIZE)[0]
+    return sys.maxsize if limit < 0 else limit
+
+
+def _allocate(database: Path, size: int) -> None:
+    """Make the file so that its room is really taken. Raises OSError."""
+    with Companion(database, _SUFFIX) as file:
+        if hasattr(os, "posix_fallocate"):
+            os.posix_fallocate(file.descriptor, 0, size)
+        else:
+            for at in range(file.size, size, _LARGE_BYTES):
+                file.write(bytes(min(size - at, _LARGE_BYTES)), at)

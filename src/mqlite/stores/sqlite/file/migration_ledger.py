@@ -1,0 +1,107 @@
+"""Applies migrations to a file, and records them in its ledger."""
+
+from __future__ import annotations
+
+import logging
+import sqlite3
+from functools import cache
+from typing import Final
+
+from mqlite.clock import Clock
+from mqlite.engine.migrations import SCHEMA_VERSION, Migration, migrations
+from mqlite.errors import DatabaseLocked
+from mqlite.stores.sqlite.connection import patiently
+from mqlite.stores.sqlite.failures import refuse
+
+BOOKS: Final = """
+CREATE TABLE IF NOT EXISTS mqlite_ledger (
+    version    INTEGER PRIMARY KEY,
+    name       TEXT    NOT NULL,
+    checksum   TEXT    NOT NULL,
+    applied_at INTEGER NOT NULL
+) STRICT;
+CREATE TABLE IF NOT EXISTS mqlite_meta (
+    key   TEXT PRIMARY KEY,
+    value TEXT NOT NULL
+) STRICT, WITHOUT ROWID;
+"""
+SELECT_APPLIED: Final = "SELECT version, name, checksum FROM mqlite_ledger ORDER BY version"
+INSERT_APPLIED: Final = (
+    "INSERT INTO mqlite_ledger (version, name, checksum, applied_at) VALUES (?, ?, ?, ?)"
+)
+INSERT_VERSION: Final = (
+    "INSERT INTO mqlite_meta (key, value) VALUES ('schema_version', ?) "
+    "ON CONFLICT (key) DO UPDATE SET value = excluded.value"
+)
+_SELECT_SCHEMA: Final = "SELECT name, sql FROM sqlite_master WHERE name LIKE 'mqlite\\_%' ESCAPE '\\' AND sql IS NOT NULL"
+
+
+def upgrade(
+    connection: sqlite3.Connection, where: object, clock: Clock, alone: bool, logger: logging.Logger
+) -> tuple[Migration, ...]:
+    """`migrate` at opening. Raises Unavailable, and DatabaseLocked where there is something to apply
+    and the process is not `alone`."""
+    try:
+        if not alone and patiently(lambda: _missing(connection)):
+            raise DatabaseLocked(
+                f"an older version of mqlite has {where} open, and it must be upgraded: stop all of "
+                "that version's processes first"
+            )
+        applied = patiently(lambda: migrate(connection, clock.now()))
+    except sqlite3.Error as error:
+        refuse(error, str(where))
+        raise
+    if applied and (had := applied[0].version - 1):
+        logger.warning(
+            "%s was upgraded from migration %d to %d: earlier versions no longer open it",
+            where,
+            had,
+            applied[-1].version,
+        )
+    return applied
+
+
+def _missing(connection: sqlite3.Connection) -> tuple[Migration, ...]:
+    if "mqlite_ledger" not in schema(connection):
+        return migrations()
+    return migrations()[len(connection.execute(SELECT_APPLIED).fetchall()) :]
+
+
+def migrate(connection: sqlite3.Connection, now: int) -> tuple[Migration, ...]:
+    """Apply what is missing, and answer that. All of it is one transaction, so that after a failure
+    the earlier version can still open the file. Raises sqlite3.Error."""
+    missing = _missing(connection)
+    if not missing:
+        return ()
+    try:
+        # executescript commits what is open before it starts; what it opens stays open.
+        scripts = "\n".join(each.script for each in missing)
+        connection.executescript(f"BEGIN IMMEDIATE; {BOOKS} {scripts}")
+        connection.executemany(
+            INSERT_APPLIED, [(each.version, each.name, each.checksum, now) for each in missing]
+        )
+        connection.execute(INSERT_VERSION, (SCHEMA_VERSION,))
+        connection.execute("COMMIT")
+    except BaseException:
+        if connection.in_transaction:
+            connection.execute("ROLLBACK")
+        raise
+    return missing
+
+
+def schema(connection: sqlite3.Connection) -> dict[str, str]:
+    """Our tables and indexes in a database, by name."""
+    return dict(connection.execute(_SELECT_SCHEMA))
+
+
+@cache
+def expected_schema(version: int) -> dict[str, str]:
+    """Our tables and indexes after the first `version` migrations."""
+    connection = sqlite3.connect(":memory:", isolation_level=None)
+    try:
+        connection.executescript(BOOKS)
+        for migration in migrations()[:version]:
+            connection.executescript(migration.script)
+        return schema(connection)
+    finally:
+        connection.close()

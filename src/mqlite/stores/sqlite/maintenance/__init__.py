@@ -1,0 +1,1 @@
+"""Checkpoints, vacuum and other periodic work on a file."""

@@ -1,0 +1,348 @@
+"""Keeps the write-ahead log and the file small, by checkpoints and incremental vacuum."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import struct
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, suppress
+from functools import cache, partial
+from io import FileIO
+from pathlib import Path
+from time import monotonic, time_ns
+from typing import Final
+
+from mqlite.engine.steps import Pause, Plan
+from mqlite.errors import Unavailable
+from mqlite.runtime.interrupts import pass_over
+from mqlite.stores.sqlite.connection import pragma
+from mqlite.stores.sqlite.failures import refuse
+from mqlite.stores.sqlite.file.disk_reserve import Reserve
+from mqlite.stores.sqlite.file.presence import Presence
+from mqlite.stores.sqlite.location import log_of
+from mqlite.stores.sqlite.processes.board import CHECKPOINT_AT, CHECKPOINTS, JOINED, Board
+from mqlite.stores.sqlite.reader import Reader
+from mqlite.stores.sqlite.write.gil_contention import is_crowded
+from mqlite.stores.sqlite.write.group_commit import Committer
+from mqlite.stores.store import WAIT_S
+
+CHECKPOINT_BYTES: Final = 5 * 1024 * 1024
+"""The size of the log from which a checkpoint does not wait for a quiet moment. No more, because all
+writers wait for as long as one takes."""
+RECLAIM_PAGES: Final = 256
+
+_CHUNK_PAGES: Final = 512
+_RETRY_S: Final = 1.0
+_CROWDED_BYTES: Final = 4 * CHECKPOINT_BYTES
+_SYNC_FILE_RANGE_WRITE: Final = 2
+_UNDER_WAY_MS: Final = 250
+READERS_S: Final = 0.05
+"""For so long a checkpoint, and with it all writers, waits for each of our own readers. Where one read
+always follows the other, there is hardly a moment without a snapshot, and the log would only grow."""
+
+# The format of the log: https://sqlite.org/fileformat2.html#walformat. It is safe to open and close
+# that file, unlike the database: SQLite holds no locks on it.
+_HEADER: Final = struct.Struct(">8xI4x8s8x")
+"""The size of a page, and the salt, which changes whenever the log begins anew."""
+_FRAME_HEADER: Final = struct.Struct(">8x8s8x")
+"""The salt under which the frame was written."""
+
+
+class Housekeeper:
+    """Works on the writer connection of a file, in turns of its own, off every request's
+    path; `second` is the connection that carries the checkpoints out."""
+
+    def __init__(
+        self,
+        path: Path,
+        connection: sqlite3.Connection,
+        second: sqlite3.Connection,
+        committer: Committer,
+        presence: Presence,
+        reserve: Reserve,
+        board: Board,
+        exclusive: Callable[[float], AbstractContextManager[None]],
+    ) -> None:
+        self._file = path
+        self._log = log_of(path)
+        self._connection = connection
+        self._second = second
+        self._committer = committer
+        self._presence = presence
+        self._reserve = reserve
+        self._exclusive = exclusive
+        self.readers: Sequence[Reader] = ()
+        self._board = board
+        self._seen = self._checkpoints = 0
+        self._complete = True
+        self._retry_s = _RETRY_S
+        self._tried = float("-inf")
+
+    def log_bytes(self) -> int:
+        """The size of the log's file."""
+        try:
+            return os.stat(self._log).st_size
+        except OSError as error:
+            pass_over(error)
+            return 0
+
+    def pressing(self, size: int = 0) -> bool:
+        """Whether the log has this `size`, by default so much that a checkpoint should not wait. Where
+        a foreign snapshot pins it, trying again at once would only hold up the writer."""
+        if not (self._rested() and has_reached(self._log, size or CHECKPOINT_BYTES)):
+            return False
+        if abs(_now() - self._board.numbers[CHECKPOINT_AT]) < _UNDER_WAY_MS:
+            return False
+        return not self._would_delay_others() or has_reached(self._log, _CROWDED_BYTES)
+
+    def start_flush(self) -> None:
+        """Have the system begin to write the log to the disk, where it can be asked to. That shortens
+        the next checkpoint, for which a process without threads makes a caller wait."""
+        if (sync_file_range := _sync_file_range()) is not None:
+            with suppress(OSError):
+                (file,) = map(FileIO, (self._log,))  # as in `has_reached`
+                with file:
+                    sync_file_range(file.fileno(), 0, 0, _SYNC_FILE_RANGE_WRITE)
+
+    def _would_delay_others(self) -> bool:
+        return bool(self._board.numbers[JOINED]) and is_crowded()
+
+    def _rested(self) -> bool:
+        return self._complete or monotonic() - self._tried >= self._retry_s
+
+    def checkpoint(self, wait_s: float = WAIT_S) -> bool:
+        """Copy the log into the file; False where a reader's snapshot or a full disk is in the way.
+        Raises Unavailable."""
+        self._board.numbers[CHECKPOINT_AT] = _now()
+        self._committer.flushing = True
+        try:
+            _flush(self._log)
+        finally:
+            self._committer.flushing = False
+        try:
+            with self._exclusive(monotonic() + wait_s):
+                return self._copy_log(wait_s)
+        finally:
+            self._board.numbers[CHECKPOINT_AT] = 0
+
+    def _copy_log(self, wait_s: float = WAIT_S) -> bool:
+        """`checkpoint` for the holder of the writer's turn. False, too, where the file cannot grow
+        by as much as it must: to try would take what room is left, for nothing."""
+        growth = self._growth_bytes()
+        lent = growth > self._reserve.growable_bytes and self._reserve.give_up()
+        try:
+            # Mostly a short read of another process is in the way, and gone a moment later.
+            self._retry_s = _RETRY_S / 32 if self._complete else min(2 * self._retry_s, _RETRY_S)
+            self._tried, self._complete = monotonic(), False
+            if growth <= self._reserve.growable_bytes:
+                self._complete = self._try_to_copy_log(wait_s)
+        finally:
+            if lent:
+                self._reserve.keep()
+        return self._complete
+
+    def _try_to_copy_log(self, wait_s: float) -> bool:
+        # What somebody else has written to the log must not get into the file. And what they write
+        # to the file shows only where nothing else has changed it since the last look.
+        self._presence.look()
+        # Nobody can write or reset the log while the writer connection holds this:
+        # that is what makes a second connection safe on a SQLite with the WAL-reset bug.
+        try:
+            self._committer.begin(monotonic() + wait_s)
+            written = self._committer.written
+            copy = partial(self._second.execute, "PRAGMA wal_checkpoint(PASSIVE)")
+            for reader in self.readers:
+                copy = partial(reader.between, copy, READERS_S)
+            row = copy().fetchone()
+            self._board.numbers[CHECKPOINTS] += row[1] == row[2]
+        except sqlite3.Error as error:
+            refuse(error)
+            raise
+        finally:
+            self._committer.release_file()
+            self._committer.rollback()
+        self._presence.look()
+        if row[0] or row[1] != row[2]:  # busy, frames in the log, frames copied
+            return False
+        self._committer.copied = written
+        self._reserve.watch(0)
+        return True
+
+    def make_room(self, size: int) -> bool:
+        """Where the disk is full, for the holder of the writer's turn: have the log copied, so that
+        it can be used from its beginning, and give up the reserve for that. False where it changes
+        nothing, and for sends, which are what has a `size`: they get no reserve."""
+        made = not size and self._reserve.give_up()
+        if self._committer.written != self._committer.copied and (not size or self._rested()):
+            with suppress(Unavailable):
+                if self._copy_log():
+                    made = not size
+                    # At once, or somebody else on the disk takes the room.
+                    self._reserve.keep()
+        self._reserve.watch(self._growth_bytes())
+        return made
+
+    def watch_log(self) -> None:
+        """For the holder of the writer's turn, now and then: have sends refused before the log has
+        more for the file than there is room."""
+        if self.log_bytes() > self._reserve.covered_bytes:
+            self._reserve.watch(self._growth_bytes())
+
+    def _growth_bytes(self) -> int:
+        """By how much the file has to grow to take what is in the log."""
+        size = pragma(self._connection, "page_count") * pragma(self._connection, "page_size")
+        try:
+            return int(size - os.stat(self._file).st_size)
+        except OSError as error:
+            pass_over(error)
+            return 0
+
+    def keep_reserve(self) -> Plan[None]:
+        """A pass: see to the room for consumers, by pages that have become free in the file where
+        that helps."""
+        if self._presence.lost:
+            return
+        lacking = self._reserve.lacking_bytes + self._reserve.wished_bytes
+        if 0 < lacking <= self._free_bytes():
+            self._reserve.give_up()  # to give pages back is to write, too
+            yield from self.reclaim()
+        self._reserve.keep()
+
+    def _free_bytes(self) -> int:
+        with self._exclusive(monotonic() + WAIT_S):
+            pages = pragma(self._connection, "freelist_count")
+            return int(pages * pragma(self._connection, "page_size"))
+
+    def checkpoint_if_due(self) -> Plan[None]:
+        """A pass: when the log is large, or nothing has been written since the last look."""
+        written = self._committer.written
+        quiet = written == self._seen
+        self._seen = written
+        checkpoints = self._board.numbers[CHECKPOINTS]
+        if not quiet:
+            self._checkpoints = checkpoints
+        elif checkpoints != self._checkpoints:  # another process has copied all of it
+            self._committer.copied = written
+        if written != self._committer.copied:
+            if quiet and self._would_delay_others():
+                _flush(self._log)  # as durable, without the lock
+                self._committer.copied = written
+            elif quiet or self.pressing():
+                self.checkpoint()
+        yield from ()
+
+    def reclaim_if_due(self) -> Plan[None]:
+        """A pass: give free pages back to the disk when there are many."""
+        with self._exclusive(monotonic() + WAIT_S):
+            free = pragma(self._connection, "freelist_count")
+        if free >= RECLAIM_PAGES:
+            yield from self.reclaim()
+
+    def reclaim(self) -> Plan[None]:
+        """Give every free page back to the disk, chunk by chunk, others in between."""
+        yield Pause(0)
+        self.checkpoint()
+        before = -1
+        while True:
+            yield Pause(0)
+            free = self._reclaim_chunk()
+            if self._reserve.in_use:
+                self.checkpoint()
+            if free in (0, before):
+                break
+            before = free
+        yield Pause(0)
+        self.checkpoint()
+
+    def vacuum(self) -> None:
+        """Rewrite the whole file. Raises Unavailable."""
+        with self._exclusive(monotonic() + WAIT_S):
+            try:
+                self._connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # from here on
+                self._connection.execute("VACUUM")
+            except sqlite3.Error as error:
+                refuse(error)
+                raise
+        self.checkpoint()
+
+    def empty_log(self) -> bool:
+        """For the holder of the writer's turn, when nobody writes any more. What cannot be
+        emptied, because a reader or a full disk is in the way, stays in the log and loses
+        nothing: False, where it makes sense to try again."""
+        if not self._presence.log_is_ours:
+            return True
+        if self._presence.overwritten is not None:
+            # It belongs to a file that is no more, or has holes, and would spoil the one that is there.
+            with suppress(OSError):
+                os.truncate(self._log, 0)
+            return True
+        with suppress(sqlite3.Error):
+            row = self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+            return not row[0]
+        return False
+
+    def leave(self) -> None:
+        """For the last process. What SQLite copies of the log when it closes the file, and cannot finish, is
+        room that is lost to consumers."""
+        if self._growth_bytes() > self._reserve.growable_bytes:
+            self._reserve.give_up()
+        self._presence.look()
+        self.empty_log()
+        self._reserve.leave()
+
+    def _reclaim_chunk(self) -> int:
+        """The free pages left."""
+        with self._exclusive(monotonic() + WAIT_S):
+            try:
+                # execute() would free one page only, on Python 3.11.
+                self._connection.executescript(f"PRAGMA incremental_vacuum({_CHUNK_PAGES})")
+            except sqlite3.Error as error:
+                refuse(error)
+                raise
+            free: int = pragma(self._connection, "freelist_count")
+            return free
+
+
+def _now() -> int:
+    return time_ns() // 1_000_000
+
+
+def has_reached(log: Path, size: int) -> bool:
+    """Whether about so many bytes were written to the log since it last began anew. The size of its
+    file does not tell: SQLite writes over what is there."""
+    try:
+        (file,) = map(FileIO, (log,))  # no interrupt comes before the `with`: see `taken`
+        with file:
+            page_size, salt = _HEADER.unpack(file.read(_HEADER.size))
+            file.seek(size - size % (_FRAME_HEADER.size + page_size), os.SEEK_CUR)
+            return _FRAME_HEADER.unpack(file.read(_FRAME_HEADER.size)) == (salt,)
+    except struct.error:  # the file is shorter
+        return False
+    except OSError as error:
+        pass_over(error)
+        return not isinstance(error, FileNotFoundError)  # it must not grow unseen
+
+
+@cache
+def _sync_file_range() -> Callable[[int, int, int, int], int] | None:
+    if sys.platform != "linux":
+        return None
+    try:
+        import ctypes
+
+        call = ctypes.CDLL(None).sync_file_range
+    except (ImportError, OSError, AttributeError):
+        return None
+    call.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
+    return call
+
+
+def _flush(log: Path) -> None:
+    """Have the log on the disk, as a checkpoint must, before anybody waits for that. What has come
+    since, or cannot be flushed this way, is left to the checkpoint."""
+    sync = getattr(os, "fdatasync", os.fsync)
+    with suppress(OSError), FileIO(log) as file:
+        sync(file.fileno())
+        sync(file.fileno())  # what was written meanwhile, which is far less

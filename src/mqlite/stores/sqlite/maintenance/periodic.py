@@ -1,0 +1,116 @@
+"""The periodic work that every process does for a file, even one that runs no thread."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+from time import monotonic
+from typing import Final
+
+from mqlite.errors import Unavailable
+from mqlite.stores.sqlite.connection import SLICE_S
+from mqlite.stores.sqlite.file.disk_reserve import Reserve
+from mqlite.stores.sqlite.file.presence import Presence
+from mqlite.stores.sqlite.maintenance.checkpoints import CHECKPOINT_BYTES, Housekeeper
+from mqlite.stores.sqlite.processes.membership import Membership
+from mqlite.stores.sqlite.write.gil_contention import is_crowded
+from mqlite.stores.store import WAIT_S
+
+_EVERY_S: Final = 0.05
+_SLOWLY_S: Final = 1.0
+_CHECKPOINT_S: Final = 0.5
+_PRODUCER_BYTES: Final = CHECKPOINT_BYTES * 3 // 2
+"""More than for a maintenance thread, which therefore goes first: it holds up no caller."""
+
+
+class FileUpkeep:
+    """`wake` wakes whoever waits in this process."""
+
+    def __init__(
+        self,
+        location: object,
+        presence: Presence,
+        membership: Membership,
+        house: Housekeeper | None,
+        reserve: Reserve,
+        exclusive: Callable[[float], AbstractContextManager[None]],
+        wake: Callable[[], None],
+        logger: logging.Logger,
+    ) -> None:
+        self.due_at = float("inf")
+        """When a caller is to `run` this (monotonic); never while threads do the work."""
+        self._location = location
+        self._presence = presence
+        self._membership = membership
+        self._house = house
+        self._reserve = reserve
+        self._exclusive = exclusive
+        self._wake = wake
+        self._logger = logger
+        self._inline = False
+        self._restore_at = self._reserve_at = monotonic() + _SLOWLY_S
+
+    def by_callers(self, inline: bool) -> None:
+        """Whether callers do the work, before their operations."""
+        self._inline = inline and self._house is not None
+        self.due_at = 0 if self._inline else float("inf")
+
+    def watch_log(self) -> None:
+        """For the holder of the writer's turn, after many writes."""
+        if self._house is not None:
+            self._house.watch_log()
+            if self._inline:
+                self._house.start_flush()
+                if self._house.pressing(_PRODUCER_BYTES):
+                    self.due_at = 0
+
+    def run(self) -> None:
+        """For a caller. What fails here is tried again, and does not fail the caller's operation."""
+        started = monotonic()
+        if self._house is None or not self._inline:
+            self.due_at = float("inf")
+            return
+        self.due_at = started + _EVERY_S
+        with suppress(Unavailable):
+            self.check_files()
+            if monotonic() - started > _EVERY_S / 10 and is_crowded():
+                self.due_at = monotonic() + _SLOWLY_S
+            if self._presence.lost:
+                return
+            if started >= self._reserve_at:
+                self._reserve_at = started + _SLOWLY_S
+                self._reserve.keep()
+            if self._house.pressing(_PRODUCER_BYTES):
+                self._house.checkpoint(_CHECKPOINT_S)
+
+    def check_files(self) -> bool:
+        """Whether the database is in its place. Replaces companion files that were deleted."""
+        self._presence.look()
+        if self._presence.has_changed():
+            self._moved()
+        if monotonic() >= self._restore_at and not self._presence.lost:
+            self._restore_at = monotonic() + _SLOWLY_S
+            self._membership.restore()
+        return not self._presence.lost
+
+    def _moved(self) -> None:
+        if not self._presence.lost:
+            self._logger.warning("%s is back in its place, and in use again", self._location)
+            return
+        self._logger.error(
+            "%s is not where it was opened: %s. Everything is refused until it is back, or the queue "
+            "is opened anew; 'The database is gone' in docs/operations.md says how to go on",
+            self._location,
+            self._presence.lost,
+        )
+        self._wake()
+        # What was acknowledged goes into the file, wherever that is; and a log must not lie
+        # beside another file, to which SQLite would apply it.
+        until = monotonic() + WAIT_S
+        while self._house is not None and monotonic() < until:
+            with self._exclusive(until):
+                if self._house.empty_log():
+                    return
+            time.sleep(SLICE_S)

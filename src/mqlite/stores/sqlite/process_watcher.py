@@ -1,0 +1,169 @@
+"""Watches the other processes of a file: their commits, wake-ups and deaths."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from time import monotonic
+from typing import Final
+
+from mqlite.clock import Clock
+from mqlite.engine.state import lease_expiry
+from mqlite.engine.steps import Operation, Signal
+from mqlite.errors import MqliteError
+from mqlite.runtime.threads import daemon
+from mqlite.stores.deadlines import UNKNOWN, Deadlines
+from mqlite.stores.sqlite import external_commits as foreign_commits
+from mqlite.stores.sqlite.processes import board, wakeups
+from mqlite.stores.sqlite.processes.membership import Membership
+from mqlite.stores.sqlite.write.group_commit import Committer
+from mqlite.stores.store import WAIT_S
+from mqlite.stores.waiters import Waiters
+
+SOON_S: Final = 0.0005
+NEAR_S: Final = 0.005
+FAR_S: Final = 0.05
+"""Between two looks while no outbox has announced a commit."""
+EXPECTED_S: Final = 1.0
+"""For so long after its announcement an outbox's commit is looked for more often."""
+FALLBACK_S: Final = 1.0
+"""So often everybody who waits looks for itself, if others have committed: a wake-up may be lost."""
+_HOLDERS_S: Final = 0.2
+_TURN_S: Final = 0.5
+"""For the writer's turn. While somebody keeps it the files may go."""
+
+
+class Watch:
+    """`check_files` tells whether the database is in its place."""
+
+    def __init__(
+        self,
+        membership: Membership,
+        committer: Committer,
+        exclusive: Callable[[float], AbstractContextManager[None]],
+        check_files: Callable[[], bool],
+        waiters: Waiters,
+        deadlines: Deadlines,
+        clock: Clock,
+        logger: logging.Logger,
+    ) -> None:
+        self._membership = membership
+        self._listener = membership.listener
+        self._committer = committer
+        self._foreign = committer.foreign
+        self._exclusive = exclusive
+        self._check_files = check_files
+        self._waiters = waiters
+        self._deadlines = deadlines
+        self._clock = clock
+        self._logger = logger
+        self._collected = self._doubted = 0
+        """The values of `foreign.seen` up to which each was done."""
+        self._expected_at = self._fallback_at = self._holders_at = float("-inf")
+        self._stopped = False
+        self._thread: threading.Thread | None = None
+
+    def earliest(self, kind: str) -> int:
+        """`Deadlines.earliest`, unless another connection may have added earlier work."""
+        return self._deadlines.earliest(kind) if self._doubted == self._foreign.seen else UNKNOWN
+
+    def look(self, wait_s: float = WAIT_S, *, thorough: bool = True) -> None:
+        """Catch up with the other processes. Unless `thorough`, what is costly is done only now and
+        then. Raises Unavailable."""
+        if not self._check_files():
+            return
+        now = monotonic()
+        deadline = now + wait_s
+        with self._exclusive(deadline):
+            self._committer.refresh(deadline)
+            seen = self._foreign.seen
+            if seen != self._collected:
+                self._collect(deadline)
+                self._collected = seen
+        if thorough or now >= self._fallback_at or not self._listener.hears:
+            self._fallback_at = now + FALLBACK_S
+            self._fall_back(seen)
+        if thorough or now >= self._holders_at:
+            self._holders_at = now + _HOLDERS_S
+            for mark in self._membership.dead_holders(thorough=self._thread is None):
+                while self._run(lease_expiry.recover(mark), deadline) >= lease_expiry.CHUNK:
+                    pass
+
+    def _collect(self, deadline: float) -> None:
+        sole = not self._membership.board.numbers[board.JOINED]
+        collect = self._foreign.collect(suspicious=sole and self._foreign.seen > 1)
+        while (rows := self._committer.run_alone(collect, deadline)) >= foreign_commits.CHUNK:
+            pass
+        if rows:
+            self._expected_at = monotonic()  # more may follow, from a program that cannot say so
+
+    def _run(self, operation: Operation[int], deadline: float) -> int:
+        operation.optimistic = True
+        with self._exclusive(deadline):
+            return self._committer.run_alone(operation, deadline)
+
+    def _fall_back(self, seen: int) -> None:
+        if seen != self._doubted:
+            self._deadlines.doubt(self._clock.now())
+            self._doubted = seen
+            for channel in self._waiters.queues():
+                self._wake(channel)
+
+    def _wake(self, channel: int) -> None:
+        self._listener.arm(channel)
+        if channel >= Signal.FIRST:
+            self._waiters.wake_all(channel)
+        else:
+            self._waiters.look(channel)  # who finds more messages wakes the next
+
+    def start(self) -> None:
+        """Listen for wake-ups and look again and again, in a thread of its own."""
+        self._membership.listen()
+        self._waiters.on_wait = self._listener.arm
+        for channel in self._waiters.queues():
+            self._listener.arm(channel)
+        self._thread = daemon(self._loop, "mqlite-watch")
+        self._thread.start()
+
+    def stop(self) -> None:
+        self._stopped = True
+        if self._thread is not None:
+            self._membership.interrupt_listener()
+            self._thread.join()
+            self._membership.report_running(False)
+
+    def _loop(self) -> None:
+        looked = monotonic()
+        while not self._stopped:
+            self._listener.wait(max(looked + self._pause() - monotonic(), 1e-4))
+            try:
+                self._relay()
+                if monotonic() >= looked + self._pause() and not self._stopped:
+                    self._membership.report_running()
+                    looked = monotonic()
+                    self.look(_TURN_S, thorough=False)
+            except MqliteError as error:
+                self._logger.debug("could not look for other processes' commits: %s", error)
+            except Exception:
+                self._logger.exception("could not look for other processes' commits")
+
+    def _relay(self) -> None:
+        rung = self._listener.take_rung()
+        if not rung:
+            return
+        for channel in self._waiters.queues():
+            if wakeups.bucket_of(channel) in rung:
+                self._wake(channel)
+        for kind, bucket in wakeups.DUE.items():
+            if bucket in rung:
+                self._deadlines.note(kind, self._clock.now())
+        if wakeups.OUTBOX in rung:
+            self._expected_at = monotonic()
+
+    def _pause(self) -> float:
+        """An eighth of the time since an outbox announced a commit: its receiver then waits little
+        longer than the transaction took."""
+        since = monotonic() - self._expected_at
+        return max(SOON_S, min(since / 8, NEAR_S)) if since < EXPECTED_S else FAR_S

@@ -1,0 +1,1 @@
+"""Transactions that callers hold open, on the queue's connection or their own."""

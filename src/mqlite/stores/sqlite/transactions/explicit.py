@@ -1,0 +1,177 @@
+"""`mq.transaction()` on a file: transactions that callers hold open on the writer connection, one
+at a time."""
+
+from __future__ import annotations
+
+import logging
+import sqlite3
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from time import perf_counter
+from typing import Final, TypeVar
+
+from mqlite.engine.steps import Effect, Operation, Plan
+from mqlite.observation.storage import StorageMeter
+from mqlite.stores.futures import TransactionTurn
+from mqlite.stores.sqlite.failures import refuse, unavailable
+from mqlite.stores.sqlite.write.group_commit import Committer, TransactionLost
+from mqlite.stores.sqlite.write.writer import Writer
+from mqlite.stores.transactions.lifecycle import (
+    BackendTransaction,
+    HeldAsyncTransaction,
+    Parameters,
+)
+
+T = TypeVar("T")
+
+LONG_S: Final = 1.0
+
+
+class SqliteTransaction(BackendTransaction):
+    """Holds the writer lock until it ends. `give_back` is one C call: see `TransactionTurn`."""
+
+    def __init__(self, source: Transactions, turn: TransactionTurn, deadline: float) -> None:
+        super().__init__(source.store, source.meter)
+        self.connection = source.connection
+        self.give_back = turn.give_back
+        self._committer = source.committer
+        self._logger = source.logger
+        self._turn = turn
+        self._cursors: list[sqlite3.Cursor] = []
+        self._reported = False
+        try:
+            self._committer.begin(deadline)
+        except BaseException as error:
+            self._abort(error)
+            raise
+
+    @property
+    def open(self) -> bool:
+        return self._turn.held
+
+    @property
+    def held_s(self) -> float:
+        """For how long it has been open, in seconds."""
+        return perf_counter() - self._began
+
+    @property
+    def is_long(self) -> bool:
+        """Whether it has been open for longer than it should."""
+        return self.open and self.held_s >= LONG_S
+
+    def report_long(self) -> None:
+        """Log, once, that it has been open for longer than it should."""
+        if self.is_long and not self._reported:
+            self._reported = True
+            self._logger.warning(
+                "a transaction has been open for %.1f s; nothing else can be written", self.held_s
+            )
+
+    def _run(self, operation: Operation[T]) -> T:
+        try:
+            return self._committer.run_member(operation)
+        except TransactionLost as lost:
+            cause = lost.__cause__
+            assert cause is not None
+            self._abort(cause)
+            raise unavailable(cause) or cause from None
+        except sqlite3.Error as error:
+            refuse(error)
+            raise
+
+    def _execute(self, sql: str, parameters: Parameters) -> sqlite3.Cursor:
+        cursor = self.connection.execute(sql, parameters)
+        if cursor.description is not None:
+            self._cursors.append(cursor)
+        return cursor
+
+    def executemany(self, sql: str, rows: Iterable[Parameters]) -> sqlite3.Cursor:
+        self._check()
+        return self.connection.executemany(sql, rows)
+
+    def _commit(self, last: Operation[None] | None) -> Sequence[Effect]:
+        self._close_cursors()
+        if last is not None:
+            self._run(last)
+        self._committer.commit()  # which publishes the effects
+        self.report_long()
+        return ()
+
+    def _rollback(self) -> None:
+        try:
+            self._close_cursors()
+        finally:
+            self._committer.settle()
+        self.report_long()
+
+    def _close_cursors(self) -> None:
+        """An unfinished SELECT would outlive the transaction, and hide later commits of others."""
+        while self._cursors:
+            self._cursors.pop().close()
+
+    def _ended_by(self) -> str | None:
+        ended = not self.connection.in_transaction or self._committer.torn
+        return "an SQL statement or an error" if ended else None
+
+
+class Transactions:
+    """Opens them. `current` is the newest, which may have ended."""
+
+    def __init__(
+        self,
+        store: object,
+        committer: Committer,
+        connection: sqlite3.Connection,
+        writer: Writer,
+        meter: StorageMeter,
+        logger: logging.Logger,
+    ) -> None:
+        self.current: SqliteTransaction | None = None
+        self.store = store
+        self.committer = committer
+        self.connection = connection
+        self._writer = writer
+        self.meter = meter
+        self.logger = logger
+        self._executor = ThreadPoolExecutor(1, thread_name_prefix="mqlite-transaction")
+
+    def begin(self, deadline: float) -> SqliteTransaction:
+        """A transaction that belongs to the calling context. Raises Unavailable at the
+        `deadline` (monotonic), InTransaction."""
+        turn = self._writer.turn()
+        try:
+            self._writer.take(turn, deadline)
+            transaction = self._begin(turn, deadline)
+            transaction.belongs_to_context()
+        except BaseException:
+            try:
+                if turn.held:
+                    self.committer.settle()
+            finally:
+                turn.give_back()
+            raise
+        return transaction
+
+    async def begin_async(self, deadline: float) -> HeldAsyncTransaction:
+        """`begin` for a task."""
+        turn = self._writer.turn()
+        await self._writer.take_async(turn, deadline)
+        transaction = await HeldAsyncTransaction.begun(
+            self._executor, lambda: self._begin(turn, deadline)
+        )
+        transaction.transaction.belongs_to_context()
+        return transaction
+
+    def _begin(self, turn: TransactionTurn, deadline: float) -> SqliteTransaction:
+        self.current = SqliteTransaction(self, turn, deadline)
+        return self.current
+
+    def report_long(self) -> Plan[None]:
+        """A pass: log a transaction that has been open for longer than it should."""
+        if self.current is not None:
+            self.current.report_long()
+        yield from ()
+
+    def shutdown(self) -> None:
+        """Wait for what tasks have asked for; nothing is begun from here on."""
+        self._executor.shutdown()

@@ -1,0 +1,244 @@
+"""Runs operations inside a transaction on the caller's own connection.
+
+It takes no lock of the store and waits for none of its threads. Effects are written as a row in the
+same transaction, so a rollback discards them.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+import time
+from collections.abc import Callable
+from time import monotonic
+from typing import Any, Final, TypeVar
+
+from mqlite.clock import Clock
+from mqlite.engine.migrations import SCHEMA_VERSION, UNFINISHED, unfinished_copy
+from mqlite.engine.steps import Operation
+from mqlite.errors import SchemaMismatch, TransactionNotWritable, Unavailable
+from mqlite.stores import effects
+from mqlite.stores.name_cache import NoNames
+from mqlite.stores.sqlite.caller_connections import (
+    DEFERRED_FIX,
+    Caller,
+    check_async,
+    main_file,
+    post,
+    recognise,
+    recognise_async,
+    remember,
+    with_text,
+)
+from mqlite.stores.sqlite.external_commits import PREPARED
+from mqlite.stores.sqlite.failures import unavailable
+from mqlite.stores.sqlite.processes.access import refuse_other_log
+from mqlite.stores.sqlite.runner import SqliteRunner
+from mqlite.stores.sqlite.transactions import outbox
+from mqlite.stores.store import AsyncJoinedTransaction
+from mqlite.stores.transactions.orm import is_async, no_transaction
+
+T = TypeVar("T")
+
+INSERT_EFFECTS: Final = "INSERT INTO mqlite_effects (effects) VALUES (?)"
+_TAKE_WRITE_LOCK: Final = "DELETE FROM main.mqlite_meta WHERE 0"
+_SELECT_SCHEMA_VERSION: Final = f"""
+    SELECT CAST(value AS BLOB), EXISTS (SELECT 1 FROM main.sqlite_master WHERE name = '{UNFINISHED}')
+      FROM main.mqlite_meta WHERE key = 'schema_version'
+"""
+_RETRY_S: Final = 0.002
+
+
+class SqliteJoined:
+    """A `JoinedTransaction`; each operation fails alone, in a savepoint.
+
+    A connection in the legacy mode of `sqlite3` that has not begun a transaction yet begins
+    one here, which the caller's commit or rollback ends. Threads that share the connection
+    take turns by the operation.
+    """
+
+    def __init__(
+        self,
+        caller: Caller,
+        clock: Clock,
+        admit: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._caller = caller
+        self._connection = caller.connection
+        self._clock = clock
+        self._admit = admit
+
+    def run(self, operation: Operation[T]) -> T:
+        self._admit()
+        self._caller.check()
+        try:
+            with remember(self._connection).lock:
+                result = with_text(self._connection, str, lambda: self._run(operation))
+        except sqlite3.Error as error:
+            raise _explained(error, self._caller.library) from error
+        if not operation.reads:
+            outbox.wrote(self._caller)
+        return result
+
+    def _run(self, operation: Operation[T]) -> T:
+        cursor = sqlite3.Cursor(self._connection)
+        joined = self._connection.in_transaction
+        try:
+            if operation.reads:
+                return self._read(cursor, operation)
+            self._begin(cursor)
+            return _patiently(cursor, lambda: self._in_savepoint(cursor, operation))
+        except BaseException:
+            if not joined:
+                self._connection.rollback()
+            raise
+
+    def _read(self, cursor: sqlite3.Cursor, operation: Operation[T]) -> T:
+        """In one snapshot, and without the lock for writing, which the caller would keep."""
+        cursor.execute("SAVEPOINT mqlite_joined")
+        try:
+            return SqliteRunner(cursor, self._clock, NoNames()).run(operation)
+        finally:
+            cursor.execute("RELEASE mqlite_joined")
+
+    def _begin(self, cursor: sqlite3.Cursor) -> None:
+        if self._connection.in_transaction:
+            return
+        if self._caller.commits_by_itself:
+            raise no_transaction(self._caller.library)
+        cursor.execute("BEGIN IMMEDIATE")
+
+    def _in_savepoint(self, cursor: sqlite3.Cursor, operation: Operation[T]) -> T:
+        runner = SqliteRunner(cursor, self._clock, NoNames())
+        try:
+            cursor.execute("SAVEPOINT mqlite_joined")
+            # After a deferred BEGIN our own first read would fix a snapshot that another
+            # connection's commit makes unwritable; a first write waits for the lock instead.
+            cursor.execute(_TAKE_WRITE_LOCK)
+            result = runner.run(operation)
+            told = runner.take_effects()
+            if told:
+                text = effects.encode(told)
+                if not cursor.execute("PRAGMA wal_autocheckpoint").fetchone()[0]:
+                    text = PREPARED + text
+                cursor.execute(INSERT_EFFECTS, (text,))
+        except BaseException:
+            # First of all, and in one call: the caller may commit what is there.
+            try:
+                cursor.execute("ROLLBACK TO mqlite_joined")
+                cursor.execute("RELEASE mqlite_joined")
+            except sqlite3.OperationalError:  # no savepoint, or no transaction any more
+                pass
+            raise
+        cursor.execute("RELEASE mqlite_joined")
+        return result
+
+
+class AsyncSqliteJoined(AsyncJoinedTransaction):
+    """A `SqliteJoined` on a connection that lives in a thread of aiosqlite's: there it does all of its
+    work, an operation at a time, and the event loop goes on."""
+
+    def __init__(
+        self,
+        connection: Any,
+        look: Callable[[Caller], None],
+        clock: Clock,
+        admit: Callable[[], None],
+    ) -> None:
+        self._connection = connection
+        self._look = look
+        self._clock = clock
+        self._admit = admit
+        self._found: tuple[Any, Caller] | None = None
+
+    async def run(self, operation: Operation[T]) -> T:
+        self._admit()
+        if self._found is None:
+            driver, caller = await recognise_async(self._connection)
+            await post(driver, lambda _: self._look(caller))
+            self._found = driver, caller
+        driver, caller = self._found
+        caller.check()
+        joined = SqliteJoined(caller, self._clock)
+        return await post(driver, lambda _: joined.run(operation))
+
+
+def _patiently(cursor: sqlite3.Cursor, attempt: Callable[[], T]) -> T:
+    """What `attempt` answers once it gets the write lock, within the connection's busy timeout.
+    SQLite does not wait where a transaction that has read wants to write: the lock may come
+    free with nothing written, and otherwise the next attempt says so. Raises sqlite3.Error."""
+    started = monotonic()
+    while True:
+        try:
+            return attempt()
+        except sqlite3.OperationalError as error:
+            if getattr(error, "sqlite_errorcode", 0) != sqlite3.SQLITE_BUSY:
+                raise
+            timeout_ms = cursor.execute("PRAGMA busy_timeout").fetchone()[0]
+            if monotonic() - started >= timeout_ms / 1000:
+                raise
+        time.sleep(_RETRY_S)
+
+
+def _explained(error: sqlite3.Error, library: str) -> Exception:
+    """What SQLite's error means to somebody whose transaction is joined."""
+    if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_BUSY_SNAPSHOT:
+        return TransactionNotWritable(
+            "the transaction has read, or still reads rows of a query, from before another connection "
+            "wrote, and can no longer write; roll it back, fetch all rows before you send, and "
+            f"{DEFERRED_FIX[library]}"
+        )
+    return unavailable(error) or error
+
+
+def join(
+    connection: Any,
+    clock: Clock,
+    look: Callable[[Caller], None] | None = None,
+    *,
+    admit: Callable[[], None] = lambda: None,
+) -> SqliteJoined | AsyncSqliteJoined:
+    """The caller's transaction on the file of a queue that any process may have open, unless `look` accepts
+    only that of one. `admit` is called before every operation, and raises where the queue takes no work.
+    Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable; for an async connection the first operation does."""
+    look = look or check_schema
+    if is_async(connection):
+        check_async(connection)
+        return AsyncSqliteJoined(connection, look, clock, admit)
+    caller = recognise(connection)
+    with remember(caller.connection).lock:
+        look(caller)
+    return SqliteJoined(caller, clock, admit)
+
+
+def check_schema(caller: Caller) -> None:
+    """Raises Unavailable, DatabaseLocked, SchemaMismatch where the connection's file has no queue of this
+    version that it may write to."""
+    path = caller.file = main_file(caller.connection)
+    if not path.exists():
+        raise Unavailable(
+            f"{path} was deleted or moved while the connection was open", reason="database_gone"
+        )
+    refuse_other_log(path)
+    cursor = sqlite3.Cursor(caller.connection)
+    try:
+        if caller.connection.in_transaction:
+            _patiently(cursor, lambda: cursor.execute(_TAKE_WRITE_LOCK))
+        row = cursor.execute(_SELECT_SCHEMA_VERSION).fetchone()
+    except sqlite3.OperationalError as error:
+        meaning = _explained(error, caller.library)
+        if meaning is not error:
+            raise meaning from error
+        row = None
+    if row is None:
+        raise SchemaMismatch(
+            f"{path} holds no queue yet: create one with mqlite.open({str(path)!r}) and "
+            f"create_queue, or run 'MQLITE_DB=file:{path} mqlite create-queue NAME' once"
+        )
+    if row[1]:
+        raise unfinished_copy(path)
+    version = row[0].decode()
+    if version != SCHEMA_VERSION:
+        raise SchemaMismatch(
+            f"{path} has schema version {version}, this version of mqlite needs {SCHEMA_VERSION}: "
+            "use the same version of mqlite in every process"
+        )

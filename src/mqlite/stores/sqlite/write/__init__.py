@@ -1,0 +1,1 @@
+"""The write path: the writer connection, its lock, and group commit."""

@@ -1,0 +1,60 @@
+"""The SQL that sends a message in a single statement, outside any transaction.
+
+SQLite then takes and releases the write lock inside one call into C. A transaction would hold the
+lock while Python runs, and a process with busy threads needs many milliseconds for each step.
+"""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import Final
+
+from mqlite.engine import columns
+from mqlite.engine.messages import send
+from mqlite.stores.sqlite.name_cache import CATALOG_VERSION
+
+
+@cache
+def guarded_insert(into: str, values: str, rows: int) -> str:
+    """An `Insert` that writes nothing unless its last parameter is the catalog's version."""
+    source = ", ".join([values] * rows)
+    table = into.rstrip().removesuffix("VALUES")
+    return f"{table} SELECT * FROM (VALUES {source}) WHERE {CATALOG_VERSION} = ?"
+
+
+_MESSAGE: Final = f"{send.PLACED}, {columns.SENT}".split(", ")
+_MORE: Final = ["apart", "line", "job_id", "job_subject", "job_retain_ms", "catalog"]
+_COMPUTED: Final = {
+    "payload_id": "CASE WHEN NEW.apart THEN last_insert_rowid() END",
+    "properties": "CASE WHEN NEW.apart THEN '' ELSE NEW.properties END",
+    "body": "CASE WHEN NEW.apart THEN x'' ELSE NEW.body END",
+}
+
+# One statement can write to several tables only through a trigger. These objects are temporary: they
+# belong to the connection, and leave the file's format alone.
+PREPARE: Final = (
+    "CREATE TEMP TABLE IF NOT EXISTS mqlite_appended AS SELECT 0 AS seq, 0 AS head",
+    f"""CREATE TEMP VIEW IF NOT EXISTS mqlite_append ({", ".join(_MESSAGE + _MORE)})
+        AS SELECT {", ".join(["NULL"] * len(_MESSAGE + _MORE))}""",
+    f"""CREATE TEMP TRIGGER IF NOT EXISTS mqlite_appending INSTEAD OF INSERT ON mqlite_append
+        WHEN NEW.catalog = {CATALOG_VERSION}
+    BEGIN
+        UPDATE mqlite_appended SET head = NEW.line IS NULL OR NOT EXISTS (
+            SELECT 1 FROM mqlite_messages WHERE queue_id = NEW.queue_id AND line = NEW.line);
+        INSERT INTO mqlite_payloads (body, properties) SELECT NEW.body, NEW.properties WHERE NEW.apart;
+        INSERT INTO mqlite_messages ({", ".join(_MESSAGE)}, job_id, line, head)
+        VALUES ({", ".join(_COMPUTED.get(name, f"NEW.{name}") for name in _MESSAGE)},
+                NEW.job_id, NEW.line, (SELECT head FROM mqlite_appended));
+        UPDATE mqlite_appended SET seq = last_insert_rowid();
+        INSERT INTO mqlite_jobs (
+            seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key, concurrency,
+            rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms)
+        SELECT a.seq, NEW.job_id, q.id, q.name, NEW.job_subject, NEW.priority, '', '', 0,
+               0, 0, a.seq, 0, 0, NEW.enqueued_at, NEW.job_retain_ms
+          FROM mqlite_appended AS a, mqlite_queues AS q WHERE NEW.job_id <> '' AND q.id = NEW.queue_id;
+    END""",
+)
+APPEND: Final = f"""
+    INSERT INTO mqlite_append VALUES (?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, ?, ?, ?, ?, ?, ?)
+"""
+SELECT_APPENDED: Final = "SELECT seq, head FROM mqlite_appended"

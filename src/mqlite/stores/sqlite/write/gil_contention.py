@@ -1,0 +1,42 @@
+"""Limits how long the write lock is held while other threads compete for the GIL."""
+
+from __future__ import annotations
+
+import os
+import sys
+from time import process_time, thread_time
+from typing import Final
+
+_CROWDED_S: Final = 0.004
+_HURRIED_S: Final = 0.00002
+
+
+def is_crowded() -> bool:
+    """Whether other threads ran for long during two system calls. Each call into SQLite would then
+    take as long, so this process had better leave the write lock to others."""
+    before = process_time() - thread_time()
+    os.access(os.devnull, os.F_OK)
+    os.access(os.devnull, os.F_OK)
+    return process_time() - thread_time() - before > _CROWDED_S
+
+
+class Hurry:
+    """Shortens the interpreter's switch interval while this process holds the write lock.
+
+    Each call into SQLite gives up the GIL, and a computing thread then keeps it for a whole interval,
+    5 ms by default. Other processes would wait that long for every statement of a transaction.
+    """
+
+    def __init__(self) -> None:
+        self.usual = 0.0
+        """The interval to go back to; 0 while it is not shortened."""
+
+    def begin(self) -> None:
+        usual = sys.getswitchinterval()
+        if usual > 2 * _HURRIED_S:  # else another store, or the program, has shortened it
+            self.usual = usual
+            sys.setswitchinterval(_HURRIED_S)
+
+    def end(self) -> None:
+        sys.setswitchinterval(self.usual + 1e-7)  # it is cut to whole microseconds
+        self.usual = 0.0

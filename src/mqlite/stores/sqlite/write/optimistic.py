@@ -1,0 +1,99 @@
+"""Runs an optimistic operation before the write lock is taken."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable
+from itertools import chain
+from typing import Any, Final, NoReturn
+
+from mqlite.clock import Clock
+from mqlite.engine import catalog
+from mqlite.engine.steps import Append, Effect, Insert, Last, Ready, Row, Statement
+from mqlite.stores.sqlite.name_cache import FileNames
+from mqlite.stores.sqlite.runner import MAX_ROWS, SqliteRunner
+from mqlite.stores.sqlite.write import autocommit_send
+
+_CATALOG: Final = frozenset(
+    (
+        catalog.SELECT_QUEUE,
+        catalog.SELECT_QUEUE_BY_ID,
+        catalog.SELECT_TOPIC,
+        catalog.SELECT_SUBSCRIPTIONS_OF,
+    )
+)
+
+
+class NeedsLock(Exception):
+    """The operation must run in a transaction. Nothing is written."""
+
+
+class StaleNames(Exception):
+    """Queues or topics have changed since they were cached. Nothing is written."""
+
+
+class UnlockedRunner(SqliteRunner):
+    """Runs an operation that only reads, or one that writes by a single statement.
+
+    Such a statement commits by itself, so operations yield their effects before it: they are then
+    complete if an interrupt arrives right after the commit.
+    """
+
+    def __init__(
+        self,
+        cursor: sqlite3.Cursor,
+        clock: Clock,
+        names: FileNames,
+        earliest: Callable[[str], int],
+        effects: list[Effect],
+    ) -> None:
+        super().__init__(cursor, clock, names, earliest, effects)
+        self.unlocked = True
+        self.may_read = True
+        """False for sends, which could not rely on what they read without the lock."""
+        self.before_write = _refuse
+        self._answers[Append] = self._append
+        self._file_names = names
+        self._prepared = False
+
+    def _announce_write(self) -> NoReturn:
+        raise NeedsLock
+
+    def _statement(self, step: Statement) -> list[Row]:
+        if not self.may_read and step.sql not in _CATALOG:
+            raise NeedsLock
+        return super()._statement(step)
+
+    def _last(self, step: Last) -> Any:
+        insert = step.step
+        if not isinstance(insert, Insert) or self.may_read or len(insert.rows) > MAX_ROWS:
+            raise NeedsLock
+        number = len(insert.rows)
+        sql = autocommit_send.guarded_insert(insert.into.text, insert.values, number)
+        values = insert.rows[0] if number == 1 else chain.from_iterable(insert.rows)
+        if not self.execute(sql, (*values, self._file_names.catalog)).rowcount:
+            raise StaleNames
+        last = self._cursor.lastrowid or 0
+        return [last] if number == 1 else [*range(last - number + 1, last + 1)]
+
+    def _append(self, step: Append) -> int:
+        if not self._prepared:
+            for sql in autocommit_send.PREPARE:
+                self.execute(sql)
+            self._prepared = True
+        more = (step.apart, step.line, step.job_id, step.job_subject, step.job_retain_ms)
+        changes = self._connection.total_changes
+        try:
+            self.execute(autocommit_send.APPEND, (*step.row, *more, self._file_names.catalog))
+        except sqlite3.IntegrityError:  # a job has this id already
+            raise NeedsLock from None
+        if self._connection.total_changes == changes:
+            raise StaleNames
+        [(seq, head)] = self.execute(autocommit_send.SELECT_APPENDED).fetchall()
+        if not head:
+            self.effects[:] = [each for each in self.effects if not isinstance(each, Ready)]
+        return int(seq)
+
+
+def _refuse() -> NoReturn:
+    raise NeedsLock

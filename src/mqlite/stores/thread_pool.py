@@ -1,0 +1,297 @@
+"""The queue and the thread pool that run operations on a database server.
+
+Each operation has its own transaction, but concurrent operations of one kind are merged
+(`Operation.merge`) to share round trips and a commit. If a merged operation fails or would wait for
+a lock, its parts are retried separately. Callers' threads run nothing, so an exception from a
+signal handler cannot damage the work of others.
+"""
+
+from __future__ import annotations
+
+import queue
+import threading
+import time
+from collections import OrderedDict, deque
+from collections.abc import Callable, Hashable, Sequence
+from time import monotonic
+from typing import Any, Final
+
+from mqlite.engine.steps import Operation
+from mqlite.errors import Closed, OutcomeUnknown, Unavailable
+from mqlite.runtime.threads import daemon
+from mqlite.stores.futures import Admission, Ticket, hand_out
+from mqlite.stores.store import Contended
+
+MERGED: Final = 128
+"""The most operations that are merged into one."""
+MERGED_BYTES: Final = 1024 * 1024
+_MERGED_AT_ONCE: Final = 2
+"""Batches of one kind in flight: one commits while the next is built. More would make each
+smaller."""
+
+RunOperation = Callable[[Operation[Any], float, bool], Any]
+"""Runs an operation until a deadline (monotonic seconds). Raises Contended where it would have to
+wait long for what somebody holds, unless it is to be patient."""
+
+
+class _Lane:
+    """Tickets of which so many can be under way at once, up to `together` as one operation."""
+
+    def __init__(
+        self, free: int, *, key: Hashable = None, together: int = 1, patient: bool = False
+    ) -> None:
+        self.free = free
+        self.key = key
+        self.together = together
+        self.patient = patient
+        self.waiting: OrderedDict[Ticket, None] = OrderedDict()
+        self.latest = 0
+        """How many were taken together the last time."""
+        self.announced = False
+        """Whether a worker is going to look at it."""
+
+
+class Line:
+    """Runs the operations of tickets, at most `connections` at once, and `settling` more where they
+    settle: work that is done must not wait behind sends. `pause` answers for how many seconds it is worth
+    to wait for others who are alike."""
+
+    def __init__(
+        self,
+        run: RunOperation,
+        connections: int,
+        settling: int,
+        pause: Callable[[], float] = lambda: 0,
+    ) -> None:
+        self._run = run
+        self._pause = pause
+        self._connections = connections
+        self._workers = connections + settling
+        self._admission = Admission()
+        self._lock = threading.Lock()
+        self._places: dict[Ticket, _Lane] = {}
+        self._bytes = 0
+        self._singles = {each: _Lane(self._workers) for each in (False, True)}
+        # Whoever waits for a lock has a connection for as long.
+        waiting = max(connections // 2, 1)
+        self._patient = {each: _Lane(waiting, patient=True) for each in (False, True)}
+        self._merging: dict[Hashable, _Lane] = {}
+        self._ready: dict[bool, deque[_Lane]] = {False: deque(), True: deque()}
+        """Lanes in which something can begin; those of settlements apart."""
+        self._under_way = {False: 0, True: 0}
+        self._bell: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._idle = 0
+        self._closed = False
+        self._threads: list[threading.Thread] = []
+        self._start_worker()
+
+    def __len__(self) -> int:
+        return len(self._places)
+
+    def join(self, ticket: Ticket) -> None:
+        """Raises Closed, and Unavailable where too many wait."""
+        with self._lock:
+            if self._closed:
+                raise Closed
+            self._admission.check(ticket, len(self._places), self._bytes)
+            self._append(ticket, self._lane_of(ticket))
+
+    def follow_up(self, ticket: Ticket) -> None:
+        """Join with work that admitted work left behind: no bound, also while closing. Raises Closed
+        once everything is done."""
+        with self._lock:
+            if self._closed and not self.busy:
+                raise Closed
+            self._append(ticket, self._singles[ticket.settles])
+
+    def drop(self, ticket: Ticket) -> bool:
+        """Leave; False where the ticket has already started."""
+        with self._lock:
+            lane = self._places.pop(ticket, None)
+            if lane is None:
+                return False
+            del lane.waiting[ticket]
+            self._bytes -= ticket.size
+            return True
+
+    def finish(self, timeout: float) -> bool:
+        """Let nobody join, and wait until all is done; whether it is."""
+        with self._lock:
+            self._closed = True
+            self._dismiss()
+        deadline = monotonic() + timeout
+        for thread in self._threads:
+            thread.join(max(0.0, deadline - monotonic()))
+        return not any(thread.is_alive() for thread in self._threads)
+
+    @property
+    def busy(self) -> bool:
+        """Whether anything is under way, or waits."""
+        return bool(self._places) or any(self._under_way.values())
+
+    def _dismiss(self) -> None:
+        if not self.busy:
+            for _ in self._threads:
+                self._bell.put(None)
+
+    def _lane_of(self, ticket: Ticket) -> _Lane:
+        merge = ticket.operation.merge if ticket.operation else None
+        if merge is None:
+            return self._singles[ticket.settles]
+        lane = self._merging.get(merge.key)
+        if lane is None:
+            lane = _Lane(_MERGED_AT_ONCE, key=merge.key, together=MERGED)
+            self._merging[merge.key] = lane
+        return lane
+
+    def _append(self, ticket: Ticket, lane: _Lane) -> None:
+        """Interrupted at any point it leaves a ticket that is dropped, or a bell that rings for
+        nothing."""
+        self._places[ticket] = lane
+        self._bytes += ticket.size
+        lane.waiting[ticket] = None
+        self._announce(lane, ticket.settles)
+
+    def _announce(self, lane: _Lane, settles: bool) -> None:
+        if lane.free and not lane.announced:
+            self._ready[settles].append(lane)
+            if self._idle:
+                self._bell.put(None)
+                self._idle -= 1
+            lane.announced = True
+
+    def _start_worker(self) -> None:
+        number = len(self._threads) + 1
+        thread = daemon(self._work, f"mqlite-store-{number}")
+        self._threads.append(thread)
+        thread.start()
+
+    def _work(self) -> None:
+        while True:
+            with self._lock:
+                found = self._take()
+                if found is None:
+                    if self._closed and not self.busy:
+                        return
+                    self._idle += 1
+            if found is None:
+                self._bell.get()
+                continue
+            lane, tickets = found
+            self._wait_for_more(lane, tickets)
+            settles = tickets[0].settles
+            again: list[tuple[Ticket, _Lane]] = []
+            try:
+                again = self._serve(lane, tickets)
+            finally:
+                with self._lock:
+                    for ticket, other in again:
+                        ticket.started = False
+                        self._append(ticket, other)
+                    self._under_way[settles] -= 1
+                    lane.free += 1
+                    if lane.waiting:
+                        self._announce(lane, settles)
+                    else:
+                        self._forget(lane)
+                    if self._closed:
+                        self._dismiss()
+
+    def _take(self) -> tuple[_Lane, list[Ticket]] | None:
+        """What is next, and where it waited."""
+        for settles in (True, False):
+            ready = self._ready[settles]
+            while ready and (settles or self._under_way[False] < self._connections):
+                lane = ready.popleft()
+                lane.announced = False
+                tickets = self._take_from(lane, [])
+                if tickets:
+                    lane.free -= 1
+                    self._under_way[settles] += 1
+                    if lane.waiting:
+                        self._announce(lane, settles)
+                    if not self._idle and len(self._threads) < self._workers:
+                        self._start_worker()
+                    return lane, tickets
+                self._forget(lane)
+        return None
+
+    def _forget(self, lane: _Lane) -> None:
+        """Drop the lane of a merge key once nothing of it is in flight."""
+        if lane.key is not None and lane.free == _MERGED_AT_ONCE:
+            self._merging.pop(lane.key, None)
+
+    def _wait_for_more(self, lane: _Lane, tickets: list[Ticket]) -> None:
+        """Wait briefly if this batch is smaller than the last: callers that were answered together
+        tend to come back together, a moment apart."""
+        if len(tickets) < lane.latest and (pause := self._pause()) > 0:
+            time.sleep(pause)
+            with self._lock:
+                self._take_from(lane, tickets)
+        lane.latest = len(tickets)
+
+    def _take_from(self, lane: _Lane, taken: list[Ticket]) -> list[Ticket]:
+        """Move waiting tickets to `taken`, up to the size of a batch, and return it."""
+        room = MERGED_BYTES - sum(ticket.size for ticket in taken)
+        while lane.waiting and len(taken) < lane.together:
+            ticket = next(iter(lane.waiting))
+            if taken and ticket.size > room:
+                break
+            del lane.waiting[ticket], self._places[ticket]
+            self._bytes -= ticket.size
+            room -= ticket.size
+            ticket.started = True
+            taken.append(ticket)
+        return taken
+
+    def _serve(self, lane: _Lane, tickets: list[Ticket]) -> list[tuple[Ticket, _Lane]]:
+        """Run the tickets and answer their callers. Returns those that must run again, each with
+        its new lane."""
+        apart: Sequence[Ticket] = ()
+        if len(tickets) == 1:
+            [ticket] = tickets
+            try:
+                self._run_single(ticket, patient=lane.patient)
+            except Contended:
+                return [(ticket, self._patient[ticket.settles])]
+        elif not self._run_merged(tickets):
+            apart = [ticket for ticket in tickets if ticket.wanted]
+            tickets = [ticket for ticket in tickets if ticket not in apart]
+        hand_out(tickets)
+        return [(ticket, self._singles[ticket.settles]) for ticket in apart]
+
+    def _run_single(self, ticket: Ticket, *, patient: bool) -> None:
+        operation = ticket.operation
+        assert operation is not None
+        try:
+            ticket.result = self._run(operation, ticket.deadline, patient)
+        except Contended as error:
+            if operation.several:
+                ticket.result = error  # to be raised, but no failure: each of them is run alone
+            elif ticket.wanted:
+                raise
+            else:
+                ticket.error = error
+        except BaseException as error:
+            ticket.error = error
+
+    def _run_merged(self, tickets: Sequence[Ticket]) -> bool:
+        """Run the tickets as one operation. False if that failed, and each has to run alone."""
+        merges = [ticket.operation.merge for ticket in tickets if ticket.operation]
+        merge = merges[0]
+        assert merge is not None
+        operation = merge.merged([each.item for each in merges if each])
+        try:
+            answers = self._run(operation, max(ticket.deadline for ticket in tickets), False)
+        except BaseException as error:
+            if isinstance(error, Contended) or not isinstance(error, Unavailable | OutcomeUnknown):
+                return False
+            for ticket in tickets:
+                ticket.error = error
+            return True
+        for ticket, answer in zip(tickets, answers, strict=True):
+            if isinstance(answer, BaseException):
+                ticket.error = answer
+            else:
+                ticket.result = answer
+        return True

@@ -1,0 +1,1 @@
+"""What all backends share for the transactions that callers hold open."""

@@ -1,0 +1,203 @@
+"""The lifecycle of a transaction that a caller holds open (`mq.transaction()`), for every backend.
+
+Such a transaction belongs to the caller's context, not to its thread.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Executor, Future
+from contextvars import ContextVar
+from time import perf_counter
+from typing import Any, Final, Self, TypeVar
+
+from mqlite.engine.steps import Effect, Operation
+from mqlite.errors import InTransaction, MqliteError, TransactionClosed, WrongProcess
+from mqlite.observation.storage import StorageMeter
+from mqlite.runtime import forks
+from mqlite.runtime.lazy_imports import asyncio
+from mqlite.stores.transactions.savepoints import Savepoints
+
+T = TypeVar("T")
+Parameters = Sequence[Any] | dict[str, Any]
+
+ENDED: Final = "this transaction has been committed or rolled back"
+
+_held: ContextVar[tuple[HeldTransaction, ...]] = ContextVar("mqlite_transactions", default=())
+held_here: Final = _held.get
+"""The transactions of the calling context, on any store; some may have ended."""
+
+
+def refuse_inside(store: object) -> None:
+    """Raises InTransaction if the calling context has a transaction open on this store."""
+    for transaction in held_here():
+        if transaction.store is store and transaction.open:
+            raise InTransaction(
+                "this context has an open transaction on the queue: use the transaction's own "
+                "methods, or end it first"
+            )
+
+
+def check_process(process: int) -> None:
+    """Raises WrongProcess for a transaction that another process began."""
+    if forks.check() != process:
+        raise WrongProcess(
+            "this transaction was open before a fork, and belongs to the parent: begin another one here"
+        )
+
+
+class HeldTransaction(ABC):
+    """An open transaction. After its end everything but `rollback` and `give_back` raises
+    TransactionClosed."""
+
+    store: object
+    give_back: Callable[[], None]
+    """Releases its lock or connection, whatever has happened. On the main thread it must be a single
+    C call, so that no signal handler can prevent it as the first call of a `finally`."""
+
+    @property
+    @abstractmethod
+    def open(self) -> bool:
+        """Whether it has neither been committed nor rolled back."""
+
+    def belongs_to_context(self) -> None:
+        """Attach it to the calling context, and to contexts copied from that one."""
+        _held.set((*(held for held in held_here() if held.open), self))
+
+    @abstractmethod
+    def run(self, operation: Operation[T]) -> T:
+        """Run an operation in a savepoint, so that it fails alone. Raises its errors, and Unavailable."""
+
+    @abstractmethod
+    def execute(self, sql: str, parameters: Parameters = ()) -> Any:
+        """Run the caller's SQL; the cursor lives until the transaction ends. Raises the driver's
+        errors, and InvalidArgument for a statement that would end the transaction."""
+
+    @abstractmethod
+    def executemany(self, sql: str, rows: Iterable[Parameters]) -> Any:
+        """Run the caller's SQL for each row of parameters."""
+
+    @abstractmethod
+    def commit(self) -> None:
+        """Commit, then publish the effects. Raises Unavailable after a rollback."""
+
+    @abstractmethod
+    def rollback(self) -> None:
+        """Roll back, unless it has ended."""
+
+
+class BackendTransaction(HeldTransaction):
+    """The order of checks, commit, rollback, metrics and effects. Backends supply the steps."""
+
+    def __init__(self, store: object, meter: StorageMeter) -> None:
+        self.store = store
+        self._meter = meter
+        self._savepoints = Savepoints()
+        self._began = perf_counter()
+
+    def run(self, operation: Operation[T]) -> T:
+        self._check()
+        return self._run(self._savepoints.guard(operation))
+
+    def execute(self, sql: str, parameters: Parameters = ()) -> Any:
+        self._check()
+        self._savepoints.see(sql)
+        return self._execute(sql, parameters)
+
+    def commit(self) -> None:
+        self._check()
+        try:
+            effects = self._commit(self._savepoints.tell() if self._savepoints.seen else None)
+        except BaseException as error:
+            self._commit_failed(error)
+            raise
+        self.give_back()
+        self._meter.succeeded("transaction", self._began)
+        self._publish(effects)
+
+    def rollback(self) -> None:
+        self._abort(MqliteError("the caller rolled it back"))
+
+    def _abort(self, why: BaseException) -> None:
+        if self.open:
+            try:
+                self._rollback()
+            finally:
+                self.give_back()
+            self._meter.failed("transaction", "transaction", self._began, why)
+
+    def _check(self) -> None:
+        if not self.open:
+            raise TransactionClosed(ENDED)
+        if cause := self._ended_by():
+            self.rollback()
+            raise TransactionClosed(f"{cause} ended this transaction")
+
+    def cancel(self) -> None:
+        """Ask the database to stop the running statement, if it can. Any thread may call this."""
+
+    def _ended_by(self) -> str | None:
+        """What has ended the transaction in the database, if anything. Called before each use."""
+        return None
+
+    def _commit_failed(self, error: BaseException) -> None:
+        """Roll back. A backend may raise the error in translated form."""
+        self._abort(error)
+
+    def _publish(self, effects: Sequence[Effect]) -> None:
+        """Publish the effects that `_commit` returned."""
+
+    @abstractmethod
+    def _run(self, operation: Operation[T]) -> T: ...
+
+    @abstractmethod
+    def _execute(self, sql: str, parameters: Parameters) -> Any: ...
+
+    @abstractmethod
+    def _commit(self, last: Operation[None] | None) -> Sequence[Effect]:
+        """Run `last`, commit, and return the effects that are still to be published."""
+
+    @abstractmethod
+    def _rollback(self) -> None: ...
+
+
+class HeldAsyncTransaction:
+    """A transaction for a task: all calls to the database run in order on the one thread of
+    `executor`."""
+
+    def __init__(self, transaction: HeldTransaction, executor: Executor) -> None:
+        self.transaction = transaction
+        self._executor = executor
+        self._process = forks.pid
+
+    @classmethod
+    async def begun(cls, executor: Executor, begin: Callable[[], HeldTransaction]) -> Self:
+        """The transaction that `begin` opens, on the executor's thread. Canceled, it is
+        rolled back as soon as it is open."""
+        opening = executor.submit(begin)
+        try:
+            return cls(await asyncio.shield(asyncio.wrap_future(opening)), executor)
+        except asyncio.CancelledError:
+            opening.add_done_callback(_undo)
+            raise
+
+    async def call(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Call a function on the transaction's thread. It runs even if the task is canceled: a
+        skipped commit or rollback would block all writers for ever."""
+        check_process(self._process)
+        running = self._executor.submit(function, *arguments)
+        return await asyncio.shield(asyncio.wrap_future(running))
+
+    async def commit(self) -> None:
+        """See `HeldTransaction.commit`. Canceled, it may still commit."""
+        await self.call(self.transaction.commit)
+
+    async def rollback(self) -> None:
+        """See `HeldTransaction.rollback`."""
+        await self.call(self.transaction.rollback)
+
+
+def _undo(opening: Future[HeldTransaction]) -> None:
+    if opening.exception() is None:
+        opening.result().rollback()

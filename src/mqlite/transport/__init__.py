@@ -1,0 +1,1 @@
+"""The HTTP transport that the clients and the libSQL store share."""

@@ -1,0 +1,224 @@
+"""HTTP/1.1 client connections with keep-alive, and their pool.
+
+A request ends with a complete response, or with an error that says whether the server may have
+received it. Threads use `HttpClientConnection`; async clients share its `AnswerReader`.
+"""
+
+from __future__ import annotations
+
+import select
+import socket
+import time
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final, NamedTuple
+from urllib.parse import urlsplit
+
+import httptools
+import msgspec
+
+if TYPE_CHECKING:
+    import ssl
+
+IDLE_SECONDS: Final = 30.0
+"""How long a connection may be idle and still be used. Brokers keep them for 120 s; what is
+in between may forget them sooner, and does not say so."""
+_ONE_WRITE: Final = 64 * 1024
+_ONE_READ: Final = 64 * 1024
+_MOST_OVERHEAD: Final = 64 * 1024
+
+
+class Response(msgspec.Struct, frozen=True):
+    """A whole HTTP answer; the names of its headers are in lower case."""
+
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+
+
+class Lost(NamedTuple):
+    """The request was handed over and no answer came: it may or may not have been done."""
+
+    reason: str
+
+
+class Unreached(NamedTuple):
+    """The request cannot have reached the broker whole: it was not done."""
+
+    reason: str
+
+
+AttemptResult = Response | Lost | Unreached
+
+CUT_OFF: Final = Lost("the answer was cut off, or does not say where it ends")
+"""An end that only the connection's is might be a cut; brokers always say how long an answer is."""
+TOO_LATE: Final = Lost("no answer came in time")
+
+
+class Origin:
+    """A server: where connections to it lead, and how requests for it begin."""
+
+    def __init__(
+        self, base_url: str, headers: Mapping[str, str], tls: ssl.SSLContext | None
+    ) -> None:
+        parts = urlsplit(base_url)
+        self.host = parts.hostname or ""
+        self.port = parts.port or (80 if tls is None else 443)
+        self.tls = tls
+        lines = [f"{name}: {value}" for name, value in {"Host": parts.netloc, **headers}.items()]
+        fixed = [each.replace("%", "%%") for each in (f"POST {parts.path}", "\r\n".join(lines))]
+        self._head = "{}%s HTTP/1.1\r\n{}\r\nContent-Length: %d\r\n\r\n".format(*fixed)
+
+    def request(self, path: str, body: bytes) -> tuple[bytes, ...]:
+        """A POST request, in the pieces in which it is to be written: mostly one, since the server would
+        be woken by each."""
+        head = (self._head % (path, len(body))).encode()
+        return (head + body,) if len(body) <= _ONE_WRITE else (head, body)
+
+
+class AnswerReader:
+    """Reads the answers that come over one connection."""
+
+    def __init__(self) -> None:
+        self._parser = httptools.HttpResponseParser(self)
+        self._headers: dict[str, str] = {}
+        self._body: list[bytes] = []
+        self._overhead = 0
+        self._answer: Response | None = None
+        self.reusable = False
+        """Whether another request may follow the one whose answer was read last."""
+
+    def feed(self, data: bytes) -> Response | None:
+        """The answer, once it is whole. Raises ValueError for what is none."""
+        self._overhead += len(data)
+        try:
+            self._parser.feed_data(data)
+        except httptools.HttpParserCallbackError as error:
+            raise error.__context__ or error from None  # it came out of a signal handler
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
+            self.reusable = False
+            if self._answer is None:
+                raise ValueError(f"no HTTP: {error}") from None
+        if self._overhead > _MOST_OVERHEAD:
+            raise ValueError("an answer with endless headers")
+        answer, self._answer = self._answer, None
+        return answer
+
+    def on_message_begin(self) -> None:
+        if self._answer is not None:
+            self.reusable = False  # a second answer to one request is nobody's
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._headers[name.decode("latin-1").lower()] = value.decode("latin-1")
+
+    def on_headers_complete(self) -> None:
+        self.reusable = self._answer is None and self._parser.should_keep_alive()
+
+    def on_body(self, data: bytes) -> None:
+        self._body.append(data)
+        self._overhead = 0
+
+    def on_message_complete(self) -> None:
+        status = self._parser.get_status_code()
+        if self._answer is None and status >= 200:  # others only announce one
+            self._answer = Response(status, self._headers, b"".join(self._body))
+        self._headers, self._body, self._overhead = {}, [], 0
+
+
+class HttpClientConnection:
+    """A connection to a server, for one thread and one request at a time. It is made when it is first used,
+    and can be made anew after `close`."""
+
+    def __init__(self, origin: Origin, timeout: float | None = None) -> None:
+        self._origin = origin
+        self._reader = AnswerReader()
+        self.timeout = timeout
+        """For how long to try to connect."""
+        self.sock: socket.socket | None = None
+
+    def connect(self) -> None:
+        """Raises OSError."""
+        origin = self._origin
+        self._reader = AnswerReader()
+        self.sock = socket.create_connection((origin.host, origin.port), self.timeout)
+        self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if origin.tls is not None:
+            self.sock = origin.tls.wrap_socket(self.sock, server_hostname=origin.host)
+
+    def hand_over(self, path: str, body: bytes) -> None:
+        """Send a whole request. Raises OSError."""
+        assert self.sock is not None
+        for piece in self._origin.request(path, body):
+            self.sock.sendall(piece)
+
+    def read_answer(self) -> Response | Lost:
+        """What comes of a request that was handed over."""
+        assert self.sock is not None
+        try:
+            while data := self.sock.recv(_ONE_READ):
+                answer = self._reader.feed(data)
+                if answer is not None:
+                    if not self._reader.reusable:
+                        self.close()
+                    return answer
+        except TimeoutError as error:
+            if is_the_callers(error):
+                raise
+            return TOO_LATE
+        except (OSError, ValueError, MemoryError) as error:
+            return Lost(f"the connection broke ({reason(error)})")
+        return CUT_OFF
+
+    def close(self) -> None:
+        sock, self.sock = self.sock, None
+        if sock is not None:
+            sock.close()
+
+
+def is_the_callers(error: Exception) -> bool:
+    """Whether it comes out of a signal handler, by which the caller has set a time of its own. No
+    socket has raised it then."""
+    return isinstance(error, TimeoutError) and error.errno is None and "timed out" not in str(error)
+
+
+def reason(error: Exception) -> str:
+    """What an error of the network says, in a word or two."""
+    return (isinstance(error, OSError) and error.strerror) or str(error) or type(error).__name__
+
+
+class IdleConnections:
+    """Kept-alive connections to one server, the most recently used first. The caller locks."""
+
+    def __init__(self) -> None:
+        self._idle: list[tuple[HttpClientConnection, float]] = []
+
+    def __len__(self) -> int:
+        return len(self._idle)
+
+    def put(self, connection: HttpClientConnection) -> None:
+        """Keep a connection for reuse, unless it is closed."""
+        if connection.sock is not None:
+            self._idle.append((connection, time.monotonic()))
+
+    def take(self) -> HttpClientConnection | None:
+        """A reusable connection, if any. Closes those that were idle for too long, and those that the
+        server has closed, which shows as data to read."""
+        while self._idle:
+            connection, since = self._idle.pop()
+            sock = connection.sock
+            if sock is not None and time.monotonic() - since < IDLE_SECONDS and not _readable(sock):
+                return connection
+            connection.close()
+        return None
+
+    def close(self) -> None:
+        """Close all of them."""
+        while self._idle:
+            self._idle.pop()[0].close()
+
+
+def _readable(sock: socket.socket) -> bool:
+    if hasattr(select, "poll"):
+        poll = select.poll()
+        poll.register(sock, select.POLLIN)
+        return bool(poll.poll(0))
+    return bool(select.select([sock], [], [], 0)[0])

@@ -1,0 +1,145 @@
+"""Encodes and decodes request bodies.
+
+Requests are decoded strictly: exact field names, nothing unknown at any depth, integers within 64
+bits. What existing clients may send all the same is read a second time, only where the first
+reading failed: `null` for a field that is left out, line breaks in base64, and in a message to
+be sent what only a broker sets.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final, TypeVar, get_args
+
+import msgspec
+
+from mqlite.errors import InvalidArgument, MessageTooLarge
+from mqlite.model import OutMessage, PeekedMessage
+from mqlite.requests.base import Request
+from mqlite.runtime.text_input import decode_text, without_bom
+
+MAX_REQUEST_BYTES: Final = 32 * 1024 * 1024
+R = TypeVar("R", bound=Request[Any])
+
+_UNSCANNED_BYTES: Final = 1024 * 1024
+_MAX_OBJECTS: Final = 400_000
+_MAX_VALUES: Final = 2_000_000
+# An empty object or array takes three bytes of a request and hundreds of memory.
+
+_UNKNOWN: Final = re.compile(r"Object contains unknown field `.*?`(?: - at `\$(.*)`)?", re.DOTALL)
+_LONGEST: Final = 1000  # a field's name may be as long as the request
+_STEP: Final = re.compile(r"\.(\w+)")
+_encoder: Final = msgspec.json.Encoder(order="deterministic")
+
+
+def encode(answer: Any) -> bytes:
+    """One line of JSON."""
+    return _encoder.encode(answer) + b"\n"
+
+
+def decode(decoder: msgspec.json.Decoder[R], body: bytes | bytearray) -> R:
+    """Read one request. Raises InvalidArgument, naming the field where one is at fault."""
+    if not body:
+        raise InvalidArgument("the request body is empty, expected a JSON object")
+    if len(body) > _UNSCANNED_BYTES and (
+        body.count(b"{") + body.count(b"[") > _MAX_OBJECTS or body.count(b",") > _MAX_VALUES
+    ):
+        raise MessageTooLarge(f"the request holds more than {_MAX_OBJECTS} objects; split it")
+    try:
+        return decoder.decode(body)
+    except msgspec.ValidationError as problem:
+        kind: Any = decoder.type
+        again: R = _decode_leniently(kind, body, problem)
+        return again
+    except (msgspec.DecodeError, UnicodeDecodeError) as problem:
+        return decode(decoder, _as_utf8(bytes(body), problem))
+    except RecursionError:
+        raise _too_deep() from None
+
+
+def _as_utf8(body: bytes, problem: Exception) -> bytes:
+    """A request that had a byte order mark, without it. Raises InvalidArgument for any other."""
+    try:
+        plain = decode_text(body).encode()
+    except ValueError as error:
+        raise InvalidArgument(f"the request cannot be read: {error}") from None
+    if not plain or plain == body or without_bom(plain) != plain:
+        raise InvalidArgument(str(problem)) from None
+    return plain
+
+
+def _decode_leniently(kind: Any, body: bytes | bytearray, problem: Exception) -> Any:
+    try:
+        return msgspec.convert(_relaxed(msgspec.json.decode(body), kind), kind)
+    except msgspec.ValidationError as lasting:
+        raise InvalidArgument(_with_known_fields(str(lasting), kind)) from None
+    except (
+        msgspec.DecodeError,
+        UnicodeDecodeError,
+        RecursionError,
+    ):  # what follows the first fault is worse
+        raise InvalidArgument(_with_known_fields(str(problem), kind)) from None
+
+
+def _relaxed(given: Any, kind: Any) -> Any:
+    """What is meant where a value of this type is expected."""
+    if isinstance(given, list):
+        return [_relaxed(each, kind) for each in given]
+    struct = _struct(kind)
+    if not isinstance(given, dict) or struct is None:
+        return given
+    types = _types(struct)
+    meant = {
+        name: _relaxed(value, types.get(name))
+        for name, value in given.items()
+        if value is not None or name not in types
+    }
+    if issubclass(struct, OutMessage):
+        _relax_message(meant, types)
+    return meant
+
+
+def _relax_message(meant: dict[str, Any], types: dict[str, Any]) -> None:
+    ignored = {name: meant.pop(name) for name in _SET_BY_BROKERS - types.keys() if name in meant}
+    msgspec.convert(
+        {name: value for name, value in ignored.items() if value is not None}, PeekedMessage
+    )
+    body, properties = meant.get("body"), meant.get("properties")
+    if isinstance(body, str):
+        meant["body"] = body.replace("\r", "").replace("\n", "")
+    if isinstance(properties, dict):
+        meant["properties"] = {
+            key: "" if value is None else value for key, value in properties.items()
+        }
+
+
+_SET_BY_BROKERS: Final = frozenset(PeekedMessage.__struct_fields__) - set(
+    OutMessage.__struct_fields__
+)
+
+
+def _with_known_fields(problem: str, kind: Any) -> str:
+    """msgspec's text for a failed decoding of `kind`; of an unknown field with the known ones
+    of the object it stands in."""
+    found = _UNKNOWN.fullmatch(problem) if len(problem) <= _LONGEST else None
+    if found is None:
+        return problem
+    struct = _struct(kind)
+    for name in _STEP.findall(found[1] or ""):
+        struct = struct and _struct(_types(struct).get(name))
+    return f"{problem}: it may have {', '.join(_types(struct))}" if struct else problem
+
+
+def _types(struct: type[msgspec.Struct]) -> dict[str, Any]:
+    return {field.encode_name: field.type for field in msgspec.structs.fields(struct)}
+
+
+def _struct(kind: Any) -> type[msgspec.Struct] | None:
+    """The struct among what a field may hold: itself, in a list, or None."""
+    if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
+        return kind
+    return next(filter(None, map(_struct, get_args(kind))), None)
+
+
+def _too_deep() -> InvalidArgument:
+    return InvalidArgument("the request is nested too deeply")

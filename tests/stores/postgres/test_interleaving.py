@@ -1,0 +1,121 @@
+"""Somebody else gets in between two steps of an operation, or two operations of a plan."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+import mqlite
+import postgres
+from contract.looks import HOUR, one
+from mqlite.clock import ManualClock
+from mqlite.engine.admin import queues, topics
+from mqlite.engine.maintenance import retention
+from mqlite.engine.messages import delivery_status
+from mqlite.engine.schedules import schedules
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import Operation
+from mqlite.model import QueueConfig
+from mqlite.schedules import ScheduleConfig
+
+
+@pytest.fixture
+def mq(clock: ManualClock) -> Iterator[mqlite.Embedded]:
+    with mqlite.open(postgres.fresh_schema(), clock=clock) as mq:
+        mq.subscribe("t", "q")
+        yield mq
+        assert mq.examine() == []
+
+
+def overtaken(
+    mq: mqlite.Embedded, operation: Operation[Any], after: Sql, other: Callable[[], object]
+) -> Any:
+    """Run an operation, and `other` once after this statement of it."""
+    pending = [other]
+
+    def start() -> Generator[Any, Any, Any]:
+        steps, answer = operation.start(), None
+        while True:
+            try:
+                step = steps.send(answer)
+            except StopIteration as stop:
+                return stop.value
+            answer = yield step
+            if pending and getattr(step, "sql", None) is after:
+                pending.pop()()
+
+    return mq.core.store.run(replace(operation, start=start))
+
+
+@pytest.mark.parametrize("beside_a_young_one", [False, True])
+def test_a_letter_that_dies_during_the_retention_pass_stays(
+    mq: mqlite.Embedded, clock: ManualClock, beside_a_young_one: bool
+) -> None:
+    mq.send("q", "old")
+    one(mq, "q").reject()
+    clock.advance(2 * HOUR)
+    mq.send_batch("q", ["dying", "young"])
+    dying, young = mq.receive("q", max_messages=2)
+    if beside_a_young_one:
+        young.reject()
+    plan, answer = retention.retain(retention.Bounds(max_age_ms=HOUR)), None
+    with suppress(StopIteration):
+        while operation := plan.send(answer):
+            assert isinstance(operation, Operation)
+            if not operation.reads:
+                dying.reject()
+            answer = mq.core.store.run(operation)
+    assert [each.body for each in mq.peek("q")] == [b"dying", b"young"]
+
+
+@pytest.mark.parametrize(
+    "after", [delivery_status.SELECT_DELIVERIES, delivery_status.SELECT_SAID[0]], ids="12"
+)
+def test_a_message_is_completed_while_its_status_is_read(mq: mqlite.Embedded, after: Sql) -> None:
+    published = mq.publish("t", bytes(2000))
+    with pytest.raises(mqlite.NotFound):
+        overtaken(
+            mq, delivery_status.get_message("t", published.message_id), after, one(mq, "q").complete
+        )
+
+
+@pytest.mark.parametrize(("settlement", "left"), [("complete", []), ("reject", ["dead_lettered"])])
+def test_a_delivery_is_settled_while_its_message_is_canceled(
+    mq: mqlite.Embedded, settlement: str, left: list[str]
+) -> None:
+    mq.subscribe("t", "other")
+    cancel = delivery_status.cancel_message("t", mq.publish("t", "x").message_id, "")
+    told = overtaken(
+        mq, cancel, delivery_status.SELECT_DELIVERIES, getattr(one(mq, "q"), settlement)
+    )
+    assert [each.state for each in told] == ["canceled", *left]
+    assert [each.state for each in mq.peek("q")] == left
+
+
+def test_of_two_updates_of_one_version_of_a_schedule_one_is_refused(mq: mqlite.Embedded) -> None:
+    mq.create_schedule("s", queue="q", cron="0 0 * * *")
+    config = ScheduleConfig(name="s", cron="1 0 * * *")
+    with pytest.raises(mqlite.VersionConflict):
+        overtaken(
+            mq,
+            schedules.update(schedules.Which("q", "s"), config, 1, 100),
+            schedules.SELECT_NAMED,
+            lambda: mq.update_schedule("s", cron="2 0 * * *", version=1),
+        )
+
+
+def test_a_queue_and_a_topic_do_not_get_one_name(mq: mqlite.Embedded) -> None:
+    create = queues.create_queue("new", "queue", {})
+    with pytest.raises(mqlite.NameConflict):
+        overtaken(mq, create, queues.INSERT_QUEUE, lambda: mq.create_topic("new"))
+
+
+def test_a_topic_that_gets_a_subscription_as_it_is_deleted_leaves_none(mq: mqlite.Embedded) -> None:
+    mq.create_topic("new")
+    add = topics.add_subscribers("new", {"s": QueueConfig()})
+    with pytest.raises(mqlite.NotFound):
+        overtaken(mq, add, topics.INSERT_SUBSCRIPTION, lambda: mq.delete_topic("new"))

@@ -1,0 +1,172 @@
+"""Operations that an event loop's thread runs itself, and when it leaves them to the writer's."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import Insert, Operation, Statement, Steps
+from mqlite.errors import Unavailable
+from mqlite.stores.sqlite import SqliteStore
+from mqlite.stores.sqlite.loop_stalls import Stalls
+from stores.toys import INTO_PAYLOADS, PAYLOAD, bodies, foreign, put
+
+SLOW_S = 0.05
+
+
+def where(*, size: int = 0, brief: bool = True, lasting: float = 0) -> Operation[str]:
+    """Writes a row, and tells the thread that does it."""
+
+    def steps() -> Steps[str]:
+        yield Insert(INTO_PAYLOADS, PAYLOAD, [(b"x",)])
+        time.sleep(lasting)
+        return threading.current_thread().name
+
+    return Operation("where", steps, size=size, brief=brief)
+
+
+HERE = threading.main_thread().name
+WRITER = "mqlite-writer"
+
+
+@contextmanager
+def file_locked(store: SqliteStore) -> Iterator[None]:
+    """By another program; it lets go when the loop is free to go on."""
+    other = foreign(Path(str(store.location.path)))
+    other.execute("BEGIN IMMEDIATE")
+    asyncio.get_running_loop().call_later(0.01, other.rollback)
+    yield
+    other.close()
+
+
+@contextmanager
+def log_copied(store: SqliteStore) -> Iterator[None]:
+    """The next write begins the log anew, and waits for the disk."""
+    store.vacuum()
+    yield
+
+
+@pytest.mark.parametrize(
+    ("prepared", "operation", "thread"),
+    [
+        (nullcontext, where(), HERE),
+        (nullcontext, where(brief=False), WRITER),
+        (nullcontext, where(size=2**20), WRITER),
+        (file_locked, where(), WRITER),
+        (log_copied, where(), WRITER),
+    ],
+)
+@pytest.mark.parametrize("alone", [False, True])
+def test_who_runs_an_operation(
+    alone: bool,
+    store: SqliteStore,
+    prepared: Callable[[SqliteStore], AbstractContextManager[None]],
+    operation: Operation[str],
+    thread: str,
+) -> None:
+    async def scenario() -> str:
+        await store.run_async(put(b"the log has begun"))
+        with prepared(store):
+            if not alone:
+                return await store.run_async(operation)
+            told = asyncio.get_running_loop().create_future()
+            store.submit(operation, told, alone=True)
+            assert told.done() == (thread == HERE)
+            return await told
+
+    assert asyncio.run(scenario()) == thread
+
+
+def test_a_commit_that_waits_for_the_disk_holds_up_no_loop(path: Path) -> None:
+    store = SqliteStore(path, synchronous="FULL")
+    store.run(put(b"the log has begun"))
+    assert asyncio.run(store.run_async(where())) == WRITER
+    store.close()
+
+
+def test_what_comes_together_is_one_transaction_of_the_writer(store: SqliteStore) -> None:
+    async def scenario() -> list[str]:
+        await store.run_async(put(b"the log has begun"))
+        return await asyncio.gather(*[store.run_async(where()) for _ in range(3)])
+
+    assert asyncio.run(scenario()) == [WRITER] * 3
+
+
+def test_a_loop_that_is_held_up_again_and_again_gives_up(store: SqliteStore) -> None:
+    """As by a slow disk."""
+
+    async def scenario() -> list[str]:
+        await store.run_async(put(b"the log has begun"))
+        return [await store.run_async(where(lasting=SLOW_S)) for _ in range(4)]
+
+    first, *_, last = asyncio.run(scenario())
+    assert (first, last) == (HERE, WRITER)
+
+
+def test_a_single_stall_is_no_reason_to_give_up() -> None:
+    stalls = Stalls()
+    for seconds in (1.0, 1.0, 0.0, 1.0, 1.0):
+        stalls.took(seconds)
+        assert not stalls.expected
+    stalls.took(1.0)
+    assert stalls.expected
+
+
+def test_others_have_their_turn_between_two_operations(store: SqliteStore) -> None:
+    async def scenario() -> None:
+        rounds = 0
+
+        async def other() -> None:
+            nonlocal rounds
+            while True:
+                rounds += 1
+                await asyncio.sleep(0)
+
+        store.run(put(b"the log has begun"))
+        beside = asyncio.create_task(other())
+        for done in range(20):
+            assert rounds >= done
+            await store.run_async(where())
+        beside.cancel()
+
+    asyncio.run(scenario())
+
+
+def test_what_fails_at_once_leaves_nothing(store: SqliteStore) -> None:
+    def failing() -> Steps[Any]:
+        yield Insert(INTO_PAYLOADS, PAYLOAD, [(b"never",)])
+        yield Statement(Sql.write("INSERT INTO nowhere VALUES (1)"))
+
+    async def scenario() -> None:
+        await store.run_async(put(b"first"))
+        with pytest.raises(Exception, match="nowhere"):
+            await store.run_async(Operation("failing", failing, brief=True))
+        call = asyncio.ensure_future(store.run_async(where()))
+        await asyncio.sleep(0)
+        call.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await call
+
+    asyncio.run(scenario())
+    assert store.run(bodies()) == [b"first"]
+
+
+def test_its_deadline_is_that_of_the_wait_for_another(store: SqliteStore) -> None:
+    other = foreign(Path(str(store.location.path)))
+
+    async def scenario() -> None:
+        await store.run_async(put(b"the log has begun"))
+        other.execute("BEGIN IMMEDIATE")
+        with pytest.raises(Unavailable):
+            await store.run_async(where(), timeout=0.01)
+
+    asyncio.run(scenario())
+    other.close()

@@ -1,0 +1,67 @@
+"""The import graph, with function-level and type-only imports, and the size of folders."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+import grimp
+import pytest
+
+SERVE = {
+    ("mqlite.embedded.handles", "mqlite.broker.serve"),
+    ("mqlite.embedded.handles", "mqlite.broker.auth"),
+}
+"""`mq.serve` starts the broker, and takes its options."""
+
+
+@pytest.fixture(scope="module")
+def graph() -> grimp.ImportGraph:
+    return grimp.build_graph("mqlite", include_external_packages=True, cache_dir=None)
+
+
+def packages(graph: grimp.ImportGraph) -> list[str]:
+    found = ["mqlite", *sorted(graph.find_descendants("mqlite"))]
+    return [module for module in found if graph.find_children(module)]
+
+
+def sibling_imports(graph: grimp.ImportGraph, parent: str) -> dict[str, set[str]]:
+    """Which children of a package import which others. Its `__init__` is no child."""
+    owner = {
+        module: child
+        for child in graph.find_children(parent)
+        for module in (child, *graph.find_descendants(child))
+    }
+    edges = defaultdict(set)
+    for module, child in owner.items():
+        for imported in graph.find_modules_directly_imported_by(module):
+            if owner.get(imported, child) != child and (module, imported) not in SERVE:
+                edges[child].add(owner[imported])
+    return edges
+
+
+def cycle_through(start: str, edges: dict[str, set[str]]) -> list[str]:
+    paths, seen = [[start]], set()
+    for path in paths:
+        if start in edges[path[-1]]:
+            return [*path, start]
+        paths += [[*path, each] for each in edges[path[-1]] - seen]
+        seen |= edges[path[-1]]
+    return []
+
+
+def test_no_package_is_part_of_an_import_cycle(graph: grimp.ImportGraph) -> None:
+    cycles = [
+        cycle_through(package, sibling_imports(graph, package.rpartition(".")[0]))
+        for package in packages(graph)[1:]
+    ]
+    assert [" -> ".join(cycle) for cycle in cycles if cycle] == []
+
+
+def test_only_the_server_package_imports_uvicorn(graph: grimp.ImportGraph) -> None:
+    importers = graph.find_modules_that_directly_import("uvicorn")
+    assert {module.rpartition(".")[0] for module in importers} == {"mqlite.broker.server"}
+
+
+def test_no_folder_has_more_than_25_modules(graph: grimp.ImportGraph) -> None:
+    folders = set(packages(graph))
+    assert [each for each in folders if len(graph.find_children(each) - folders) > 25] == []
