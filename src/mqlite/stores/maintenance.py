@@ -17,7 +17,7 @@ from mqlite.runtime.threads import daemon
 from mqlite.stores.deadlines import NEVER, UNKNOWN, Deadlines
 from mqlite.stores.plan_driver import Stop, drive
 
-RunOperation = Callable[[Operation[Any]], Any]
+PassRunner = Callable[[Operation[Any]], Any]
 
 _MIN_GAP_S: Final = 0.005
 """Between two runs of a pass: one that leaves due work behind must not spin."""
@@ -36,7 +36,7 @@ class Maintenance:
     def __init__(
         self,
         passes: Sequence[Pass],
-        run: RunOperation,
+        run: PassRunner,
         clock: Clock,
         deadlines: Deadlines,
         meter: MaintenanceMeter,
@@ -72,7 +72,7 @@ class Maintenance:
         for each in self._passes:
             self._run(each)
 
-    def run_due(self, run: RunOperation | None = None) -> None:
+    def run_due(self, run: PassRunner | None = None) -> None:
         """The passes whose work may have fallen due, for a caller in a process without the thread.
         What takes longer than a moment is left for the next call."""
         until = monotonic() + _CALLER_S
@@ -124,9 +124,7 @@ class Maintenance:
         gap = int((_MIN_GAP_S - since) * 1000)
         return min(cadence, max(earliest + _DEFERRED_MS * defers - self._clock.now(), gap))
 
-    def _run(
-        self, each: Pass, urgent: Sequence[Pass] = (), run: RunOperation | None = None
-    ) -> None:
+    def _run(self, each: Pass, urgent: Sequence[Pass] = (), run: PassRunner | None = None) -> None:
         """Run a pass. If it takes long, the `urgent` ones that fall due run between its operations."""
         self._asked.discard(each.name)
         others = [other for other in urgent if other is not each]
