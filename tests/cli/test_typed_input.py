@@ -2,6 +2,8 @@
 
 import json
 import os
+import subprocess
+import sys
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -252,3 +254,12 @@ def test_a_filter_reads_a_file_with_a_byte_order_mark(cli, mq, declared):
     with mq.serving(tokens=["t"]) as url:
         cli("send", "t", "--file", "body", *declared, "--endpoint", url, "--token", "t")
     assert mq.stats("paid").total == 1
+
+
+def test_a_byte_order_mark_in_an_env_file_selects_no_other_database(tmp_path):
+    environment = {name: value for name, value in os.environ.items() if name != "MQLITE_DB"}
+    command = [sys.executable, "-m", "mqlite", "create-queue", "q"]
+    subprocess.run(
+        command, env=environment | {"\ufeffMQLITE_DB": "meant.db"}, cwd=tmp_path, check=True
+    )
+    assert [file.name for file in tmp_path.glob("*.db")] == ["meant.db"]

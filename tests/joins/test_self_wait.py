@@ -35,6 +35,7 @@ CALLS: dict[str, Callable[[mqlite.Embedded], Any]] = {
 
 
 def test_every_call_is_told_the_cure(mq: mqlite.Embedded, path: Path) -> None:
+    mq.send("q", b"waits")  # an empty receive needs no lock
     with closing(sqlite3.connect(path, isolation_level=None)) as raw:
         raw.execute("BEGIN IMMEDIATE")
         # All at once: each waits for as long as if it were alone.
@@ -47,7 +48,7 @@ def test_every_call_is_told_the_cure(mq: mqlite.Embedded, path: Path) -> None:
                 other.result()
         raw.execute("COMMIT")
     mq.send("q", b"free")
-    assert bodies(mq) == [b"free"]
+    assert bodies(mq) == [b"waits", b"free"]
     assert [queue.name for queue in mq.list_queues()] == ["q"]
 
 

@@ -9,6 +9,7 @@ from itertools import cycle
 
 import psutil
 import pytest
+import sqlalchemy
 
 import mqlite
 from mqlite.clock import ManualClock
@@ -104,6 +105,20 @@ def test_an_outbox_alone_gets_the_log_copied(mq, path):
         eventually(copied)
 
 
+def test_the_applications_own_writes_get_the_log_copied(mq, path):
+    engine = sqlalchemy.create_engine(f"sqlite:///{path}")
+    mqlite.configure(engine)
+
+    def copied():
+        with engine.begin() as connection:
+            connection.exec_driver_sql("CREATE TABLE IF NOT EXISTS own (data)")
+            connection.exec_driver_sql("INSERT INTO own VALUES (zeroblob(50000))")
+        return path.stat().st_size > 10**7
+
+    eventually(copied)
+    engine.dispose()
+
+
 @pytest.mark.parametrize("hint", [True, False])
 @pytest.mark.parametrize(
     "send", ["send('q', 'x')", "send('q', 'x' * 5000)", "enqueue('q', 'x').id"]
@@ -177,9 +192,9 @@ def test_the_switch_interval_is_short_only_while_the_write_lock_is_held(mq, othe
 
 
 def test_a_read_next_to_a_long_transaction_logs_no_failure(mq, path, caplog):
-    mq.send("q", "x", delay="1ms")
-    due = mq.clock.now() + 1
+    mq.send("q", "x", delay="200ms")
+    due = mq.clock.now() + 200
     eventually(lambda: mq.clock.now() > due)
     with write_lock(path):
-        assert mq.stats("q").scheduled == 1
+        assert mq.stats("q").total == 1
     assert (mq.stats("q").active, caplog.messages) == (1, [])

@@ -185,6 +185,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run one command and answer its exit code: 0, 1 (it failed), 2 (it was misused), or 143
     (SIGTERM ended it)."""
     streams.prepare()
+    for name in [each for each in os.environ if each.startswith("\ufeffMQLITE_")]:
+        # The first line of an env file that was saved with a byte order mark.
+        os.environ.setdefault(name[1:], os.environ[name])
     failure: streams.CommandError | None = None
     code = OK
     with Sigterm() as sigterm:

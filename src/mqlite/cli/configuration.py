@@ -310,7 +310,7 @@ class _File(NamedTuple):
         name, colon, operator, word = reference.groups()
         value = os.environ.get(name)
         if value or (value is not None and not colon):
-            return value
+            return value.rstrip("\r\n")  # as an env file from Windows leaves it
         if operator == "?":
             # A password that starts with $ may have been taken for the name.
             named = name if reference[0] in node.value else "that it names"

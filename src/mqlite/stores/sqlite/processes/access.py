@@ -6,6 +6,7 @@ they never have the file open at the same time as this one, and nobody migrates 
 
 from __future__ import annotations
 
+import errno
 import os
 import time
 from contextlib import ExitStack, suppress
@@ -63,6 +64,8 @@ class FileAccess:
         with suppress(FileExistsError):
             os.close(open_descriptor(database, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o644))
             created = True
+        if not os.access(database, os.W_OK, effective_ids=os.access in os.supports_effective_ids):
+            raise PermissionError(errno.EACCES, "this user may not write it", str(database))
         self._lock = _lock_path(database, share=self._share)
         held.callback(lambda: self._lock.close())
         self.registry = Registry(database, board)
@@ -190,8 +193,8 @@ def _older_version(database: Path) -> DatabaseLocked:
 
 def _closed_to_user(database: Path) -> DatabaseLocked:
     return DatabaseLocked(
-        f"{database}{_LOCK} belongs to another user, whose older version of mqlite may have the "
-        "database open: stop it, or give that file the mode and group of the database"
+        f"{database}{_LOCK} is closed to this user, and another user's process may have the database "
+        f"open: stop it, or give all files {database.name}* the mode and group of the database"
     )
 
 

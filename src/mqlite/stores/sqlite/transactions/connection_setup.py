@@ -13,7 +13,14 @@ from contextlib import suppress
 from typing import Any, Final
 
 from mqlite.errors import InvalidArgument
-from mqlite.stores.sqlite.caller_connections import post, recognise, remember, remember_engine
+from mqlite.stores.sqlite.caller_connections import (
+    main_file,
+    post,
+    recognise,
+    remember,
+    remember_engine,
+)
+from mqlite.stores.sqlite.transactions import outbox
 from mqlite.stores.transactions.orm import driver_of, packages_of
 
 BUSY_TIMEOUT_MS: Final = 5000
@@ -58,6 +65,8 @@ def _prepare(connection: Any) -> None:
             cursor.execute("PRAGMA auto_vacuum = INCREMENTAL")  # a write, even if nothing changes
         cursor.execute("PRAGMA journal_mode = WAL")
     cursor.execute("PRAGMA wal_autocheckpoint = 0")
+    with suppress(InvalidArgument):  # a database in memory
+        outbox.attend_to(main_file(connection))
     cursor.execute("PRAGMA busy_timeout")
     if cursor.fetchone()[0] < BUSY_TIMEOUT_MS:
         cursor.execute(f"PRAGMA busy_timeout = {BUSY_TIMEOUT_MS}")
@@ -97,6 +106,7 @@ def _connected(connection: Any) -> None:
 def _before_statement(
     connection: Any, cursor: Any, statement: str, parameters: Any, context: Any, many: bool
 ) -> None:
+    outbox.bound_logs()
     driver = driver_of(connection)
     if driver.in_transaction or driver.isolation_level is None:
         return
@@ -124,16 +134,19 @@ def _after_statement(
 
 
 def _configure_django(connection: Any) -> None:
-    if getattr(connection, "transaction_mode", None) or _django in connection.execute_wrappers:
+    if _django in connection.execute_wrappers:
         return
-    connection._start_transaction_under_autocommit = lambda: None
+    if not getattr(connection, "transaction_mode", None):
+        connection._start_transaction_under_autocommit = lambda: None
     # Not the last: whoever else adds one for a while removes that by its place.
     connection.execute_wrappers.insert(0, _django)
 
 
 def _django(execute: Any, sql: str, parameters: Any, many: bool, context: Any) -> Any:
     connection = context["connection"]
-    waits = not connection.autocommit and not connection.connection.in_transaction
+    outbox.bound_logs()
+    waits = not (connection.autocommit or connection.connection.in_transaction)
+    waits = waits and not getattr(connection, "transaction_mode", None)
     # In a transaction some settings are refused, which Django relies upon.
     if waits and (_WRITES.match(sql) or _SETS.match(sql)):
         execute(_BEGIN, None, False, context)

@@ -540,7 +540,8 @@ def locked() -> Unavailable:
     """For a caller whose time is over while another connection writes: it may be its own."""
     return Unavailable(
         "another connection holds the database file; if it is yours, with a transaction still open, "
-        "do this inside it, by mq.join(connection), or end it first",
+        "do this inside it, by mq.join(connection), or end it first. Otherwise look for a process that "
+        "has a long transaction, or was suspended in one",
         reason="database_locked",
         retry_after=1,
     )
