@@ -15,8 +15,8 @@ import msgspec
 
 from mqlite.embedded.sending import Outgoing, Sender, as_told
 from mqlite.engine.messages.routing import Routes, merged
-from mqlite.engine.messages.send import SequenceNumbers, weight
-from mqlite.engine.sizes import size_of
+from mqlite.engine.messages.send import SequenceNumbers, fits_one_statement, weight
+from mqlite.engine.sizes import metadata_length
 from mqlite.engine.steps import Merge, Operation, Steps
 from mqlite.errors import InTransaction, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.model import OutMessage
@@ -81,9 +81,11 @@ class SendBatch:
     def begin(self, *, alone: bool = False) -> None:
         """Send what is still waited for when the writer begins, as the request of one of them
         says, and tell each sender. For `alone` see `Store.submit`."""
-        size = weight([single.message for single in self.sends])
+        messages = [single.message for single in self.sends]
+        size = weight(messages)
         several = len(self.sends) > 1
         optimistic = isinstance(self._request, Send) and self.sends[0].routes is None
+        optimistic = optimistic and fits_one_statement(messages, size)
         operation = Operation(
             "send", self._start, size=size, several=several, brief=True, optimistic=optimistic
         )
@@ -168,7 +170,7 @@ class Gathering:
             self._batches[destination] = batch
         batch.sends.append(PendingSend(message, routes, waiter))
         batch.room -= 1 if routes is None else max(len(routes.accepted), 1)
-        batch.room_bytes -= size_of(message)
+        batch.room_bytes -= len(message.body) + metadata_length(message)
 
     def _begin(self, destination: BatchKey, batch: SendBatch) -> None:
         if self._batches.get(destination) is batch:

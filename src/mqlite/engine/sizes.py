@@ -53,18 +53,20 @@ def utf8_bytes(text: str) -> int:
 
 def size_of(message: OutMessage | MessageData) -> int:
     """The bytes of a message's body, text fields, and properties as JSON."""
-    size = len(message.body)
-    # Spelled out: most messages have none, and `texts_of` would slow a batch down by a tenth.
-    if (
-        message.message_id
-        or message.group_id
-        or message.subject
-        or message.correlation_id
-        or message.reply_to
-        or message.content_type
-    ):
-        size += utf8_bytes("".join(texts_of(message)))
+    size = len(message.body) + utf8_bytes("".join(texts_of(message)))
     return size + _properties_bytes(message.properties) if message.properties else size
+
+
+def metadata_length(message: OutMessage) -> int:
+    """The characters of a message's text fields and properties: a quick estimate for the send path.
+    Their bytes as JSON are at most six times as many, and six more for each property."""
+    m = message
+    length = len(
+        m.message_id + m.group_id + m.subject + m.correlation_id + m.reply_to + m.content_type
+    )
+    if m.properties:
+        length += sum(map(len, m.properties)) + sum(map(len, m.properties.values()))
+    return length
 
 
 def listed_size_of(message: MessageData) -> int:

@@ -219,6 +219,8 @@ class Last(_Step, frozen=True):
     step: Statement | Many | Insert
 
 
+STATEMENT_ROWS: Final = 64
+"""The most rows of an `Insert` that are one statement on every store."""
 NOW: Final = Now()
 UNLOCKED: Final = Unlocked()
 HOLDER: Final = Holder()

@@ -15,7 +15,7 @@ from mqlite.engine.catalog import Queue, Topic, existing_queue
 from mqlite.engine.content import Content
 from mqlite.engine.messages.routing import Routes, route
 from mqlite.engine.names import check_present, no_queue
-from mqlite.engine.sizes import check_metadata, size_of
+from mqlite.engine.sizes import check_metadata, metadata_length
 from mqlite.engine.state import dedup, fifo, removal
 from mqlite.engine.state.dedup import Screened
 from mqlite.engine.state.fifo import REF, MessageRef
@@ -25,6 +25,7 @@ from mqlite.engine.steps import (
     EXPIRY_DUE,
     NOW,
     REPEATABLE,
+    STATEMENT_ROWS,
     UNLOCKED,
     Append,
     Due,
@@ -54,6 +55,8 @@ from mqlite.model import (
 
 _REPEATED_MS: Final = 10_000
 """Within this time a store has made its last attempt."""
+_SURELY_SHORT: Final = MAX_TEXT_BYTES // 4
+"""So many characters are within every limit, whichever they are."""
 ROW_BYTES: Final = 512
 """What a message weighs besides its content."""
 
@@ -107,14 +110,25 @@ def send(
     GroupRequired; DedupConflict for a single message.
     """
     steps = partial(_send, target, messages, at, ttl_ms, max_bytes, routes)
-    return Operation("send", steps, size=weight(messages), optimistic=routes is None)
+    size = weight(messages)
+    optimistic = routes is None and fits_one_statement(messages, size)
+    return Operation("send", steps, size=size, optimistic=optimistic)
+
+
+def fits_one_statement(messages: Sequence[OutMessage], size: int) -> bool:
+    """Whether it is worth trying to send messages of this `weight` without a transaction."""
+    number = len(messages)
+    if number <= 1:
+        return True
+    small = size <= number * (ROW_BYTES + content.INLINE_BYTES)
+    return small and number <= STATEMENT_ROWS and not messages[0].group_id
 
 
 def weight(messages: Sequence[OutMessage]) -> int:
     """What messages weigh for admission, in bytes."""
     size = ROW_BYTES * len(messages)
     for message in messages:
-        size += size_of(message)
+        size += len(message.body) + metadata_length(message)
     return size
 
 
@@ -180,13 +194,13 @@ def check_messages(
         raise MessageTooLarge(f"{len(messages)} messages in one send, the limit is {MAX_SEND}")
     total = 0
     for index, message in enumerate(messages):
-        size = size_of(message)
-        if size - len(message.body) > MAX_TEXT_BYTES or len(message.properties) > MAX_PROPERTIES:
+        size, length = len(message.body), metadata_length(message)
+        if length and (length > _SURELY_SHORT or len(message.properties) > MAX_PROPERTIES):
             check_metadata(message, place.format(index))
-        total += size
+        total += size + length
         if total > MAX_SEND_BYTES:
             raise MessageTooLarge(f"the messages of one send are over {MAX_SEND_BYTES} bytes")
-        if len(message.body) > max_bytes:
+        if size > max_bytes:
             raise MessageTooLarge(
                 f"{place.format(index)}body is {len(message.body)} bytes, the limit is {max_bytes} bytes"
             )

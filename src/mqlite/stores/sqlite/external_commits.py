@@ -37,6 +37,8 @@ class ForeignCommits:
     ) -> None:
         self.seen = 0
         """How often a commit was noticed. The first look counts as one."""
+        self.doubted = 0
+        """The value of `seen` when the known deadlines were last put in doubt."""
         self.endangered = False
         """Whether a connection has committed that is not known to leave checkpoints to us,
         on a SQLite where that matters."""

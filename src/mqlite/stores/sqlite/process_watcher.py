@@ -14,7 +14,7 @@ from mqlite.engine.state import lease_expiry
 from mqlite.engine.steps import Operation, Signal
 from mqlite.errors import MqliteError
 from mqlite.runtime.threads import daemon
-from mqlite.stores.deadlines import UNKNOWN, Deadlines
+from mqlite.stores.deadlines import Deadlines
 from mqlite.stores.sqlite import external_commits as foreign_commits
 from mqlite.stores.sqlite.processes import board, wakeups
 from mqlite.stores.sqlite.processes.membership import Membership
@@ -59,15 +59,11 @@ class Watch:
         self._deadlines = deadlines
         self._clock = clock
         self._logger = logger
-        self._collected = self._doubted = 0
-        """The values of `foreign.seen` up to which each was done."""
+        self._collected = 0
+        """The value of `foreign.seen` when outbox effects were last collected."""
         self._expected_at = self._fallback_at = self._holders_at = float("-inf")
         self._stopped = False
         self._thread: threading.Thread | None = None
-
-    def earliest(self, kind: str) -> int:
-        """`Deadlines.earliest`, unless another connection may have added earlier work."""
-        return self._deadlines.earliest(kind) if self._doubted == self._foreign.seen else UNKNOWN
 
     def look(self, wait_s: float = WAIT_S, *, thorough: bool = True) -> None:
         """Catch up with the other processes. Unless `thorough`, what is costly is done only now and
@@ -105,9 +101,9 @@ class Watch:
             return self._committer.run_alone(operation, deadline)
 
     def _fall_back(self, seen: int) -> None:
-        if seen != self._doubted:
+        if seen != self._foreign.doubted:
             self._deadlines.doubt(self._clock.now())
-            self._doubted = seen
+            self._foreign.doubted = seen
             for channel in self._waiters.queues():
                 self._wake(channel)
 

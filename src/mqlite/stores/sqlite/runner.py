@@ -11,12 +11,22 @@ from itertools import chain
 from typing import Any, Final
 
 from mqlite.clock import Clock
-from mqlite.engine.steps import Changed, Counted, Effect, Insert, Last, Many, Row, Statement
+from mqlite.engine.steps import (
+    STATEMENT_ROWS,
+    Changed,
+    Counted,
+    Effect,
+    Insert,
+    Last,
+    Many,
+    Row,
+    Statement,
+)
 from mqlite.stores.driver import Driver, know_nothing
 from mqlite.stores.name_cache import Names
 from mqlite.stores.sqlite.name_cache import SET_VERSION, FileNames
 
-MAX_ROWS: Final = 64
+MAX_ROWS: Final = STATEMENT_ROWS
 """Rows in one INSERT. Each statement gives up the interpreter's lock, and beside a busy
 thread waits for it; one for 32 rows also costs a third less than 32. Sends gathered over
 HTTP are at most 64: one statement, no savepoint (3 % of the broker's rate)."""

@@ -145,7 +145,6 @@ class SqliteStore(Store):
             self.clock,
             self._logger,
         )
-        self._committer.earliest = self._watch.earliest
         self._maintenance = self._maintained_by(())
         if access is not None:
             if alone:
@@ -169,6 +168,7 @@ class SqliteStore(Store):
             self.presence,
             self.reserve,
             self.clock,
+            self.deadlines,
         )
         self._committer.on_retry = self._meter.retried
         self._backlog = backlog

@@ -18,7 +18,7 @@ BUCKETS: Final = 128
 OPENED_AT: Final = 0
 """When the first of the present processes opened the file."""
 JOINED: Final = 1
-"""1 once a second process has opened it."""
+"""1 once a second process has opened it, or where that cannot be known."""
 CATALOG: Final = 2
 """Changes after each commit that changes queues or topics."""
 BROKER_AT: Final = 3

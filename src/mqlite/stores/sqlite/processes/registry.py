@@ -111,10 +111,10 @@ class Registry:
         if alone or (self._exclusive and self._state.size < board.SIZE):
             with suppress(OSError):  # on a full disk the processes do without hints
                 self._state.write(bytes(board.SIZE))
-        self.board.attach(self._database)
+        attached = self.board.attach(self._database)
         numbers = self.board.numbers
         numbers[board.OPENED_AT] = numbers[board.OPENED_AT] or now
-        numbers[board.JOINED] = not alone
+        numbers[board.JOINED] = not (alone and attached)
         for slot in count():
             if self._take(slot):
                 return

@@ -15,7 +15,7 @@ from mqlite.clock import Clock
 from mqlite.engine.catalog import Queue
 from mqlite.engine.steps import Changed, Operation, Ready, Steps
 from mqlite.errors import LockLost, MqliteError, Unavailable
-from mqlite.stores.driver import know_nothing
+from mqlite.stores.deadlines import UNKNOWN, Deadlines
 from mqlite.stores.effects import Publisher
 from mqlite.stores.futures import Backlog, Ticket
 from mqlite.stores.sqlite.connection import SLICE_S
@@ -73,6 +73,7 @@ class Committer:
         presence: Presence,
         reserve: Reserve,
         clock: Clock,
+        deadlines: Deadlines,
     ) -> None:
         self.contended = False
         """Whether another connection keeps the writer from beginning, or did at the last attempt."""
@@ -92,7 +93,6 @@ class Committer:
         self.make_room: Callable[[int], bool] = lambda _: False
         """Called where the disk is full, with the size of the operation that found it so;
         whether it is worth trying again."""
-        self.earliest: Callable[[str], int] = know_nothing
         self.foreign = foreign
         self.release_file = connection.rollback
         """Ends a transaction that an interrupt left open, which would block other processes. One
@@ -101,7 +101,8 @@ class Committer:
         self._connection = connection
 
         def earliest(kind: str) -> int:
-            return self.earliest(kind)
+            """Unknown while another connection may have added earlier work."""
+            return deadlines.earliest(kind) if foreign.doubted == foreign.seen else UNKNOWN
 
         runner = self.runner = SqliteRunner(connection.cursor(), clock, names, earliest)
         self._unlocked = UnlockedRunner(connection.cursor(), clock, names, earliest, runner.effects)
@@ -427,7 +428,8 @@ class Committer:
         if self._board.numbers[WAITING_UNTIL] and self.wait.must_yield():
             return _BUSY
         self._prepare()
-        if self._board.numbers[JOINED] and not self._membership.broker:
+        joined = self._board.numbers[JOINED]
+        if joined and not self._membership.broker:
             self._hurry.begin()
         try:
             self._execute("BEGIN IMMEDIATE")
@@ -437,7 +439,8 @@ class Committer:
             self.rollback()
             return _BUSY
         self.contended = False
-        self.foreign.refresh()
+        if joined or self._names.catalog is None:  # only mqlite processes change queues
+            self.foreign.refresh()
         return None
 
     def _keep_trying(

@@ -44,7 +44,7 @@ T = TypeVar("T")
 
 _AT_ONCE: Final = (False,)
 _GIVE_WAY_S: Final = 0.001
-_UNFAIR_S: Final = 0.01
+_POLLS_S: Final = (0.0001, 0.0003, 0.001, 0.003, 0.006)
 _BRIEF_BYTES: Final = 64 * 1024
 
 
@@ -227,10 +227,11 @@ class Writer:
             self._wait(SyncTicket(None, deadline, turn=turn))
 
     def _wait_for_turn(self, turn: Turn, deadline: float) -> None:
-        """A lock is unfair: the thread that releases it usually takes it again. That saves thread
-        switches, so it may for a moment."""
-        if not self._next.locked() and turn.take_within(_UNFAIR_S):
-            return
+        """Polls at first: to wake a waiter after every operation would halve the rate of busy threads."""
+        for pause in _POLLS_S:
+            if not self._next.locked() and turn.take_at_once():
+                return
+            time.sleep(pause)
         if not taken(self._next, max(deadline - monotonic(), 0)):
             raise self._late()
         try:
