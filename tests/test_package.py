@@ -7,10 +7,12 @@ import asyncio
 import compileall
 import os
 import pickle
+import pkgutil
 import re
 import shutil
 import subprocess
 import sys
+import tomllib
 from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
@@ -204,3 +206,11 @@ def test_every_error_can_cross_to_another_process() -> None:
     for error in errors:
         copy = pickle.loads(pickle.dumps(error))
         assert (type(copy), copy.args, vars(copy)) == (type(error), error.args, vars(error))
+
+
+def test_every_entry_point_loads():
+    """gevent loads its plugins in every program that it patches."""
+    project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
+    groups = [project["scripts"], *project["entry-points"].values()]
+    for target in (target for group in groups for target in group.values()):
+        assert callable(pkgutil.resolve_name(target))

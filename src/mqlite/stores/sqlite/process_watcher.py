@@ -18,7 +18,7 @@ from mqlite.stores.deadlines import Deadlines
 from mqlite.stores.sqlite import external_commits as foreign_commits
 from mqlite.stores.sqlite.processes import board, wakeups
 from mqlite.stores.sqlite.processes.membership import Membership
-from mqlite.stores.sqlite.write.group_commit import Committer
+from mqlite.stores.sqlite.write.committer import Committer
 from mqlite.stores.store import WAIT_S
 from mqlite.stores.waiters import Waiters
 

@@ -44,7 +44,8 @@ from mqlite.stores.sqlite.processes.membership import Membership
 from mqlite.stores.sqlite.reader import Reader
 from mqlite.stores.sqlite.transactions.explicit import SqliteTransaction, Transactions
 from mqlite.stores.sqlite.transactions.joined import AsyncSqliteJoined, SqliteJoined, join
-from mqlite.stores.sqlite.write.group_commit import Committer, WouldWait
+from mqlite.stores.sqlite.write.committer import WouldWait
+from mqlite.stores.sqlite.write.group_commit import GroupCommitter
 from mqlite.stores.sqlite.write.writer import Writer
 from mqlite.stores.store import WAIT_S, Probe, Store, parse_synchronous
 from mqlite.stores.transactions.lifecycle import HeldAsyncTransaction
@@ -159,7 +160,7 @@ class SqliteStore(Store):
             self._publisher.mirror = self._membership.counters.count
             self.waiters.elsewhere = self._membership.bell.ring_channel
         self._foreign = ForeignCommits(self._connection, self.names, self._logger)
-        self._committer = Committer(
+        self._committer = GroupCommitter(
             self._connection,
             self.names,
             self._publisher,

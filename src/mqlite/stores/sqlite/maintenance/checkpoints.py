@@ -24,8 +24,8 @@ from mqlite.stores.sqlite.file.presence import Presence
 from mqlite.stores.sqlite.location import log_of
 from mqlite.stores.sqlite.processes.board import CHECKPOINT_AT, CHECKPOINTS, JOINED, Board
 from mqlite.stores.sqlite.reader import Reader
+from mqlite.stores.sqlite.write.committer import Committer
 from mqlite.stores.sqlite.write.gil_contention import is_crowded
-from mqlite.stores.sqlite.write.group_commit import Committer
 from mqlite.stores.store import WAIT_S
 
 CHECKPOINT_BYTES: Final = 5 * 1024 * 1024

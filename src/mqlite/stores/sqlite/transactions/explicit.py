@@ -14,7 +14,7 @@ from mqlite.engine.steps import Effect, Operation, Plan
 from mqlite.observation.storage import StorageMeter
 from mqlite.stores.futures import TransactionTurn
 from mqlite.stores.sqlite.failures import refuse, unavailable
-from mqlite.stores.sqlite.write.group_commit import Committer, TransactionLost
+from mqlite.stores.sqlite.write.committer import Committer, TransactionLost
 from mqlite.stores.sqlite.write.writer import Writer
 from mqlite.stores.transactions.lifecycle import (
     BackendTransaction,

@@ -1,245 +1,36 @@
-"""Runs and commits transactions on the writer connection, singly or in groups. Only the holder of
-the writer's turn calls it."""
+"""Group commit: runs the operations that wait for the writer's thread in one transaction."""
 
 from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from math import inf
 from time import monotonic
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
-from mqlite.clock import Clock
-from mqlite.engine.catalog import Queue
-from mqlite.engine.steps import Changed, Operation, Ready, Steps
-from mqlite.errors import LockLost, MqliteError, Unavailable
-from mqlite.stores.deadlines import UNKNOWN, Deadlines
-from mqlite.stores.effects import Publisher
+from mqlite.engine.steps import Operation
+from mqlite.errors import LockLost, Unavailable
 from mqlite.stores.futures import Backlog, Ticket
-from mqlite.stores.sqlite.connection import SLICE_S
-from mqlite.stores.sqlite.external_commits import ForeignCommits
-from mqlite.stores.sqlite.failures import is_busy, is_full, refuse, unavailable
-from mqlite.stores.sqlite.file.disk_reserve import Reserve
-from mqlite.stores.sqlite.file.presence import Presence
-from mqlite.stores.sqlite.name_cache import FileNames
-from mqlite.stores.sqlite.processes.board import JOINED, WAITING_UNTIL
-from mqlite.stores.sqlite.processes.membership import Membership
-from mqlite.stores.sqlite.runner import SqliteRunner
-from mqlite.stores.sqlite.write.gil_contention import Hurry
-from mqlite.stores.sqlite.write.lock_wait import LockWait
-from mqlite.stores.sqlite.write.optimistic import NeedsLock, StaleNames, UnlockedRunner
+from mqlite.stores.sqlite.failures import is_full, unavailable
+from mqlite.stores.sqlite.write.committer import (
+    BUSY,
+    NEEDS_LOCK,
+    PROGRESS_BYTES,
+    Committer,
+    TransactionLost,
+    Unwanted,
+)
 from mqlite.stores.store import WAIT_S
-
-T = TypeVar("T")
 
 GROUP_OPERATIONS: Final = 256
 GROUP_BYTES: Final = 8 * 1024 * 1024
 GROUP_S: Final = 0.02
-PROGRESS_OPERATIONS: Final = 64
-PROGRESS_BYTES: Final = 64 * 1024
-"""So much of an operation counts as another."""
-
 _ANY_SIZE: Final = 2**63
-_ATTEMPTS_TO_TELL: Final = 5
-_BUSY: Final[Any] = object()
-"""In the place of a result: another connection has the lock."""
-_NEEDS_LOCK: Final[Any] = object()
 
 
-class _Unwanted(Exception):
-    """Nobody waits for the transaction any more."""
-
-
-class WouldWait(Exception):
-    """The operation cannot be run at once. Nothing is written."""
-
-
-class TransactionLost(Exception):
-    """An error ended the whole transaction, not only the operation that met it."""
-
-
-class Committer:
-    """Begins, runs, commits and publishes."""
-
-    def __init__(
-        self,
-        connection: sqlite3.Connection,
-        names: FileNames,
-        publisher: Publisher,
-        foreign: ForeignCommits,
-        membership: Membership,
-        presence: Presence,
-        reserve: Reserve,
-        clock: Clock,
-        deadlines: Deadlines,
-    ) -> None:
-        self.contended = False
-        """Whether another connection keeps the writer from beginning, or did at the last attempt."""
-        self.torn = False
-        """Whether the open transaction may hold a part of an operation: one was interrupted, and
-        again while it was undone."""
-        self.copied = 0
-        """How many of them were in the file when the log was copied to its end. The next one begins
-        it anew, and waits for the disk as no other does under `synchronous=NORMAL`."""
-        self.flushing = False
-        """Whether somebody has the log written to the disk: a commit might wait for that."""
-        self._changes = self._written = 0
-        self.on_retry: Callable[[], None] = lambda: None
-        """Called when something that could not be done at once is tried again."""
-        self.on_progress: Callable[[], None] = lambda: None
-        """Called now and then, about every `PROGRESS_OPERATIONS` committed operations."""
-        self.make_room: Callable[[int], bool] = lambda _: False
-        """Called where the disk is full, with the size of the operation that found it so;
-        whether it is worth trying again."""
-        self.foreign = foreign
-        self.release_file = connection.rollback
-        """Ends a transaction that an interrupt left open, which would block other processes. One
-        call into C; the next `settle` does the rest."""
-        self._progress = 0
-        self._connection = connection
-
-        def earliest(kind: str) -> int:
-            """Unknown while another connection may have added earlier work."""
-            return deadlines.earliest(kind) if foreign.doubted == foreign.seen else UNKNOWN
-
-        runner = self.runner = SqliteRunner(connection.cursor(), clock, names, earliest)
-        self._unlocked = UnlockedRunner(connection.cursor(), clock, names, earliest, runner.effects)
-        runner.has_space = reserve.has_space
-        self._execute = runner.execute
-        self._membership = membership
-        self._board = membership.board
-        self._hurry = Hurry()
-        self.wait = LockWait(membership.board)
-        self._names = names
-        self._names_version = names.version
-        self._publisher = publisher
-        self._presence = presence
-        self._reserve = reserve
-        self._clock = clock
-        self._guarded = False
-        self._open = False
-        """Whether a transaction has begun that is neither rolled back nor published."""
-        self._committing = False
-        """Whether it was committed, unless the connection is still in it."""
-        self._changes_before: int | None = None
-        """The connection's count of changes while a statement may commit by itself."""
-        self._untold = 0
-        """How often in a row it could not be told what is committed."""
-
-    @property
-    def written(self) -> int:
-        """Grows with each commit that has changed something, of this connection or another."""
-        return self._written + max(self.foreign.seen - 1, 0)
-
-    def run_alone(
-        self, operation: Operation[T], deadline: float, wanted: Callable[[], bool] = lambda: True
-    ) -> T:
-        """The operation in a transaction of its own. It waits for the lock only while it is `wanted`."""
-        if operation.size:
-            if self._reserve.is_short(operation.size):
-                self.make_room(operation.size)
-            self._reserve.admit(operation.size)
-        try:
-            result = self._attempt(operation)
-            if result is _BUSY:
-                result = self._keep_trying(partial(self._attempt, operation), deadline, wanted)
-        except BaseException as error:
-            self.settle()
-            if (translated := unavailable(error)) is not None:
-                if translated.reason == "disk_full" and self.make_room(operation.size):
-                    return self.run_alone(operation, deadline, wanted)
-                raise translated from error
-            raise
-        return self.checked(result)
-
-    def run_at_once(self, operation: Operation[T]) -> T:
-        """`run_alone` without a wait for anybody. Raises WouldWait, with nothing written, where
-        there would be one."""
-        if self.written == self.copied or self.flushing:
-            raise WouldWait
-        if operation.size:
-            if self._reserve.is_short(operation.size):
-                raise WouldWait
-            self._reserve.admit(operation.size)
-        try:
-            result = self._attempt(operation)
-            if result is _BUSY:
-                raise WouldWait
-        except BaseException as error:
-            self.settle()
-            if unavailable(error) is not None:
-                # There is more to try than to answer this, which takes its time.
-                raise WouldWait from error
-            raise
-        return self.checked(result)
-
-    def _attempt(self, operation: Operation[T]) -> T:
-        """The result, committed and published; or `_BUSY`, with nothing written."""
-        if operation.optimistic and not (operation.claims_from and self._is_stocked(operation)):
-            result = self._run_unlocked(operation)
-            if result is not _NEEDS_LOCK:
-                return result
-        if self._begun() is _BUSY:
-            return _BUSY  # type: ignore[no-any-return]
-        result = self.runner.run(operation)
-        self._commit(1 + operation.size // PROGRESS_BYTES)
-        self.publish()
-        return result
-
-    def _is_stocked(self, claim: Operation[Any]) -> bool:
-        """Whether this process has seen messages waiting, so that a read need not show them."""
-        queue = self._names.known(claim.claims_from)
-        if isinstance(queue, Queue) and queue.id in self._names.stocked:
-            self._names.stocked.discard(queue.id)
-            return True
-        return False
-
-    def _run_unlocked(self, operation: Operation[T]) -> T:
-        """The result, published; or `_BUSY` or `_NEEDS_LOCK`, with nothing written."""
-        sends = bool(operation.size)
-        if sends and self._board.numbers[WAITING_UNTIL] and self.wait.must_yield():
-            return _BUSY  # type: ignore[no-any-return]
-        while True:
-            self._prepare()
-            changes = self._connection.total_changes
-            self._unlocked.may_read = not sends
-            try:
-                # A send checks the cache of names in its own statement, unless it ends before that.
-                if not sends or self._names.doubtful:
-                    self.foreign.refresh()
-                self._changes_before = changes
-                try:
-                    result = self._unlocked.run(operation)
-                except MqliteError:
-                    if not sends or self.foreign.refresh():
-                        raise
-                    raise StaleNames from None
-                wrote = self._connection.total_changes != changes
-                if sends and not wrote and not self.foreign.refresh():
-                    raise StaleNames
-            except StaleNames:
-                self._names.clear()
-                self.rollback()
-                continue
-            except NeedsLock:
-                self.rollback()
-                return _NEEDS_LOCK  # type: ignore[no-any-return]
-            except sqlite3.Error as error:
-                self.rollback()
-                if is_busy(error):
-                    return _BUSY  # type: ignore[no-any-return]
-                raise
-            if wrote:
-                self.contended = False
-                self._count_commit(1 + operation.size // PROGRESS_BYTES)
-            self.publish(announce=wrote)
-            return result
-
-    def refresh(self, deadline: float) -> None:
-        """Notice what other connections have committed, without the lock. Raises Unavailable."""
-        self.run_alone(_NOTHING, deadline)
+class GroupCommitter(Committer):
+    """Each operation of a group still succeeds or fails alone."""
 
     def run_group(self, backlog: Backlog, done: list[Ticket]) -> None:
         """What is in the backlog, in one transaction; `done` holds the tickets that started,
@@ -247,9 +38,9 @@ class Committer:
         if self._ran_first_alone(backlog, done):
             return
         try:
-            if self._begun() is _BUSY:
+            if self._begun() is BUSY:
                 self._keep_trying(self._begun, inf, lambda: bool(backlog.waiting))
-        except _Unwanted:
+        except Unwanted:
             return
         except sqlite3.Error as error:
             self.rollback()
@@ -290,199 +81,12 @@ class Committer:
         except Exception:  # it fails again as a member
             self.settle()
             return False
-        if result is _BUSY or result is _NEEDS_LOCK:
+        if result is BUSY or result is NEEDS_LOCK:
             return False
         if backlog.take(_ANY_SIZE, first) is not None:
             first.result = self.checked(result)
             done.append(first)
         return True
-
-    def begin(self, deadline: float) -> None:
-        """Open a transaction that may write. Raises Unavailable at the deadline."""
-        try:
-            if self._begun() is _BUSY:
-                self._keep_trying(self._begun, deadline, lambda: True)
-        except BaseException as error:
-            self.settle()
-            if isinstance(error, sqlite3.Error):
-                refuse(error)
-            raise
-
-    def run_member(self, operation: Operation[T]) -> T:
-        """The operation inside the open transaction; it fails alone. Several writes are made
-        in a savepoint, a single one undoes itself. Raises TransactionLost where the
-        transaction did not survive it."""
-        if operation.size:
-            self._reserve.admit(operation.size)
-        runner = self.runner
-        mark = len(runner.effects)
-        version = self._names.version
-        self._guarded = False
-        self.torn = True
-        runner.before_write = self._guard
-        runner.wrote_only_once = False
-        try:
-            result = runner.run(operation)
-        except BaseException as error:
-            if not self._connection.in_transaction or runner.wrote_only_once:
-                raise TransactionLost from error
-            if self._guarded:
-                self._execute("ROLLBACK TO member")
-                self._execute("RELEASE member")
-            del runner.effects[mark:]
-            if self._names.version != version:
-                self._names.clear()
-            self.torn = False
-            raise
-        finally:
-            runner.before_write = None
-        self.torn = False
-        if self._guarded:
-            self._execute("RELEASE member")
-        return result
-
-    def _guard(self) -> None:
-        self._execute("SAVEPOINT member")
-        self._guarded = True
-
-    def commit(self) -> None:
-        """Commit and publish. Raises Unavailable, rolled back."""
-        try:
-            self._commit()
-            self.publish()
-        except BaseException as error:
-            self.settle()
-            if isinstance(error, sqlite3.Error):
-                if is_full(error):
-                    self.make_room(0)  # for the next attempt: this one cannot be repeated here
-                refuse(error)
-            raise
-
-    def settle(self) -> None:
-        """End what an exception has interrupted, here or in the hands of an earlier holder of
-        the turn: what is committed is told, and the rest has never been."""
-        before = self._changes_before
-        if before is not None and self._connection.total_changes != before:
-            self._committing = True
-        if self._committing and not self._connection.in_transaction:
-            try:
-                self.publish()
-            except Exception:
-                self._untold += 1
-                if self._untold > _ATTEMPTS_TO_TELL:  # it would fail for every holder to come
-                    self.runner.effects.clear()
-                    self._open = self._committing = False
-                    self._changes_before = None
-                raise
-        elif self._open:
-            self.rollback()
-
-    def rollback(self) -> None:
-        """End the open transaction, if any, as if it had never been."""
-        self._changes_before = None
-        # First: nobody else can write to the file before. A failing ROLLBACK has nothing to add
-        # to the error that led to it.
-        with suppress(sqlite3.Error):
-            self._connection.rollback()
-        if self._hurry.usual:
-            self._hurry.end()
-        self.runner.effects.clear()
-        if self._names.version != self._names_version:
-            self._names.clear()
-        self._open = self._committing = self.torn = False
-
-    def publish(self, *, announce: bool = True) -> None:
-        """Tell what is committed; with `announce` other processes, too."""
-        if self._hurry.usual:
-            self._hurry.end()
-        effects = self.runner.effects
-        if effects:
-            for effect in effects:
-                if type(effect) is Ready:
-                    self._names.stocked.add(effect.queue_id)
-                elif type(effect) is Changed:
-                    self._names.announce()
-            self._publisher.publish(effects)
-            if announce and self._board.numbers[JOINED]:
-                self._membership.announce(effects)
-            effects.clear()
-        self._changes_before = None
-        self._open = self._committing = False
-        self._untold = 0
-
-    def checked(self, result: T) -> T:
-        """What still holds of a result after its commit."""
-        recheck = getattr(result, "recheck", None)
-        return result if recheck is None else recheck(self._clock.now())
-
-    def _prepare(self) -> None:
-        if self._open:
-            self.settle()
-        self._names_version = self._names.version
-        self._open = True
-        if self._presence.lost:
-            self._presence.check()
-
-    def _begun(self) -> Any:
-        """Open a transaction, with current names; or answer `_BUSY`."""
-        if self._board.numbers[WAITING_UNTIL] and self.wait.must_yield():
-            return _BUSY
-        self._prepare()
-        joined = self._board.numbers[JOINED]
-        if joined and not self._membership.broker:
-            self._hurry.begin()
-        try:
-            self._execute("BEGIN IMMEDIATE")
-        except sqlite3.OperationalError as error:
-            if not is_busy(error):
-                raise
-            self.rollback()
-            return _BUSY
-        self.contended = False
-        if joined or self._names.catalog is None:  # only mqlite processes change queues
-            self.foreign.refresh()
-        return None
-
-    def _keep_trying(
-        self, attempt: Callable[[], T], deadline: float, wanted: Callable[[], bool]
-    ) -> T:
-        """The first answer of `attempt` that is not `_BUSY`. Raises Unavailable at the deadline."""
-        contended_from = monotonic() + SLICE_S
-        try:
-            while True:
-                self.wait.pause()
-                if not wanted():
-                    raise _Unwanted
-                self.on_retry()
-                if (result := attempt()) is not _BUSY:
-                    return result
-                if monotonic() >= contended_from:
-                    self.contended = True
-                    if monotonic() >= deadline:
-                        raise locked()
-        finally:
-            self.wait.end()
-
-    def _commit(self, operations: int = 1) -> None:
-        if self._presence.lost:
-            self._presence.check()
-        self._committing = True
-        try:
-            self._execute("COMMIT")
-        except sqlite3.Error:
-            self._committing = False
-            raise
-        self._count_commit(operations)
-
-    def _count_commit(self, operations: int) -> None:
-        changes = self._connection.total_changes
-        if changes != self._changes:
-            self._changes = changes
-            self._written += 1
-        self._progress += operations
-        if self._progress >= PROGRESS_OPERATIONS:
-            self._progress = 0
-            self.on_progress()
 
     def _run_members(self, backlog: Backlog, done: list[Ticket]) -> None:
         until = monotonic() + GROUP_S
@@ -530,21 +134,3 @@ class Committer:
         while len(done) < GROUP_OPERATIONS and (ticket := backlog.take(_ANY_SIZE)) is not None:
             ticket.error = unavailable(error) or error
             done.append(ticket)
-
-
-def _no_steps() -> Steps[None]:
-    yield from ()
-
-
-_NOTHING: Final = Operation("refresh", _no_steps, optimistic=True)
-
-
-def locked() -> Unavailable:
-    """For a caller whose time is over while another connection writes: it may be its own."""
-    return Unavailable(
-        "another connection holds the database file; if it is yours, with a transaction still open, "
-        "do this inside it, by mq.join(connection), or end it first. Otherwise look for a process that "
-        "has a long transaction, or was suspended in one",
-        reason="database_locked",
-        retry_after=1,
-    )

@@ -38,7 +38,8 @@ from mqlite.stores.futures import (
     too_late,
 )
 from mqlite.stores.sqlite.loop_stalls import Stalls
-from mqlite.stores.sqlite.write.group_commit import Committer, WouldWait, locked
+from mqlite.stores.sqlite.write.committer import Committer, WouldWait, locked
+from mqlite.stores.sqlite.write.group_commit import GroupCommitter
 
 T = TypeVar("T")
 
@@ -56,7 +57,7 @@ class Writer:
 
     def __init__(
         self,
-        committer: Committer,
+        committer: GroupCommitter,
         backlog: Backlog,
         logger: logging.Logger,
         *,
