@@ -132,8 +132,8 @@ def test_what_was_stored_under_higher_limits_is_still_delivered(world, monkeypat
     mq.create_queue("q")
     mq.send("q", subject=WIDE)
     mq.create_schedule("s", queue="q", cron="* * * * *", subject=WIDE)
-    for module in (send, sizes):
-        monkeypatch.setattr(module, "MAX_TEXT_BYTES", 100)
+    monkeypatch.setattr(sizes, "MAX_TEXT_BYTES", 100)
+    monkeypatch.setattr(send, "_SURELY_SHORT", 25)
     with pytest.raises(mqlite.MessageTooLarge):
         mq.send("q", subject=WIDE)
     mq.receive("q")[0].reject()

@@ -79,7 +79,7 @@ def test_every_family_is_named_with_its_labels() -> None:
 
 def test_every_name_in_a_line_of_a_request_is_explained() -> None:
     folder = pages.ROOT / "src/mqlite/broker"
-    source = "".join(file.read_text() for file in folder.glob("*.py"))
+    source = "".join(file.read_text() for file in folder.rglob("*.py"))
     told = {
         name
         for notes in re.findall(r"[Nn]otes \+?= \((.*)\)", source)

@@ -207,7 +207,7 @@ async def _nothing(self: Any, rights: Any) -> msgspec.Struct:
 
 
 def test_every_effect_of_the_engine_has_its_word() -> None:
-    sources = "".join(file.read_text() for file in ENGINE.glob("*.py"))
+    sources = "".join(file.read_text() for file in ENGINE.rglob("*.py"))
     named = set(re.findall(r'Event\("(\w+)"', sources))
     assert len(named) > 15
     assert named - {*EVENTS, *FILTER_EVENTS} == set()

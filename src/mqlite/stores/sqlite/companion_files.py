@@ -85,7 +85,6 @@ class Companion:
         _open.add(self)
         # Locks on Windows keep others from reading. Earlier versions lock the first byte of `.lock`.
         self._byte = 0 if suffix == ".lock" else 2**31
-        self._exclusive = False
         if create:
             copy_permissions(database, self.descriptor)
 
@@ -113,6 +112,8 @@ class Companion:
     @property
     def in_place(self) -> bool:
         """Whether the path still leads to this file."""
+        if sys.platform == "win32":  # an open file can be neither deleted nor renamed there
+            return True
         try:
             return os.path.samestat(os.fstat(self.descriptor), os.stat(self.path))
         except OSError as error:
@@ -120,17 +121,11 @@ class Companion:
             return False
 
     def try_lock(self, *, shared: bool = False) -> bool:
-        """Take the lock, or change its kind. After False no lock is held. Raises OSError where the
-        file system has no locks."""
+        """Take the lock, or change its kind, which is not atomic. After False no lock is held.
+        Raises OSError where the file system has no locks."""
         if sys.platform == "win32":
-            downgrade = shared and self._exclusive
-            if not downgrade:
-                self.unlock()
-            locked = _windows_call("LockFileEx", self, 1 if shared else 3)
-            if downgrade:
-                self.unlock()  # of two locks, this releases the exclusive one
-            self._exclusive = locked and not shared
-            return locked
+            self.unlock()
+            return _windows_call("LockFileEx", self, 1 if shared else 3)
         try:
             fcntl.flock(
                 self.descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB
@@ -141,7 +136,6 @@ class Companion:
         return True
 
     def unlock(self) -> None:
-        self._exclusive = False
         if sys.platform == "win32":
             _windows_call("UnlockFileEx", self)
         else:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import _socket
 import atexit
+import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -206,6 +207,8 @@ def announce_outbox(database: Path) -> None:
             _close_bells()
         known = _bells.setdefault(database, (state, Bell(database, board)))
     known[1].ring(OUTBOX)
+    if sys.platform == "win32":  # a file that is mapped cannot be deleted there
+        _close_bells()
 
 
 @atexit.register

@@ -376,7 +376,7 @@ class Committer:
             self.rollback()
             return BUSY
         self.contended = False
-        if joined or self._names.catalog is None:  # only mqlite processes change queues
+        if joined or self._names.doubtful:  # only mqlite processes change queues
             self.foreign.refresh()
         return None
 
