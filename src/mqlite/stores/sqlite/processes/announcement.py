@@ -101,10 +101,12 @@ def refuse_other_kernel(database: Path, *, in_use: bool) -> None:
 
 def _kernel() -> str:
     """What tells this kernel from others; empty where that is hidden from this process."""
+    if sys.platform != "linux":
+        return sys.platform  # the name of the host will not do: a laptop's changes with its network
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except OSError:  # the name of the host will not do: a laptop's changes with its network
-        return "" if sys.platform == "linux" else sys.platform
+    except OSError:
+        return ""
 
 
 def _program() -> str:
