@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from email.utils import formatdate
 from typing import Any
 
 import pytest
 
+import mqlite
 from client.conftest import Connect
 from client.peer import Peer, answer, scripted
+from mqlite.broker import rpc
+from mqlite.broker.serve import serving
 from mqlite.clock import ManualClock
+from patience import eventually
 
 HERE = 1_700_000_000_000
 THERE = HERE + 3_600_000
@@ -90,3 +95,26 @@ def test_a_deadline_does_not_come_from_the_wire(connect: Connect) -> None:
     with scripted(lambda peer: peer.serve(answer({"results": results}))) as peer:
         [lost] = connect(peer.url).renew_batch("q", [(2, "t")])
     assert lost.lease_deadline == 0.0
+
+
+def test_a_broker_that_responds_late_does_not_make_the_deadline_late(monkeypatch):
+    clock, poll = ManualClock(), rpc._poll
+
+    async def slow(call, request):
+        claimed = await poll(call, request)
+        clock.advance(10_000)
+        return claimed
+
+    monkeypatch.setattr(rpc, "_poll", slow)
+    with (
+        mqlite.open(":memory:", clock=clock) as mq,
+        serving(mq, tokens=["secret"]) as url,
+        mqlite.connect(url, token="secret", clock=clock) as client,
+        ThreadPoolExecutor() as pool,
+    ):
+        mq.create_queue("q", lock_duration="30s")
+        receiving = pool.submit(client.receive, "q", wait="20s")
+        eventually(lambda: clock.waiting)
+        mq.send("q", "x")
+        [message] = receiving.result()
+    assert (clock.elapsed(), message.lease_deadline) == (10_000, 30.0)

@@ -20,7 +20,7 @@ from mqlite.embedded.dispatch import dispatch_async, submit
 from mqlite.engine.messages.receive import ClaimedMessages
 from mqlite.engine.messages.send import SequenceNumbers
 from mqlite.errors import Closed, DedupConflict, MqliteError
-from mqlite.model import MessageData, MoveResult
+from mqlite.model import MoveResult
 from mqlite.requests.base import Request, WatchRequest
 from mqlite.requests.keys import CreateKey, RevokeKey
 from mqlite.requests.publishing import CancelMessage, GetMessage, Publish
@@ -86,15 +86,19 @@ async def _send_each(core: Core, request: Send) -> responses.Sent:
 async def _receive(call: ServerCall, request: Receive) -> responses.Claimed:
     clock, waits = call.core.clock, request.wait_time_ms > 0
     began = clock.elapsed()
-    claimed: list[MessageData] = []
+    claimed = ClaimedMessages()
     try:
         claimed = await _poll(call, request)
     except Closed:  # at shutdown a long poll returns empty
         if not waits:
             raise
+    waited = 0
+    if claimed and waits:
+        waited = clock.elapsed() - began
+        claimed.recheck(clock.now())  # the client adds the two, so the rest is measured last
     call.notes += ("msgs", len(claimed))
     call.quiet = not claimed
-    return responses.Claimed(claimed, clock.elapsed() - began if claimed and waits else 0)
+    return responses.Claimed(claimed, waited)
 
 
 def notes(request: Any) -> Notes:

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import os
 import re
+import time
 import traceback
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -17,6 +18,7 @@ import postgres
 from cli.conftest import Run, cli
 from faults.brokers import TOKEN, BrokerProcess
 from mqlite.errors import SchemaMismatch
+from mqlite.stores.postgres.clock import DatabaseClock
 from mqlite.stores.postgres.connections import parse_location
 
 __all__ = ["cli"]
@@ -152,3 +154,18 @@ def test_the_server_knows_who_is_connected() -> None:
             f"mqlite % {os.getpid()}@%",
         )
         assert names
+
+
+def test_slow_responses_do_not_move_a_correct_clock():
+    with psycopg.connect(postgres.server(), autocommit=True) as connection:
+
+        class Busy:
+            def execute(self, sql):
+                cursor = connection.execute(sql)
+                time.sleep(0.1)
+                return cursor
+
+        clock = DatabaseClock()
+        clock.ask(Busy())
+    before, now, after = time.time() * 1000, clock.now(), time.time() * 1000
+    assert before - 25 < now < after + 25  # the middle of a response is 50 ms off

@@ -29,6 +29,8 @@ class DatabaseClock(SystemClock):
         for _ in range(_QUESTIONS):
             asked = time.monotonic_ns()
             [(there,)] = connection.execute(_SELECT_TIME).fetchall()
-            took = time.monotonic_ns() - asked
-            answers.append((took, there - asked - took // 2))
-        self._ahead = min(answers)[1]  # the quickest answer is wrong by the least
+            answers.append((time.monotonic_ns() - asked, there - asked))
+        took, most = min(answers)  # the quickest answer is wrong by the least
+        # A busy process gets slow answers, which must not replace a better estimate that fits them.
+        if not most - took <= self._ahead <= most:
+            self._ahead = most - took // 2
