@@ -90,10 +90,14 @@ def test_the_queue_of_the_answers_goes_when_nobody_calls(world: World) -> None:
     [ours] = set(inboxes(world)) - {OF_OTHERS}
     assert OF_THE_DEAD not in inboxes(world)
 
+    def maintained(condition):
+        # A claim that is under way while the clock jumps gets an expired lease. Maintenance frees it.
+        eventually(lambda: (world.maintain(), condition())[1])
+
     for _ in range(2):
-        eventually(lambda: world.mq.stats(ours).scheduled == 1)
+        maintained(lambda: (stats := world.mq.stats(ours)).scheduled == stats.total == 1)
         world.later(60_000)
-    eventually(lambda: ours not in inboxes(world))
+    maintained(lambda: ours not in inboxes(world))
     world.mq.call("q", json=1)
     assert len(inboxes(world)) == 2
 

@@ -41,6 +41,7 @@ def test_a_function_runs_at_its_times(world: World) -> None:
     workers, seen = declared(body="x")
     running = run(world, workers)
     for times in (1, 2):
+        world.until_waiting("cron.nightly", 1)  # a claim under way would get an expired lease
         world.later(HOUR)
         eventually(lambda times=times: workers.counts["cron.nightly"].completed == times)
     workers.stop()
@@ -117,6 +118,7 @@ def test_a_function_need_not_take_the_message(world: World) -> None:
 
     assert [vars(each)["__name__"] for each in workers] == ["nightly"]  # as the log calls it
     running = run(world, workers)
+    world.until_waiting("cron.nightly", 1)
     world.later(HOUR)
     eventually(lambda: workers.counts["cron.nightly"].completed == 1)
     workers.stop()
