@@ -1,0 +1,25 @@
+"""Routes: how one message is run where a queue carries several kinds of work, as with tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from mqlite.api.messages import BaseMessage
+from mqlite.receiver.outcomes import Handler, Outcome
+
+
+class Route(NamedTuple):
+    """The handler of one message, a plain or a coroutine function, and its rules."""
+
+    handler: Handler
+    timeout_ms: int = 0
+    """0 for the timeout of the queue's worker."""
+    repeatable: bool = True
+    """Whether the message may be started again after its process died."""
+    failed: Callable[[BaseMessage, BaseException], Outcome] | None = None
+    """Decides the outcome of a failed attempt: an exception, a timeout or a crash."""
+
+
+Router = Callable[[BaseMessage], Route]
+"""Called in the process that runs handlers, before each attempt and after a crash."""
