@@ -105,6 +105,7 @@ if TYPE_CHECKING:
     from .requests.publishing import publication as publication
     from .requests.sending import message as message
     from .schedules import Schedule as Schedule, ScheduleRun as ScheduleRun
+    from .values import StoredValue as StoredValue
 else:
     _NAMES = {
         "api.messages": "AsyncMessage Message",
@@ -142,6 +143,7 @@ else:
         "requests.publishing": "publication",
         "requests.sending": "message",
         "schedules": "Schedule ScheduleRun",
+        "values": "StoredValue",
     }
     _MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}
     __all__ = sorted(_MODULES)

@@ -78,6 +78,10 @@ ENDPOINTS = [
         f"/mqlite.v1.QueueService/{name}"
         for name in ["Enqueue", "GetJob", "ListJobs", "CancelJob", "CanceledJobs", "ReportProgress"]
     ),
+    *(
+        f"/mqlite.v1.QueueService/{name}"
+        for name in ["SetValue", "GetValues", "DeleteValues", "AppendItem", "ListItems"]
+    ),
     *(f"/mqlite.v1.AuthService/{name}" for name in ["CreateKey", "ListKeys", "RevokeKey"]),
 ]
 

@@ -38,7 +38,14 @@ NEEDED: Final = {
         "CanceledJobs",
         "ReportProgress",
     ),
-    "send or listen": ("GetJob",),
+    "send or listen": (
+        "GetJob",
+        "SetValue",
+        "GetValues",
+        "DeleteValues",
+        "AppendItem",
+        "ListItems",
+    ),
 }
 
 

@@ -20,6 +20,8 @@ _ACTIVE: Final = [
     "mqlite_messages_aside (queue_id=?)",
 ]
 _JOB: Final = "mqlite_jobs_id (job_id=?)"
+_VALUE: Final = "sqlite_autoindex_mqlite_values_1 (key=?)"
+_ITEMS: Final = "sqlite_autoindex_mqlite_value_items_1 (key=? AND place>?)"
 _RUN: Final = "sqlite_autoindex_mqlite_runs_1"
 _TOPIC: Final = "sqlite_autoindex_mqlite_topics_1 (name=?)"
 
@@ -29,6 +31,20 @@ HOT: Final[dict[str, list[str]]] = {
     "catalog.SELECT_QUEUE_BY_ID": [ROWID, _TOPIC],
     "catalog.SELECT_TOPIC": [_TOPIC],
     "catalog.SELECT_SUBSCRIPTIONS_OF": ["sqlite_autoindex_mqlite_subscriptions_1 (topic=?)"],
+    # Values
+    "stored_values.SELECT_FOR_WRITE": [_VALUE],
+    "stored_values.UPSERT": [],
+    "stored_values.UPSERT_KEEPING_DATA": [],
+    "stored_values.SELECT_SIZES": [_VALUE],
+    "stored_values.SELECT_VALUES": [_VALUE],
+    "stored_values.SELECT_EXPIRED": ["mqlite_values_expiry (expires_at<?)"],
+    "stored_values.DELETE_VALUES": [_VALUE],
+    "stored_values.DELETE_EXPIRED": [_VALUE],
+    "stored_values.DELETE_ITEMS": ["mqlite_value_items_id (key=?)"],
+    "stored_values.SELECT_PLACE": ["mqlite_value_items_id (key=? AND item_id=?)"],
+    "stored_values.INSERT_ITEM": [],
+    "stored_values.SELECT_ITEM_SIZES": [_ITEMS],
+    "stored_values.SELECT_ITEMS": [_ITEMS],
     # Send
     "content.INTO_PAYLOADS": [],
     "dedup.SELECT_KNOWN": ["key (queue_id=? AND key=?)"],

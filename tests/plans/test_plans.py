@@ -19,6 +19,7 @@ DIGESTS = {
     "0006_schedules.sql": "7a7806860cfdb48ecdfe97ca9cdb9dfe9c32298245189d6bc52d5dce1fd8437a",
     "0007_indexes.sql": "8a763fbddab40e29ccc1f851db015fb074304609bb321a34fb29d27f72394c95",
     "0008_jobs.sql": "b450c2acf5607c8b5b00ac4ab4007ff5f002212d50710ecb95bacfcfd51b9916",
+    "0009_values.sql": "3f40680d013566ed1ca43c6e82c7146bfaa0ffa5507e80462a1372b50bb183fe",
 }
 
 

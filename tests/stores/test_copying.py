@@ -58,6 +58,8 @@ def fill(database: str | Path, clock: ManualClock) -> list[mqlite.Message]:
     """Something in every table, messages in every state and kind of line; answers two that are locked
     and one that is done."""
     with mqlite.open(database, clock=clock) as mq:
+        mq.set_value("key", b"\x00value", ttl="1d")
+        mq.append_item("list", "item")
         mq.create_queue("jobs")
         limit = mqlite.limit("key", concurrency=1, rate=5)
         mq.enqueue_batch(mqlite.chain(*(mqlite.job("jobs", limit=limit) for _ in range(3))))

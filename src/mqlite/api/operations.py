@@ -35,6 +35,7 @@ from mqlite.requests import (
     sending,
     settling,
     topics,
+    values,
 )
 from mqlite.requests.base import Request, awaited, blocking, described
 
@@ -81,6 +82,12 @@ class Sending:
     enqueue = blocking(jobs.enqueue)
     enqueue_batch = blocking(jobs.enqueue_batch)
 
+    set_value = blocking(values.set_value)
+    get_values = blocking(values.get_values)
+    delete_values = blocking(values.delete_values)
+    append_item = blocking(values.append_item)
+    list_items = blocking(values.list_items)
+
 
 class Settling(Sending):
     """What can be done inside a transaction, too."""
@@ -106,6 +113,12 @@ class AsyncSending:
     send_batch = awaited(sending.send_batch)
     enqueue = awaited(jobs.enqueue)
     enqueue_batch = awaited(jobs.enqueue_batch)
+
+    set_value = awaited(values.set_value)
+    get_values = awaited(values.get_values)
+    delete_values = awaited(values.delete_values)
+    append_item = awaited(values.append_item)
+    list_items = awaited(values.list_items)
 
 
 class AsyncSettling(AsyncSending):

@@ -38,7 +38,7 @@ from mqlite.engine.messages import (
 )
 from mqlite.engine.schedules import runs, schedules as engine_schedules
 from mqlite.engine.schedules.schedules import Which
-from mqlite.engine.state import delayed, failure_history
+from mqlite.engine.state import delayed, failure_history, stored_values
 from mqlite.engine.steps import Operation, Plan, Work
 from mqlite.errors import InvalidArgument
 from mqlite.model import DEFAULT_PEEK, MAX_PEEK, STATES, FilterTest, Lease, PeekedMessages
@@ -57,6 +57,7 @@ from mqlite.requests import (
     settings,
     settling,
     topics,
+    values,
 )
 from mqlite.requests.base import Request, WatchRequest
 from mqlite.schedules import DEFAULT_NEXT_RUNS, DEFAULT_RUNS, MAX_NEXT_RUNS, MAX_RUNS
@@ -65,7 +66,16 @@ from mqlite.stores.name_cache import Names
 
 T = TypeVar("T")
 
-_PRODUCING: Final = frozenset((sending.Send, publishing.Publish, jobs.Enqueue, queues.CreateQueue))
+_PRODUCING: Final = frozenset(
+    (
+        sending.Send,
+        publishing.Publish,
+        jobs.Enqueue,
+        queues.CreateQueue,
+        values.SetValue,
+        values.AppendItem,
+    )
+)
 """Requests whose result does not depend on overdue maintenance."""
 _NEED_THREADS: Final = frozenset(
     (
@@ -290,6 +300,8 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
     schedules.ListSchedules: lambda r: engine_schedules.list_all(),
     schedules.PageSchedules: _page_schedules,
     schedules.ScheduleRuns: _schedule_runs,
+    values.DeleteValues: lambda r: stored_values.delete_values(r.keys),
+    values.ListItems: lambda r: stored_values.list_items(r.key, r.offset),
     keys.CreateKey: lambda r: access.create(r.id, r.name, r.permissions, r.expires_at_ms),
     keys.ListKeys: lambda r: access.list_page(r.after_id, r.limit, r.sort),
     keys.RevokeKey: lambda r: access.revoke(r.id),
@@ -388,8 +400,17 @@ def _preview(request: deadletters.Redrive | deadletters.Purge, target: str = "")
     )
 
 
+def _write_value(request: values.SetValue | values.AppendItem, max_bytes: int) -> Operation[Any]:
+    key, data, ttl_ms = request.key, request.data, request.ttl_ms
+    if isinstance(request, values.SetValue):
+        return stored_values.set_value(key, data, ttl_ms, request.if_version, max_bytes)
+    return stored_values.append_item(key, data, request.id, ttl_ms, max_bytes)
+
+
 _STEPS: Final[dict[type[Request[Any]], Callable[[Core, Any], Operation[Any] | Work]]] = {
     jobs.Enqueue: lambda core, r: job_enqueueing.enqueue(r.jobs, core.max_message_bytes),
+    values.SetValue: lambda core, r: _write_value(r, core.max_message_bytes),
+    values.AppendItem: lambda core, r: _write_value(r, core.max_message_bytes),
     schedules.CreateSchedule: lambda core, r: engine_schedules.create(
         r.queue, r.schedule, core.max_message_bytes
     ),
@@ -425,4 +446,11 @@ def in_transaction(request: Request[T], sender: Sender, names: Names | None = No
     if isinstance(request, jobs.Enqueue):
         enqueue: Operation[Any] = job_enqueueing.enqueue(request.jobs, sender.max_message_bytes)
         return enqueue
+    if isinstance(request, values.SetValue | values.AppendItem):
+        return _write_value(request, sender.max_message_bytes)
+    if isinstance(request, values.GetValues):
+        if request.wait_time_ms > 0:
+            raise InvalidArgument("wait must be 0 inside a transaction")
+        read: Operation[Any] = stored_values.get_values(request.keys, request.known)
+        return read
     return _OPERATIONS[type(request)](request)

@@ -9,12 +9,13 @@ from typing import Any, NamedTuple
 
 from mqlite.embedded.receiving import Waits
 from mqlite.engine.jobs import job_tracking
-from mqlite.engine.state import job_state
+from mqlite.engine.state import job_state, stored_values
 from mqlite.engine.steps import Operation, Signal
 from mqlite.errors import Closed
 from mqlite.model import MAX_WAIT_MS
 from mqlite.requests.base import WatchRequest
 from mqlite.requests.jobs import CanceledJobs, GetJob
+from mqlite.requests.values import GetValues
 from mqlite.runtime.interrupts import detach
 from mqlite.stores.store import Store
 from mqlite.stores.waiters import Place
@@ -30,6 +31,9 @@ def _watched(request: WatchRequest[Any]) -> _Watched:
     if isinstance(request, GetJob):
         look = job_tracking.get_job(request.id)
         return _Watched(look, job_state.end_of(request.id), lambda job: job.finished)
+    if isinstance(request, GetValues):
+        read = stored_values.get_values(request.keys, request.known)
+        return _Watched(read, stored_values.change_of(request.keys), bool)
     assert isinstance(request, CanceledJobs)
     return _Watched(
         job_tracking.interrupted(request.queue),

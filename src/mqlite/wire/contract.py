@@ -36,9 +36,11 @@ from mqlite.requests import (
     sending,
     settling,
     topics,
+    values,
 )
 from mqlite.requests.base import Request
 from mqlite.schedules import Schedule, ScheduleRun
+from mqlite.values import StoredValue
 from mqlite.wire import responses
 from mqlite.wire.responses import holding
 
@@ -116,6 +118,7 @@ def _rpc(
 
 
 _queue = partial(_rpc, "QueueService", right="listen")
+_values = partial(_rpc, "QueueService", right="send or listen")
 _admin = partial(_rpc, "AdminService", right="manage")
 _keys = partial(_rpc, "AuthService", right="keys")
 
@@ -193,6 +196,11 @@ TABLE: Final = (
     _queue(jobs.CancelJob, Job, REPEATABLE, right="send"),
     _queue(jobs.CanceledJobs, holding("ids", list[str]), READ),
     _settle(jobs.ReportProgress),
+    _values(values.SetValue, holding("version", int), ONCE),
+    _values(values.GetValues, holding("values", list[StoredValue]), READ),
+    _values(values.DeleteValues, responses.Done, REPEATABLE),
+    _values(values.AppendItem, holding("position", int), REPEATABLE),
+    _values(values.ListItems, holding("items", list[bytes]), READ),
     # The answer to a repeated creation would be a conflict, and the token lost.
     _keys(keys.CreateKey, CreatedKey, ONCE),
     _keys(keys.ListKeys, KeyPage, READ),

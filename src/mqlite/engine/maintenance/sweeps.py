@@ -13,7 +13,15 @@ from typing import Final
 from mqlite.engine.maintenance import janitor, retention
 from mqlite.engine.maintenance.retention import Bounds
 from mqlite.engine.schedules import runs
-from mqlite.engine.state import delayed, finished, job_limits, job_state, lease_expiry, ttl_expiry
+from mqlite.engine.state import (
+    delayed,
+    finished,
+    job_limits,
+    job_state,
+    lease_expiry,
+    stored_values,
+    ttl_expiry,
+)
 from mqlite.engine.steps import (
     ACTIVATION_DUE,
     EXPIRY_DUE,
@@ -74,6 +82,7 @@ def _forget_requests() -> Plan[None]:
 def _forget_finished() -> Plan[None]:
     yield from _exhaust(finished.forget, finished.CHUNK)
     yield from _exhaust(job_state.forget_jobs, job_state.CHUNK)
+    yield from _exhaust(stored_values.delete_expired, stored_values.CHUNK)
 
 
 def _exhaust(chunk: Callable[[], Operation[int]], size: int) -> Plan[None]:

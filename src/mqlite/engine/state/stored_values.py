@@ -1,0 +1,209 @@
+"""Stores values under keys, each with a list of items, and deletes those that have expired."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from typing import Final, TypeVar
+from urllib.parse import quote, unquote
+
+from mqlite.engine.names import check_name, check_range
+from mqlite.engine.statements import LockKey, Sql
+from mqlite.engine.steps import NOW, Operation, Row, Signal, Statement, Steps, operation
+from mqlite.errors import MessageTooLarge, VersionConflict
+from mqlite.integers import MAX_INT64
+from mqlite.values import MAX_KEYS, PAGE_BYTES, PAGE_ITEMS, StoredValue
+
+T = TypeVar("T")
+
+CHUNK: Final = 200
+_NEVER: Final = MAX_INT64
+_ANY_CHANGE: Final = Signal.of("values")
+_OF_KEYS: Final = "key IN (SELECT value FROM json_each(?))"
+_EACH_KEY: Final = LockKey((), each=0)
+
+SELECT_FOR_WRITE: Final = Sql.advisory(
+    f"SELECT version, expires_at, items FROM mqlite_values WHERE {_OF_KEYS}", key=_EACH_KEY
+)
+_UPSERT: Final = """
+    INSERT INTO mqlite_values (key, version, expires_at, items, data) VALUES (?, ?, ?, ?, ?)
+        ON CONFLICT (key) DO UPDATE
+       SET version = excluded.version, expires_at = excluded.expires_at, items = excluded.items
+"""
+UPSERT_KEEPING_DATA: Final = Sql.write(_UPSERT)
+UPSERT: Final = Sql.write(f"{_UPSERT}, data = excluded.data")
+SELECT_SIZES: Final = Sql.no_lock(
+    f"SELECT key, version, length(data), expires_at FROM mqlite_values WHERE {_OF_KEYS}"
+)
+SELECT_VALUES: Final = Sql.no_lock(
+    f"SELECT key, version, data, items, expires_at FROM mqlite_values WHERE {_OF_KEYS}"
+)
+SELECT_EXPIRED: Final = Sql.skip_locked(
+    "SELECT key FROM mqlite_values WHERE expires_at <= ? ORDER BY expires_at LIMIT ?"
+)
+DELETE_VALUES: Final = Sql.advisory(f"DELETE FROM mqlite_values WHERE {_OF_KEYS}", key=_EACH_KEY)
+DELETE_EXPIRED: Final = Sql.write(f"DELETE FROM mqlite_values WHERE {_OF_KEYS}")
+DELETE_ITEMS: Final = Sql.write(f"DELETE FROM mqlite_value_items WHERE {_OF_KEYS}")
+SELECT_PLACE: Final = Sql.no_lock(
+    "SELECT place FROM mqlite_value_items WHERE key = ? AND item_id = ?"
+)
+INSERT_ITEM: Final = Sql.write(
+    "INSERT INTO mqlite_value_items (key, place, item_id, data) VALUES (?, ?, ?, ?)"
+)
+_OF_PAGE: Final = "FROM mqlite_value_items WHERE key = ? AND place > ? ORDER BY place LIMIT ?"
+SELECT_ITEM_SIZES: Final = Sql.no_lock(f"SELECT length(data) {_OF_PAGE}")
+SELECT_ITEMS: Final = Sql.no_lock(f"SELECT data {_OF_PAGE}")
+
+
+def change_of(keys: Sequence[str]) -> Signal:
+    """What a reader of these keys waits for. A reader of several keys wakes at every write."""
+    return Signal.of(f"value {keys[0]}") if len(keys) == 1 else _ANY_CHANGE
+
+
+def set_value(
+    key: str, data: bytes, ttl_ms: int, if_version: int | None, max_bytes: int
+) -> Operation[int]:
+    """Raises InvalidArgument, MessageTooLarge, VersionConflict."""
+    _check_write(key, data, ttl_ms, max_bytes)
+    steps = partial(_set_value, key, data, ttl_ms, if_version)
+    return Operation("set_value", steps, size=len(key) + len(data))
+
+
+def append_item(key: str, data: bytes, item_id: str, ttl_ms: int, max_bytes: int) -> Operation[int]:
+    """Raises InvalidArgument, MessageTooLarge."""
+    _check_write(key, data, ttl_ms, max_bytes)
+    check_name(item_id, "id")
+    steps = partial(_append_item, key, data, item_id, ttl_ms)
+    return Operation("append_item", steps, size=len(key) + len(data))
+
+
+def _check_write(key: str, data: bytes, ttl_ms: int, max_bytes: int) -> None:
+    check_name(key, "key")
+    check_range("ttl_ms", ttl_ms, 0, MAX_INT64)
+    if len(data) > max_bytes:
+        raise MessageTooLarge(f"data has {len(data)} bytes; max_message_bytes is {max_bytes}")
+
+
+def _set_value(key: str, data: bytes, ttl_ms: int, if_version: int | None) -> Steps[int]:
+    found = yield Statement(SELECT_FOR_WRITE, (_listed([key]),))
+    now: int = yield NOW
+    version, _, items = found[0] if _is_live(found, now) else (0, 0, 0)
+    if if_version is not None and if_version != version:
+        raise VersionConflict(f"key {key!r} has version {version}, not {if_version}")
+    return (yield from _write(UPSERT, key, data, items, ttl_ms, found, now))
+
+
+def _append_item(key: str, data: bytes, item_id: str, ttl_ms: int) -> Steps[int]:
+    found = yield Statement(SELECT_FOR_WRITE, (_listed([key]),))
+    now: int = yield NOW
+    place, upsert = 1, UPSERT
+    if _is_live(found, now):
+        if earlier := (yield Statement(SELECT_PLACE, (_stored(key), item_id))):
+            return int(earlier[0][0])
+        place, upsert = found[0][2] + 1, UPSERT_KEEPING_DATA
+    yield from _write(upsert, key, b"", place, ttl_ms, found, now)
+    yield Statement(INSERT_ITEM, (_stored(key), place, item_id, data))
+    return place
+
+
+def _is_live(found: list[Row], now: int) -> bool:
+    return bool(found) and found[0][1] > now
+
+
+def _write(
+    upsert: Sql, key: str, data: bytes, items: int, ttl_ms: int, found: list[Row], now: int
+) -> Steps[int]:
+    # Counted from the clock, so that a key that is deleted and written again gets no old version.
+    version = max(found[0][0] + 1 if found else 1, now * 1000)
+    expires_at = min(now + ttl_ms, _NEVER) if ttl_ms else _NEVER
+    yield Statement(upsert, (_stored(key), version, expires_at, items, data))
+    if found and not _is_live(found, now):
+        yield Statement(DELETE_ITEMS, (_listed([key]),))
+    yield change_of([key])
+    yield _ANY_CHANGE
+    return version
+
+
+@operation(reads=True)
+def get_values(keys: Sequence[str], known: Mapping[str, int]) -> Steps[list[StoredValue]]:
+    """A page of the values that do not have their `known` version. Raises InvalidArgument."""
+    sizes = yield Statement(SELECT_SIZES, (_checked(keys),))
+    now: int = yield NOW
+    changed = _page(
+        (_given(key), size)
+        for key, version, size, expires_at in sizes
+        if expires_at > now and known.get(_given(key)) != version
+    )
+    rows = (yield Statement(SELECT_VALUES, (_listed(changed),))) if changed else []
+    return [
+        StoredValue(
+            _given(key), version, bytes(data), items, 0 if expires_at == _NEVER else expires_at
+        )
+        for key, version, data, items, expires_at in rows
+    ]
+
+
+@operation(reads=True)
+def list_items(key: str, offset: int) -> Steps[list[bytes]]:
+    """A page of the key's list. Raises InvalidArgument."""
+    found = yield Statement(SELECT_SIZES, (_checked([key]),))
+    now: int = yield NOW
+    if not found or found[0][3] <= now:
+        return []
+    sizes = yield Statement(SELECT_ITEM_SIZES, (_stored(key), offset, PAGE_ITEMS))
+    count = len(_page((None, size) for (size,) in sizes))
+    return [
+        bytes(data) for (data,) in (yield Statement(SELECT_ITEMS, (_stored(key), offset, count)))
+    ]
+
+
+def _page(sized: Iterable[tuple[T, int]]) -> list[T]:
+    page, total = [], 0
+    for each, size in sized:
+        page.append(each)
+        total += size
+        if total >= PAGE_BYTES:
+            break
+    return page
+
+
+@operation(settles=True)
+def delete_values(keys: Sequence[str]) -> Steps[None]:
+    """Raises InvalidArgument."""
+    listed = _checked(keys)
+    yield Statement(DELETE_VALUES, (listed,))
+    yield Statement(DELETE_ITEMS, (listed,))
+
+
+@operation()
+def delete_expired(limit: int = CHUNK) -> Steps[int]:
+    """Delete a chunk of expired keys; returns how many."""
+    now: int = yield NOW
+    keys = [_given(key) for (key,) in (yield Statement(SELECT_EXPIRED, (now, limit)))]
+    if keys:
+        yield Statement(DELETE_EXPIRED, (_listed(keys),))
+        yield Statement(DELETE_ITEMS, (_listed(keys),))
+    return len(keys)
+
+
+def _checked(keys: Sequence[str]) -> str:
+    """The keys as a JSON list."""
+    if len(keys) > MAX_KEYS:
+        raise MessageTooLarge(f"keys must be at most {MAX_KEYS}, got {len(keys)}")
+    for key in keys:
+        check_name(key, "key")
+    return _listed(keys)
+
+
+def _listed(keys: Sequence[str]) -> str:
+    return json.dumps([*map(_stored, keys)])
+
+
+def _stored(key: str) -> str:
+    """Turso's json_each misreads text that has escapes or looks like a number."""
+    return "/" + quote(key, safe="/:")
+
+
+def _given(stored: str) -> str:
+    return unquote(stored[1:])

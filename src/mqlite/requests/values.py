@@ -1,0 +1,115 @@
+"""Stored values: writing, reading and waiting for them, and the list that each key has."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from uuid import uuid4
+
+from mqlite.durations import Duration
+from mqlite.errors import InvalidArgument
+from mqlite.model import Body, Int64
+from mqlite.requests import checks
+from mqlite.requests.base import Asking, Request, WatchRequest
+from mqlite.values import MAX_KEYS, PAGE_BYTES, PAGE_ITEMS, StoredValue
+
+
+class SetValue(Request[int]):
+    key: str = ""
+    data: bytes = b""
+    ttl_ms: Int64 = 0
+    if_version: Int64 | None = None
+
+
+class GetValues(WatchRequest[list[StoredValue]]):
+    """Waits until one of the keys has a value of another version than the `known` one."""
+
+    keys: list[str] = []
+    known: dict[str, Int64] = {}
+
+
+class DeleteValues(Request[None]):
+    keys: list[str] = []
+
+
+class AppendItem(Request[int]):
+    key: str = ""
+    data: bytes = b""
+    id: str = ""
+    ttl_ms: Int64 = 0
+
+
+class ListItems(Request[list[bytes]]):
+    key: str = ""
+    offset: Int64 = 0
+
+
+def set_value(
+    key: str, data: Body, *, ttl: Duration | None = None, if_version: int | None = None
+) -> Request[int]:
+    """Store data under a key, until it is deleted or `ttl` has passed; returns its new version.
+
+    With `if_version` the key must have that version, or no value for 0. Raises VersionConflict,
+    MessageTooLarge."""
+    return SetValue(
+        key=checks.text(key, "key"),
+        data=_data(data),
+        ttl_ms=checks.positive_ms(ttl, "ttl"),
+        if_version=None if if_version is None else checks.bound(if_version, "if_version"),
+    )
+
+
+def get_values(
+    keys: Iterable[str], *, known: Mapping[str, int] | None = None, wait: Duration = 0
+) -> Asking[dict[str, StoredValue]]:
+    """The values of up to 1000 keys, by key. Keys without a value are left out, and so are those
+    that still have their `known` version. Waits up to 20 s for the first value to return."""
+    wanted, wait_ms = _keys(keys), checks.wait_ms(wait)
+    known = known or {}
+    versions = {key: checks.bound(known[key], "known") for key in wanted if key in known}
+    found: dict[str, StoredValue] = {}
+    while wanted:
+        page = yield GetValues(keys=wanted, known=versions, wait_time_ms=wait_ms)
+        found.update((value.key, value) for value in page)
+        if sum(len(value.data) for value in page) < PAGE_BYTES:
+            break
+        wanted, wait_ms = [key for key in wanted if key not in found], 0
+    return found
+
+
+def delete_values(keys: Iterable[str]) -> Request[None]:
+    """Delete up to 1000 keys with their values and lists. Missing keys are ignored."""
+    return DeleteValues(keys=_keys(keys))
+
+
+def append_item(key: str, data: Body, *, id: str = "", ttl: Duration | None = None) -> Request[int]:
+    """Add data to the key's list; returns its position, counted from 1. The whole key then expires
+    after `ttl`, or never. An `id` that is already in the list changes nothing, and gets the same
+    position again. Raises MessageTooLarge."""
+    return AppendItem(
+        key=checks.text(key, "key"),
+        data=_data(data),
+        id=checks.text(id, "id") or str(uuid4()),
+        ttl_ms=checks.positive_ms(ttl, "ttl"),
+    )
+
+
+def list_items(key: str) -> Asking[list[bytes]]:
+    """The key's list, in the order in which it was appended; empty for a missing key."""
+    items: list[bytes] = []
+    while True:
+        page = yield ListItems(key=checks.text(key, "key"), offset=len(items))
+        items += page
+        if len(page) < PAGE_ITEMS and sum(map(len, page)) < PAGE_BYTES:
+            return items
+
+
+def _keys(keys: Iterable[str]) -> list[str]:
+    return [checks.text(key, "key") for key in checks.collection(keys, "keys", MAX_KEYS)]
+
+
+def _data(data: Body) -> bytes:
+    if isinstance(data, str):
+        return checks.text(data, "data").encode()
+    if not isinstance(data, bytes | bytearray | memoryview):
+        raise InvalidArgument(f"data must be bytes or text, got {type(data).__name__}")
+    return bytes(data)
