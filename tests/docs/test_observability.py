@@ -33,7 +33,7 @@ def named(title: str, column: int = 0) -> list[str]:
 
 
 def test_every_field_is_named() -> None:
-    assert sorted(named("What is in it")) == sorted(Observation.__struct_fields__)
+    assert sorted(named("Snapshot fields")) == sorted(Observation.__struct_fields__)
 
 
 def test_every_event_is_named() -> None:
@@ -54,7 +54,7 @@ def test_every_category_is_named() -> None:
 
 
 def test_the_bounds_of_the_histograms_are_named() -> None:
-    page = pages.section(PAGE, "What is in it")
+    page = pages.section(PAGE, "Snapshot fields")
     requests = ", ".join(map(str, REQUEST_BOUNDS))
     before = ", ".join(f"{bound:f}".rstrip("0") for bound in STORAGE_BOUNDS[:3])
     assert f"seconds, are {requests}; for storage and maintenance {before} before" in " ".join(
@@ -86,7 +86,7 @@ def test_every_name_in_a_line_of_a_request_is_explained() -> None:
         for name in re.findall(r'"(\w+)"', notes)
     }
     assert len(told) > 5
-    explained = pages.quoted(pages.prose(pages.section(PAGE, "Requests in the log")))
+    explained = pages.quoted(pages.prose(pages.section(PAGE, "Request log")))
     assert told - {"internal"} <= set(explained)
 
 
@@ -95,7 +95,7 @@ def test_every_log_event_is_named() -> None:
     folder = pages.ROOT / "src/mqlite/observation"
     source = "".join((folder / f"{name}.py").read_text() for name in tellers)
     told = set(re.findall(r'"((?:storage|maintenance)\.[a-z]+)"', source))
-    assert set(named("Failures in the log")) == told
+    assert set(named("Failure log")) == told
 
 
 def test_help_text_is_there_for_every_family() -> None:
