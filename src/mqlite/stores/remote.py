@@ -89,10 +89,15 @@ class RemoteStore(Store):
         abandoned: Callable[[T], object] | None = None,
     ) -> T:
         with Measured(self._meter, operation):
-            ticket = SyncTicket(operation, monotonic() + timeout, abandoned)
-            line = self._line_of(ticket)
-            result: T = ticket.wait(line.join, line.drop, too_late)
-            return result
+            return self._run_in_turn(operation, monotonic() + timeout, abandoned)
+
+    def _run_in_turn(
+        self, operation: Operation[T], deadline: float, abandoned: Callable[[T], object] | None
+    ) -> T:
+        ticket = SyncTicket(operation, deadline, abandoned)
+        line = self._line_of(ticket)
+        result: T = ticket.wait(line.join, line.drop, too_late)
+        return result
 
     async def run_async(
         self,
@@ -142,7 +147,11 @@ class RemoteStore(Store):
         """Publish committed effects in this process."""
         if effects:
             with self._publishing:  # several threads commit
-                self._publisher.publish(effects)
+                try:
+                    self._publisher.publish(effects)
+                except BaseException:  # from a signal handler: finish what was begun
+                    self._publisher.publish(effects)
+                    raise
 
     @abstractmethod
     def _begin(self) -> BackendTransaction:

@@ -25,6 +25,8 @@ from stores.toys import put
 CALLERS = 20
 _BUSY = 2
 """So many operations of a kind are under way at once; what comes meanwhile is made one."""
+_SENDING = _BUSY + 1
+"""The first sender runs its send itself."""
 
 
 @pytest.fixture
@@ -42,7 +44,7 @@ def mq(url: str) -> Iterator[mqlite.Embedded]:
         yield mq
 
 
-def together(mq: mqlite.Embedded, work: Callable[[int], Any]) -> list[Any]:
+def together(mq: mqlite.Embedded, work: Callable[[int], Any], busy: int = _BUSY) -> list[Any]:
     """What each of the callers gets, or the error it is told. The server answers when the first ones
     have asked it, each alone, and all others wait behind them."""
 
@@ -57,9 +59,9 @@ def together(mq: mqlite.Embedded, work: Callable[[int], Any]) -> list[Any]:
     with postgres.frozen():
         for index in range(CALLERS):
             running.append(start(run, index))
-            if index < _BUSY:
+            if index < busy:
                 eventually(lambda under_way=index + 1: store.pool().in_use == under_way)
-        eventually(lambda: insight.gathered(store) == CALLERS - _BUSY)
+        eventually(lambda: insight.gathered(store) == CALLERS - busy)
     return [each.result() for each in running]
 
 
@@ -71,13 +73,15 @@ def transactions(url: str, table: str) -> int:
 
 def test_each_of_many_threads_is_told_its_own_number(url: str, mq: mqlite.Embedded) -> None:
     before = transactions(url, "mqlite_messages")
-    sent = together(mq, lambda index: (mq.send("q", b"%d" % index), b"%d" % index))
-    assert transactions(url, "mqlite_messages") == before + _BUSY + 1
+    sent = together(mq, lambda index: (mq.send("q", b"%d" % index), b"%d" % index), _SENDING)
+    assert transactions(url, "mqlite_messages") == before + _SENDING + 1
     assert dict(sent) == {m.seq_number: m.body for m in mq.peek("q", max_messages=CALLERS + 1)[1:]}
 
 
 def test_a_message_that_cannot_be_sent_fails_alone(mq: mqlite.Embedded) -> None:
-    sent = together(mq, lambda index: mq.send("groups", b"x", group_id="g" * (index % 10)))
+    sent = together(
+        mq, lambda index: mq.send("groups", b"x", group_id="g" * (index % 10)), _SENDING
+    )
     refused = [each for each in sent if not isinstance(each, int)]
     assert len(refused) == CALLERS / 10
     assert all(isinstance(each, mqlite.GroupRequired) for each in refused)
@@ -106,9 +110,9 @@ def test_a_queue_that_is_paused_and_deleted_elsewhere(url: str, mq: mqlite.Embed
         mq.create_queue("gone")
         assert mq.receive("gone") == []
         other.delete_queue("gone")
-        for call in (lambda index: mq.send("gone", b"x"), lambda index: mq.receive("gone")):
-            refused = together(mq, call)
-            assert all(isinstance(each, mqlite.NotFound) for each in refused)
+        refused = together(mq, lambda index: mq.send("gone", b"x"), _SENDING)
+        refused += together(mq, lambda index: mq.receive("gone"))
+        assert all(isinstance(each, mqlite.NotFound) for each in refused)
 
 
 @pytest.mark.parametrize("tasks", [False, True])

@@ -24,6 +24,9 @@ class Columns(NamedTuple):
         """At least one row."""
         shape: list[tuple[str, bool]] = []
         parameters: list[Any] = []
+        if len(rows) == 1:
+            [row] = rows
+            return cls(_shape_of(*map(type, row)), [each for each in row if each is not None])
         for column in zip(*rows, strict=True):
             first = column[0]
             if column.count(first) == len(column):
@@ -36,6 +39,13 @@ class Columns(NamedTuple):
         if not any(is_array for _, is_array in shape):
             parameters.append(len(rows))
         return cls(tuple(shape), parameters)
+
+
+@cache
+def _shape_of(*types: type) -> tuple[tuple[str, bool], ...]:
+    """The shape of a single row."""
+    names = (next((_TYPES[k] for k in _TYPES if issubclass(each, k)), "") for each in types)
+    return tuple((name, False) for name in names)
 
 
 def _kind(column: Sequence[Any]) -> type:
@@ -73,11 +83,17 @@ def array(column: Sequence[Any]) -> str:
 
 @cache
 def insert(
-    into: str, values: str, shape: tuple[tuple[str, bool], ...], source: str = "", before: int = 0
+    into: str,
+    values: str,
+    shape: tuple[tuple[str, bool], ...],
+    source: str = "",
+    before: int = 0,
+    *,
+    single: bool = False,
 ) -> str:
     """`into` (up to and with VALUES) the rows that `values` makes of each. `source` is one more table,
     of one row or none. The parameters come after so many others, and are followed by the number of
-    rows where no column is an array."""
+    rows where no column is an array, unless it is a `single` one."""
     pieces = values.strip().removeprefix("(").removesuffix(")").split("?")
     chosen, arrays, number = [pieces[0]], [], before
     for index, ((kind, is_array), piece) in enumerate(zip(shape, pieces[1:], strict=True)):
@@ -87,12 +103,14 @@ def insert(
             chosen += [f"c{index}", piece]
         else:
             chosen += [f"${number}::{kind}" if kind else "NULL", piece]
+    into = into.rstrip().removesuffix("VALUES")
+    if single:  # with a row count as a parameter the server would plan every execution anew
+        return f"{into} SELECT {''.join(chosen)} {source and f'FROM {source}'}"
     if arrays:
         names, given = zip(*arrays, strict=True)
         rows = f"unnest({', '.join(given)}) WITH ORDINALITY AS v ({', '.join(names)}, n)"
     else:
         rows = f"generate_series(1, ${number + 1}::bigint) AS v (n)"
-    into = into.rstrip().removesuffix("VALUES")
     return f"{into} SELECT {''.join(chosen)} FROM {source and f'{source}, '}{rows} ORDER BY n"
 
 

@@ -5,17 +5,20 @@ from __future__ import annotations
 import queue
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from time import monotonic
-from typing import Final
+from typing import Final, TypeVar
 
 import psycopg
 from psycopg.errors import ReadOnlySqlTransaction
 from psycopg.pq import TransactionStatus
 
-from mqlite.errors import Unavailable
+from mqlite.errors import MqliteError, Unavailable
 from mqlite.stores.postgres.connections import Connection
+
+T = TypeVar("T")
 
 _IDLE_S: Final = 600.0
 """A connection that nobody has needed for so long is closed."""
@@ -51,26 +54,52 @@ class ConnectionPool:
         """A connection for the caller alone, until `putconn`. Raises Unavailable where none comes
         free in time, and the driver's OperationalError."""
         deadline = monotonic() + timeout
-        self._enter(timeout)
+        taken: list[tuple[float, Connection]] = []
+        permit: list[None] = []
         try:
-            while self._idle:
-                with suppress(IndexError):  # somebody else was quicker
-                    connection = self._idle.pop()[1]
-                    if _alive(connection):
-                        return connection
-            connection = self._connect(deadline - monotonic())
-            connection.add_notify_handler(_ignore)  # else psycopg keeps what a pooler passes on
-            return connection
+            self._enter(permit, timeout)
+            return self._take(taken, deadline)
         except BaseException:
-            self._permits.put(None)
+            if permit:
+                self._permits.put(None)
             raise
 
-    def _enter(self, timeout: float) -> None:
-        with suppress(queue.Empty):
-            return self._permits.get(block=False)
-        asked = monotonic()
+    def run(self, work: Callable[[Connection], T], timeout: float) -> T:
+        """Call `work` with a connection. A signal handler may raise at any point: the connection is
+        then closed, which ends its transaction. Raises as `getconn`."""
+        deadline = monotonic() + timeout
+        taken: list[tuple[float, Connection]] = []
+        permit: list[None] = []
+        keep = None
         try:
-            self._permits.get(timeout=max(0.0, timeout))
+            self._enter(permit, timeout)
+            connection = self._take(taken, deadline)
+            try:
+                result = work(connection)
+            except (MqliteError, psycopg.Error) as error:
+                if not isinstance(error, ReadOnlySqlTransaction):  # it leads to a former primary
+                    keep = self._keeper(connection)
+                raise
+            keep = self._keeper(connection)
+            return result
+        finally:
+            try:
+                if keep is not None:
+                    keep()
+                elif taken:
+                    taken[-1][1].pgconn.finish()
+            finally:
+                if permit:
+                    self._permits.put(None)
+
+    def _enter(self, permit: list[None], timeout: float) -> None:
+        """Move a permit to the list, by one call into C, so that an interrupt cannot lose it."""
+        try:
+            return permit.extend(map(self._permits.get, (False,)))
+        except queue.Empty:
+            asked = monotonic()
+        try:
+            permit.extend(map(self._permits.get, (True,), (max(0.0, timeout),)))
         except queue.Empty:
             raise Unavailable(
                 "no connection to the database came free in time",
@@ -82,35 +111,40 @@ class ConnectionPool:
                 self.waits += 1
                 self.waited_s += monotonic() - asked
 
+    def _take(self, taken: list[tuple[float, Connection]], deadline: float) -> Connection:
+        """An idle connection or a new one, which is also the last in `taken`."""
+        while self._idle:
+            try:
+                taken.extend(map(deque.pop, (self._idle,)))
+            except IndexError:  # somebody else was quicker
+                break
+            if _alive(taken[-1][1]):
+                return taken[-1][1]
+        connection = self._connect(deadline - monotonic())
+        taken.append((0, connection))
+        connection.add_notify_handler(_ignore)  # else psycopg keeps what a pooler passes on
+        return connection
+
+    def _keeper(self, connection: Connection) -> Callable[[], None] | None:
+        """Roll back what is open. Returns the C call that makes the connection idle, if it is usable."""
+        now = monotonic()
+        with suppress(IndexError):
+            while self._idle and self._idle[0][0] < now - _IDLE_S:
+                self._idle.popleft()[1].close()
+        if connection.pgconn.transaction_status != TransactionStatus.IDLE:
+            with suppress(psycopg.Error):
+                connection.rollback()
+        # Lost, or interrupted: then a command is still in progress.
+        if connection.pgconn.transaction_status != TransactionStatus.IDLE or self._closed:
+            return None
+        return partial(self._idle.append, (now, connection))
+
     def putconn(self, connection: Connection) -> None:
         """Give it back; what is open on it is rolled back."""
-        now = monotonic()
         try:
-            if connection.info.transaction_status != TransactionStatus.IDLE:
-                with suppress(psycopg.Error):
-                    connection.rollback()
-            # Lost, or interrupted: then a command is still in progress.
-            if connection.info.transaction_status != TransactionStatus.IDLE or self._closed:
-                connection.close()
-            else:
-                self._idle.append((now, connection))
-            while self._idle and self._idle[0][0] < now - _IDLE_S:
-                with suppress(IndexError):
-                    self._idle.popleft()[1].close()
+            (self._keeper(connection) or connection.close)()
         finally:
             self._permits.put(None)
-
-    @contextmanager
-    def connection(self, timeout: float) -> Iterator[Connection]:
-        """`getconn`, and `putconn` at the end."""
-        connection = self.getconn(timeout)
-        try:
-            yield connection
-        except ReadOnlySqlTransaction:
-            connection.close()  # it leads to what was the primary
-            raise
-        finally:
-            self.putconn(connection)
 
     def close(self) -> None:
         """Close what nobody uses, and the others when they come back."""
@@ -126,9 +160,10 @@ def _ignore(heard: psycopg.Notify) -> None:
 
 def _alive(connection: Connection) -> bool:
     """Whether the server has not closed it, as far as can be known without asking."""
-    with suppress(psycopg.Error):
+    try:
         connection.pgconn.consume_input()  # the server's last words
         connection.pgconn.consume_input()  # their end
-        return True
-    connection.close()
-    return False
+    except psycopg.Error:
+        connection.close()
+        return False
+    return True

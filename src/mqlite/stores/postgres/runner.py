@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterable, Sequence
-from functools import cache
+from functools import cache, partial
+from time import monotonic
 from typing import Any, Final, NamedTuple, TypeVar
 
 import psycopg
@@ -14,8 +15,10 @@ from psycopg.pq import TransactionStatus
 
 from mqlite.clock import Clock
 from mqlite.engine.catalog import Queue, Topic
+from mqlite.engine.messages.receive import MEASURE
 from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import (
+    Append,
     Changed,
     Insert,
     Last,
@@ -29,12 +32,14 @@ from mqlite.engine.steps import (
 from mqlite.errors import MqliteError
 from mqlite.stores.driver import Driver, know_nothing
 from mqlite.stores.name_cache import NameCache
-from mqlite.stores.postgres import columns, fence, settings, statements
+from mqlite.stores.postgres import autocommit_send, columns, fence, floors, settings, statements
 from mqlite.stores.postgres.columns import Columns
 from mqlite.stores.postgres.failures import FenceBusy, committing
 from mqlite.stores.remote import MustBeAlone
 
 T = TypeVar("T")
+
+_Ask = Callable[[str, Sequence[Any]], list[Row]]
 
 _ROWS: Final = 4096
 _TABLE: Final = re.compile(r"(?<![\w\".])(mqlite_\w+)")
@@ -57,7 +62,8 @@ TRY_LOCK: Final = """
         'mqlite_messages'::regclass::oid::int4, (hashtextextended(name, 0) & 1023)::int)
 """
 """Answers nothing where all are taken."""
-BY_INDEX: Final = "SELECT " + ", ".join(
+WAIT: Final = "SELECT set_config('lock_timeout', $1, true)"
+WAIT_BY_INDEX: Final = f"{WAIT}, " + ", ".join(
     f"set_config('{setting}', '0', true)"
     for setting in (
         "enable_seqscan",
@@ -69,7 +75,6 @@ BY_INDEX: Final = "SELECT " + ", ".join(
 )
 """For jobs: a plan that was made for a small table is kept while one request adds thousands of rows.
 And nothing here is worth compiling, or more processes, however costly it looks."""
-WAIT: Final = "SELECT set_config('lock_timeout', $1, true)"
 _OUT_OF_ORDER_MS: Final = 150
 """A wait that may close a circle ends long before the server would look for a deadlock."""
 
@@ -87,6 +92,10 @@ class Text(NamedTuple):
 
 class Outdated(Exception):
     """Names have changed since the operation was told what they stand for; nothing was written."""
+
+
+class NeedsTransaction(Exception):
+    """The operation cannot be one statement after all; nothing was written."""
 
 
 class LockedLate(Exception):
@@ -161,6 +170,7 @@ class PostgresRunner(Driver):
         earliest: Callable[[str], int] = know_nothing,
         *,
         encoding: str,
+        queue_floors: floors.QueueFloors | None = None,
     ) -> None:
         self.worked_s = 0.0
         """For how long operations have run on the connection since its plans were discarded."""
@@ -169,10 +179,12 @@ class PostgresRunner(Driver):
         self._shared = shared
         self._schema = schema
         self._encoding = encoding
+        self._floors = floors.QueueFloors() if queue_floors is None else queue_floors
         self._autocommits = True
         self._same = f"{SAME} AND {statements.UNFLUSHED}" if synchronous == "OFF" else SAME
         self._flushes_leases = synchronous not in ("NORMAL", "OFF")
         super().__init__(clock, shared, earliest)
+        self._answers[Append] = self._append
         self.begin()
 
     def begin(
@@ -182,10 +194,12 @@ class PostgresRunner(Driver):
         alone: bool = False,
         wait_s: float = 0,
         locks: frozenset[str] = frozenset(),
+        unlocked: bool = False,
     ) -> None:
         """Reset for a new transaction: that of one `operation`, or without one a caller's. `alone`
         takes the fence exclusively, `wait_s` is the lock timeout (0: none), and `locks` are
-        advisory locks to take first."""
+        advisory locks to take first. `unlocked` answers the step of that name."""
+        self.unlocked = unlocked and self._autocommits
         self.effects.clear()
         self._names = self._known = self._shared.latest
         self._relied = self._changes = self._heard = False
@@ -297,7 +311,7 @@ class PostgresRunner(Driver):
         self._heard = True
         cursor = self._cursor
         cursor.execute(sql, parameters)
-        return cursor.fetchall() if cursor.description is not None else []
+        return cursor.fetchall() if cursor.rownumber is not None else []
 
     def _commit(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
         """The only statement of its transaction."""
@@ -333,7 +347,28 @@ class PostgresRunner(Driver):
         if text.lock is not None:
             self.lock(text.lock.names(step.params))
         self._prepare_for(step.sql, text)
-        return self._fetch(text.sql, self._encodable(step.sql, step.params))
+        return self._rows_of(step, text.sql, self._fetch)
+
+    def _rows_of(self, step: Statement, sql: str, ask: _Ask) -> list[Row]:
+        """Run a statement of the engine by `ask`; a claim starts at its queue's floors."""
+        parameters = self._encodable(step.sql, step.params)
+        if step.sql not in floors.QUEUE_PARAMETER:
+            return ask(sql, parameters)
+        queue_id = parameters[floors.QUEUE_PARAMETER[step.sql]]
+        known = self._floors[queue_id]
+        probe = partial(self._ask, qualified(self._schema, floors.PROBE), (queue_id,))
+        if probed := known.is_due():
+            known.probe(probe)
+        while True:
+            started, spans = monotonic(), known.spans
+            text = floors.from_floors(sql, len(parameters), self._schema) if spans else sql
+            rows = ask(text, (*parameters, *spans))
+            if step.sql is not MEASURE:
+                known.note(rows, monotonic() - started)
+            if rows or probed or not (spans and known.is_due(empty=True)):
+                return rows
+            known.probe(probe)
+            probed = True
 
     def _encodable(self, sql: Sql, parameters: Sequence[Any]) -> Sequence[Any]:
         if self._encoding == "UTF8":
@@ -344,14 +379,18 @@ class PostgresRunner(Driver):
         """Set the lock timeout for a statement. Rows of jobs have no global lock order, so an
         operation waits in full only for its first followers and for a limit's key. For other rows
         it waits briefly and is then retried, which breaks deadlocks early."""
-        if text.of_jobs and self._single and not (self._reads or self._among_jobs):
-            self._among_jobs = True
-            self.execute(BY_INDEX)
+        first = text.of_jobs and self._single and not (self._reads or self._among_jobs)
+        self._among_jobs |= first
+        ms = self._timeout_ms
         if sql.in_order and not (self._locks or self._has_followers):
             self._has_followers = True
-            self._wait_at_most(self._wait_ms)
+            ms = self._wait_ms
         elif self._among_jobs or self._began_locked:
-            self._wait_at_most(min(self._wait_ms, _OUT_OF_ORDER_MS))
+            ms = min(self._wait_ms, _OUT_OF_ORDER_MS)
+        if first:
+            self._timeout_ms = ms
+            self.execute(WAIT_BY_INDEX, (str(ms),))
+        self._wait_at_most(ms)
 
     def _wait_at_most(self, ms: int) -> None:
         if ms != self._timeout_ms:
@@ -373,10 +412,21 @@ class PostgresRunner(Driver):
         text = text_of(self._schema, last.sql, self._leases)
         if text.waits or isinstance(last, Many):
             return super()._last(step)
-        rows = self._commit(text.sql, last.params)
+        rows = self._rows_of(last, text.sql, self._commit)
         if not rows:  # perhaps since the queue is not what it was
             self._look_at_names()
         return rows
+
+    def _append(self, step: Append) -> int:
+        queue = self._names.known_queue(step.row[0])
+        if step.line is not None or queue is None or self.in_transaction:
+            raise NeedsTransaction
+        sql = qualified(self._schema, autocommit_send.text(self._same, apart=step.apart))
+        parameters = autocommit_send.parameters(step, self._known.catalogue, queue.name)
+        for (seq,) in self._commit(sql, parameters):
+            return int(seq)
+        self._look_at_names()
+        raise NeedsTransaction
 
     def _look_at_names(self) -> None:
         """Raises Outdated where they have changed."""
@@ -426,7 +476,7 @@ class PostgresRunner(Driver):
         """The keys; none where the operation is `alone`, and what it believes of names is outdated."""
         shape, parameters = Columns.of(rows)
         same = self._same if alone else ""
-        sql = insert_of(self._schema, step.into.text, step.values, shape, same)
+        sql = insert_of(self._schema, step.into.text, step.values, shape, same, len(rows) == 1)
         if alone:
             return [key for (key,) in self._commit(sql, [self._known.catalogue, *parameters])]
         return [key for (key,) in self._fetch(sql, parameters)]
@@ -453,10 +503,15 @@ def text_of(schema: str, sql: Sql, single: bool = False) -> Text:
 
 @cache
 def insert_of(
-    schema: str, into: str, values: str, shape: tuple[tuple[str, bool], ...], same: str
+    schema: str,
+    into: str,
+    values: str,
+    shape: tuple[tuple[str, bool], ...],
+    same: str,
+    single: bool,
 ) -> str:
     """An INSERT that answers the keys of its rows; none where `same`, which is asked first, answers
     nothing."""
     source = f"({same} LIMIT 1) AS same" if same else ""
-    text = columns.insert(into, values, shape, source, bool(same))
+    text = columns.insert(into, values, shape, source, bool(same), single=single)
     return qualified(schema, f"{text} RETURNING {key_column(into)}")

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+import threading
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from time import monotonic, perf_counter
 from typing import Any, Final, TypeVar
 
@@ -16,6 +18,7 @@ from mqlite.clock import Clock
 from mqlite.engine.steps import Effect, Operation, Pass
 from mqlite.errors import Unavailable
 from mqlite.observation.schema import Pool
+from mqlite.runtime.interrupts import taken
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.postgres import failures, joined, schema, settings
 from mqlite.stores.postgres.clock import DatabaseClock
@@ -27,8 +30,15 @@ from mqlite.stores.postgres.connections import (
     parse_location,
 )
 from mqlite.stores.postgres.failures import committing, reraise
+from mqlite.stores.postgres.floors import QueueFloors
 from mqlite.stores.postgres.pool import ConnectionPool
-from mqlite.stores.postgres.runner import LockedLate, Outdated, PostgresRunner, SharedNames
+from mqlite.stores.postgres.runner import (
+    LockedLate,
+    NeedsTransaction,
+    Outdated,
+    PostgresRunner,
+    SharedNames,
+)
 from mqlite.stores.postgres.transactions import PostgresTransaction
 from mqlite.stores.postgres.wakeups import Wakeups
 from mqlite.stores.remote import MustBeAlone, RemoteStore
@@ -44,6 +54,7 @@ from mqlite.stores.thread_pool import Line
 
 T = TypeVar("T")
 
+_SELECT_SIZE: Final = "SELECT pg_database_size(current_database())"
 _SETTLING: Final = 2
 """Connections that only settlements use: work that is done must not wait behind sends."""
 REPLAN_S: Final = 1.0
@@ -51,6 +62,8 @@ REPLAN_S: Final = 1.0
 empty table until the next ANALYZE, however it has grown. Counting work rather than time, the slowest
 plans go soonest, and an idle connection pays nothing."""
 _LOOK_MS: Final = 1000
+_CALLER_S: Final = 1.0
+"""How long closing waits for a caller's own send: a signal handler may be closing in its midst."""
 _PATIENCE_S: Final = 0.05
 """For so long an operation waits for what somebody holds before it joins those who wait longer, who
 have half of the connections."""
@@ -87,6 +100,9 @@ class PostgresStore(RemoteStore):
         self.pool_of_work = ConnectionPool(self._connect, self.location.connections)
         self._pool_of_settling = ConnectionPool(self._connect, _SETTLING)
         self._runners: dict[Connection, PostgresRunner] = {}
+        self._floors = QueueFloors()
+        self._caller = threading.Lock()
+        """Held by the one caller who runs a send on its own thread."""
         self._line = Line(self._run, self.location.connections, _SETTLING)
         self._wakeups = Wakeups(
             self.location.schema, self._connect, self._server_clock, self.waiters, self._logger
@@ -103,23 +119,41 @@ class PostgresStore(RemoteStore):
         self.names.forget()
         return connection
 
+    def _run_in_turn(
+        self, operation: Operation[T], deadline: float, abandoned: Callable[[T], object] | None
+    ) -> T:
+        """A send that finds the store idle has nothing to be merged with, and saves two thread
+        switches by running here. Interrupted, it may or may not be committed."""
+        if operation.optimistic and operation.size and not self._line.busy:
+            (free,) = map(self._caller.acquire, (False,))
+            if free:
+                try:
+                    return self._run(operation, deadline, False)
+                except Contended:
+                    pass
+                finally:
+                    self._caller.release()
+        return super()._run_in_turn(operation, deadline, abandoned)
+
     def _run(self, operation: Operation[T], deadline: float, patient: bool) -> T:
         """The operation in a transaction of its own, again where others were in the way. Raises
         Contended where it has waited long for what they hold, and is not `patient`."""
+
+        def run_on(connection: Connection) -> T:
+            started = monotonic()
+            wait_s = max(deadline - started, _PATIENCE_S) if patient else _PATIENCE_S
+            try:
+                return self._run_on(connection, operation, wait_s)
+            except LockNotAvailable as error:
+                if patient or monotonic() - started < wait_s:
+                    raise
+                raise Contended from error
 
         def run() -> T:
             pool = self.pool_of_work
             if operation.settles and pool.in_use == pool.size:
                 pool = self._pool_of_settling
-            with pool.connection(deadline - monotonic()) as connection:
-                started = monotonic()
-                wait_s = max(deadline - started, _PATIENCE_S) if patient else _PATIENCE_S
-                try:
-                    return self._run_on(connection, operation, wait_s)
-                except LockNotAvailable as error:
-                    if patient or monotonic() - started < wait_s:
-                        raise
-                    raise Contended from error
+            return pool.run(run_on, deadline - monotonic())
 
         return failures.patiently(run, deadline, self._meter.retried)
 
@@ -130,24 +164,22 @@ class PostgresStore(RemoteStore):
             connection.execute("DISCARD PLANS", prepare=False)
         started, alone = monotonic(), False
         locks: frozenset[str] = frozenset()
+        unlocked = operation.optimistic and operation.size > 0
         while True:
-            runner.begin(operation, alone=alone, wait_s=wait_s, locks=locks)
+            runner.begin(operation, alone=alone, wait_s=wait_s, locks=locks, unlocked=unlocked)
             try:
                 result = runner.run(operation)
                 runner.finish()
                 break
-            except (MustBeAlone, Outdated, LockedLate) as why:
+            except (MustBeAlone, Outdated, LockedLate, NeedsTransaction) as why:
                 connection.rollback()
+                unlocked = unlocked and isinstance(why, Outdated)
                 alone = alone or isinstance(why, MustBeAlone)
                 locks = why.names if isinstance(why, LockedLate) else locks
-            except BaseException:
-                runner.effects.clear()
-                with suppress(psycopg.Error):
-                    connection.rollback()
-                raise
         runner.worked_s += monotonic() - started
-        with committing(connection, repeatable=runner.repeatable):
-            connection.commit()
+        if runner.in_transaction:
+            with committing(connection, repeatable=runner.repeatable):
+                connection.commit()
         runner.committed()
         self.tell(runner.take_effects())
         recheck = getattr(result, "recheck", None)
@@ -168,12 +200,15 @@ class PostgresStore(RemoteStore):
                 self._synchronous,
                 self.deadlines.earliest,
                 encoding=connection.info.parameter_status("server_encoding") or "UTF8",
+                queue_floors=self._floors,
             )
             self._runners[connection] = found
         return found
 
     def tell(self, effects: Sequence[Effect]) -> None:
         """Tell what is committed, here and to the others."""
+        if self._floors:
+            self._floors.tell(effects)
         super().tell(effects)
         self._wakeups.tell(effects)
 
@@ -210,15 +245,14 @@ class PostgresStore(RemoteStore):
             reraise(error)
 
     def _warnings(self) -> list[str]:
-        with suppress(psycopg.Error, Unavailable), self.pool_of_work.connection(1) as connection:
-            return schema.vacuum_warnings(connection, self.location)
+        with suppress(psycopg.Error, Unavailable):
+            return self.pool_of_work.run(partial(schema.vacuum_warnings, location=self.location), 1)
         return []
 
     def probe(self) -> Probe:
         started = perf_counter()
         try:
-            with self.pool_of_work.connection(1) as connection:
-                size = connection.execute("SELECT pg_database_size(current_database())").fetchone()
+            size = self.pool_of_work.run(lambda each: each.execute(_SELECT_SIZE).fetchone(), 1)
         except (psycopg.Error, Unavailable) as error:
             self._meter.failed("read", "probe", started, error)
             return Probe(None, None, None, None, False, False)
@@ -239,6 +273,8 @@ class PostgresStore(RemoteStore):
 
     def _drain(self, timeout: float) -> None:
         self._line.finish(timeout)
+        if taken(self._caller, min(timeout, _CALLER_S)):
+            self._caller.release()
 
     def _release(self) -> None:
         self._wakeups.stop()  # after the last commit, whose notification it still sends

@@ -6,6 +6,7 @@ from __future__ import annotations
 import logging
 import secrets
 import threading
+import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -16,15 +17,17 @@ from typing import Final
 import psycopg
 
 from mqlite.engine.steps import Effect, Gone, HeldBack, Signal
-from mqlite.runtime.interrupts import Log
+from mqlite.runtime.interrupts import InterruptibleEvent, Log
 from mqlite.runtime.threads import daemon
 from mqlite.stores.postgres.clock import ASK_EVERY_S, DatabaseClock
 from mqlite.stores.postgres.connections import Connection, is_direct
 from mqlite.stores.postgres.runner import qualified
 from mqlite.stores.waiters import Waiters
 
-_EVERY_S: Final = 0.02
-"""At most so often: each notification is a commit that all others wait for."""
+_SHORTEST_PAUSE_S: Final = 0.002
+_LONGEST_PAUSE_S: Final = 0.02
+"""After a notification, which is a commit that every listener hears. The pause doubles while there
+is more to tell, so a lone message is announced at once and a stream of them rarely."""
 _LOOK_S: Final = 1.0
 _LOOK_DEAF_S: Final = 0.1
 """From one look at the queues where somebody waits to the next, without notifications."""
@@ -91,7 +94,7 @@ class Wakeups:
         self._words: set[str] = set()
         self._working: set[Callable[[Connection], None]] = set()
         """Which of `_speak` and `_listen` have succeeded on their present connection."""
-        self._something = threading.Event()
+        self._something = InterruptibleEvent()
         self._stopped = threading.Event()
         self._threads = [
             daemon(partial(self._keep, work), "mqlite-wakeups")
@@ -122,7 +125,8 @@ class Wakeups:
 
     def _say(self, word: str) -> None:
         self._words.add(word)
-        self._something.set()
+        if not self._something.is_set():
+            self._something.set()
 
     def _keep(self, work: Callable[[Connection], None]) -> None:
         """Run `work` until it returns, on a new connection whenever one is lost. A connection that
@@ -148,6 +152,7 @@ class Wakeups:
     def _speak(self, connection: Connection) -> None:
         """Send what has gathered, and what is left at the end: the process may exit right after
         its last send."""
+        pause = _SHORTEST_PAUSE_S
         while True:
             self._something.clear()
             if last := self._stopped.is_set():
@@ -159,7 +164,8 @@ class Wakeups:
                 except psycopg.Error:
                     self._words |= words
                     raise
-                self._stopped.wait(_EVERY_S)
+                time.sleep(0 if last else pause)
+                pause = min(2 * pause, _LONGEST_PAUSE_S) if self._words else _SHORTEST_PAUSE_S
             if last:
                 return
             self._working.add(self._speak)

@@ -1,0 +1,161 @@
+"""Keeps claims fast while an old snapshot stops the server from removing finished messages.
+
+Their entries then stay at the front of the ready index, and every claim would visit them all. After
+a slow claim a probe counts them. If they are many, claims start at a *floor* for each priority: the
+first ready message that the probe saw, or the last one claimed here.
+
+A message can become ready below a floor, by a retry or a late commit. The next probe finds it, and
+probes repeat as long as there are floors. Groups keep their order because only heads are ready.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from functools import cache
+from time import monotonic
+from typing import Any, Final
+
+from mqlite.engine import columns
+from mqlite.engine.messages import receive
+from mqlite.engine.steps import Effect, Event, Gone, Ready, Row
+from mqlite.integers import MAX_INT64
+from mqlite.model import MessageData
+from mqlite.stores.postgres.columns import array
+
+QUEUE_PARAMETER: Final = {
+    receive.CLAIM_ONE: 2,
+    receive.CLAIM: 2,
+    receive.TAKE: 0,
+    receive.MEASURE: 0,
+}
+"""The statements that scan the ready index, and which of their parameters is the queue's id."""
+
+SLOW_S: Final = 0.001
+_MANY: Final = 2000
+"""This many dead entries about double the time of a claim."""
+_AFTER_NONE_S: Final = 1.0
+_SOONEST_S: Final = 0.1
+_REST: Final = 20
+"""The pause between probes, in multiples of a probe's duration."""
+_REST_IF_EMPTY: Final = 4
+_PRIORITIES: Final = 32
+_PRIORITY: Final = MessageData.__struct_fields__.index("priority")
+
+_VISITED: Final = "pg_stat_get_xact_tuples_returned('mqlite_messages_ready'::regclass)"
+_FIRST: Final = """
+    SELECT priority, sort_at, seq FROM mqlite_messages
+     WHERE queue_id = $1 AND state = 'active' AND head = 1 {}
+     ORDER BY priority DESC, sort_at, seq LIMIT 1
+"""
+PROBE: Final = f"""
+    SELECT {_VISITED}, ARRAY(
+        WITH RECURSIVE firsts AS (
+            ({_FIRST.format("")})
+            UNION ALL
+            SELECT next.* FROM firsts, LATERAL ({_FIRST.format("AND priority < firsts.priority")}) AS next)
+        SELECT ARRAY[priority, sort_at, seq] FROM firsts LIMIT {_PRIORITIES}), {_VISITED}
+"""
+"""The first ready message of each priority, between two readings of a counter of index entries."""
+_SCAN: Final = re.compile(
+    r"FROM \S+\.mqlite_messages(?: AS this)?\s+WHERE\s+(queue_id = \$\d AND state = 'active' AND head = 1"
+    r".*?)ORDER BY priority DESC, sort_at, seq\s+(LIMIT (?:nullif\(.*?\)|[$\d]+(?: \+ 1)?))"
+    r"( FOR UPDATE SKIP LOCKED)?",
+    re.DOTALL,
+)
+_LOWEST: Final = (-MAX_INT64, 0)
+
+Position = tuple[int, int]
+"""A message's place within its priority: `sort_at` and `seq`."""
+
+
+@cache
+def from_floors(sql: str, parameters: int, schema: str) -> str:
+    """The statement with its scans confined to `Floors.spans`, which follow its own parameters."""
+    spans = ", ".join(f"${parameters + number}::bigint[]" for number in range(1, 5))
+    return _SCAN.sub(
+        rf"""FROM unnest({spans}) AS span (high, low, first_at, first_seq), LATERAL (
+            SELECT * FROM "{schema}".mqlite_messages
+             WHERE \1 AND priority BETWEEN low AND high AND (sort_at, seq) >= (first_at, first_seq)
+             ORDER BY priority DESC, sort_at, seq \2\3) AS this \2""",
+        sql,
+    )
+
+
+class Floors:
+    """Where claims on one queue start. Threads share it without a lock: a race costs a probe."""
+
+    def __init__(self) -> None:
+        self.spans: Sequence[str] = ()
+        """Ranges of priorities with their floors, as four arrays; empty while scans are cheap."""
+        self.expected = 0
+        """Messages that this process has made ready since the last probe, less those claimed."""
+        self._claimed: dict[int, Position] = {}
+        self._slow = False
+        self._probed_at = float("-inf")
+        self._probe_s = 0.0
+
+    def is_due(self, *, empty: bool = False) -> bool:
+        """Whether to probe before a claim, or after one that was `empty`."""
+        rested = monotonic() - self._probed_at
+        if not self.spans:
+            return self._slow and rested >= _AFTER_NONE_S
+        if empty:
+            return self.expected > 0 or rested >= _REST_IF_EMPTY * self._probe_s
+        return rested >= max(_REST * self._probe_s, _SOONEST_S)
+
+    def probe(self, ask: Callable[[], list[Row]]) -> None:
+        """Set or drop the floors; `ask` runs `PROBE`."""
+        started = self._probed_at = monotonic()
+        self._slow, self.expected = False, 0
+        [(before, firsts, after)] = ask()
+        if after - before >= _MANY and not self.spans:
+            # A scan marks the entries that no snapshot needs, and the next one passes them quickly.
+            started = monotonic()
+            [(before, firsts, after)] = ask()
+        floors = self._claimed.copy()
+        for priority, *first in firsts:
+            floors[priority] = min(tuple(first), floors.get(priority, tuple(first)))
+        self.spans = _spans(floors) if after - before >= _MANY else ()
+        self._probed_at = monotonic()
+        self._probe_s = self._probed_at - started
+
+    def note(self, claimed: Sequence[Row], seconds: float) -> None:
+        """A claim returned these rows after this time."""
+        self._slow = seconds >= SLOW_S
+        if claimed:
+            last = claimed[-1]
+            if len(self._claimed) >= _PRIORITIES:
+                self._claimed = {}
+            self._claimed[last[_PRIORITY]] = last[columns.WIDTH], last[0]
+
+
+class QueueFloors(dict[int, Floors]):
+    """The `Floors` of the queues that this process claims from, by id."""
+
+    def __missing__(self, queue_id: int) -> Floors:
+        return self.setdefault(queue_id, Floors())
+
+    def tell(self, effects: Sequence[Effect]) -> None:
+        """Take note of committed effects."""
+        for effect in effects:
+            if type(effect) is Ready and (floors := self.get(effect.queue_id)):
+                floors.expected += effect.number
+            elif type(effect) is Event and effect.event == "delivered":
+                if floors := self.get(effect.queue_id):
+                    floors.expected = max(floors.expected - effect.number, 0)
+            elif type(effect) is Gone:
+                self.pop(effect.queue_id, None)
+
+
+def _spans(floors: dict[int, Position]) -> list[str]:
+    """Priorities without a floor are scanned from their start."""
+    spans: list[tuple[Any, ...]] = []
+    high = MAX_INT64
+    for priority in sorted(floors, reverse=True):
+        if priority < high:
+            spans.append((high, priority + 1, *_LOWEST))
+        spans.append((priority, priority, *floors[priority]))
+        high = priority - 1
+    spans.append((high, -MAX_INT64, *_LOWEST))
+    return [array(column) for column in zip(*spans, strict=True)]

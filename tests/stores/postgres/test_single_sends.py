@@ -1,0 +1,77 @@
+"""Sends and enqueues that are one statement, on their caller's thread."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+
+import psycopg
+import pytest
+
+import mqlite
+import postgres
+from interrupts.points import Interrupt, Interrupts
+from mqlite.stores.postgres.runner import PostgresRunner
+from patience import eventually, start
+
+
+@pytest.fixture
+def url():
+    return postgres.fresh_schema()
+
+
+@pytest.fixture
+def mq(url, clock):
+    with mqlite.open(f"{url}&connections=2", clock=clock) as mq:
+        mq.create_queue("q")
+        mq.send("q", "the name is known now")
+        mq.receive("q")[0].complete()
+        yield mq
+
+
+@pytest.mark.parametrize("body", [b"small", b"large" * 10_000], ids=len)
+@pytest.mark.parametrize("method", ["send", "enqueue"])
+def test_it_takes_one_round_trip(mq, monkeypatch, method, body):
+    asked, execute = [], psycopg.RawCursor.execute
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            psycopg.RawCursor, "execute", lambda *a, **k: (asked.append(a[1]), execute(*a, **k))[1]
+        )
+        getattr(mq, method)("q", body, properties={"a": "b"}, subject="s")
+    assert len(asked) == 1
+    [message] = mq.receive("q")
+    assert (message.body, message.properties, message.subject) == (body, {"a": "b"}, "s")
+    assert bool(message.job_id) == (method == "enqueue")
+    assert mq.core.store.examine() == []
+
+
+def test_an_enqueue_waits_for_a_transaction_that_has_its_id(mq, monkeypatch):
+    attempts, begin = [], PostgresRunner.begin
+    with psycopg.connect(postgres.server()) as connection:
+        first = mq.join(connection).enqueue("q", "first", id="same")
+        monkeypatch.setattr(
+            PostgresRunner, "begin", lambda *a, **k: (attempts.append(1), begin(*a, **k))[1]
+        )
+        second = start(mq.enqueue, "q", "second", id="same")
+        eventually(lambda: len(attempts) > 2)
+    assert second.result().seq_number == first.seq_number
+    assert [each.text for each in mq.peek("q")] == ["first"]
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+@pytest.mark.parametrize(("group", "every"), [("", 1), ("g", 5)])
+def test_an_interrupt_leaves_no_connection_or_lock_taken(mq, monkeypatch, group, every):
+    monkeypatch.setattr(sys, "unraisablehook", lambda _: None)
+    point, interrupted, acknowledged = 0, True, set()
+    while interrupted:
+        point += every
+        interrupts = Interrupts(point)
+        with suppress(Interrupt):
+            acknowledged.add(interrupts.run(lambda: mq.enqueue("q", group_id=group)).seq_number)
+        interrupted = interrupts.raised
+        assert mq.core.store.pool().in_use == 0
+        acknowledged.add(mq.enqueue("q", group_id=group).seq_number)
+    assert point > 50
+    assert acknowledged <= {job.seq_number for job in mq.list_jobs(limit=1000)}
+    assert mq.core.store.examine() == []
