@@ -314,3 +314,27 @@ def test_a_machine_without_zone_data_knows_utc_and_says_what_is_missing() -> Non
     assert due("0 3 * * *", "UTC", "2026-01-01", 1) == ["2026-01-01 03:00"]
     with pytest.raises(InvalidArgument, match=r"^timezone 'Europe/Berlin' .* install .* tzdata"):
         Cron.parse("0 3 * * *", "Europe/Berlin")
+
+
+@pytest.mark.parametrize(
+    ("expression", "zone", "start", "times"),
+    [
+        ("30 2 * * *", "Europe/Berlin", "2026-03-28T12:00Z", ["03-29 01:00", "03-30 00:30"]),
+        ("30 2 * * *", "Europe/Berlin", "2026-10-24T12:00Z", ["10-25 00:30", "10-26 01:30"]),
+        ("30 2 * * *", "Europe/Berlin", "2026-10-25T01:10Z", ["10-26 01:30"]),
+        ("0,30 2,3 * * *", "Europe/Berlin", "2026-03-29T00:59Z", ["03-29 01:00", "03-29 01:30"]),
+        ("15 2 * * *", "Australia/Lord_Howe", "2026-10-03T00:00Z", ["10-03 15:30", "10-04 15:15"]),
+        ("30 * * * *", "Europe/Berlin", "2026-10-25T00:00Z", ["10-25 00:30", "10-25 01:30"]),
+    ],
+)
+def test_once_runs_a_time_that_clocks_skip_or_repeat_once(expression, zone, start, times):
+    cron, at = Cron.parse(expression, zone), int(datetime.fromisoformat(start).timestamp()) * 1000
+    for expected in times:
+        at = cron.after(at, once=True)
+        assert f"{datetime.fromtimestamp(at / 1000, UTC):%m-%d %H:%M}" == expected
+
+
+@pytest.mark.parametrize("interval", ["0s", "1500ms", "400d", "often"])
+def test_an_interval_is_whole_seconds_up_to_a_year(interval):
+    with pytest.raises(InvalidArgument, match="the interval"):
+        Cron.parse(f"@every {interval}")

@@ -3,6 +3,10 @@
 One rule decides everything: a schedule is due at each instant at which the clocks of its zone
 show a minute that the expression matches. So a time that the clocks skip in spring is not made
 up for, a time that they show twice in autumn is due twice, and `30 * * * *` is due every hour.
+With `once`, an expression that names certain hours is due once for each time that it matches: when
+the clocks jump over it, or when they first show it.
+
+`@every 90m` is due at the multiples of its interval since the epoch, whatever the clocks show.
 
 The day rule is cron's. Where both day fields are restricted, either suffices; where one of them
 is a star (`*`, `?`, `*/1`), both must match. `*/2` and `1-31` are restrictions.
@@ -12,19 +16,23 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from datetime import MAXYEAR, UTC, date, datetime, time, tzinfo
+from datetime import MAXYEAR, UTC, date, datetime, time, timedelta, tzinfo
 from functools import cache
 from typing import Final, NamedTuple
 
 import msgspec
 
-from mqlite.durations import from_epoch_ms
+from mqlite.durations import from_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.lazy_imports import calendar, zoneinfo
 from mqlite.runtime.text_input import unwrapped
 
 _LONGEST: Final = 1000
 _HORIZON_YEARS: Final = 5
+_EVERY: Final = "@every "
+_LONGEST_INTERVAL_MS: Final = 366 * 86_400_000
+_LAST_MS: Final = 253_402_300_799_000
+"""The end of the year 9999."""
 
 _LEAP_YEAR: Final = 2000
 
@@ -39,13 +47,22 @@ class Cron(msgspec.Struct, frozen=True):
     weekdays: frozenset[int]
     either_day: bool
     zone: tzinfo
+    every_ms: int = 0
 
     @classmethod
-    def parse(cls, expression: str, timezone: str = "UTC", *, strict: bool = False) -> Cron:
+    def parse(
+        cls,
+        expression: str,
+        timezone: str = "UTC",
+        *,
+        strict: bool = False,
+        short_steps: bool = False,
+    ) -> Cron:
         """Five fields: minute, hour, day of month, month, day of week (0 is Sunday).
 
         Unless `strict`, which is BlockQueue's dialect, also crontab's `@daily` and its like, 7 for
-        Sunday, full names, ranges such as `FRI-MON`, and a time zone in any case.
+        Sunday, full names, ranges such as `FRI-MON`, a time zone in any case, and `@every 90m`.
+        `short_steps` refuses a step that is larger than its field, such as `*/90` for minutes.
 
         Raises InvalidArgument naming `cron` or `timezone`, also for a day that no year has.
         """
@@ -54,6 +71,11 @@ class Cron(msgspec.Struct, frozen=True):
                 raise InvalidArgument(f"{name} must be text, got {type(value).__name__}")
             if len(value) > _LONGEST:
                 raise InvalidArgument(f"{name} must be at most {_LONGEST} characters long")
+        if not strict and (text := unwrapped(expression)).lower().startswith(_EVERY):
+            zone = _zone(_zone_name(timezone))
+            return cls(
+                (), (), frozenset(), (), frozenset(), False, zone, _interval_ms(text[len(_EVERY) :])
+            )
         texts = (expression if strict else _expanded(expression)).split()
         if len(texts) != len(_FIELDS):
             raise InvalidArgument(
@@ -61,7 +83,8 @@ class Cron(msgspec.Struct, frozen=True):
                 f" got {expression!r}"
             )
         minutes, hours, days, months, weekdays = (
-            field.parse(text, strict) for field, text in zip(_FIELDS, texts, strict=True)
+            field.parse(text, strict, short_steps)
+            for field, text in zip(_FIELDS, texts, strict=True)
         )
         either_day = not (days.star or weekdays.star)
         longest = max(calendar.monthrange(_LEAP_YEAR, month)[1] for month in months.values)
@@ -77,24 +100,29 @@ class Cron(msgspec.Struct, frozen=True):
             zone=_zone(timezone if strict else _zone_name(timezone)),
         )
 
-    def after(self, instant: int) -> int | None:
+    def after(self, instant: int, *, once: bool = False) -> int | None:
         """The first time after `instant` at which this is due; both are epoch milliseconds.
 
         None if there is none before the end of the fifth calendar year after `instant`.
         """
+        if self.every_ms:
+            following = (instant // self.every_ms + 1) * self.every_ms
+            return following if following <= _LAST_MS else None
         try:
-            due = self._after(from_epoch_ms(instant))
+            due = self._after(from_epoch_ms(instant), once and len(self.hours) < 24)
         except OverflowError:  # the calendar ends with the year 9999
             return None
         return None if due is None else int(due.timestamp()) * 1000
 
-    def _after(self, now: datetime) -> datetime | None:
+    def _after(self, now: datetime, once: bool) -> datetime | None:
         shown = now.astimezone(self.zone).replace(tzinfo=None)
         first, second = self._instants(shown)
         repeated: datetime | None = None
         # Before clocks go back, times earlier than the one shown are still to come.
         for wall in self._matches(shown - (second - first)):
             first, second = self._instants(wall)
+            if once:
+                first = second = self._jump(second, first) if first > second else first
             if first > second:
                 continue  # PEP 495: clocks skip this time
             # Later matches have later instants, compared first with first and second with second.
@@ -103,6 +131,17 @@ class Cron(msgspec.Struct, frozen=True):
             if second > now:
                 repeated = repeated or second
         return repeated
+
+    def _jump(self, before: datetime, after: datetime) -> datetime:
+        """The instant between these two at which the clocks go forward."""
+        offset = after.astimezone(self.zone).utcoffset()
+        while seconds := (after - before) // timedelta(seconds=2):
+            middle = before + timedelta(seconds=seconds)
+            if middle.astimezone(self.zone).utcoffset() == offset:
+                after = middle
+            else:
+                before = middle
+        return after
 
     def _instants(self, wall: datetime) -> tuple[datetime, datetime]:
         """When clocks show `wall` for the first and for the second time, mostly the same."""
@@ -152,7 +191,7 @@ class _Field(NamedTuple):
     high: int
     names: tuple[str, ...] = ()
 
-    def parse(self, text: str, strict: bool) -> _Values:
+    def parse(self, text: str, strict: bool, short_steps: bool) -> _Values:
         """Raises InvalidArgument."""
         values: set[int] = set()
         star = False
@@ -175,6 +214,11 @@ class _Field(NamedTuple):
             if first > last or step == 0:
                 raise self._refusal(item)
             size = self.high - self.low + 1
+            if short_steps and step > size:
+                raise InvalidArgument(
+                    f"cron: the step in {item!r} is larger than the {self.name} field ({self.low} to"
+                    f" {self.high}), where it restarts; for an interval use every='90m' or the like"
+                )
             values.update(self.low + (n - self.low) % size for n in range(first, last + 1, step))
         return _Values(tuple(sorted(values)), star)
 
@@ -226,6 +270,14 @@ _MACROS: Final = {
     "@midnight": "0 0 * * *",
     "@hourly": "0 * * * *",
 }
+
+
+def _interval_ms(text: str) -> int:
+    """Raises InvalidArgument."""
+    ms = to_ms(text.strip(), "the interval")
+    if ms % 1000 or not 0 < ms <= _LONGEST_INTERVAL_MS:
+        raise InvalidArgument(f"the interval must be whole seconds, from 1s to 366d, got {text!r}")
+    return ms
 
 
 def _expanded(expression: str) -> str:

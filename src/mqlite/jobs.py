@@ -59,6 +59,8 @@ class OutJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fi
     debounce_ms: Int64 = 0
     limit: Limit | None = None
     after: list[str] = []
+    if_failed: bool = False
+    expire_running: bool = True
 
 
 class Job(msgspec.Struct, kw_only=True, omit_defaults=True):

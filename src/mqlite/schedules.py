@@ -9,6 +9,7 @@ from typing import Final, Literal
 import msgspec
 
 from mqlite.durations import Duration, from_epoch_ms
+from mqlite.jobs import Limit
 from mqlite.model import Body, Int64, OutMessage, SendFields
 
 MAX_RUNS: Final = 1000
@@ -18,7 +19,18 @@ DEFAULT_NEXT_RUNS: Final = 5
 
 MisfirePolicy = Literal["fire_once", "skip", "within"]
 OverlapPolicy = Literal["skip", "allow", "queue"]
+ClockChange = Literal["literal", "once"]
 RunStatus = Literal["queued", "running", "completed", "skipped", "failed"]
+
+
+class RunJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """The options of the job that each run of a schedule enqueues; see `OutJob`."""
+
+    ttl_ms: Int64 = 0
+    retain_ms: Int64 = 0
+    unique: str = ""
+    limit: Limit | None = None
+    expire_running: bool = True
 
 
 class ScheduleConfig(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -29,6 +41,10 @@ class ScheduleConfig(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_un
     one if the latest has passed `within` the grace time. `overlap_policy` says what happens while
     the message of the run before is not finished: the run is left out (`skip`), takes place all the
     same (`allow`), or waits (`queue`).
+
+    `clock_change` decides on times that a change of the clocks skips or repeats: they are due as
+    often as clocks show them (`literal`), or `once`. With `job`, each run is a job, whose id is the
+    run's `message_id`.
     """
 
     name: str = ""
@@ -38,6 +54,8 @@ class ScheduleConfig(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_un
     misfire_policy: str = "fire_once"
     misfire_grace_ms: Int64 = 0
     overlap_policy: str = "skip"
+    clock_change: str = "literal"
+    job: RunJob | None = None
 
 
 class ScheduleSettings(SendFields, total=False):
@@ -48,6 +66,7 @@ class ScheduleSettings(SendFields, total=False):
     misfire_policy: MisfirePolicy
     misfire_grace: Duration
     overlap_policy: OverlapPolicy
+    clock_change: ClockChange
 
 
 class Schedule(ScheduleConfig, kw_only=True, omit_defaults=True, forbid_unknown_fields=False):

@@ -10,6 +10,8 @@ import mqlite
 from contract.looks import DAY, HOUR, MINUTE, SECOND
 from contract.ways import World
 from mqlite.queue import MQ
+from mqlite.requests.schedules import CreateSchedule
+from mqlite.schedules import RunJob, ScheduleConfig
 
 EVERY_MINUTE = "* * * * *"
 HOURLY = "0 * * * *"
@@ -431,3 +433,26 @@ def test_one_that_was_made_while_the_clock_was_ahead_comes_back(world: World, mq
     world.later(-1000 * HOUR)
     world.later(HOUR)
     assert statuses(mq) == ["running"]
+
+
+def test_a_schedule_may_run_at_an_interval(world: World, mq: MQ) -> None:
+    made = mq.create_schedule("job", queue="reports", cron="@every 90m", clock_change="once")
+    assert (made.next_run_at_ms % (90 * MINUTE), made.clock_change) == (0, "once")
+    world.clock.set(made.next_run_at_ms)
+    world.maintain()
+    assert len(finish(mq)) == 1
+    assert mq.list_schedules()[0].next_run_at_ms == made.next_run_at_ms + 90 * MINUTE
+
+
+def test_the_runs_of_a_schedule_may_be_jobs(world: World, mq: MQ) -> None:
+    config = ScheduleConfig(name="job", cron=HOURLY, job=RunJob(ttl_ms=MINUTE))
+    assert mq.do(CreateSchedule(queue="reports", schedule=config)).job == config.job
+    world.clock.advance(HOUR)
+    world.maintain()
+    [run] = mq.schedule_runs("job")
+    assert mq.get_job(run.message_id).state == "queued"
+    world.clock.advance(MINUTE)
+    world.maintain()
+    assert mq.get_job(run.message_id).state == "failed"
+    with pytest.raises(mqlite.InvalidArgument, match="is a topic"):
+        mq.do(CreateSchedule(queue="events", schedule=config))

@@ -134,3 +134,58 @@ def test_one_request_joins_workflows_and_stops_what_follows_a_canceled_job(mq: M
     )
     assert [each.state for each in made] == ["blocked"] * 3 + ["canceled"] * 3
     assert [len(mq.list_jobs(workflow=each)) for each in (a, b, gone)] == [5, 5, 4]
+
+
+def test_a_failure_handler_runs_once_when_all_steps_have_ended(mq: MQ) -> None:
+    steps = [job("q"), job("q"), job("q")], *(job("q") for _ in range(20))
+    *_, last, handler = mq.enqueue_batch(chain(*steps, on_failure=job("q")))
+    first, second, third = mq.receive("q", max_messages=9)
+    first.reject()
+    second.reject()
+    assert states(mq, last, handler) == ["canceled", "blocked"]
+    third.complete()
+    assert one(mq, "q").job_id == handler.id
+    mq.redrive("q")
+    assert states(mq, first.job_id, handler) == ["queued", "running"]
+
+
+@pytest.mark.parametrize("ending", ["completed", "canceled", "redriven"])
+def test_a_failure_handler_is_canceled_where_nothing_has_failed(mq: MQ, ending: str) -> None:
+    *_, handler = mq.enqueue_batch(chain([job("q"), job("q")], on_failure=job("q")))
+    follower = mq.enqueue("q", after=handler)
+    first, second = mq.receive("q", max_messages=9)
+    if ending == "canceled":
+        mq.cancel_job(first.job_id)
+    elif ending == "redriven":
+        first.reject()
+        mq.redrive("q")
+        one(mq, "q").complete()
+    else:
+        first.complete()
+    assert states(mq, handler) == ["blocked"]
+    second.complete()
+    assert states(mq, handler, follower) == ["canceled", "canceled"]
+    assert counts(mq, "q") == {}
+
+
+def test_a_failure_handler_of_finished_jobs_is_decided_immediately(mq: MQ) -> None:
+    good, bad = mq.enqueue("q"), mq.enqueue("q")
+    one(mq, "q").complete()
+    one(mq, "q").reject()
+    assert mq.enqueue("q", after=good, if_failed=True).state == "canceled"
+    assert mq.enqueue("q", after=[good, bad], if_failed=True).state == "queued"
+    with pytest.raises(mqlite.InvalidArgument, match="if_failed needs after"):
+        mq.enqueue("q", if_failed=True)
+
+
+def test_a_job_may_be_allowed_to_finish_an_attempt_after_its_ttl(world: World, mq: MQ) -> None:
+    jobs = mq.enqueue_batch(job("q", ttl="5s", expire_running=False) for _ in range(3))
+    succeeds, fails = mq.receive("q", max_messages=2)
+    world.clock.advance(10 * SECOND)
+    world.maintain()
+    assert states(mq, *jobs) == ["running", "running", "failed"]
+    succeeds.complete()
+    fails.abandon("2s")
+    world.clock.advance(SECOND)
+    world.maintain()
+    assert states(mq, *jobs) == ["completed", "failed", "failed"]

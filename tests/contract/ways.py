@@ -312,8 +312,8 @@ class Held(Message):
     ) -> None:
         self._await("abandon", delay, snooze=snooze, error=error)
 
-    def release(self) -> None:
-        self._await("release")
+    def release(self, delay: Any = 0) -> None:
+        self._await("release", delay)
 
     def reject(self, reason: str = "", description: str = "") -> None:
         self._await("reject", reason, description)

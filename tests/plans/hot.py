@@ -114,6 +114,9 @@ HOT: Final[dict[str, list[str]]] = {
     "job_state.DECIDE": [ROWID],
     "job_state.SET_ASIDE": [ROWID],
     "job_state.CLEAR_PROGRESS": [ROWID],
+    "job_state.POSTPONE": [ROWID],
+    "job_state.SELECT_UNNEEDED": [ROWID, "key (job_id=?)", _JOB],
+    "job_enqueueing.SET_RULES": [ROWID],
     "job_state.RETRY": [ROWID],
     "job_state.REOPEN": [_JOB],
     "job_state.KEEP_RESULT": [ROWID],
@@ -190,6 +193,7 @@ HOT: Final[dict[str, list[str]]] = {
     "delivery_status.SELECT_PUBLICATION": [ROWID],
     # Sweeps
     "lease_expiry.RELEASE": [ROWID],
+    "lease_expiry.RELEASE_LATER": [ROWID],
     "lease_expiry.RELEASE_SEVERAL": [ROWID],
     "lease_expiry.SELECT_EXPIRED": ["mqlite_messages_locked (locked_until<?)"],
     "lease_expiry.NEXT_EXPIRY": ["walk mqlite_messages_locked"],
@@ -204,6 +208,7 @@ HOT: Final[dict[str, list[str]]] = {
     "ttl_expiry.SELECT_EXPIRED_ACTIVE": [
         "mqlite_messages_active_expiry (queue_id=? AND expires_at>? AND expires_at<?)"
     ],
+    "ttl_expiry.REPRIEVE": [ROWID],
     "ttl_expiry.NEXT_EXPIRY": ["mqlite_messages_expiry (expires_at>?)"],
     "janitor.SELECT_WIDEST_WINDOW": ["mqlite_queues_name"],
     "janitor.SELECT_DEDUP": ["mqlite_dedup_seen (seen_at<?)"],

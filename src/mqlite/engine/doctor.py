@@ -83,7 +83,8 @@ _RULES_OF_JOBS: Final = {
             'open active', 'open locked', 'open scheduled', 'open deferred', 'blocked deferred',
             'limited deferred', 'failed dead_lettered', 'failed gone', 'completed gone', 'canceled gone')""",
     "a job waits for other jobs than it comes after": """
-        SELECT job_id FROM mqlite_jobs AS j WHERE forget_at = 0 AND waiting_for <> (
+        SELECT job_id FROM mqlite_jobs AS j
+         WHERE forget_at = 0 AND (waiting_for > 0 OR phase = 'blocked') AND waiting_for <> (
             SELECT count(*) FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
              WHERE d.job_id = j.job_id AND a.forget_at = 0)""",
     "a slot is held by no job that is queued or runs": """

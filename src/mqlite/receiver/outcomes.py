@@ -110,10 +110,16 @@ class Defer(Outcome):
 
 
 class Release(Outcome):
-    """Give the message back as if it had not been delivered. What a receiver does with work
-    that it cannot finish; not for handlers."""
+    """Give the message back as if it had not been delivered, to be received again after `delay`.
+    For work that a receiver cannot start or finish."""
 
     counted_as = "released"
+    delay: Duration = 0
+
+    def __init__(self, delay: Duration = 0) -> None:
+        super().__init__(delay)
+        to_ms(delay, "delay")
+        self.delay = delay
 
 
 COMPLETE: Final = Complete()
@@ -154,7 +160,7 @@ def outcome_of(request: Settlement[Any]) -> Outcome:
         case settling.Defer():
             return Defer()
         case settling.Release():
-            return RELEASE
+            return Release(request.after_ms / 1000) if request.after_ms else RELEASE
         case _:
             return COMPLETE
 
@@ -173,8 +179,8 @@ def settle(mq: BaseMQ, queue: str, lease: Lease, outcome: Outcome, result: Any) 
             return True
         case Defer():
             mq.defer(*held)
-        case Release():
-            _release(mq, held)
+        case Release(delay=delay):
+            return _release(mq, held, delay)
         case _:
             mq.complete(*held, result=result)
     return False
@@ -187,8 +193,9 @@ def _snooze(mq: BaseMQ, held: tuple[str, int, str], delay: Duration) -> bool:
         return mq.abandon(*held, delay=delay)
 
 
-def _release(mq: BaseMQ, held: tuple[str, int, str]) -> None:
+def _release(mq: BaseMQ, held: tuple[str, int, str], delay: Duration) -> bool:
     try:
-        mq.release(*held)
+        mq.release(*held, delay)
     except Unsupported:  # an older broker: at least nobody waits for the lease to end
-        mq.abandon(*held)
+        return _snooze(mq, held, delay) if delay else mq.abandon(*held)
+    return False

@@ -33,6 +33,8 @@ class JobOptions(MessageFields, total=False):
     debounce: Duration | None
     limit: Limit | None
     after: JobRef | Iterable[JobRef]
+    if_failed: bool
+    expire_running: bool
 
 
 class JobFields(JobOptions, SendFields, total=False):
@@ -90,6 +92,8 @@ def enqueue(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> Asking
       stands in for it, and takes over its time, body and properties.
     - `limit`: made by `mqlite.limit`.
     - `after`: jobs that have to be completed first. If one fails or is canceled, this is canceled.
+    - `if_failed`, with `after`: it waits until those jobs have ended, and runs only if one failed.
+    - `expire_running`: False lets an attempt finish that started before the `ttl` ran out.
 
     Raises NotFound, GroupRequired, MessageTooLarge."""
     enqueued: list[Job] = yield Enqueue(jobs=[job(queue, body, **fields)])
@@ -122,18 +126,25 @@ def job(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> OutJob:
         debounce_ms=checks.positive_ms(fields.pop("debounce", None), "debounce"),
         limit=limit,
         after=[_id_of(each, "after") for each in before],
+        if_failed=checks.flag(fields.pop("if_failed", False), "if_failed"),
+        expire_running=checks.flag(fields.pop("expire_running", True), "expire_running"),
         message=checks.out_message(body, fields),
     )
 
 
-def chain(*steps: OutJob | Iterable[OutJob]) -> list[OutJob]:
+def chain(*steps: OutJob | Iterable[OutJob], on_failure: OutJob | None = None) -> list[OutJob]:
     """Jobs for `enqueue_batch` of which each step comes after the one before it. A step is a job,
-    or a group of jobs that may run at the same time."""
+    or a group of jobs that may run at the same time.
+
+    `on_failure` is last in the list. It runs once, when all steps have ended, if a job of them has
+    failed; otherwise it is canceled."""
     chained: list[OutJob] = []
     before: list[str] = []
     dependencies = 0
     for step in steps:
-        if group := _out_jobs([step] if isinstance(step, OutJob) else step, "steps"):
+        if group := _out_jobs(
+            [step] if isinstance(step, OutJob) or callable(step) else step, "steps"
+        ):
             dependencies += len(before) * len(group)
             if dependencies > MAX_ITEMS:
                 raise MessageTooLarge(
@@ -141,7 +152,11 @@ def chain(*steps: OutJob | Iterable[OutJob]) -> list[OutJob]:
                     " two large groups"
                 )
             chained += [msgspec.structs.replace(each, after=before + each.after) for each in group]
-            before = [each.id for each in group]
+            before = [each.id for each in group if not each.if_failed]
+    if on_failure is not None and chained:
+        [handler] = _out_jobs([on_failure], "on_failure")
+        watched = [each.id for each in chained]
+        chained.append(msgspec.structs.replace(handler, after=watched, if_failed=True))
     return chained
 
 
@@ -242,10 +257,12 @@ def _id_of(job: JobRef, field: str) -> str:
     return checks.text(job if isinstance(job, str) else job.id, field)
 
 
-def _out_jobs(jobs: Iterable[OutJob], field: str) -> list[OutJob]:
+def _out_jobs(jobs: Iterable[Any], field: str) -> list[OutJob]:
     """Each has an id, so that a request can be repeated."""
     made = checks.collection(jobs, field)
     for each in made:
         if not isinstance(each, OutJob) or not each.id:
-            raise InvalidArgument(f"{field} must be made by mqlite.job, got {type(each).__name__}")
+            raise InvalidArgument(
+                f"{field} must be made by mqlite.job or task.job, got {type(each).__name__}"
+            )
     return [msgspec.structs.replace(each, message=checks.copied(each.message)) for each in made]

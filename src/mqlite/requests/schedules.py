@@ -207,4 +207,5 @@ def schedule_config(name: str, cron: str, settings: ScheduleSettings) -> Schedul
         misfire_policy=checks.text(settings.get("misfire_policy", "fire_once"), "misfire_policy"),
         misfire_grace_ms=to_ms(settings.get("misfire_grace", 0), "misfire_grace"),
         overlap_policy=checks.text(settings.get("overlap_policy", "skip"), "overlap_policy"),
+        clock_change=checks.text(settings.get("clock_change", "literal"), "clock_change"),
     )

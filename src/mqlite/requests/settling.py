@@ -36,7 +36,8 @@ class Abandon(Settlement[bool]):
 
 
 class Release(Settlement[None]):
-    pass
+    after_ms: Int64 = 0
+    """Not `delay_ms`, which older brokers accept here and ignore."""
 
 
 class Reject(Settlement[None]):
@@ -116,11 +117,13 @@ def abandon(
     return dead
 
 
-def release(queue: str, seq_number: int, lock_token: str) -> Request[None]:
-    """Give the message back at once, as if it had not been delivered: the delivery is not
-    counted, the place in line kept. Raises LockLost."""
+def release(queue: str, seq_number: int, lock_token: str, delay: Duration = 0) -> Request[None]:
+    """Give the message back as if it had not been delivered: the delivery is not counted, the place
+    in line kept. It can be received again after `delay`. Raises LockLost."""
     seq_number, lock_token = checks.lease(seq_number, lock_token)
-    return Release(queue=queue, seq_number=seq_number, lock_token=lock_token)
+    return Release(
+        queue=queue, seq_number=seq_number, lock_token=lock_token, after_ms=to_ms(delay, "delay")
+    )
 
 
 def reject(

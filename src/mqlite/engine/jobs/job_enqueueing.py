@@ -63,6 +63,9 @@ MARK: Final = Sql.write("""
 """)
 """Jobs are claimed in the order in which they became ready, or one that has waited for a slot would
 pass all that came since. The life of one that waits for others begins when they are done."""
+SET_RULES: Final = Sql.write(
+    "UPDATE mqlite_jobs SET if_failed = ?, expire_running = ? WHERE seq = ?"
+)
 FOLLOW: Final = Sql.write("""
     UPDATE mqlite_jobs SET followed = 1 WHERE job_id IN (SELECT value FROM json_each(?))
     RETURNING job_id, phase, workflow, step
@@ -128,12 +131,16 @@ def enqueue(wanted: Sequence[OutJob], max_bytes: int) -> Operation[list[Job]]:
     """Enqueue jobs in one transaction; answers each, or the one that stands in for it. Raises
     InvalidArgument, MessageTooLarge, NotFound, GroupRequired."""
     size = send.weight([job.message for job in wanted])
-    plain = len(wanted) == 1 and not (wanted[0].unique or wanted[0].limit or wanted[0].after)
+    plain = len(wanted) == 1 and _is_plain(wanted[0])
     return Operation("enqueue", partial(_enqueue, wanted, max_bytes), size=size, optimistic=plain)
 
 
+def _is_plain(job: OutJob) -> bool:
+    return job.expire_running and not (job.unique or job.limit or job.after)
+
+
 def _enqueue(wanted: Sequence[OutJob], max_bytes: int) -> Steps[list[Job]]:
-    _check_all(wanted, max_bytes)
+    check_jobs(wanted, max_bytes)
     if all(job.id for job in wanted):
         yield REPEATABLE
     now: int = yield NOW
@@ -207,7 +214,16 @@ def _insert(new: Sequence[OutJob], now: int) -> Steps[None]:
     yield Many(MARK, [(int(ready), json.dumps(some)) for ready, some in by_readiness.items()])
     if followed:
         yield Many(INSERT_DEPENDENCY, [(j.id, *each) for j in new for each in enumerate(j.after)])
+    special = [
+        (seq, j) for seq, j in zip(seqs, new, strict=True) if j.if_failed or not j.expire_running
+    ]
+    if special:
+        yield Many(
+            SET_RULES, [(int(j.if_failed), int(j.expire_running), seq) for seq, j in special]
+        )
     yield from job_state.fall_due(held)
+    decided = [seq for seq, job in special if job.if_failed and not positions[job.id].waiting_for]
+    yield from removal.remove_canceled((yield from job_state.cancel_unneeded(decided)))
     for id_, position in earlier.items():
         if position.phase in ("failed", "canceled"):
             canceled = yield from job_state.cancel_followers([id_], position.phase)
@@ -262,7 +278,8 @@ def _positions(
         if before := [positions[id_] for id_ in job.after]:
             workflows.join(seq, *(each.workflow for each in before))
             step = 1 + max(each.step for each in before)
-            waiting_for = sum(each.phase != "completed" for each in before)
+            over = job_state.ENDINGS if job.if_failed else ("completed",)
+            waiting_for = sum(each.phase not in over for each in before)
         positions[job.id] = _Position("open", seq, step, waiting_for)
     joined: dict[int, list[int]] = defaultdict(list)
     for old in sorted({each.workflow for each in earlier.values()}):
@@ -304,7 +321,8 @@ def _put_off(seq: int, later: OutJob, due: int) -> Steps[bool]:
     return True
 
 
-def _check_all(wanted: Sequence[OutJob], max_bytes: int) -> None:
+def check_jobs(wanted: Sequence[OutJob], max_bytes: int) -> None:
+    """Raises InvalidArgument, MessageTooLarge."""
     if len(wanted) > MAX_ENQUEUE:
         raise MessageTooLarge(f"{len(wanted)} jobs in one request, the limit is {MAX_ENQUEUE}")
     if (number := sum(len(job.after) for job in wanted)) > MAX_DEPENDENCIES:
@@ -337,6 +355,8 @@ def _check(job: OutJob) -> None:
         raise InvalidArgument("delay_ms cannot be combined with scheduled_at_ms")
     if job.debounce_ms and (job.scheduled_at_ms or job.delay_ms or job.after):
         raise InvalidArgument("debounce cannot be combined with a time, a delay or after")
+    if job.if_failed and not job.after:
+        raise InvalidArgument("if_failed needs after, the jobs whose failure it handles")
     if job.debounce_ms and not job.unique:
         raise InvalidArgument("debounce needs unique, the key of the jobs that count as one")
     if limit := job.limit:

@@ -110,12 +110,17 @@ def abandon(
 
 
 @operation(settles=True, brief=True)
-def release(queue_name: str, seq: int, token: str) -> Steps[None]:
-    """Give the message back as if it had not been delivered. Raises LockLost."""
+def release(queue_name: str, seq: int, token: str, delay_ms: int = 0) -> Steps[None]:
+    """Give the message back as if it had not been delivered; a positive `delay_ms` parks it. Raises
+    LockLost."""
     queue = yield from _held_queue(queue_name, seq, token)
     now: int = yield NOW
     request = receipts.digest(queue.id, seq, token, "released")
-    if not (yield from lease_expiry.release(queue, [(seq, token)], now)):
+    if delay_ms > 0:
+        released = yield from lease_expiry.release_later(queue, (seq, token), now, delay_ms)
+    else:
+        released = yield from lease_expiry.release(queue, [(seq, token)], now)
+    if not released:
         yield from _require_receipt(seq, request, now)
         return
     yield receipts.receipt(seq, request, now)

@@ -10,11 +10,11 @@ from typing import Any, Final
 
 import msgspec
 
-from mqlite.cron import Cron
 from mqlite.durations import MAX_MS, rfc3339
 from mqlite.engine import catalog
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.ids import message_id_of, uuid_of
+from mqlite.engine.jobs import job_enqueueing
 from mqlite.engine.messages import publishing, send
 from mqlite.engine.messages.routing import Routes, route
 from mqlite.engine.schedules import schedules
@@ -43,6 +43,7 @@ from mqlite.errors import (
     NoSubscription,
     NotFound,
 )
+from mqlite.integers import MAX_INT64
 from mqlite.model import OutMessage, Publication
 from mqlite.schedules import RunStatus, Schedule, ScheduleRun
 
@@ -287,7 +288,7 @@ def _free_time(schedule: Schedule, now: int) -> Steps[int]:
 
 
 def _move_on(schedule: Schedule, after: int) -> Steps[None]:
-    due = Cron.parse(schedule.cron, schedule.timezone).after(after)
+    due = schedules.due_after(schedule, after)
     yield Statement(MOVE_ON, (due or 0, schedules.number(schedule)))
 
 
@@ -311,6 +312,9 @@ def _carry_out(
         yield from publishing.publish(
             found.name, [publication], max_bytes=None, routes=routes
         ).start()
+    elif schedule.job is not None:
+        job = schedules.job_of(schedule.job, schedule.queue, OutMessage(**fields))
+        yield from job_enqueueing.enqueue([job], MAX_INT64).start()
     else:
         yield from send.send(schedule.queue, [OutMessage(**fields)], max_bytes=None).start()
     return started
@@ -402,7 +406,7 @@ def come_back() -> Steps[None]:
     for (id_,) in (yield Statement(SELECT_AHEAD, (now + MINUTE_MS,))):
         schedule = yield from _schedule(id_)
         try:
-            due = Cron.parse(schedule.cron, schedule.timezone).after(now)
+            due = schedules.due_after(schedule, now)
         except InvalidArgument:  # a time zone that this machine does not know
             continue
         if due is not None and due < schedule.next_run_at_ms:

@@ -13,18 +13,27 @@ import msgspec
 from mqlite.cron import Cron
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.ids import number_of, uuid_of
+from mqlite.engine.jobs import job_enqueueing
 from mqlite.engine.messages import send
 from mqlite.engine.names import check_choice, check_present, no_queue
 from mqlite.engine.sizes import page
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, RUN_DUE, Due, Resolve, Row, Statement, Steps, operation
 from mqlite.errors import InvalidArgument, NameConflict, NotFound, VersionConflict
+from mqlite.jobs import OutJob
 from mqlite.model import MAX_NAME_BYTES, OutMessage
-from mqlite.schedules import MisfirePolicy, OverlapPolicy, Schedule, ScheduleConfig
+from mqlite.schedules import (
+    ClockChange,
+    MisfirePolicy,
+    OverlapPolicy,
+    RunJob,
+    Schedule,
+    ScheduleConfig,
+)
 
 _CONFIG: Final = """
     name, cron, timezone, message, misfire_policy, misfire_grace_ms, overlap_policy, next_run_at,
-    updated_at
+    updated_at, clock_change, job
 """
 _COLUMNS: Final = f"id, target, version, paused, created_at, {_CONFIG}"
 
@@ -52,10 +61,11 @@ SELECT_THESE: Final = Sql.no_lock(f"""
 """)
 INSERT_SCHEDULE: Final = Sql.write(f"""
     INSERT INTO mqlite_schedules (target, created_at, {_CONFIG})
-    VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
+    VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 """)
 UPDATE_SCHEDULE: Final = Sql.write(f"""
-    UPDATE mqlite_schedules SET version = version + 1, ({_CONFIG}) = (?, ?, ?, ?, ?, ?, ?, ?, ?)
+    UPDATE mqlite_schedules
+       SET version = version + 1, ({_CONFIG}) = (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
      WHERE id = ?
 """)
 SET_PAUSED: Final = Sql.write("""
@@ -88,7 +98,7 @@ def create(target: str, config: ScheduleConfig, max_bytes: int) -> Steps[Schedul
     InvalidArgument, MessageTooLarge, GroupRequired, NotFound, NameConflict."""
     now: int = yield NOW
     due = _first_run(config, max_bytes, now)
-    yield from _check_target(target, config.message)
+    yield from _check_target(target, config)
     if (yield Statement(SELECT_NAMED, (target, config.name))):
         raise _taken(target, config.name)
     yield Statement(INSERT_SCHEDULE, (target, now, *_row(config, due, now)))
@@ -108,7 +118,7 @@ def update(
     found = yield from find(which)
     if not which.id:  # only a lookup by id locks the row on PostgreSQL
         found = yield from find(Which(id=found.id))
-    yield from _check_target(found.queue, config.message)
+    yield from _check_target(found.queue, config)
     if version is not None and version != found.version:
         raise VersionConflict(f"schedule {found.name!r} has version {found.version}, not {version}")
     if config.name != found.name and (yield Statement(SELECT_NAMED, (found.queue, config.name))):
@@ -202,7 +212,7 @@ def find(which: Which) -> Steps[Schedule]:
 def from_row(row: Row) -> Schedule:
     """What a row of all columns says."""
     id_, target, version, paused, created_at, name, cron, timezone, message, *rest = row
-    misfire, grace, overlap, next_run_at, updated_at = rest
+    misfire, grace, overlap, next_run_at, updated_at, clock_change, job = rest
     return Schedule(
         id=uuid_of("schedule", id_),
         queue=target,
@@ -218,6 +228,8 @@ def from_row(row: Row) -> Schedule:
         misfire_policy=misfire,
         misfire_grace_ms=grace,
         overlap_policy=overlap,
+        clock_change=clock_change,
+        job=None if job is None else msgspec.msgpack.decode(job, type=RunJob),
     )
 
 
@@ -237,6 +249,22 @@ def _row(config: ScheduleConfig, due: int, now: int) -> Row:
         config.overlap_policy,
         due,
         now,
+        config.clock_change,
+        None if config.job is None else msgspec.msgpack.encode(config.job),
+    )
+
+
+def due_after(config: ScheduleConfig, instant: int) -> int | None:
+    """The next time of a schedule. Raises InvalidArgument."""
+    return Cron.parse(config.cron, config.timezone).after(
+        instant, once=config.clock_change == "once"
+    )
+
+
+def job_of(options: RunJob, queue: str, message: OutMessage) -> OutJob:
+    """What a run enqueues."""
+    return OutJob(
+        id=message.message_id, queue=queue, message=message, **msgspec.structs.asdict(options)
     )
 
 
@@ -250,9 +278,12 @@ def _first_run(config: ScheduleConfig, max_bytes: int, now: int) -> int:
         raise InvalidArgument("message_id is given by the schedule, to each run another")
     check_choice("misfire_policy", config.misfire_policy, get_args(MisfirePolicy))
     check_choice("overlap_policy", config.overlap_policy, get_args(OverlapPolicy))
+    check_choice("clock_change", config.clock_change, get_args(ClockChange))
+    if config.job is not None:
+        job_enqueueing.check_jobs([job_of(config.job, "", config.message)], max_bytes)
     if (config.misfire_grace_ms > 0) != (config.misfire_policy == "within"):
         raise InvalidArgument("misfire_grace and misfire_policy 'within' need each other")
-    due = Cron.parse(config.cron, config.timezone).after(now)
+    due = due_after(config, now)
     if due is None:
         raise InvalidArgument(f"cron is not due within the next five years: {config.cron!r}")
     return due
@@ -267,14 +298,16 @@ def next_runs(cron: str, timezone: str, now: int, limit: int) -> list[int]:
     return found
 
 
-def _check_target(target: str, message: OutMessage) -> Steps[None]:
-    """Raises NotFound, GroupRequired."""
+def _check_target(target: str, config: ScheduleConfig) -> Steps[None]:
+    """Raises InvalidArgument, NotFound, GroupRequired."""
     check_present(target, "queue")
     found: Queue | Topic | None = yield Resolve(target)
     if found is None:
         raise no_queue(target)
     if isinstance(found, Queue):
-        send.check_groups(found, [message])
+        send.check_groups(found, [config.message])
+    elif config.job is not None:
+        raise InvalidArgument(f"a job goes to a queue, and {target!r} is a topic")
 
 
 def _taken(target: str, name: str) -> NameConflict:

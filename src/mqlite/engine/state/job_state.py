@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple, get_args
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.state import job_limits
@@ -23,6 +23,7 @@ from mqlite.engine.steps import (
     Due,
     HasSpace,
     Many,
+    Row,
     Signal,
     Statement,
     Steps,
@@ -37,6 +38,11 @@ _DEEP: Final = 16
 _KEPT_ON_MS: Final = 3600 * 1000
 
 Ending = Literal["completed", "failed", "canceled"]
+ENDINGS: Final = get_args(Ending)
+RefsByQueue = dict[int, list[MessageRef]]
+
+_ORDINARY, _FAILURE_HANDLERS, _BOTH_KINDS = (0, 0), (1, 1), (0, 1)
+"""Which followers are meant, as a range of `if_failed`."""
 
 PHASE: Final = """(
     SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0)"""
@@ -57,6 +63,9 @@ RETRY: Final = Sql.write(
     diagnostics=True,
 )
 CLEAR_PROGRESS: Final = Sql.write(f"UPDATE mqlite_jobs SET progress = 0, note = '' WHERE {_THESE}")
+POSTPONE: Final = Sql.write(
+    "UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = ? RETURNING seq, limit_key"
+)
 REOPEN: Final = Sql.write("""
     UPDATE mqlite_jobs
        SET seq = ?, queue_id = ?, queue_name = ?, finished_at = 0, forget_at = 0, progress = 0,
@@ -85,19 +94,26 @@ KEEP_UNTIL: Final = Sql.write("UPDATE mqlite_jobs SET forget_at = max(forget_at,
 SELECT_FOLLOWERS: Final = Sql.no_lock("""
     SELECT j.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
      WHERE d.after_id IN (SELECT value FROM json_each(?)) AND j.waiting_for > 0
+       AND j.if_failed BETWEEN ? AND ?
 """)
+SELECT_UNNEEDED: Final = Sql.no_lock(f"""
+    SELECT seq FROM mqlite_jobs WHERE {_THESE} AND (
+        SELECT a.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+         WHERE d.job_id = mqlite_jobs.job_id AND a.phase || '' = 'failed' LIMIT 1) IS NULL
+""")
+"""The `|| ''` keeps the planner from reading all failed jobs."""
 SELECT_WAITS_OF_WORKFLOW: Final = Sql.no_lock("""
     SELECT d.after_id, d.job_id FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
      WHERE j.workflow = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)
-       AND j.waiting_for > 0
+       AND j.waiting_for > 0 AND j.if_failed = 0
 """)
 SELECT_MESSAGES: Final = Sql.for_update(
     f"SELECT queue_id, {REF} FROM mqlite_messages WHERE {_THESE} ORDER BY seq", in_order=True
 )
 COUNT_DOWN: Final = Sql.write(f"""
     UPDATE mqlite_jobs SET waiting_for = waiting_for - ? WHERE {_THESE}
-    RETURNING seq, waiting_for, phase
+    RETURNING seq, waiting_for, phase, if_failed
 """)
 BEGIN_LIFE: Final = Sql.write(f"""
     UPDATE mqlite_messages
@@ -162,6 +178,11 @@ def retry(due_now: Mapping[int, bool], error: str) -> Steps[None]:
     yield from fall_due([seq for seq, key in rows if key and due_now[seq]])
 
 
+def postpone(seq: int) -> Steps[None]:
+    """A job was released until later, and gives up its slot meanwhile."""
+    yield from job_limits.vacate(dict((yield Statement(POSTPONE, (seq,)))))
+
+
 def reopen(queue: Queue, seqs: Mapping[str, int]) -> Steps[None]:
     """The dead letters of these failed jobs were redriven, and have these numbers now."""
     if seqs:
@@ -169,6 +190,7 @@ def reopen(queue: Queue, seqs: Mapping[str, int]) -> Steps[None]:
         if queue.strict:
             yield from job_limits.check_none(queue)
         yield from fall_due([*seqs.values()])
+        yield from _count_down([*seqs], _FAILURE_HANDLERS, -1)
 
 
 def keep_results(results: Sequence[tuple[bytes, MessageRef]]) -> Steps[None]:
@@ -186,35 +208,54 @@ def keep_results(results: Sequence[tuple[bytes, MessageRef]]) -> Steps[None]:
     yield Many(KEEP_RESULT, rows)
 
 
-def end(seqs: Sequence[int], ending: Ending, error: str) -> Steps[dict[int, list[MessageRef]]]:
+def end(seqs: Sequence[int], ending: Ending, error: str) -> Steps[RefsByQueue]:
     """Record how jobs have ended, unless they have before, and start or cancel what comes after
     them. Answers the messages of what was canceled, by queue: they are to be removed."""
     ended = yield from _record(seqs, ending, error)
     followed = [job.job_id for job in ended if job.followed]
-    canceled: dict[int, list[MessageRef]] = {}
     if ending == "completed":
-        yield from _unblock(followed)
+        canceled = yield from _unblock(followed, _BOTH_KINDS)
     else:
-        canceled = yield from cancel_followers(followed, ending)
+        canceled = yield from cancel_followers(followed, ending, just_ended=True)
     # Last, as in an enqueue: others of the key wait from here on.
     yield from job_limits.vacate({job.seq: job.limit_key for job in ended})
     return canceled
 
 
-def cancel_followers(causes: Sequence[str], ending: str) -> Steps[dict[int, list[MessageRef]]]:
-    """Cancel all that waits for these jobs, which have failed or were canceled. Answers as `end`."""
+def cancel_followers(
+    causes: Sequence[str], ending: str, *, just_ended: bool = False
+) -> Steps[RefsByQueue]:
+    """Cancel all that waits for these jobs, which have failed or were canceled, and start the
+    failure handlers that then wait no longer. Answers as `end`."""
     how = "has failed" if ending == "failed" else "was canceled"
-    canceled: dict[int, list[MessageRef]] = defaultdict(list)
+    canceled: RefsByQueue = defaultdict(list)
+    over = [*causes] if just_ended else []
     for cause in causes:
         ids, why, depth = [cause], f"it comes after job {cause}, which {how}", 0
-        while followers := (yield from _followers(ids)):
+        while followers := (yield from _followers(ids, _ORDINARY)):
             for queue_id, ref in followers:
                 canceled[queue_id].append(ref)
             ended = yield from _record([ref.seq for _, ref in followers], "canceled", why)
             ids = [job.job_id for job in ended if job.followed]
+            over += ids
             depth += 1
             if ids and depth == _DEEP:
                 ids = yield from _with_descendants(ids)
+    for queue_id, refs in (yield from _unblock(over, _FAILURE_HANDLERS)).items():
+        canceled[queue_id] += refs
+    return canceled
+
+
+def cancel_unneeded(handlers: Sequence[int]) -> Steps[RefsByQueue]:
+    """All jobs before these failure handlers have ended. Cancels the handlers for which none has
+    failed; answers as `end`."""
+    rows = (yield Statement(SELECT_UNNEEDED, (json.dumps(handlers),))) if handlers else []
+    if not (seqs := [seq for (seq,) in rows]):
+        return {}
+    messages = yield Statement(SELECT_MESSAGES, (json.dumps(seqs),))
+    canceled = yield from end(seqs, "canceled", "not needed: no job before it has failed")
+    for queue_id, *ref in messages:
+        canceled.setdefault(queue_id, []).append(MessageRef(*ref))
     return canceled
 
 
@@ -245,25 +286,43 @@ def _record(seqs: Sequence[int], ending: Ending, error: str) -> Steps[list[_Ende
     return ended
 
 
-def _followers(ids: Sequence[str]) -> Steps[dict[tuple[int, MessageRef], int]]:
+def _followers(
+    ids: Sequence[str], kinds: tuple[int, int]
+) -> Steps[dict[tuple[int, MessageRef], int]]:
     """The queues and messages of jobs that wait for these, and for how many of them."""
     if not ids:
         return {}
-    times = Counter(seq for (seq,) in (yield Statement(SELECT_FOLLOWERS, (json.dumps(ids),))))
+    times = Counter(
+        seq for (seq,) in (yield Statement(SELECT_FOLLOWERS, (json.dumps(ids), *kinds)))
+    )
+    if not times:
+        return {}
     rows = yield Statement(SELECT_MESSAGES, (json.dumps([*times]),))
     return {(queue_id, MessageRef(*ref)): times[ref[0]] for queue_id, *ref in rows}
 
 
-def _unblock(completed: Sequence[str]) -> Steps[None]:
+def _count_down(ids: Sequence[str], kinds: tuple[int, int], sign: int = 1) -> Steps[list[Row]]:
+    """Followers wait for these jobs no longer, or with a negative `sign` again."""
     by_number: dict[int, list[int]] = defaultdict(list)
-    for (_, ref), number in (yield from _followers(completed)).items():
+    for (_, ref), number in (yield from _followers(ids, kinds)).items():
         by_number[number].append(ref.seq)
-    phases: dict[int, str] = {}
+    rows: list[Row] = []
     for number, seqs in by_number.items():
-        rows = yield Statement(COUNT_DOWN, (number, json.dumps(seqs)))
-        phases |= {seq: phase for seq, left, phase in rows if not left}
-    if not phases:
-        return
+        rows += yield Statement(COUNT_DOWN, (sign * number, json.dumps(seqs)))
+    return rows
+
+
+def _unblock(ended: Sequence[str], kinds: tuple[int, int]) -> Steps[RefsByQueue]:
+    """Start the followers that have waited only for these jobs. Answers as `end`."""
+    free = [row for row in (yield from _count_down(ended, kinds)) if not row[1]]
+    canceled = yield from cancel_unneeded([seq for seq, _, _, if_failed in free if if_failed])
+    gone = {ref.seq for refs in canceled.values() for ref in refs}
+    if phases := {seq: phase for seq, _, phase, _ in free if seq not in gone}:
+        yield from _start(phases)
+    return canceled
+
+
+def _start(phases: Mapping[int, str]) -> Steps[None]:
     now: int = yield NOW
     rows = yield Statement(BEGIN_LIFE, (now, now, json.dumps([*phases])))
     if ends := [expires_at for (expires_at,) in rows if expires_at]:

@@ -8,11 +8,13 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final, Literal
 
+from mqlite.durations import MAX_MS
 from mqlite.engine.catalog import Queue
 from mqlite.engine.random_pool import Randoms
 from mqlite.engine.state import failure_history, fifo, job_state, removal, retries
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
+    ACTIVATION_DUE,
     LOCK_DUE,
     NOW,
     REPEATABLE,
@@ -26,6 +28,7 @@ from mqlite.engine.steps import (
     Steps,
     operation,
 )
+from mqlite.errors import InvalidArgument
 from mqlite.model import Lease
 
 CHUNK: Final = 500
@@ -66,6 +69,13 @@ RELEASE_SEVERAL: Final = Sql.write("""
        AND m.lock_token = json_extract(lease.value, '$[1]')
        AND m.queue_id = ? AND m.state = 'locked' AND m.locked_until > ?
     RETURNING head, seq, job_id
+""")
+RELEASE_LATER: Final = Sql.write("""
+    UPDATE mqlite_messages
+       SET state = 'scheduled', visible_at = ?, sort_at = ?, lock_token = NULL, locked_until = 0,
+           delivery_count = max(delivery_count - 1, 0)
+     WHERE seq = ? AND lock_token = ? AND queue_id = ? AND state = 'locked' AND locked_until > ?
+    RETURNING job_id
 """)
 
 
@@ -131,4 +141,17 @@ def release(
     ready = sum([head for head, _, _ in released])
     if ready and state == "active":
         yield Ready(queue.id, ready)
+    return len(released)
+
+
+def release_later(queue: Queue, lease: Lease, now: int, delay_ms: int) -> Steps[int]:
+    """`release` for one message, which is scheduled until the delay has passed."""
+    if (at := now + delay_ms) > MAX_MS:
+        raise InvalidArgument("after_ms ends beyond the largest time that can be stored")
+    released = yield Statement(RELEASE_LATER, (at, queue.sort_at(at), *lease, queue.id, now))
+    for (job_id,) in released:
+        if job_id:
+            yield from job_state.postpone(lease[0])
+        yield Event("released", queue.id)
+        yield Due(ACTIVATION_DUE, at)
     return len(released)

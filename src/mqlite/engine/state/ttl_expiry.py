@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
 from typing import Final
 
@@ -12,6 +13,7 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import EXPIRY_DUE, NOW, Due, Event, QueueById, Statement, Steps, operation
 
 CHUNK: Final = 500
+_REPRIEVE_MS: Final = 1000
 
 SELECT_EXPIRED_ACTIVE: Final = Sql.skip_locked(
     f"""
@@ -29,6 +31,13 @@ SELECT_EXPIRED: Final = Sql.skip_locked(
     """,
     lines=True,
 )
+REPRIEVE: Final = Sql.write("""
+    UPDATE mqlite_messages SET expires_at = ?
+     WHERE seq IN (SELECT value FROM json_each(?)) AND state = 'locked'
+       AND 0 = (SELECT j.expire_running FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq)
+    RETURNING seq
+""")
+"""A job that may finish its attempt expires soon after that has failed."""
 NEXT_EXPIRY: Final = Sql.no_lock("""
     SELECT expires_at FROM mqlite_messages
      WHERE expires_at > 0 AND state <> 'dead_lettered' ORDER BY expires_at LIMIT 1
@@ -48,9 +57,15 @@ def expire(limit: int = CHUNK) -> Steps[int]:
     answers how many."""
     now: int = yield NOW
     rows = yield Statement(SELECT_EXPIRED, (now, limit))
+    found = [(queue_id, MessageRef(*ref)) for queue_id, *ref in rows]
+    running: set[int] = set()
+    if jobs := [ref.seq for _, ref in found if ref.job_id]:
+        spared = yield Statement(REPRIEVE, (now + _REPRIEVE_MS, json.dumps(jobs)))
+        running = {seq for (seq,) in spared}
     refs: dict[int, list[MessageRef]] = defaultdict(list)
-    for queue_id, *ref in rows:
-        refs[queue_id].append(MessageRef(*ref))
+    for queue_id, ref in found:
+        if ref.seq not in running:
+            refs[queue_id].append(ref)
     for queue_id, expired in refs.items():
         queue: Queue | None = yield QueueById(queue_id)
         if queue is None:
