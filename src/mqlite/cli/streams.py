@@ -64,8 +64,14 @@ def deliverable() -> bool:
         out = os.fstat(sys.stdout.fileno())
     except io.UnsupportedOperation:
         return True
-    if os.name == "nt":
-        return stat.S_ISREG(out.st_mode) or stat.S_ISFIFO(out.st_mode) or sys.stdout.isatty()
+    if sys.platform == "win32":
+        if not stat.S_ISCHR(out.st_mode):
+            return True
+        try:  # NUL claims to be a terminal, but only a console has a size
+            os.get_terminal_size(sys.stdout.fileno())
+        except (OSError, ValueError):
+            return False
+        return True
     return not (stat.S_ISCHR(out.st_mode) and out.st_rdev == os.stat(os.devnull).st_rdev)
 
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-import re2
-
 from .budget import Budget
 from .text import is_broken, replace_broken
+
+try:
+    import re2
+except ImportError:  # it has no wheel for Alpine or free-threaded Python
+    re2 = None
 
 _LONGEST_NAME = 1000
 
@@ -107,6 +110,8 @@ def compile(pattern: str) -> Pattern:
 
     It is unanchored and linear in time, whatever the pattern.
     """
+    if re2 is None:
+        raise PatternError("the operator matches needs google-re2: pip install google-re2")
     if is_broken(pattern):
         raise PatternError("error parsing regexp: invalid UTF-8")
     if "\\C" in pattern or not pattern.isascii():

@@ -126,14 +126,14 @@ class Companion:
         if sys.platform == "win32":
             self.unlock()
             return _windows_call("LockFileEx", self, 1 if shared else 3)
-        try:
-            fcntl.flock(
-                self.descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB
-            )
-        except BlockingIOError:
-            self.unlock()
-            return False
-        return True
+        else:
+            kind = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
+            try:
+                fcntl.flock(self.descriptor, kind | fcntl.LOCK_NB)
+            except BlockingIOError:
+                self.unlock()
+                return False
+            return True
 
     def unlock(self) -> None:
         if sys.platform == "win32":

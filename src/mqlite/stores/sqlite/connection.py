@@ -37,6 +37,8 @@ _STATEMENTS: Final = 256
 _SHOWN: Final = (
     "journal_mode",
     "synchronous",
+    "fullfsync",
+    "checkpoint_fullfsync",
     "foreign_keys",
     "auto_vacuum",
     "temp_store",
@@ -74,6 +76,9 @@ def _prepare(connection: sqlite3.Connection, location: SqliteLocation, synchrono
     _set(
         connection,
         synchronous=synchronous,
+        # On macOS, fsync leaves data in the drive's cache. Other systems ignore both settings.
+        fullfsync=int(synchronous in ("FULL", "EXTRA")),
+        checkpoint_fullfsync=1,
         foreign_keys="ON",
         temp_store="MEMORY",
         wal_autocheckpoint=0,
@@ -100,7 +105,7 @@ def open_reader(location: SqliteLocation) -> sqlite3.Connection:
 def open_second(location: SqliteLocation) -> sqlite3.Connection:
     """A second writing connection to an open file, for checkpoints."""
     connection = _connect(location.uri(mode="rw"))
-    _set(connection, busy_timeout=_SLICE_MS, wal_autocheckpoint=0)
+    _set(connection, busy_timeout=_SLICE_MS, wal_autocheckpoint=0, checkpoint_fullfsync=1)
     return connection
 
 

@@ -134,8 +134,7 @@ def _close_inherited(guard: ForkGuard) -> None:
     """The parent may be gone by now. SQLite must not take these for the last connections, and delete
     a write-ahead log of which they know nothing."""
     with ExitStack() as marks:
-        for mark in mark_in_use(guard.file).values():
-            marks.callback(mark.release)
+        mark_in_use(guard.file, marks)
         for connection in guard.connections:
             if sys.version_info >= (3, 12):
                 connection.setconfig(sqlite3.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE)

@@ -1,7 +1,7 @@
 """A lock on a file itself, by whatever name it was opened.
 
 Locks beside a path do not meet where one file has two: a hard link, or a file that is mounted
-by itself. Linux has locks that belong to an open file, and meet in every name, mount and
+by itself. Linux and macOS have locks that belong to an open file, and meet in every name, mount and
 container. Ours lies beyond the bytes that SQLite locks, and does not mix with its own.
 """
 
@@ -12,7 +12,7 @@ import os
 import struct
 import sys
 import threading
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 from zlib import crc32
@@ -20,15 +20,19 @@ from zlib import crc32
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import pass_over
 from mqlite.stores.sqlite.companion_files import open_descriptor
+from mqlite.stores.sqlite.lock_keeper import LockKeeper
 
-if sys.platform == "linux":
+with suppress(ImportError):  # on Windows
     import fcntl
 
 Identity = tuple[int, int]
 """The device of a file, and its number there."""
 
-_OPEN_FILES: Final = "/proc/self/fd"
-_FLOCK: Final = struct.Struct("hhqqi0q")
+_OPEN_FILES: Final = "/dev/fd" if sys.platform == "darwin" else "/proc/self/fd"
+_LINUX_FLOCK: Final = struct.Struct("hhqqi0q")
+_DARWIN_FLOCK: Final = struct.Struct("qqihh")
+_DARWIN_COMMANDS: Final = {"F_OFD_SETLK": 90, "F_OFD_GETLK": 92}
+"""From `sys/fcntl.h`; Python's `fcntl` lacks them if it was built with an older SDK."""
 _BYTE: Final = 0x40000000 + 512
 """The first after those that SQLite locks."""
 _NAMES: Final = _BYTE + 1
@@ -63,10 +67,13 @@ def same(one: Path, other: Path) -> bool:
 class InodeLock:
     """Held from the beginning. The system releases it when the process ends."""
 
+    _byte: int
+    _descriptor: int
+
     def __init__(self, path: Path, byte: int = _BYTE, kind: str = "F_WRLCK") -> None:
         """Lock the file at `path`. Raises BlockingIOError
         where somebody has it, NotImplementedError where there is no such lock, and OSError."""
-        if sys.platform != "linux":
+        if sys.platform not in ("linux", "darwin"):
             raise NotImplementedError
         self._byte = byte
         with _guard:
@@ -80,6 +87,8 @@ class InodeLock:
 
     def read(self, size: int, offset: int) -> bytes:
         """What the file holds there. Nobody else may open it to look: see `_kept`."""
+        if sys.platform == "win32":
+            raise NotImplementedError
         return os.pread(self._descriptor, size, offset)
 
     def size(self) -> int:
@@ -102,6 +111,8 @@ class InodeLock:
 
 def lock_by_name(database: Path, *, shared: bool) -> InodeLock:
     """Lock a database, `shared` with those who opened it by the same name. Raises as `InodeLock`."""
+    if sys.platform == "darwin":  # unverified there, and a false conflict would refuse every open
+        raise NotImplementedError
     name = _NAMES + 1 + crc32(repr((identity(database.parent), database.name)).encode())
     lock = InodeLock(database, _BYTE, "F_RDLCK" if shared else "F_WRLCK")
     try:
@@ -115,16 +126,26 @@ def lock_by_name(database: Path, *, shared: bool) -> InodeLock:
     return lock
 
 
-def mark_in_use(database: Path) -> dict[str, InodeLock]:
-    """Locks that tell SQLite in other processes that the open database is in use, as its own do. Those
-    are gone when this process has read the file, as to copy it, and closed it again; then whoever
-    closes it next deletes the log. To be released before the last connection is closed. By the suffix
-    of the file that each is on."""
-    held = {}
-    with suppress(OSError, NotImplementedError):
-        for suffix, byte in _IN_USE.items():
-            held[suffix] = InodeLock(database.with_name(database.name + suffix), byte, "F_RDLCK")
-    return held
+def mark_in_use(database: Path, undo: ExitStack) -> InodeLock | None:
+    """Duplicate the locks by which SQLite in other processes knows that the database is in use.
+
+    This process loses SQLite's own when it opens and closes the file, for example to copy it. The
+    next process to close the database would then delete the write-ahead log. `undo` releases the
+    locks, which must happen before the last connection closes. Returns the lock on the `-shm` file
+    if this process holds it.
+    """
+    if sys.platform == "win32":  # its locks belong to a handle
+        return None
+    locks = {database.with_name(database.name + suffix): byte for suffix, byte in _IN_USE.items()}
+    with suppress(OSError):
+        try:
+            for path, byte in locks.items():
+                lock = InodeLock(path, byte, "F_RDLCK")
+                undo.callback(lock.release)
+            return lock
+        except NotImplementedError:
+            undo.callback(LockKeeper(locks).release)
+    return None
 
 
 def _lock(descriptor: int, kind: str, start: int, length: int = 1) -> None:
@@ -137,16 +158,24 @@ def _is_locked(descriptor: int, start: int, length: int) -> bool:
 
 
 def _control(descriptor: int, command: str, kind: str, start: int, length: int) -> bool:
-    if sys.platform != "linux":
+    if sys.platform == "win32":
         raise NotImplementedError
-    wanted = _FLOCK.pack(getattr(fcntl, kind), os.SEEK_SET, start, length, 0)
+    mode = getattr(fcntl, kind)
     try:
-        found = fcntl.fcntl(descriptor, getattr(fcntl, command), wanted)
+        if sys.platform == "darwin":
+            wanted = _DARWIN_FLOCK.pack(start, length, 0, mode, os.SEEK_SET)
+            found = fcntl.fcntl(descriptor, _DARWIN_COMMANDS[command], wanted)
+            mode = _DARWIN_FLOCK.unpack(found)[3]
+        else:
+            wanted = _LINUX_FLOCK.pack(mode, os.SEEK_SET, start, length, 0)
+            mode = _LINUX_FLOCK.unpack(fcntl.fcntl(descriptor, getattr(fcntl, command), wanted))[0]
+    except AttributeError as error:  # a Python that was built without the command
+        raise NotImplementedError from error
     except OSError as error:
-        if error.errno == errno.EINVAL:  # a system that only looks like Linux
+        if error.errno in (errno.EINVAL, errno.ENOTSUP):  # a kernel or file system without it
             raise NotImplementedError from error
         raise
-    return bool(_FLOCK.unpack(found)[0] != fcntl.F_UNLCK)
+    return bool(mode != fcntl.F_UNLCK)
 
 
 def _open(path: Path) -> int:

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
-from urllib.parse import parse_qs, unquote
+from urllib.parse import parse_qs, quote, unquote
 
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.text_input import QUOTES, is_placeholder, unwrapped
 
 # Two characters at least: one is a drive letter.
 _SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):")
+_DRIVE: Final = re.compile(r"/[A-Za-z]:")
 _MEMORY: Final = (":memory:", "file::memory:", "sqlite://", "sqlite:///:memory:")
 _SQLALCHEMY: Final = re.compile(r"^sqlite(?:\+(?:pysqlite|aiosqlite))?:", re.IGNORECASE)
 _ACCEPTED: Final = (
@@ -46,6 +48,9 @@ class SqliteLocation:
         """The file as SQLite takes it with `uri=True`."""
         assert self.path is not None
         query = "&".join(f"{name}={value}" for name, value in options.items())
+        if sys.platform == "win32" and self.path.drive.startswith("\\"):
+            # `as_uri` makes a host of a share or of the prefix for long paths, and SQLite takes none.
+            return f"file:{quote(str(self.path), safe='')}?{query}"
         return f"{self.path.as_uri()}?{query}"
 
 
@@ -132,7 +137,10 @@ def _with_options(path: str, query: str, file: Callable[[str], SqliteLocation]) 
         if host not in ("", "localhost"):
             raise InvalidArgument(f"file://{host}/ names another machine: {_ACCEPTED}")
         path = slash + rest
-    return file(unquote(path))
+    path = unquote(path)
+    if sys.platform == "win32" and _DRIVE.match(path):
+        path = path[1:]
+    return file(path)
 
 
 def _typed_file(text: str) -> SqliteLocation:
@@ -152,7 +160,7 @@ def _file(text: str) -> SqliteLocation:
         if path.is_dir():
             example = os.path.join(text, "mq.db")
             raise InvalidArgument(
-                f"{text!r} names no file but a directory: give a file in it, such as {example!r}"
+                f"{text!r} is a directory; expected a database file, such as {example!r}"
             )
         if not path.parent.is_dir():
             raise InvalidArgument(f"the directory {str(path.parent)!r} does not exist")

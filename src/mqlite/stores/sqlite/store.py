@@ -114,10 +114,8 @@ class SqliteStore(Store):
             connection, self.location, self.clock, alone, self._logger
         )
         connections.end_waiting(connection)
-        marks = {} if path is None else mark_in_use(path)
-        for mark in marks.values():
-            undo.callback(mark.release)
-        self.presence = Presence(path, None if access is None else access.file, marks.get("-shm"))
+        index = None if path is None else mark_in_use(path, undo)
+        self.presence = Presence(path, None if access is None else access.file, index)
         self._pragmas = connections.settings(connection)
         self._open_writer(undo, backlog, quick=path is None or synchronous in ("OFF", "NORMAL"))
         self._reader: Reader | None = None

@@ -178,7 +178,10 @@ class Reserve:
 
 def _largest_file() -> int:
     """How large this process may make a file."""
-    limit = -1 if sys.platform == "win32" else resource.getrlimit(resource.RLIMIT_FSIZE)[0]
+    if sys.platform == "win32":
+        limit = -1
+    else:
+        limit = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
     return sys.maxsize if limit < 0 else limit
 
 

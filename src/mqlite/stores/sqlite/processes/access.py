@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
+import sys
 import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -81,8 +82,9 @@ class FileAccess:
         refuse_other_log(database)
         self.alone = self.registry.first and not (self.file and self.file.has_other_holders())
         announcement.refuse_other_kernel(database, in_use=not self.alone)
-        with suppress(OSError, AttributeError):
-            os.setxattr(database, _NAME, os.fsencode(database))
+        if sys.platform == "linux":
+            with suppress(OSError):
+                os.setxattr(database, _NAME, os.fsencode(database))
 
     def _refuse_replaced(self, inode: int, created: bool) -> None:
         """Another file in the place of an open one would get that one's write-ahead log."""
@@ -222,15 +224,15 @@ def refuse_other_log(database: Path) -> None:
     """Raises DatabaseLocked where the file was opened by another of its names, and not closed:
     the latest messages are in the log beside that name. Whatever reads without it misses
     them, and whatever writes damages the file. Known only where files have attributes."""
+    if sys.platform != "linux":
+        return
     try:
         name = Path(os.fsdecode(os.getxattr(database, _NAME)))
         log = log_of(name)
         if log.exists() and same(name, database) and not same(log, log_of(database)):
             raise DatabaseLocked(
-                f"{database} is in use as {name}, or was not closed there, and its log is beside that "
-                "name: use that name"
+                f"{database} is open as {name}, or was not closed cleanly there; open {name}, "
+                "which has the write-ahead log"
             )
-    except AttributeError:  # of `os`, on such a system
-        pass
     except OSError as error:
         pass_over(error)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import random
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -213,6 +214,8 @@ class Registry:
             self._remove_slots()
             remove(self._database, STATE)
         self._state.close()
+        if last and sys.platform == "win32":  # only a file that no process has open can be deleted
+            remove(self._database, STATE)
 
     def _remove_slots(self) -> None:
         found = 0

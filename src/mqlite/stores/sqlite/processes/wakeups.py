@@ -12,7 +12,7 @@ import _socket
 import atexit
 import sys
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
@@ -74,7 +74,7 @@ class Bell:
     def poke(self, slot: int) -> None:
         address = self._board.numbers[ADDRESSES + slot]
         try:
-            if address == _UNIX:
+            if sys.platform != "win32" and address == _UNIX:
                 path = f"{self._database}{socket_suffix(slot)}"
                 self._socket(_socket.AF_UNIX).sendto(b"!", path)
             elif 0 < address < 2**16:
@@ -198,6 +198,12 @@ def announce_outbox(database: Path) -> None:
     except OSError as error:
         pass_over(error)
         return
+    if sys.platform == "win32":  # a mapped file cannot be deleted there, so nothing is cached
+        board = Board()
+        if board.attach(database):
+            with closing(Bell(database, board)) as bell:
+                bell.ring(OUTBOX)
+        return
     known = _bells.get(database)
     if known is None or known[0] != state:
         board = Board()
@@ -207,8 +213,6 @@ def announce_outbox(database: Path) -> None:
             _close_bells()
         known = _bells.setdefault(database, (state, Bell(database, board)))
     known[1].ring(OUTBOX)
-    if sys.platform == "win32":  # a file that is mapped cannot be deleted there
-        _close_bells()
 
 
 @atexit.register

@@ -1,0 +1,84 @@
+"""Holds POSIX locks in a helper process, on systems without open file description locks.
+
+A process loses its POSIX locks on a file when it closes any descriptor of that file. Those of the
+helper last until it is released, or until this process dies.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from mqlite.runtime import forks
+
+# It forks so that it is not a child of the application, which may wait for all of those. It ignores
+# the signals that a service manager sends to every process, since the application is still draining.
+_PROGRAM: Final = """
+import _signal, fcntl, os, sys
+if os.fork():
+    os._exit(0)
+for number in _signal.SIGHUP, _signal.SIGINT, _signal.SIGTERM:
+    _signal.signal(number, _signal.SIG_IGN)
+files = [os.open(path, os.O_RDONLY) for path in sys.argv[1::2]]
+for file, byte in zip(files, sys.argv[2::2]):
+    fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, int(byte))
+os.write(1, b"!")
+os.read(0, 1)
+for file in files:
+    os.close(file)
+"""
+
+_running: Final[set[LockKeeper]] = set()
+
+
+class LockKeeper:
+    """Holds a read lock on one byte of each file."""
+
+    def __init__(self, locks: Mapping[Path, int]) -> None:
+        """Raises OSError if the helper cannot start or lock."""
+        import subprocess
+
+        # In an embedded or frozen interpreter, the executable is the application itself.
+        if not os.path.basename(sys.executable or "").lower().startswith(("python", "pypy")):
+            raise OSError(f"{sys.executable!r} is not a Python interpreter")
+        arguments = [str(part) for lock in locks.items() for part in lock]
+        helper = subprocess.Popen(
+            [sys.executable, "-I", "-S", "-c", _PROGRAM, *arguments],
+            bufsize=0,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+        )
+        assert helper.stdin is not None and helper.stdout is not None
+        self._input, self._output = helper.stdin, helper.stdout
+        _running.add(self)
+        helper.wait()
+        if not self._output.read(1):
+            self._close()
+            raise OSError("the helper process could not lock the database")
+
+    def release(self) -> None:
+        """Return once the locks are gone."""
+        if self in _running:
+            with suppress(OSError):
+                self._input.write(b"!")  # no end of file arrives while a fork has the pipe
+                self._output.read(1)
+            self._close()
+
+    def _close(self) -> None:
+        _running.discard(self)
+        self._input.close()
+        self._output.close()
+
+
+def _leave_to_parent() -> None:
+    for keeper in list(_running):
+        keeper._close()
+
+
+forks.on_fork(_leave_to_parent)

@@ -1,0 +1,134 @@
+"""Behavior that differs between systems. These tests also run on Windows, and simulate macOS."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+import mqlite
+from mqlite.stores.sqlite.companion_files import Companion
+from patience import PATIENCE_S
+
+WINDOWS = sys.platform == "win32"
+
+
+def python(folder, *arguments, **options):
+    environment = {name: value for name, value in os.environ.items() if "MQLITE_" not in name}
+    return subprocess.run(
+        [sys.executable, *arguments],
+        cwd=folder,
+        env=environment,
+        stdin=subprocess.DEVNULL,
+        **{"stdout": subprocess.PIPE, "stderr": subprocess.PIPE} | options,
+        text=True,
+        timeout=PATIENCE_S,
+    )
+
+
+SPELLINGS = {"plain": str, "file": "file:{}".format, "uri": Path.as_uri}
+if WINDOWS:
+    SPELLINGS["extended"] = lambda path: "\\\\?\\" + str(path)
+    SPELLINGS["sqlalchemy"] = "sqlite:///{}".format
+
+
+@pytest.mark.parametrize("spelling", SPELLINGS)
+def test_every_spelling_of_a_path_opens_the_same_file(tmp_path, spelling):
+    path = tmp_path / "a b.db"
+    with mqlite.open(path) as first, mqlite.open(SPELLINGS[spelling](path)) as second:
+        first.create_queue("q")
+        second.send("q", "x")
+        assert first.stats("q").active == 1
+
+
+def test_receiving_into_the_null_device_keeps_the_message(tmp_path):
+    with mqlite.open(tmp_path / "mq.db") as mq:
+        mq.create_queue("q")
+        mq.send("q", "x")
+        done = python(tmp_path, "-m", "mqlite", "receive", "q", stdout=subprocess.DEVNULL)
+        assert (done.returncode, mq.stats("q").active) == (1, 1)
+
+
+def test_a_lock_changes_between_exclusive_and_shared(tmp_path):
+    with Companion(tmp_path / "a", "-state") as one, Companion(tmp_path / "a", "-state") as other:
+        assert one.try_lock()
+        assert not other.try_lock(shared=True)
+        assert one.try_lock(shared=True)
+        assert not other.try_lock()
+        assert other.try_lock(shared=True)
+        one.unlock()
+        assert other.try_lock()
+        assert one.in_place
+
+
+def test_an_outbox_send_does_not_keep_companion_files_from_being_removed(tmp_path):
+    path = tmp_path / "mq.db"
+    with mqlite.open(path) as mq, closing(sqlite3.connect(path)) as connection:
+        mq.create_queue("q")
+        mqlite.configure(connection)
+        with connection:
+            mqlite.outbox(connection).send("q", "x")
+        assert [message.text for message in mq.receive("q", wait="20s")] == ["x"]
+    assert not (tmp_path / "mq.db-state").exists()
+
+
+def test_without_re2_only_regular_expressions_are_refused(tmp_path):
+    program = """
+import sys
+sys.modules["re2"] = None
+import mqlite
+with mqlite.open(":memory:") as mq:
+    print(mq.test_filter('body_text == "a"', "a").matched)
+    print(mq.test_filter('body_text matches "a"').error)
+"""
+    matched, error, *_ = python(tmp_path, "-c", program).stdout.splitlines()
+    assert matched == "True"
+    assert "pip install google-re2" in error
+
+
+SYSTEMS = {
+    "native": "",
+    "without open file locks": "inode.sys = types.SimpleNamespace(platform='freebsd14')",
+    # Translates XNU's commands and `struct flock`, and forbids the helper process.
+    "macOS": """
+inode.sys, inode.LockKeeper, linux = types.SimpleNamespace(platform="darwin"), None, fcntl.fcntl
+def darwin(descriptor, command, lock):
+    start, length, pid, kind, whence = struct.unpack("qqihh", lock)
+    command = {90: fcntl.F_OFD_SETLK, 92: fcntl.F_OFD_GETLK}[command]
+    found = linux(descriptor, command, struct.pack("hhqqi0q", kind, whence, start, length, pid))
+    return struct.pack("qqihh", start, length, pid, struct.unpack_from("h", found)[0], whence)
+fcntl.fcntl = darwin
+""",
+}
+OWNER = """
+import fcntl, os, sqlite3, struct, subprocess, sys, types, mqlite
+from mqlite.stores.sqlite import inode
+{system}
+mq = mqlite.open("mq.db")
+mq.create_queue("q")
+mq.send("q", "before")
+for suffix in "", "-wal", "-shm":
+    open("mq.db" + suffix, "rb").close()  # drops the POSIX locks
+read = "import sqlite3; c = sqlite3.connect('mq.db'); c.execute('SELECT * FROM sqlite_master').fetchall(); c.close()"
+subprocess.run([sys.executable, "-c", read], check=True)
+print(os.path.exists("mq.db-wal"), flush=True)
+mq.send("q", "after")
+{end}
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="simulates other systems with Linux's locks")
+@pytest.mark.parametrize("end", ["os._exit(0)", "mq.close()"])
+@pytest.mark.parametrize("system", SYSTEMS)
+def test_losing_posix_locks_loses_no_message(tmp_path, system, end):
+    done = python(tmp_path, "-c", OWNER.format(system=SYSTEMS[system], end=end))
+    assert (done.stdout, done.returncode) == ("True\n", 0), done.stderr
+    if end == "mq.close()":
+        assert not (tmp_path / "mq.db-wal").exists()
+    with mqlite.open(tmp_path / "mq.db") as mq:
+        assert [message.text for message in mq.peek("q")] == ["before", "after"]
