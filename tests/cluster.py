@@ -55,6 +55,11 @@ class Cluster:
         self._run("pg_ctl", "stop", "-w", "-m", "immediate")
         shutil.rmtree(self.folder)
 
+    @property
+    def pid(self) -> int:
+        """Of the server's main process."""
+        return int((self.folder / "postmaster.pid").read_text().split()[0])
+
     def restart(self, mode: Literal["fast", "immediate"]) -> None:
         self._run("pg_ctl", "restart", "-w", "-m", mode, "-l", self.log)
 

@@ -1,0 +1,1 @@
+"""The comparison with other Python job queues: `python -m bench.peers --help`."""

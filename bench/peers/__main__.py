@@ -1,0 +1,116 @@
+"""mqlite's tasks next to other Python job queues, in interleaved rounds.
+
+    python3.13 -m venv .cache/peers
+    .cache/peers/bin/pip install -r bench/peers/requirements.txt -e '.[postgres,broker]'
+    PYTHONPATH=tests .cache/peers/bin/python -m bench.peers [--short]
+
+It needs `redis-server` on PATH, and PostgreSQL as the tests do. Every measurement gets an empty store.
+"""
+
+from __future__ import annotations
+
+import argparse
+import statistics
+import sys
+from collections import defaultdict
+from contextlib import ExitStack, suppress
+
+from bench.harness import Result, print_table
+from bench.peers.contenders import CONTENDERS, FILE, HUEY, LOGGING, MEASURES, PGQUEUER, POSTGRES, SHORT
+from bench.peers.trial import Figures, Trial
+
+COLUMNS = {
+    "task": ("singly, tasks/s", ",.0f"),
+    "bulk": ("in bulk", ",.0f"),
+    "drain": ("drain", ",.0f"),
+    "drain_us": ("CPU per drained task, µs", ".0f"),
+    "median": ("latency, median, ms", ".1f"),
+    "p99": ("99th percentile", ".1f"),
+    "cores": ("cores at 100/s", ".3f"),
+    "idle": ("cores idle", ".4f"),
+    "memory": ("MiB", ".0f"),
+}
+
+
+def measure(plan: dict[str, list[str]], options: argparse.Namespace) -> dict[str, Figures]:
+    """The median of each figure, by queue. A queue that fails is reported and left out."""
+    rounds: dict[str, dict[str, list[float]]] = {name: defaultdict(list) for name in plan}
+    for _ in range(options.rounds):
+        for kind in MEASURES:
+            for name in (name for name in plan if kind in plan[name]):
+                try:
+                    with ExitStack() as stack:
+                        trial = Trial(CONTENDERS[name], stack, options.seconds, options.jobs)
+                        figures = getattr(trial, kind)()
+                except RuntimeError as error:
+                    print(f"{name}, {kind}: {error}", file=sys.stderr)
+                    continue
+                print(f"{name}:", *(f"{k}={v:.5g}" for k, v in figures.items()), file=sys.stderr)
+                for key, value in figures.items():
+                    rounds[name][key].append(value)
+    return {
+        name: {key: statistics.median(values) for key, values in found.items()}
+        for name, found in rounds.items()
+    }
+
+
+def print_figures(found: dict[str, Figures]) -> None:
+    print("| queue |", " | ".join(title for title, _ in COLUMNS.values()), "|")
+    print("|---" * (1 + len(COLUMNS)) + "|")
+    for name, figures in found.items():
+        cells = [format(figures[k], form) if k in figures else "" for k, (_, form) in COLUMNS.items()]
+        print(f"| {name} |", " | ".join(cells), "|")
+
+
+def goals(found: dict[str, Figures]) -> list[Result]:
+    """Those for which both sides were measured."""
+    on_redis = [name for name in found if CONTENDERS[name].store == "redis"]
+    best = max(on_redis, key=lambda name: found[name].get("drain", 0), default="Redis")
+    ratios = [
+        ("`enqueue` / `send`, file", (FILE, "job"), (FILE, "message"), "at least", 0.6),
+        ("the same on PostgreSQL", (POSTGRES, "job"), (POSTGRES, "message"), "at least", 0.6),
+        ("`send` on PostgreSQL / pgqueuer", (POSTGRES, "message"), (PGQUEUER, "task"), "at least", 1),
+        (f"drain, file / {best}", (FILE, "drain"), (best, "drain"), "at least", 2),
+        ("drain with default logging / without", (LOGGING, "drain"), (FILE, "drain"), "at least", 0.75),
+        ("drain on PostgreSQL / pgqueuer", (POSTGRES, "drain"), (PGQUEUER, "drain"), "at least", 1),
+        ("median latency, likewise", (POSTGRES, "median"), (PGQUEUER, "median"), "at most", 1),
+        (f"cores at 100 tasks/s, file / {HUEY}", (FILE, "cores"), (HUEY, "cores"), "at most", 1.5),
+    ]  # fmt: skip
+    results = []
+    for name, *sides, bound, target in ratios:
+        with suppress(KeyError):
+            ours, theirs = (found[queue][key] for queue, key in sides)
+            ratio = ours / theirs
+            met = ratio >= target if bound == "at least" else ratio <= target
+            value = f"{ratio:.2f} ({ours:,.5g} / {theirs:,.5g})"
+            results.append(Result(name, value, f"{bound} {target}", met))
+    with suppress(KeyError):
+        idle = found[FILE]["idle"]
+        results.append(Result("idle worker, file", f"{idle:.2%} of a core", "under 0.5%", idle < 0.005))
+    return results
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--short", action="store_true", help="only what the goals need")
+    parser.add_argument("--only", action="append", choices=CONTENDERS, help="may be repeated")
+    parser.add_argument("--measure", action="append", choices=MEASURES, help="may be repeated")
+    parser.add_argument("--rounds", type=int, default=2)
+    parser.add_argument("--seconds", type=float, default=2, help="scales each measurement")
+    parser.add_argument("--jobs", type=int, default=15_000, help="waiting before a drain")
+    options = parser.parse_args()
+    wanted = SHORT if options.short else {name: each.measures for name, each in CONTENDERS.items()}
+    plan = {
+        name: [kind for kind in kinds if kind in (options.measure or MEASURES)]
+        for name, kinds in wanted.items()
+        if name in (options.only or CONTENDERS)
+    }
+    found = measure(plan, options)
+    print_figures(found)
+    print()
+    print_table(goals(found))
+
+
+main()

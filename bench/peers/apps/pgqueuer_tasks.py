@@ -1,0 +1,48 @@
+"""pgqueuer keeps no results; it writes a log row for each change of a job. Run as a module, this is
+its worker."""
+
+import asyncio
+
+import asyncpg
+from pgqueuer import PgQueuer
+from pgqueuer.db import AsyncpgDriver
+from pgqueuer.queries import Queries
+
+from bench.peers.apps import PAD, URL
+from bench.peers.probe import record
+
+queries = None
+
+
+async def work():
+    queuer = PgQueuer(AsyncpgDriver(await asyncpg.connect(URL)))
+
+    @queuer.entrypoint("task")
+    async def task(job):
+        record(int(job.payload.split()[0]))
+
+    await queuer.run(batch_size=100)
+
+
+async def prepare():
+    global queries
+    queries = Queries(AsyncpgDriver(await asyncpg.connect(URL)))
+    if not await queries.has_table("pgqueuer"):
+        await queries.install()
+
+
+async def send(stamp):
+    await queries.enqueue("task", f"{stamp} {PAD}".encode())
+
+
+async def send_many(count):
+    await queries.enqueue(["task"] * count, [f"0 {PAD}".encode()] * count, [0] * count)
+
+
+async def unfinished():
+    [row] = await queries.driver.fetch("SELECT count(*) FROM pgqueuer")
+    return row["count"]
+
+
+if __name__ == "__main__":
+    asyncio.run(work())

@@ -1,0 +1,80 @@
+"""The queues, each with the worker configuration that its documentation names as fast.
+
+All log only warnings, and keep results if they can. Redis appends to its log and syncs it every
+second, which like a SQLite file under `NORMAL` survives the crash of a process but not a power
+failure. PostgreSQL syncs every commit.
+"""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple
+
+MEASURES = ("enqueue", "drain", "paced")
+
+
+class Contender(NamedTuple):
+    """`workers` are arguments of Python, one text for each program; `{app}` is the module and `{url}`
+    the store. Together they run tasks in so many `processes`."""
+
+    module: str
+    store: Literal["file", "redis", "postgres", "broker"]
+    workers: list[str]
+    processes: int = 2
+    measures: tuple[str, ...] = MEASURES
+    environment: tuple[tuple[str, str], ...] = ()
+
+
+def _ours(store, processes, *, level="warning", **more) -> Contender:
+    command = f"-m mqlite worker {{app}}:app --processes {processes} --log-level {level}"
+    return Contender("mqlite_tasks", store, [command], processes, **more)
+
+
+_HUEY = "-m huey.bin.huey_consumer {app}.huey -q -k process -w "
+_DRAIN = ("drain",)
+
+FILE, LOGGING, POSTGRES = "mqlite, file", "mqlite, file, default logging", "mqlite, PostgreSQL"
+HUEY, PGQUEUER = "huey, Redis", "pgqueuer"
+CONTENDERS = {
+    FILE: _ours("file", 1),
+    LOGGING: _ours("file", 1, level="info", measures=_DRAIN),
+    "huey, SQLite": Contender("huey_tasks", "file", [_HUEY + "2"]),
+    "mqlite, HTTP": _ours("broker", 1),
+    HUEY: Contender("huey_tasks", "redis", [_HUEY + "4"], 4),
+    "Dramatiq, Redis": Contender("dramatiq_tasks", "redis", ["-m dramatiq {app} -p 2"]),
+    "taskiq, Redis": Contender(
+        "taskiq_tasks", "redis", ["-m taskiq worker {app}:broker --workers 2 --log-level WARNING"]
+    ),
+    "Celery, Redis": Contender(
+        "celery_tasks",
+        "redis",
+        ["-m celery -A {app} worker -c 2 --prefetch-multiplier 128 -l WARNING"],
+    ),
+    "RQ, Redis": Contender(
+        "rq_tasks", "redis", ["-m rq.cli worker -q -w rq.worker.SimpleWorker -u {url}"] * 2
+    ),
+    POSTGRES: _ours("postgres", 2),
+    f"{POSTGRES}, async tasks": _ours(
+        "postgres", 2, measures=_DRAIN, environment=(("BENCH_ASYNC", "1"),)
+    ),
+    PGQUEUER: Contender("pgqueuer_tasks", "postgres", ["-m {app}"] * 2),
+    "oban": Contender(
+        "oban_tasks",
+        "postgres",
+        ["-m oban.cli start --dsn {url} --queues default:500 --log-level warning"] * 2,
+    ),
+    "procrastinate": Contender(
+        "procrastinate_tasks",
+        "postgres",
+        ["-m procrastinate --app={app}.app --log-level warning worker -c 100"] * 2,
+    ),
+}
+SHORT = {
+    FILE: MEASURES,
+    LOGGING: _DRAIN,
+    HUEY: MEASURES,
+    "Dramatiq, Redis": _DRAIN,
+    "taskiq, Redis": _DRAIN,
+    POSTGRES: MEASURES,
+    PGQUEUER: MEASURES,
+}
+"""What the goals need. Celery and RQ drain several times slower than these three on Redis."""
