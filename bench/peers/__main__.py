@@ -16,7 +16,16 @@ from collections import defaultdict
 from contextlib import ExitStack, suppress
 
 from bench.harness import Result, print_table
-from bench.peers.contenders import CONTENDERS, FILE, HUEY, LOGGING, MEASURES, PGQUEUER, POSTGRES, SHORT
+from bench.peers.contenders import (
+    CONTENDERS,
+    FILE,
+    HUEY,
+    LOGGING,
+    MEASURES,
+    PGQUEUER,
+    POSTGRES,
+    SHORT,
+)
 from bench.peers.trial import Figures, Trial
 
 COLUMNS = {
@@ -58,7 +67,9 @@ def print_figures(found: dict[str, Figures]) -> None:
     print("| queue |", " | ".join(title for title, _ in COLUMNS.values()), "|")
     print("|---" * (1 + len(COLUMNS)) + "|")
     for name, figures in found.items():
-        cells = [format(figures[k], form) if k in figures else "" for k, (_, form) in COLUMNS.items()]
+        cells = [
+            format(figures[k], form) if k in figures else "" for k, (_, form) in COLUMNS.items()
+        ]
         print(f"| {name} |", " | ".join(cells), "|")
 
 
@@ -86,7 +97,9 @@ def goals(found: dict[str, Figures]) -> list[Result]:
             results.append(Result(name, value, f"{bound} {target}", met))
     with suppress(KeyError):
         idle = found[FILE]["idle"]
-        results.append(Result("idle worker, file", f"{idle:.2%} of a core", "under 0.5%", idle < 0.005))
+        results.append(
+            Result("idle worker, file", f"{idle:.2%} of a core", "under 0.5%", idle < 0.005)
+        )
     return results
 
 

@@ -24,7 +24,7 @@ class Contender(NamedTuple):
     environment: tuple[tuple[str, str], ...] = ()
 
 
-def _ours(store, processes, *, level="warning", **more) -> Contender:
+def ours(store, processes, *, level="warning", **more) -> Contender:
     command = f"-m mqlite worker {{app}}:app --processes {processes} --log-level {level}"
     return Contender("mqlite_tasks", store, [command], processes, **more)
 
@@ -35,10 +35,10 @@ _DRAIN = ("drain",)
 FILE, LOGGING, POSTGRES = "mqlite, file", "mqlite, file, default logging", "mqlite, PostgreSQL"
 HUEY, PGQUEUER = "huey, Redis", "pgqueuer"
 CONTENDERS = {
-    FILE: _ours("file", 1),
-    LOGGING: _ours("file", 1, level="info", measures=_DRAIN),
+    FILE: ours("file", 1),
+    LOGGING: ours("file", 1, level="info", measures=_DRAIN),
     "huey, SQLite": Contender("huey_tasks", "file", [_HUEY + "2"]),
-    "mqlite, HTTP": _ours("broker", 1),
+    "mqlite, HTTP": ours("broker", 1),
     HUEY: Contender("huey_tasks", "redis", [_HUEY + "4"], 4),
     "Dramatiq, Redis": Contender("dramatiq_tasks", "redis", ["-m dramatiq {app} -p 2"]),
     "taskiq, Redis": Contender(
@@ -52,8 +52,8 @@ CONTENDERS = {
     "RQ, Redis": Contender(
         "rq_tasks", "redis", ["-m rq.cli worker -q -w rq.worker.SimpleWorker -u {url}"] * 2
     ),
-    POSTGRES: _ours("postgres", 2),
-    f"{POSTGRES}, async tasks": _ours(
+    POSTGRES: ours("postgres", 2),
+    f"{POSTGRES}, async tasks": ours(
         "postgres", 2, measures=_DRAIN, environment=(("BENCH_ASYNC", "1"),)
     ),
     PGQUEUER: Contender("pgqueuer_tasks", "postgres", ["-m {app}"] * 2),

@@ -22,7 +22,11 @@ from bench.peers.contenders import Contender
 from cluster import Cluster
 
 ROOT = Path(__file__).resolve().parents[2]
-_START_S = 30
+_START_S = 60
+_SELECT_USAGE = """
+    SELECT pg_current_wal_insert_lsn() - '0/0', count(*) - 1 FROM pg_stat_activity
+     WHERE backend_type = 'client backend'
+"""
 
 Figures = dict[str, float]
 
@@ -59,11 +63,11 @@ class Trial:
         """Tasks a second, from when all processes are ready until all tasks are acknowledged."""
         bulk = self._ask("bulk", self._jobs)
         if self._contender.store == "postgres":  # as autovacuum would within a minute
-            with psycopg.connect(self._url, autocommit=True) as connection:
-                connection.execute("VACUUM ANALYZE")
+            self._monitor.execute("VACUUM ANALYZE")
         self._start_workers()
         self._wait(lambda: len(probe.counts(self._folder)) >= self._contender.processes)
         time.sleep(0.3)
+        before = self._server_usage()
         cpu, started = usage.cpu_seconds(self._pids), time.monotonic()
         (self._folder / probe.GATE).touch()
         deadline = started + 2 * self._seconds
@@ -73,7 +77,8 @@ class Trial:
             time.sleep(0.002)
         took, done = time.monotonic() - started, self._jobs - left
         cpu = usage.cpu_seconds(self._pids) - cpu
-        return {"bulk": bulk, "drain": done / took, "drain_us": 1e6 * cpu / done}
+        figures = {"bulk": bulk, "drain": done / took, "drain_us": 1e6 * cpu / done}
+        return figures | self._server_usage_since(before, "drain", done)
 
     def paced(self) -> Figures:
         """Latency, and the cores and memory of server and workers, at 100 tasks a second and idle."""
@@ -82,18 +87,36 @@ class Trial:
         self._ask("bulk", 20)
         self._wait(lambda: sum(probe.counts(self._folder)) == 20)
         time.sleep(1)
+        before = self._server_usage()
         with self._cores() as figures:
             sent = self._ask("paced", 1.5 * self._seconds)
         self._wait(lambda: len(probe.latencies_ms(self._folder)) >= sent)
-        time.sleep(0.5)
+        figures |= self._server_usage_since(before, "paced", sent)
+        time.sleep(1.5)  # for the last checkpoint
+        before = self._server_usage()
         with self._cores() as idle:
             time.sleep(2 * self._seconds)
+        figures |= self._server_usage_since(before, "idle", 2 * self._seconds)
         latencies = probe.latencies_ms(self._folder)
         return figures | {
             "idle": idle["cores"],
             "median": statistics.median(latencies),
             "p99": latencies[len(latencies) * 99 // 100],
             "memory": usage.memory_mib(self._pids),
+        }
+
+    def _server_usage(self) -> Figures:
+        """PostgreSQL's processor time, WAL bytes and client connections; nothing for other stores."""
+        if self._contender.store != "postgres":
+            return {}
+        [(wal, connections)] = self._monitor.execute(_SELECT_USAGE)
+        cpu = 1e6 * usage.cpu_seconds(self._pids[:1])
+        return {"server_us": cpu, "wal": float(wal), "connections": connections}
+
+    def _server_usage_since(self, before: Figures, name: str, units: float) -> Figures:
+        return {
+            f"{name}_{key}": value if key == "connections" else (value - before[key]) / units
+            for key, value in self._server_usage().items()
         }
 
     @contextmanager
@@ -115,6 +138,7 @@ class Trial:
         if store == "postgres":
             cluster = self._stack.enter_context(Cluster())
             self._pids.append(cluster.pid)
+            self._monitor = self._stack.enter_context(psycopg.connect(cluster.url, autocommit=True))
             return cluster.url
         with socket.create_server(("127.0.0.1", 0)) as free:
             port = free.getsockname()[1]

@@ -28,6 +28,13 @@ def check_name(name: str, field: str = "name") -> None:
 
     Raises InvalidArgument naming `field`.
     """
+    if (
+        type(name) is str
+        and name.isascii()
+        and name.isprintable()
+        and 0 < len(name) <= MAX_NAME_BYTES
+    ):
+        return
     check_present(name, field)
     if any(ord(char) < 0x20 or 0x7F <= ord(char) < 0xA0 for char in name):
         raise InvalidArgument(f"{field} must not contain control characters")

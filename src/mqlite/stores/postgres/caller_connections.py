@@ -128,8 +128,8 @@ class _Awaited:
         self._cursor = cursor
 
     @property
-    def description(self) -> object:
-        return self._cursor.description
+    def rownumber(self) -> int | None:
+        return self._cursor.rownumber
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> None:
         wait_for(self._cursor.execute(sql, parameters))
@@ -149,12 +149,12 @@ class _AsyncpgCursor:
     are written in, leaves that to the server. So here values stand in the text."""
 
     def __init__(self, connection: Any) -> None:
-        self.description: object = None
+        self.rownumber = 0
         self._connection = connection
         self._rows: list[Row] = []
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> None:
-        self._rows, self.description = wait_for(self._fetch(_with_values(sql, parameters)))
+        self._rows = wait_for(self._fetch(_with_values(sql, parameters)))
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
         for row in rows:
@@ -163,7 +163,7 @@ class _AsyncpgCursor:
     def fetchall(self) -> list[Row]:
         return self._rows
 
-    async def _fetch(self, text: str) -> tuple[list[Row], object]:
+    async def _fetch(self, text: str) -> list[Row]:
         import asyncpg
 
         try:
@@ -172,7 +172,7 @@ class _AsyncpgCursor:
             rows = await statement.fetch()
         except asyncpg.PostgresError as error:
             raise errors.lookup(error.sqlstate)(str(error)) from error
-        return [tuple(map(_whole, row)) for row in rows], statement.get_attributes() or None
+        return [tuple(map(_whole, row)) for row in rows]
 
 
 def _with_values(sql: str, parameters: Sequence[Any]) -> str:

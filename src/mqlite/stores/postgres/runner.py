@@ -311,6 +311,7 @@ class PostgresRunner(Driver):
         self._heard = True
         cursor = self._cursor
         cursor.execute(sql, parameters)
+        # `description` would build an object for each column.
         return cursor.fetchall() if cursor.rownumber is not None else []
 
     def _commit(self, sql: str, parameters: Sequence[Any]) -> list[Row]:

@@ -17,9 +17,9 @@ from mqlite.stores.sqlite.name_cache import CATALOG_VERSION
 @cache
 def guarded_insert(into: str, values: str, rows: int) -> str:
     """An `Insert` that writes nothing unless its last parameter is the catalog's version."""
-    source = ", ".join([values] * rows)
+    source = f"* FROM (VALUES {', '.join([values] * rows)})" if rows > 1 else values.strip()[1:-1]
     table = into.rstrip().removesuffix("VALUES")
-    return f"{table} SELECT * FROM (VALUES {source}) WHERE {CATALOG_VERSION} = ?"
+    return f"{table} SELECT {source} WHERE {CATALOG_VERSION} = ?"
 
 
 _MESSAGE: Final = f"{send.PLACED}, {columns.SENT}".split(", ")
@@ -39,22 +39,22 @@ PREPARE: Final = (
     f"""CREATE TEMP TRIGGER IF NOT EXISTS mqlite_appending INSTEAD OF INSERT ON mqlite_append
         WHEN NEW.catalog = {CATALOG_VERSION}
     BEGIN
-        UPDATE mqlite_appended SET head = NEW.line IS NULL OR NOT EXISTS (
-            SELECT 1 FROM mqlite_messages WHERE queue_id = NEW.queue_id AND line = NEW.line);
         INSERT INTO mqlite_payloads (body, properties) SELECT NEW.body, NEW.properties WHERE NEW.apart;
         INSERT INTO mqlite_messages ({", ".join(_MESSAGE)}, job_id, line, head)
         VALUES ({", ".join(_COMPUTED.get(name, f"NEW.{name}") for name in _MESSAGE)},
-                NEW.job_id, NEW.line, (SELECT head FROM mqlite_appended));
-        UPDATE mqlite_appended SET seq = last_insert_rowid();
+                NEW.job_id, NEW.line, NEW.line IS NULL OR NOT EXISTS (
+            SELECT 1 FROM mqlite_messages WHERE queue_id = NEW.queue_id AND line = NEW.line));
+        UPDATE mqlite_appended SET seq = last_insert_rowid(), head = NEW.line IS NULL OR (
+            SELECT m.head FROM mqlite_messages AS m WHERE m.seq = last_insert_rowid());
         INSERT INTO mqlite_jobs (
             seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key, concurrency,
             rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms)
-        SELECT a.seq, NEW.job_id, q.id, q.name, NEW.job_subject, NEW.priority, '', '', 0,
-               0, 0, a.seq, 0, 0, NEW.enqueued_at, NEW.job_retain_ms
-          FROM mqlite_appended AS a, mqlite_queues AS q WHERE NEW.job_id <> '' AND q.id = NEW.queue_id;
+        SELECT last_insert_rowid(), NEW.job_id, id, name, NEW.job_subject, NEW.priority, '', '', 0,
+               0, 0, last_insert_rowid(), 0, 0, NEW.enqueued_at, NEW.job_retain_ms
+          FROM mqlite_queues WHERE NEW.job_id <> '' AND id = NEW.queue_id;
     END""",
 )
 APPEND: Final = f"""
-    INSERT INTO mqlite_append VALUES (?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, ?, ?, ?, ?, ?, ?)
+    INSERT INTO mqlite_append VALUES (?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, ?, nullif(?, 0), ?, ?, ?, ?)
 """
 SELECT_APPENDED: Final = "SELECT seq, head FROM mqlite_appended"

@@ -81,7 +81,8 @@ class UnlockedRunner(SqliteRunner):
             for sql in autocommit_send.PREPARE:
                 self.execute(sql)
             self._prepared = True
-        more = (step.apart, step.line, step.job_id, step.job_subject, step.job_retain_ms)
+        line = 0 if step.line is None else step.line  # None and bools are slow to bind
+        more = (int(step.apart), line, step.job_id, step.job_subject, step.job_retain_ms)
         changes = self._connection.total_changes
         try:
             self.execute(autocommit_send.APPEND, (*step.row, *more, self._file_names.catalog))
