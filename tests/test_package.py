@@ -115,7 +115,9 @@ UNKNOWN: dict[str, Callable[[Any], Any]] = {
 def test_an_unknown_option_is_refused_alike_everywhere(call: str) -> None:
     with (
         open_memory() as mq,
-        pytest.raises(mqlite.InvalidArgument, match=r"^unknown option 'insecure'; known are \w+, "),
+        pytest.raises(
+            mqlite.InvalidArgument, match=r"^unknown option 'insecure'; expected one of \w+, "
+        ),
     ):
         UNKNOWN[call](mq)
 

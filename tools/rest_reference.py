@@ -13,18 +13,17 @@ from mqlite.broker.rest.openapi import PROBLEMS, described
 
 PAGE = Path(__file__).resolve().parent.parent / "docs" / "rest-reference.md"
 _HEAD = """\
-# Reference of /v1
+# `/v1` reference
 
-Written by `tools/rest_reference.py` out of what the broker serves at `/openapi.json`. How to use it is in
-[BlockQueue's contract](rest.md).
+Generated from `/openapi.json` by `tools/rest_reference.py`. See [BlockQueue API](rest.md) for an introduction.
 
-An answer is an object whose `data` is what stands here. What is not *optional* must be there; an optional field may also be null.
+A response is an object whose `data` field is described here. Fields are required unless marked *optional*; an optional field may be null.
 A *duration* is written as in Go: `500ms`, `30s`, `1h30m`. A time is in RFC 3339, in UTC.
 """
 _KINDS = {
     "string": "text",
-    "boolean": "true or false",
-    "object": "texts by name",
+    "boolean": "boolean",
+    "object": "map of text",
     "go-duration": "duration",
     "date-time": "time",
     "uuid": "UUID",
@@ -40,19 +39,30 @@ def _lines() -> Iterator[str]:
     document = described()
     for tag in document["tags"]:
         yield from ("", f"## Operations: {tag['name']}", "")
-        yield from ("| | request | `data` | |", "|---|---|---|---|")
+        yield from ("| Operation | Request | `data` | Effect |", "|---|---|---|---|")
         for path, methods in document["paths"].items():
             for method, about in methods.items():
                 if about["tags"] == [tag["name"]]:
                     yield _operation(f"{method.upper()} {path}", about)
-    yield from ("", "## Statuses", "", "| | |", "|---|---|")
+    yield from ("", "## Statuses", "", "| Status | Meaning |", "|---|---|")
     yield from (f"| {status} | {text} |" for status, text in PROBLEMS.items())
     yield from ("", "## Objects")
     for name, schema in sorted(document["components"]["schemas"].items()):
-        yield from ("", f"### {name}", "", schema["description"], "", "| | | |", "|---|---|---|")
-        for field, about in schema["properties"].items():
-            optional = "" if field in schema["required"] else "optional "
-            yield f"| `{field}` | {optional}{_kind(about)} | {about.get('description', '')} |"
+        yield from ("", f"### {name}", "")
+        yield from _object(schema)
+
+
+def _object(schema: dict[str, Any]) -> Iterator[str]:
+    """Its fields in one sentence, and then those that need an explanation."""
+    fields = schema["properties"]
+    kinds = [
+        f"`{field}` ({'' if field in schema['required'] else 'optional '}{_kind(about)})"
+        for field, about in fields.items()
+    ]
+    yield f"{schema['description']} Fields: {', '.join(kinds)}."
+    for field, about in fields.items():
+        if "description" in about:
+            yield f"- `{field}`: {about['description']}"
 
 
 def _operation(route: str, about: dict[str, Any]) -> str:

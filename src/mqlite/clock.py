@@ -1,7 +1,7 @@
-"""Time as everything that waits sees it, so that a test can move it.
+"""The source of time for everything that waits, which a test can replace.
 
-`wait` returns when the event is set or the time has come. A moved `ManualClock` releases
-a wait by setting the caller's event: an event is a poke, never a fact.
+`wait` returns when the event is set or the deadline arrives. A `ManualClock` ends a wait by setting
+the caller's event, so a set event is only a hint to check again.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ class Clock(Protocol):
         """Epoch milliseconds."""
 
     def elapsed(self) -> int:
-        """Milliseconds from some point on, which never go back: for how long, not for when."""
+        """Monotonic milliseconds, for measuring durations."""
 
     def wait(self, until: int, event: threading.Event) -> None:
-        """Return when `event` is set or it has become `until` (epoch ms)."""
+        """Return when `event` is set or the time reaches `until` (epoch ms)."""
 
     async def wait_async(self, until: int, event: asyncio.Event) -> None:
         """`wait` for a task of an event loop."""
 
 
 class SystemClock:
-    """Wall time, which may jump. Sleeping is monotonic: a wait lasts as long as was left when
-    it began, and whoever waits computes again what is left then."""
+    """Wall time, which may jump. Waits are monotonic: each lasts for the time that remained when it
+    began, and the caller then recomputes what is left."""
 
     def now(self) -> int:
         return time.time_ns() // 1_000_000
@@ -53,7 +53,7 @@ class SystemClock:
 
 
 class ManualClock:
-    """Time that moves only when told, forwards or backwards; waits last as `SystemClock`'s."""
+    """Time that moves only on request, forwards or backwards. Waits behave as in `SystemClock`."""
 
     def __init__(self, now: int = 1_700_000_000_000) -> None:
         self._now = now
@@ -68,7 +68,7 @@ class ManualClock:
         return self._elapsed
 
     def advance(self, ms: int) -> int:
-        """Move time by `ms` milliseconds and answer what it is now."""
+        """Move time by `ms` milliseconds and return the new time."""
         return self.set(self._now + ms)
 
     def set(self, now: int) -> int:
@@ -82,7 +82,7 @@ class ManualClock:
 
     @property
     def waiting(self) -> int:
-        """How many waits time has not released."""
+        """The number of waits that are still blocked."""
         return len(self._waits)
 
     def wait(self, until: int, event: threading.Event) -> None:

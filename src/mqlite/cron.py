@@ -216,8 +216,8 @@ class _Field(NamedTuple):
             size = self.high - self.low + 1
             if short_steps and step > size:
                 raise InvalidArgument(
-                    f"cron: the step in {item!r} is larger than the {self.name} field ({self.low} to"
-                    f" {self.high}), where it restarts; for an interval use every='90m' or the like"
+                    f"cron: the step in {item!r} is larger than the {self.name} field ({self.low} to "
+                    f"{self.high}), where it restarts; for an interval use every, such as every='90m'"
                 )
             values.update(self.low + (n - self.low) % size for n in range(first, last + 1, step))
         return _Values(tuple(sorted(values)), star)
@@ -239,9 +239,9 @@ class _Field(NamedTuple):
     def _refusal(self, item: str) -> InvalidArgument:
         names = f" or {self.names[0][:3]} to {self.names[-1][:3]}" if self.names else ""
         return InvalidArgument(
-            f"cron: {item!r} is no {self.name}; use {self.low} to {self.high}{names}, a range from"
-            " low to high such as 2-5, or *, each with a step such as */2 if need be, and commas"
-            " between several"
+            f"cron: {item!r} is not a valid {self.name}; use {self.low} to {self.high}{names}, "
+            "an ascending range such as 2-5, or *, each with an optional step such as */2, "
+            "separated by commas"
         )
 
 

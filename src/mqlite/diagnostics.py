@@ -1,8 +1,7 @@
-"""The private diagnostic log: failures and recoveries in a file of their own.
+"""The diagnostic log: failures and recoveries as JSON lines in a separate file.
 
-A JSON object a line. The file is readable by its owner only, is added to over restarts,
-and has each record on the disk before the next is looked at. Off the threads that fail:
-the disk may be what they fail for.
+The file is readable only by its owner, is appended to across restarts, and is synced after each
+record. A separate thread writes it, because the disk may be the cause of the failure.
 """
 
 from __future__ import annotations
@@ -130,11 +129,11 @@ class DiagnosticHandler(logging.Handler):
 def diagnostic_log(
     path: str, logger: logging.Logger, *, database: str | os.PathLike[str] | None = None
 ) -> Iterator[None]:
-    """Keep the diagnostic records of a logger in the file at `path`, for a `with` block.
+    """A context manager that writes a logger's diagnostic records to the file at `path`.
 
-    `database` is what the queue is opened with: none of its files is written to. Raises
-    InvalidArgument for a path that cannot be used: a directory that does not exist, a file that
-    cannot be written, one that holds something else, or that has an archive which does.
+    `database` names the queue's database, whose files are refused as `path`. Raises InvalidArgument
+    if the directory is missing, the file cannot be written, or the file or one of its archives
+    holds anything else.
     """
     store = None if database is None or on_server(database) else parse_location(database).path
     try:

@@ -24,11 +24,11 @@ class MqliteError(Exception):
 
 
 class CallFailed(MqliteError):
-    """The message of a `call` has become a dead letter, or its answer cannot be read."""
+    """The message of a `call` was dead-lettered, or its reply cannot be decoded."""
 
 
 class JobFailed(MqliteError):
-    """The `job` that was waited for has no result: it has failed, or was canceled."""
+    """The awaited `job` failed or was canceled."""
 
     def __init__(self, job: Job) -> None:
         super().__init__(job)
@@ -97,7 +97,7 @@ class NameConflict(MqliteError):
 
 
 class NoSubscription(MqliteError):
-    """The topic that was to be published to has no subscription."""
+    """The topic has no subscription that would get the published message."""
 
     code = "no_subscription"
     status = 409
@@ -132,14 +132,14 @@ class LockLost(MqliteError):
 
 
 class QueueNotEmpty(MqliteError):
-    """A queue that still holds messages, in whatever state, cannot be deleted."""
+    """The queue cannot be deleted because it holds messages."""
 
     code = "queue_not_empty"
     status = 409
 
 
 class QueueChanged(MqliteError):
-    """The name now belongs to another queue than the given `generation`."""
+    """The queue was recreated, and no longer has the given `generation`."""
 
     code = "queue_changed"
     status = 409
@@ -160,19 +160,18 @@ class MessageTooLarge(MqliteError):
 
 
 class Canceled(MqliteError):
-    """The caller went away before the operation started; nothing was written."""
+    """The caller disconnected before the operation started; nothing was written."""
 
     code = "canceled"
     status = 499
 
 
 class Unavailable(MqliteError):
-    """The queue cannot take the operation now; nothing was written.
+    """The queue cannot run the operation now; nothing was written.
 
-    `reason` is `overloaded`, `database_locked`, `database_gone`, `disk_full`,
-    `read_only`, `storage` or `closing`; from a client also `unreachable`, or `unspecified`.
-    `retry_after` is the number of seconds after which trying again makes sense, or None where
-    waiting does not help.
+    `reason` is `overloaded`, `database_locked`, `database_gone`, `disk_full`, `read_only`,
+    `storage` or `closing`; from a client also `unreachable` or `unspecified`. `retry_after` is the
+    number of seconds to wait before retrying, or None if waiting does not help.
     """
 
     code = "unavailable"
@@ -192,9 +191,8 @@ class Closed(Unavailable):
 
 
 class OutcomeUnknown(MqliteError):
-    """The write was sent but its acknowledgement was lost: it may or may not have been
-    applied. Reconcile before trying again; a publish names the ids of its messages, which
-    `get_message` looks for."""
+    """The write was sent but its acknowledgement was lost: it may or may not have been applied.
+    Check before retrying; for a publish, the error names the message ids to pass to `get_message`."""
 
     code = "outcome_unknown"
     status = 503
@@ -226,13 +224,12 @@ class TransactionNotWritable(MqliteError):
 
 
 class TransactionConflict(MqliteError):
-    """The caller's transaction and another one are in each other's way: roll it back, and run all of it
-    again."""
+    """The caller's transaction hit a deadlock or lock timeout: roll back and retry all of it."""
 
 
 class WrongProcess(MqliteError):
-    """What was asked for belongs to the parent of this process: a queue in memory, an open transaction,
-    a receiver. Make another one after the fork."""
+    """An in-memory queue, open transaction or receiver was inherited through a fork. Create a new
+    one in the child."""
 
     def __init__(
         self,

@@ -27,8 +27,8 @@ MAX_KEY_PAGE: Final = 1000
 
 
 class AccessKey(msgspec.Struct, kw_only=True, frozen=True):
-    """What is known of a key, without its secret. Zero `expires_at_ms`: it does not expire;
-    zero `revoked_at_ms`: it is not revoked."""
+    """An access key, without its secret. `expires_at_ms` is 0 if it never expires, and
+    `revoked_at_ms` is 0 if it is not revoked."""
 
     id: str
     name: str
@@ -39,7 +39,7 @@ class AccessKey(msgspec.Struct, kw_only=True, frozen=True):
 
 
 class CreatedKey(msgspec.Struct, frozen=True):
-    """A new key and its token, which nobody can ask for again: keep it safe."""
+    """A new key and its token, which cannot be retrieved again."""
 
     key: AccessKey
     token: str
@@ -54,7 +54,7 @@ class CreatedKey(msgspec.Struct, frozen=True):
 
 
 class KeyPage(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A part of the list of keys. `next_after_id` asks for the rest; '' at the end."""
+    """A page of keys. `next_after_id` starts the next page, and is empty on the last."""
 
     keys: list[AccessKey]
     next_after_id: str = ""

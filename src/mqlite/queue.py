@@ -45,7 +45,7 @@ class Handle(BaseHandle):
 
     @abstractmethod
     def blocking(self) -> MQ:
-        """Another handle on the same queue, for threads, to be closed by itself."""
+        """A sync handle on the same queue, for threads. Close it separately."""
 
     @cached_property
     def _inbox(self) -> Inbox:
@@ -80,8 +80,8 @@ class Handle(BaseHandle):
 class MQ(BaseMQ, Handle):
     """A queue handle for sync callers. Safe to share between threads.
 
-    Every call raises InvalidArgument for a bad argument, Unavailable where the store
-    cannot take it now, Closed after `close()`; what else it raises stands with it.
+    Every call can raise InvalidArgument, Unavailable, and Closed after `close()`. Each method lists
+    its other errors.
     """
 
     def _end_calls(self) -> None:
@@ -92,13 +92,14 @@ class MQ(BaseMQ, Handle):
     def keeping(
         self, messages: Iterable[Message], *, on_error: OnError | None = None
     ) -> AbstractContextManager[list[Delivery]]:
-        """Renew the leases of received messages of one queue, in the background, until the
-        `with` block ends, which waits for nothing.
+        """Renew the leases of one queue's received messages in the background, until the `with`
+        block ends. Leaving the block does not wait.
 
-        Yields the messages as what knows whether its lease is `lost` all the same; from then on
-        their methods raise LockLost. A renewal that fails is tried again while the lease
-        lasts; `on_error` is called with the error and None, without it that is logged. Raises
-        InvalidArgument for messages of several queues, or without a lease."""
+        Yields the messages with a `lost` attribute; once it is true, their methods raise LockLost.
+        A failed renewal is retried while the lease lasts, and is logged or passed to
+        `on_error(error, None)`. Raises InvalidArgument for messages from several queues, or without
+        a lease.
+        """
         from mqlite.receiver.lease_renewal import keeping
 
         return keeping(self, messages, on_error)
@@ -112,11 +113,12 @@ class MQ(BaseMQ, Handle):
         type: Any = None,
         **fields: Unpack[SendFields],
     ) -> Any:
-        """Send a message, with the fields of `send`, and wait for what its handler returns.
+        """Send a message, with the fields of `send`, and wait for its handler's return value.
 
-        That comes as JSON, and is decoded to the `type`, if one is given. Nobody begins to work on
-        the message after the `timeout`. Raises TimeoutError, CallFailed where the message has
-        become a dead letter, and what `send` raises."""
+        The reply is JSON, decoded to `type` if given. No handler starts on the message after the
+        `timeout`. Raises TimeoutError, CallFailed if the message is dead-lettered, and what `send`
+        raises.
+        """
         from mqlite.receiver.request_reply import call
 
         return call(self, self._inbox, queue, body, timeout, type, fields)
@@ -147,8 +149,8 @@ class MQ(BaseMQ, Handle):
         return Receiver(self, queue, options)
 
     def run_workers(self, *, handle_signals: bool = True) -> bool:
-        """Run everything declared with `worker` until SIGINT, SIGTERM or a failure that
-        lasts; see `Receiver.run`."""
+        """Run everything declared with `worker` until SIGINT, SIGTERM or a permanent error; see
+        `Receiver.run`."""
         return self.workers.run(self, handle_signals=handle_signals)
 
 
@@ -163,7 +165,7 @@ class AsyncMQ(AsyncBaseMQ, Handle):
     def keeping(
         self, messages: Iterable[AsyncMessage], *, on_error: OnError | None = None
     ) -> AbstractContextManager[list[AsyncDelivery]]:
-        """`MQ.keeping`: a `with` block here, too. Renewals do not wait for the event loop."""
+        """`MQ.keeping`, also with a plain `with` block. Renewals do not wait for the event loop."""
         from mqlite.receiver.lease_renewal import keeping_async
 
         return keeping_async(self, messages, on_error)
@@ -189,6 +191,6 @@ class AsyncMQ(AsyncBaseMQ, Handle):
         return AsyncReceiver(self, queue, options)
 
     async def run_workers(self, *, handle_signals: bool = False) -> bool:
-        """Run everything declared with `worker` until a failure that lasts, cancellation or,
-        if they are handled, SIGINT or SIGTERM; see `AsyncReceiver.run`."""
+        """Run everything declared with `worker` until a permanent error, cancellation or, if they
+        are handled, SIGINT or SIGTERM; see `AsyncReceiver.run`."""
         return await self.workers.run_async(self, handle_signals=handle_signals)

@@ -70,8 +70,8 @@ class ScheduleSettings(SendFields, total=False):
 
 
 class Schedule(ScheduleConfig, kw_only=True, omit_defaults=True, forbid_unknown_fields=False):
-    """A schedule of a queue or topic. Its `id` is a UUID; `version` rises with every change, but
-    not with runs. `next_run_at_ms` is 0 where no time is to come."""
+    """A schedule of a queue or topic. Its `id` is a UUID; `version` increases with every change,
+    but not with runs. `next_run_at_ms` is 0 if no run is pending."""
 
     id: str
     queue: str
@@ -87,9 +87,8 @@ class Schedule(ScheduleConfig, kw_only=True, omit_defaults=True, forbid_unknown_
 
 
 class ScheduleRun(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
-    """What came of one time of a schedule. It is `completed` once nobody works on its message any
-    more, or will: also when that was canceled or dead-lettered. `error` says why a run was skipped
-    or has failed."""
+    """One run of a schedule. It is `completed` once its message is completed, canceled or
+    dead-lettered. `error` says why a run was skipped or failed."""
 
     id: str
     schedule_id: str

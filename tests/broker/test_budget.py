@@ -115,7 +115,7 @@ def test_room_for_an_answer() -> None:
     with pytest.raises(NoRoom):
         second.reserve(100_000)
     second.reserve(10)
-    with pytest.raises(Unavailable, match="answers"):
+    with pytest.raises(Unavailable, match="responses"):
         first.hold(900_000)
     first.hold(400_000)
     second.reserve(100_000)

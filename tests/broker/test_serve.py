@@ -150,7 +150,7 @@ def test_the_end_of_a_block_is_told_as_such(mq: Embedded, caplog: pytest.LogCapt
     caplog.set_level(logging.INFO, "mqlite.broker")
     with serving(mq, tokens=[TOKEN]):
         pass
-    assert "broker stopping: asked to by the program" in caplog.messages
+    assert "broker stopping: requested by the program" in caplog.messages
 
 
 def test_an_address_that_is_taken_is_a_clean_error(mq: Embedded) -> None:

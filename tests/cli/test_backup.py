@@ -192,7 +192,7 @@ def test_nothing_that_appears_meanwhile_is_overwritten(
     ("target", "problem"),
     [
         ("{folder}/none/x.db", "the directory '{folder}/none' does not exist"),
-        ("{folder}", "'{folder}' names no file"),
+        ("{folder}", "'{folder}' is a directory"),
         (":memory:", "a snapshot is a file: give a path"),
         ("{folder}/mq.db-wal", "is named like a part of another database"),
         ("{folder}/a\\b.db", "has characters that a checksum file cannot name"),
@@ -275,7 +275,7 @@ def test_orphans_of_the_queue_fail_it_and_those_of_the_application_are_warned_ab
         connection.commit()
     result = cli("backup", str(snapshot.with_name("mq-2.db")))
     assert result.code == 1
-    assert "refer to rows that are not there" in result.err
+    assert "refer to missing rows" in result.err
     assert not snapshot.with_name("mq-2.db").exists()
 
 

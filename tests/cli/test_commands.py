@@ -464,7 +464,7 @@ def test_doctor_names_what_is_wrong(cli: Run, ok: Ok, document: Callable[..., An
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         connection.execute("UPDATE mqlite_messages SET head = 0")
     problem = "a line has no head, or more than one: (1, 'g')"
-    refused = f"error: {problem}; 'mqlite doctor --repair' mends what can be mended\n"
+    refused = f"error: {problem}; run 'mqlite doctor --repair' to fix what can be fixed\n"
     assert cli("doctor") == (1, "", refused)
     assert ok("doctor", "--repair") == f"ok: mended: {problem}\nok: no problems left\n"
     assert document("doctor", "--repair") == {"problems": [], "mended": []}
@@ -477,8 +477,7 @@ def test_doctor_says_how_to_go_on_where_it_cannot_mend(cli: Run, ok: Ok, databas
     with closing(sqlite3.connect(database, isolation_level=None)) as connection:
         connection.execute("DELETE FROM mqlite_queues")
     refused = (
-        "error: a message has no queue: (1,); 'The database fails' in docs/operations.md says how"
-        " to go on\n"
+        "error: a message has no queue: (1,); see 'The database fails' in docs/operations.md\n"
     )
     assert cli("doctor", "--repair") == (1, "", refused)
 

@@ -129,8 +129,8 @@ def test_the_page_says_why_a_key_has_no_effect() -> None:
             "http: {driver: mysql}",
             "http.driver must be sqlite, pgsql, postgres, postgresql or turso",
         ),
-        ("http: {tokens: [a, b]}", "http.tokens must be text: tokens with commas between them, or"),
-        ("http: {tokens: false}", "http.tokens must be text: tokens with commas between them, or"),
+        ("http: {tokens: [a, b]}", "http.tokens must be text: comma-separated tokens, or"),
+        ("http: {tokens: false}", "http.tokens must be text: comma-separated tokens, or"),
         ("logging: {level: loud}", "logging.level must be debug, info, warn, warning or error"),
         ("logging: {type: xml}", "logging.type must be text or json, got 'xml'"),
         ("logging: {stderr: 2}", "logging.stderr must be true or false, got '2'"),
@@ -396,7 +396,7 @@ def test_no_more_waits_to_be_written_than_the_file_says(write: Write, bound: str
         with mq.transaction():  # nothing else is written meanwhile
             publish()
             publish()
-            with pytest.raises(mqlite.Unavailable, match="already wait to be written"):
+            with pytest.raises(mqlite.Unavailable, match="are already waiting to be written"):
                 publish()
 
 

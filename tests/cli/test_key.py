@@ -124,9 +124,9 @@ def test_an_expiry_beyond_all_dates_is_listed(mq: mqlite.Embedded, ok: Ok) -> No
 @pytest.mark.parametrize(
     ("words", "named"),
     [
-        (["--name", "n", "--permissions", "monitor"], "permissions must be of send, listen"),
-        (["--name", "n", "--permissions", ""], "permissions must be of send, listen"),
-        (["--name", "n", "--permissions", "send,"], "permissions must be of send, listen"),
+        (["--name", "n", "--permissions", "monitor"], "permissions must be among send, listen"),
+        (["--name", "n", "--permissions", ""], "permissions must be among send, listen"),
+        (["--name", "n", "--permissions", "send,"], "permissions must be among send, listen"),
         (["--name", "", "--permissions", "send"], "name must be"),
         (["--name", "n", "--permissions", "send", "--id", ""], "id must be 32"),
         (["--name", "n", "--permissions", "send", "--id", "X"], "id must be 32"),
@@ -146,7 +146,7 @@ def test_an_expiry_beyond_all_dates_is_listed(mq: mqlite.Embedded, ok: Ok) -> No
         ),
         (
             ["--name", "n", "--permissions", "send", "--expires", "1d", "--expires-at-ms", "0"],
-            "--expires and --expires-at-ms exclude each other",
+            "--expires and --expires-at-ms are mutually exclusive",
         ),
     ],
 )
@@ -154,7 +154,7 @@ def test_a_key_that_cannot_be(cli: Run, words: list[str], named: str) -> None:
     result = cli("key", "create", *words)
     assert (result.code, result.out) == (1, "")
     assert named in result.err
-    assert "was to be" not in result.err
+    assert "requested key id" not in result.err
     assert cli("key", "list").out == "(no keys)\n"
 
 
@@ -204,7 +204,7 @@ def test_no_key_is_made_for_an_output_that_goes_nowhere(
         closed.setattr(streams, "deliverable", lambda: False)
         result = cli("key", "create", "--name", "n", "--permissions", "send")
     assert result.code == 1
-    assert "no key is made" in result.err
+    assert "no key was created" in result.err
     assert cli("key", "list").out == "(no keys)\n"
 
 
@@ -228,7 +228,7 @@ def test_a_token_that_could_not_be_printed_is_told_by_its_id(
     ("answer", "problem"),
     [
         ((503, {"code": "outcome_unknown", "message": "who knows"}), "who knows"),
-        ((200, b""), "no mqlite broker"),
+        ((200, b""), "not an mqlite broker"),
         ((500, {"code": "internal", "message": "a bug"}), "a bug"),
     ],
 )
@@ -241,7 +241,7 @@ def test_a_key_that_may_exist_is_asked_for_once_and_told_by_its_id(
     [request] = broker.requests
     assert result.code == 1
     assert problem in result.err
-    assert f"the id of the key was to be {request.body['id']}" in result.err
+    assert f"the requested key id was {request.body['id']}" in result.err
 
 
 @pytest.mark.parametrize(
@@ -258,7 +258,7 @@ def test_a_key_that_was_refused_is_not_to_be_looked_for(cli: Run, answer: stub.A
         words = ("--name", "n", "--permissions", "send", "--endpoint", broker.url)
         result = cli("key", "create", *words)
     assert result.code == 1
-    assert "was to be" not in result.err
+    assert "requested key id" not in result.err
 
 
 def test_a_key_that_may_exist_after_ctrl_c_is_told_by_its_id(
@@ -269,7 +269,7 @@ def test_a_key_that_may_exist_after_ctrl_c_is_told_by_its_id(
 
     monkeypatch.setattr(mqlite.Embedded, "create_key", interrupted)
     result = cli("key", "create", "--id", ID, "--name", "n", "--permissions", "send")
-    told = f"warning: the id of the key was to be {ID}\nerror: interrupted\n"
+    told = f"warning: the requested key id was {ID}\nerror: interrupted\n"
     assert result == (1, "", told)
 
 

@@ -92,8 +92,8 @@ def test_a_broker_of_the_go_program(cli: Run) -> None:
 def test_a_database_that_does_not_answer_is_a_failure(cli: Run) -> None:
     dead = UPSTREAM | {"ping_ms": -1, "queues": 0, "subscriptions": 0}
     refused = (
-        "error: the database /data/mq.db does not answer a read; 'The database fails' in"
-        " docs/operations.md says how to go on\n"
+        "error: the database /data/mq.db does not respond to a read; see 'The database fails' in"
+        " docs/operations.md\n"
     )
     with stub.serving(lambda method, body: (200, dead)) as broker:
         code, out, err = cli("status", "--endpoint", broker.url)
@@ -115,8 +115,7 @@ def test_a_damaged_file_is_named_with_what_to_do(cli: Run, ok: Ok, database: Pat
         code, out, err = cli(*command)
         assert (code, out) == (1, "")
         assert re.fullmatch(
-            rf"error: {database} is damaged \(.+\); 'The database fails' in docs/operations\.md says"
-            r" how to go on\n",
+            rf"error: {database} is damaged \(.+\); see 'The database fails' in docs/operations\.md\n",
             err,
         )
 

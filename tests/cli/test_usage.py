@@ -183,7 +183,7 @@ def test_a_boolean_with_its_value_apart_is_told_where_it_goes(cli: Run) -> None:
         (("redrive", "q", "--max", "-1"), "--max must be 0 or more, got -1"),
         (("cancel", "q", "0"), "<seq> must be 1 or more, got 0"),
         (("complete", "q", "x", "token"), "'x' is not an integer"),
-        (("receive", "q", "--no-ack", "--delete"), "--no-ack and --delete exclude each other"),
+        (("receive", "q", "--no-ack", "--delete"), "--no-ack and --delete are mutually exclusive"),
     ],
 )
 def test_a_value_out_of_range_is_refused_naming_what_is_accepted(

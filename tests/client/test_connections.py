@@ -203,7 +203,7 @@ def test_attempt_ids_differ_from_call_to_call(connect: Connect) -> None:
 def test_no_answer_in_time_is_an_answer_lost(connect: Connect) -> None:
     with scripted(lambda peer: peer.hang()) as peer:
         mq = connect(peer.url, timeout="500ms")
-        with pytest.raises(OutcomeUnknown, match="no answer came in time"):
+        with pytest.raises(OutcomeUnknown, match="timed out waiting for the response"):
             mq.send("q", b"x")
     assert len(peer.bodies) == 1
 

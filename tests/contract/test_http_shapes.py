@@ -128,6 +128,7 @@ def test_negative_and_zero_delays_are_different_requests(world: World, post: Pos
     lease = {"queue": "q", "seq_number": 1, "lock_token": message.lock_token}
     assert post("QueueService/Abandon", **lease, delay_ms=-5) == {"ok": True}
     assert post("QueueService/Abandon", **lease, delay_ms=-5) == {"ok": True}
-    with pytest.raises(OSError, match="409"):
+    with pytest.raises(OSError, match="409") as refused:
         post("QueueService/Abandon", **lease)
+    refused.value.close()
     assert world.mq.peek("q")[0].state == "active"

@@ -367,7 +367,7 @@ def test_so_much_may_wait_and_no_more(make_world: Callable[..., World]) -> None:
     mq.publish("t", b"known")
     with busy(world):
         publish_soon(mq, b"1", b"2")
-        with pytest.raises(mqlite.Unavailable, match="2 messages already wait") as refused:
+        with pytest.raises(mqlite.Unavailable, match="2 messages are already waiting") as refused:
             publish_soon(mq, b"3", b"4")
         assert (refused.value.reason, refused.value.retry_after) == ("overloaded", 1)
         publish_soon(mq, b"5")

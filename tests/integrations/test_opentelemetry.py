@@ -255,7 +255,7 @@ def test_a_tracer_that_fails_stops_no_work(memory: Any, caplog: Any) -> None:
     assert testing.drain(memory, "q", lambda message: None).completed == 1
     with pytest.raises(mqlite.NotFound):
         memory.receive("none")
-    assert caplog.messages == ["tracing has failed; the work goes on"] * 5
+    assert caplog.messages == ["tracing failed; the operation continues"] * 5
     caplog.clear()
 
 

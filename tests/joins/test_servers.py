@@ -239,7 +239,7 @@ def test_transactions_that_wait_for_each_other_are_told(
     told, other = sorted(
         ((first, crossing[0]), (second, crossing[1])), key=lambda it: not it[1].done()
     )
-    with pytest.raises(mqlite.TransactionConflict, match="again"):
+    with pytest.raises(mqlite.TransactionConflict, match="retry"):
         told[1].result()
     told[0].rollback()
     other[1].result()

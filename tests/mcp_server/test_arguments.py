@@ -27,7 +27,7 @@ EVERY = [(tool.name, argument) for tool in TOOLS for argument in tool.arguments]
 
 def test_the_examples_hold_every_argument() -> None:
     known = {tool.name: {argument.name for argument in tool.arguments} for tool in TOOLS}
-    known["purge"].remove("all")  # max and all exclude each other
+    known["purge"].remove("all")  # max and all mutually exclusive
     assert {name: set(example) for name, example in EXAMPLES.items()} == known
 
 
@@ -113,7 +113,7 @@ def test_a_refused_value_is_not_repeated(stub_agent: Agent) -> None:
         ({"max": -1}, "max must be 1 or more"),
         ({"all": False}, "max must be 1 or more"),
         ({"all": False, "max": 0}, "max must be 1 or more"),
-        ({"all": True, "max": 5}, "exclude each other"),
+        ({"all": True, "max": 5}, "mutually exclusive"),
     ],
 )
 def test_purge_wants_a_bound_or_all(

@@ -4,6 +4,7 @@ as many others as a queue in trouble has."""
 from __future__ import annotations
 
 import sqlite3
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final, TypeVar
@@ -90,6 +91,7 @@ class Database:
         self.connection = connection
         self.clock = ManualClock(NOW)
         self.runner = SqliteRunner(connection.cursor(), self.clock, NameCache())
+        weakref.finalize(self, connection.close)
 
     def run(self, operation: Operation[T]) -> T:
         return self.runner.run(operation)
@@ -103,7 +105,7 @@ class Database:
         return [(message.seq_number, message.lock_token) for message in claimed]
 
     def copy(self) -> Database:
-        connection = sqlite3.connect(":memory:", isolation_level=None)
+        connection = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
         self.connection.backup(connection)
         return Database(connection)
 
@@ -147,7 +149,7 @@ def build(rows: int) -> Database:
     records and receive attempts. Topic `t` has the subscriptions `one` and `two`, which keep
     what is done with.
     """
-    connection = sqlite3.connect(":memory:", isolation_level=None)
+    connection = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
     connection.executescript(BOOKS + schema())
     database = Database(connection)
     for name, settings in {

@@ -30,7 +30,7 @@ Held = list[tuple[int, str]]
 
 @pytest.fixture
 def database() -> Database:
-    connection = sqlite3.connect(":memory:", isolation_level=None)
+    connection = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
     connection.executescript(BOOKS + schema())
     database = Database(connection)
     database.runner = SqliteRunner(connection.cursor(), database.clock, NameCache(), lambda _: FAR)

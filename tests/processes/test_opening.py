@@ -48,7 +48,7 @@ def test_the_last_process_leaves_only_the_database_and_its_lock(mq, path, other)
 
 def test_exclusive_use_is_refused_next_to_others_and_refuses_them(mq, path, other):
     visitor = other()
-    assert "needs the file for itself" in visitor.value("mqlite.open(path, share=False)")
+    assert "needs exclusive access" in visitor.value("mqlite.open(path, share=False)")
     mq.close()
     visitor.open("share=False")
     with pytest.raises(mqlite.DatabaseLocked, match=f"process {visitor.process.pid} .*share=False"):

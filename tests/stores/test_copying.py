@@ -297,7 +297,7 @@ def test_text_that_is_not_utf_8_is_named_and_not_shown(file: Path, clock: Manual
     assert "secret" not in str(refused.value)
 
 
-@pytest.mark.parametrize("what", ["missing", "empty", "of an earlier version"])
+@pytest.mark.parametrize("what", ["missing", "empty", "from an earlier version"])
 def test_what_is_no_source_leaves_no_target(
     what: str, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

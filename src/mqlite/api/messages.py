@@ -61,7 +61,7 @@ def _awaited(
 
 
 class Message(BaseMessage):
-    """A received message that settles itself through the queue it came from."""
+    """A received message, with methods that settle it on the queue it came from."""
 
     mq: Doer | None = None
 
@@ -86,7 +86,7 @@ class Message(BaseMessage):
 
 
 class AsyncMessage(BaseMessage):
-    """A received message that settles itself through the queue it came from."""
+    """A received message, with methods that settle it on the queue it came from."""
 
     mq: AsyncDoer | None = None
 

@@ -181,7 +181,7 @@ class Broker:
         if route.right is not None and route.right not in call.rights:
             raise PermissionDenied(denial(route.right, call.rights))
         if route.method and call.scope["method"] != route.method:
-            raise Unsupported(f"{route.method} is the only method of this path")
+            raise Unsupported(f"this path accepts only {route.method}")
         if self.stopping:
             raise Closed("the broker is stopping")
         share = self.budget.enter(settles=route.settles)
@@ -266,7 +266,7 @@ class Broker:
             else:
                 await send({"type": "http.response.body", "body": answer.body})
         except OSError:
-            LOGGER.debug("the client was gone before its answer")
+            LOGGER.debug("the client disconnected before the response")
             return False
         return True
 

@@ -148,7 +148,7 @@ class Reservation:
         budget = self._budget
         with budget.lock:
             if self._left:
-                raise Canceled("the client went away")
+                raise Canceled("the client disconnected")
             others = budget.answers - self._held
             if size > self._held and others and others + size > budget.room_for(size):
                 budget.answers, self._held = others, 0
@@ -167,7 +167,7 @@ class Reservation:
 
 
 def _too_many_answers() -> Unavailable:
-    return overloaded("too many answers wait for their clients to take them")
+    return overloaded("too many responses are waiting for clients to read them")
 
 
 def overloaded(message: str) -> Unavailable:

@@ -125,9 +125,9 @@ def _check_host(host: bytes, allowed: frozenset[str], page: bool) -> None:
     found = _AUTHORITY.fullmatch(host.decode("latin-1").lower())
     if not found or not _is_known(found[1].removesuffix("."), allowed, page):
         raise PermissionDenied(
-            f"the Host header is {_shown(host)}: without authentication the broker must be asked"
-            " for by an address, as localhost, or by a name in MQLITE_ALLOWED_HOSTS (in a program:"
-            " allowed_hosts)"
+            f"the Host header is {_shown(host)}: without authentication it must be an IP "
+            "address, localhost, or a name in MQLITE_ALLOWED_HOSTS (in a program: "
+            "allowed_hosts)"
         )
 
 

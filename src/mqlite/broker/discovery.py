@@ -38,7 +38,7 @@ async def answer(call: ServerCall, *, auth: bool, stopping: bool) -> HttpRespons
     if call.path == HEALTH_PATH:
         return HttpResponse(200, HEALTHY, TEXT)
     if call.path in EXEMPT and call.scope["method"] not in ("GET", "HEAD"):
-        raise Unsupported("GET is the only method of this path")
+        raise Unsupported("this path accepts only GET")
     if call.path == LIVE_PATH:
         return HttpResponse(200, b"", None)
     if call.path == READY_PATH:

@@ -53,7 +53,7 @@ class Polls:
             await asyncio.wait((task, gone), return_when=asyncio.FIRST_COMPLETED)
             if not task.done():
                 await _cancel(task)
-                raise Canceled("the client went away")
+                raise Canceled("the client disconnected")
         finally:
             self._budget.requests += 1
             gone.cancel()

@@ -194,7 +194,7 @@ def come_again(problem: MqliteError) -> tuple[Header, ...]:
 def _chunk(event: Event) -> bytes:
     """The event's part of the body."""
     if event["type"] == "http.disconnect":
-        raise Canceled("the client went away")
+        raise Canceled("the client disconnected")
     chunk: bytes = event.get("body", b"")
     return chunk
 

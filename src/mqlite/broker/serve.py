@@ -64,10 +64,9 @@ class Open(Protocol):
 
 
 def asgi(mq: Open, *, tokens: Tokens, **options: Unpack[BrokerOptions]) -> Broker:
-    """An ASGI application, to mount in another one under any prefix; needs no lifespan.
+    """An ASGI application that can be mounted under any prefix; needs no lifespan.
 
-    Raises InvalidArgument for unusable tokens, for metrics without any, and for an unknown
-    option.
+    Raises InvalidArgument for invalid tokens, metrics without authentication, or an unknown option.
     """
     check_known(options, BrokerOptions, "option")
     if not hasattr(mq, "core"):
@@ -153,8 +152,8 @@ def _listening(
     with bind(addr) as listener:
         if not (broker.auth.on or allow_remote or is_loopback(listener)):
             raise InvalidArgument(
-                f"refusing to serve on {addr} without authentication: others can reach it; give"
-                " tokens, or insecure_allow_remote=True"
+                f"refusing to serve on {addr} without authentication: other machines can reach it; "
+                "pass tokens, or insecure_allow_remote=True"
             )
         yield listener, url_of(listener)
 

@@ -105,7 +105,7 @@ class HttpSection(Section, frozen=True):
     idle_timeout: Timeout = 120
     write_timeout: Annotated[float, _duration("65s")] = 65
     driver: Annotated[str, _one_of("sqlite", "pgsql", "postgres", "postgresql", "turso")] = "sqlite"
-    tokens: Annotated[str, Rule("text: tokens with commas between them, or off", _tokens)] = ""
+    tokens: Annotated[str, Rule("text: comma-separated tokens, or off", _tokens)] = ""
 
 
 class LoggingSection(Section, frozen=True):
@@ -260,8 +260,8 @@ class _File(NamedTuple):
             mark = getattr(error, "problem_mark", None)
             line = f", line {mark.line + 1}" if mark else ""
             raise CommandError(
-                f"{self.path}{line}: this is not YAML; it is indented with spaces,"
-                " and text with special characters needs quotes"
+                f"{self.path}{line}: this is not YAML; indent with spaces, and quote text with "
+                "special characters"
             ) from None
         if root is None:
             raise CommandError(f"{self.path} is empty; it needs at least sqlite.db_name")

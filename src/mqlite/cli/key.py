@@ -50,7 +50,8 @@ def create(
 ) -> None:
     if not streams.deliverable():
         raise CommandError(
-            "standard output goes nowhere, so the token would be lost; no key is made"
+            "standard output is closed or the null device, so the token would be lost; no key "
+            "was created"
         )
     id_ = generate_key_id() if id_ is None else id_
     # The engine says which there are; what is none reaches it as it was given.
@@ -69,7 +70,7 @@ def _expiry(expires: str | None, expires_at_ms: int | None) -> datetime | None:
     if expires is None:
         return from_epoch_ms(expires_at_ms) if expires_at_ms else None
     if expires_at_ms is not None:
-        raise CommandError("--expires and --expires-at-ms exclude each other; give one of them")
+        raise CommandError("--expires and --expires-at-ms are mutually exclusive")
     return read_time(expires, "--expires", time.time_ns() // 1_000_000)
 
 
@@ -77,7 +78,7 @@ def _expiry(expires: str | None, expires_at_ms: int | None) -> datetime | None:
 def _told_by_its_id(id_: str) -> Iterator[None]:
     """Say which key to look for where it is not known whether it was made. A refusal has a
     class of its own; what has none is an answer that nobody understands."""
-    told = f"the id of the key was to be {id_}"
+    told = f"the requested key id was {id_}"
     try:
         yield
     except KeyboardInterrupt:

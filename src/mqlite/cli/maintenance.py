@@ -22,13 +22,13 @@ from mqlite.wire.responses import BrokerStatus
 _MIB: Final = 1024 * 1024
 _SYNCHRONOUS: Final[dict[str | int, str]] = {0: "OFF", 1: "NORMAL", 2: "FULL", 3: "EXTRA"}
 """As SQLite numbers them."""
-_NEXT_STEP: Final = "'The database fails' in docs/operations.md says how to go on"
+_NEXT_STEP: Final = "see 'The database fails' in docs/operations.md"
 _LOCAL_ONLY: Final = (
     "{} opens the database itself, not through a broker: give --endpoint= and MQLITE_DB"
 )
 
 
-@store_command("status", help="Describe the store: where it is, its size, what it holds.")
+@store_command("status", help="Show the database's location, size and contents.")
 def status(session: Session) -> None:
     report = _report(session)
     if session.out.json:
@@ -37,7 +37,9 @@ def status(session: Session) -> None:
         for label, value in _facts(report, broker=bool(session.target.endpoint)):
             session.out.line(f"{label + ':':<15}{value}")
     if not _answers(report):
-        raise CommandError(f"the database {report.location} does not answer a read; {_NEXT_STEP}")
+        raise CommandError(
+            f"the database {report.location} does not respond to a read; {_NEXT_STEP}"
+        )
 
 
 @store_command(
@@ -95,8 +97,10 @@ def migrate(session: Session, config: str | None) -> None:
 
 @store_command(
     "backup",
-    help="Write a verified snapshot of the file of MQLITE_DB, and its SHA-256 beside it. Safe"
-    " while a broker or other processes use the database.",
+    help=(
+        "Write a verified snapshot of the file of MQLITE_DB, and its SHA-256 next to it. "
+        "Safe while a broker or other processes use the database."
+    ),
 )
 @flag("--verify", help="check an existing snapshot's checksum and integrity")
 @positional("file", "<file>")
@@ -108,8 +112,8 @@ def backup(session: Session, file: str, verify: bool | None) -> None:
         )
     if not verify and on_server(database()):
         raise CommandError(
-            "backup reads a file; what is on a server, that backs up (PostgreSQL: pg_dump), or"
-            " 'mqlite copy' brings into a file"
+            "backup works only on a SQLite file; use the server's tools (PostgreSQL: pg_dump), "
+            "or 'mqlite copy' into a file"
         )
     from mqlite.stores.sqlite.admin import backup as snapshots
     from mqlite.stores.sqlite.location import parse_location
@@ -183,7 +187,9 @@ def doctor(session: Session, repair: bool | None) -> None:
         if not problems:
             session.out.ok("no problems found" if not mended else "no problems left")
     if problems:
-        following = _NEXT_STEP if repair else "'mqlite doctor --repair' mends what can be mended"
+        following = (
+            _NEXT_STEP if repair else "run 'mqlite doctor --repair' to fix what can be fixed"
+        )
         raise CommandError(f"{'; '.join(problems)}; {following}")
 
 

@@ -55,7 +55,7 @@ def _summary(found: Observation) -> Iterator[tuple[str, str]]:
     if failed := sum(each.count for each in found.filters):
         yield (
             "filters",
-            f"{failed:,} messages were kept from a subscription by a filter that failed",
+            f"{failed:,} messages missed a subscription because its filter failed",
         )
     if found.http.requests:
         answered: Counter[str] = Counter()

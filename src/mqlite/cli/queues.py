@@ -146,7 +146,7 @@ def delete_queue(
 pause = doing(
     "pause", MQ.pause_queue, _QUEUE, "Stop deliveries from a queue; it still accepts messages."
 )
-resume = doing("resume", MQ.resume_queue, _QUEUE, "Deliver from a paused queue again.")
+resume = doing("resume", MQ.resume_queue, _QUEUE, "Resume deliveries from a paused queue.")
 
 
 @store_command(
@@ -222,8 +222,10 @@ def metrics(session: Session, queue: str) -> None:
 
 @store_command(
     "subscribe",
-    help="Create a subscription of a topic, with a queue of the same name to receive from;"
-    " or replace the filter of one that exists.",
+    help=(
+        "Create a subscription of a topic, with a queue of the same name to receive from; "
+        "or replace an existing subscription's filter."
+    ),
 )
 @positional("topic", "<topic>")
 @positional("name", "<name>")

@@ -51,13 +51,14 @@ def receive(
     attempt_id: str,
 ) -> None:
     if no_ack and delete:
-        raise CommandError("--no-ack and --delete exclude each other")
+        raise CommandError("--no-ack and --delete are mutually exclusive")
     wait_ms = min(max(int(parse_duration(wait)), 0), MAX_WAIT_MS)  # clamped like `--max`
     acknowledge = not (no_ack or delete)
     if acknowledge and not streams.deliverable():
         raise CommandError(
-            "standard output is closed or the null device, so nobody would see the messages:"
-            " nothing was received. Use --delete to drain the queue, or --no-ack for the locks"
+            "standard output is closed or the null device, so the messages would be lost: "
+            "nothing was received. Use --delete to drain the queue, or --no-ack to only lock "
+            "them"
         )
     with session.connect() as mq:
         messages = mq.receive(
@@ -92,7 +93,7 @@ def read_numbers(text: str) -> list[int]:
         if not re.fullmatch("[0-9]{1,19}", piece) or int(piece) == 0:
             raise CommandError(f"--seq takes positive sequence numbers, got {piece!r}")
     if not pieces:
-        raise CommandError("--seq holds no number; give some, such as 42,57")
+        raise CommandError("--seq needs sequence numbers, such as 42,57")
     return [int(piece) for piece in pieces]
 
 
@@ -111,7 +112,7 @@ def _not_renewed(error: BaseException, _: object) -> None:
     if isinstance(error, Unsupported):
         streams.warn("this broker has no RenewBatch; renewing leases one by one")
     else:
-        streams.warn(f"leases could not be renewed, trying again: {error}")
+        streams.warn(f"leases could not be renewed, retrying: {error}")
 
 
 def _print(messages: Sequence[Message], out: Output, *, lock_token: bool) -> None:
@@ -129,7 +130,7 @@ _lease: Final = several(
 """The positionals that name a locked message."""
 
 
-@store_command("complete", help="Remove a locked message as processed.")
+@store_command("complete", help="Complete a locked message, which removes it.")
 @_lease
 @option("--result", default="null", metavar="json", help="the result of its job, if it is one")
 def complete(session: Session, queue: str, seq: int, lock_token: str, result: str) -> None:
@@ -143,7 +144,7 @@ release = doing(
     "release",
     MQ.release,
     _lease,
-    "Give a locked message back at once, as if it had not been delivered.",
+    "Unlock a message immediately, without counting the delivery.",
 )
 defer = doing(
     "defer", MQ.defer, _lease, "Set a locked message aside; receive-deferred gets it back."
@@ -155,8 +156,10 @@ renew = doing(
 
 @store_command(
     "abandon",
-    help="Give a locked message back for another delivery. Without a delay the queue's retry"
-    " policy decides when.",
+    help=(
+        "Return a locked message for redelivery. Without a delay the queue's retry policy "
+        "decides when."
+    ),
 )
 @_lease
 @option("--delay", type=DURATION, default="0", help="redeliver after this long")

@@ -186,7 +186,7 @@ def resume(session: Session, name: str, queue: str) -> None:
     session.out.done(action="schedules-resume", schedule=name)
 
 
-@store_command("schedules run", help="Run a schedule now; its times stay as they are.")
+@store_command("schedules run", help="Run a schedule now, without changing its regular times.")
 @_NAME
 @_QUEUE
 @flag("--force", help="even if the previous run is unfinished")

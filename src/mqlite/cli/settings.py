@@ -161,7 +161,7 @@ def read_settings(path: str | None) -> LoadedConfiguration:
     section = said.database
     for key in _NEEDED[section]:
         if not getattr(getattr(said, section), key):
-            raise CommandError(f"{path}: {section}.{key} is missing, which says where the queue is")
+            raise CommandError(f"{path}: {section}.{key} is missing; it names the database")
     return LoadedConfiguration(path, said)
 
 

@@ -18,7 +18,7 @@ create = doing(
     "topics create",
     MQ.create_topic,
     _TOPIC,
-    "Create a topic that stays, with or without subscriptions.",
+    "Create a permanent topic, which needs no subscriptions.",
 )
 delete = doing(
     "topics delete",
@@ -32,7 +32,7 @@ pause = doing(
     _TOPIC,
     "Stop deliveries from all subscriptions; it still accepts messages.",
 )
-resume = doing("topics resume", MQ.resume_topic, _TOPIC, "Deliver from a paused topic again.")
+resume = doing("topics resume", MQ.resume_topic, _TOPIC, "Resume deliveries from a paused topic.")
 
 
 @store_command("topics list", help="List topics.")
@@ -53,7 +53,7 @@ def _topic_line(topic: TopicInfo) -> str:
 )
 @_TOPIC
 @positional("words", "<body>...", nargs=-1, required=False)
-@option("--key", default="", help="idempotency key: a repeat publishes nothing")
+@option("--key", default="", help="idempotency key: a retry publishes nothing")
 @option("--at", metavar="time", help="RFC 3339 time, or a duration from now")
 @flag("--no-wait", help="do not wait until it is written; a crash can lose it")
 @content_options
@@ -101,7 +101,7 @@ def message(session: Session, topic: str, message_id: str) -> None:
 )
 @_TOPIC
 @positional("message_id", "<id>")
-@option("--reason", default="", help="why; kept where subscriptions retain messages")
+@option("--reason", default="", help="reason; stored if subscriptions retain messages")
 def cancel_message(session: Session, topic: str, message_id: str, reason: str) -> None:
     with session.connect() as mq:
         deliveries = mq.cancel_message(topic, message_id, reason=reason)

@@ -42,10 +42,10 @@ T = TypeVar("T")
 class AsyncClient(BrokerHandle, AsyncMQ):
     """The operations of `AsyncMQ` on a running broker; see `connect_async`.
 
-    Share it between the tasks of one event loop, the one that first calls it; another loop
-    needs a client of its own. Raises what `Client` raises. Single sends of tasks that send at
-    the same time travel in one request: each succeeds or fails alone, and what one task sends
-    after another arrives after it. A send that is cancelled may have been done; a receive is undone.
+    Share it between the tasks of the event loop that first calls it; another loop needs its own
+    client. Raises what `Client` raises. Concurrent sends are batched into one request: each
+    succeeds or fails individually, and one task's sends stay in order. A canceled send may have
+    happened; a canceled receive is undone.
     """
 
     def __init__(self, endpoint: str, *, token: str = "", **options: Unpack[ClientOptions]) -> None:
@@ -58,17 +58,16 @@ class AsyncClient(BrokerHandle, AsyncMQ):
         return cast(BrokerStatus, await self.status())
 
     def blocking(self) -> Client:
-        """A client of the same broker for threads, with connections of its own; closing either
-        does not close the other."""
+        """A sync client of the same broker, with its own connections. Close it separately."""
         return Client.of(self._target)
 
     @property
     def clock(self) -> Clock:
-        """The clock by which leases end (`lease_deadline`)."""
+        """The clock that `lease_deadline` refers to."""
         return self._target.clock
 
     async def do(self, request: Request[T], /) -> T:
-        """What the broker answers to a request."""
+        """Send a request to the broker and return its result."""
         self._connections.enter()
         try:
             if isinstance(request, Send) and len(request.messages) == 1:

@@ -93,7 +93,7 @@ class ClientCall(Generic[T]):
         asked = getattr(self.request, "messages", None)
         if asked is not None and len(result) != len(asked):
             raise MqliteError(
-                f"the broker answered {len(result)} results for {len(asked)} messages"
+                f"the broker returned {len(result)} results for {len(asked)} messages"
             )
         return result  # type: ignore[no-any-return]
 
@@ -102,7 +102,7 @@ def _observation(body: bytes) -> Observation:
     try:
         return decoding.decode(body)
     except ValueError as problem:
-        raise MqliteError(f"the broker answered with no observation: {problem}") from None
+        raise MqliteError(f"the broker returned an invalid metrics snapshot: {problem}") from None
 
 
 _SECONDS: Final = re.compile(r"[0-9]{1,9}")
@@ -145,8 +145,8 @@ def failure(method: str, answer: Response) -> MqliteError:
     code, message = envelope.code, envelope.message
     if status == 404 and not code:
         return Unsupported(
-            f"the endpoint does not know the operation {method}, and answered in a form no mqlite"
-            " broker uses; is it the right address, with its prefix?"
+            f"the endpoint does not know the operation {method}, and its response is not an "
+            "mqlite broker's; is it the right address, with its prefix?"
         )
     if status == 404 and message.startswith(NO_SUCH_PATH):
         return Unsupported(f"this broker does not know the operation {method} ({message})")
@@ -178,6 +178,6 @@ def from_a_gateway(answer: Response) -> bool:
 
 def not_a_broker(status: int) -> MqliteError:
     return MqliteError(
-        f"the endpoint answered HTTP status {status} in a form no mqlite broker uses;"
-        " is it the right address?"
+        f"the endpoint returned HTTP status {status}, and its response is not an mqlite "
+        "broker's; is it the right address?"
     )

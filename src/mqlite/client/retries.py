@@ -96,7 +96,7 @@ def exchange(call: ClientCall[T], patience: Patience, clock: Clock, peer: str) -
 def _left_open(call: ClientCall[Any], refusal: Response, lost: Lost | None) -> Lost | None:
     """Why a refusal does not tell what has become of the call; None where it does."""
     if from_a_gateway(refusal):
-        return Lost(f"a gateway answered HTTP status {refusal.status}")
+        return Lost(f"a gateway returned HTTP status {refusal.status}")
     problem = failure(call.method, refusal)
     if not isinstance(problem, Unavailable):
         return None
@@ -141,7 +141,7 @@ def _given_up(
     if call.rpc.safety is Safety.READ:
         return unreachable(peer, lost.reason)
     return OutcomeUnknown(
-        f"no answer to {call.method} from {peer}: {lost.reason}; it may or may not have been done"
+        f"no response to {call.method} from {peer}: {lost.reason}; it may or may not have been done"
     )
 
 

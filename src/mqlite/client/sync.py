@@ -38,10 +38,10 @@ R = TypeVar("R")
 class Client(BrokerHandle, MQ):
     """The operations of `MQ` on a running broker, for sync callers; see `connect`.
 
-    Share it between threads. Beyond what `MQ` says, calls raise Unavailable where the broker
-    cannot be reached and nothing was done, OutcomeUnknown where that is not known, Unsupported
-    where the broker is older than the operation, Unauthenticated and PermissionDenied. A
-    client that was made before a fork works in the child, over connections of its own.
+    Share it between threads. Besides the errors of `MQ`, calls raise Unavailable if the broker
+    cannot be reached and nothing was done, OutcomeUnknown if a response is lost, Unsupported if the
+    broker lacks the operation, Unauthenticated and PermissionDenied. After a fork the child opens
+    its own connections.
     """
 
     def __init__(self, endpoint: str, *, token: str = "", **options: Unpack[ClientOptions]) -> None:
@@ -53,7 +53,7 @@ class Client(BrokerHandle, MQ):
 
     @classmethod
     def of(cls, target: Target) -> Self:
-        """A client of an endpoint that has been read already."""
+        """A client of an endpoint that is already parsed."""
         client = cls.__new__(cls)
         client._attach(target)
         return client
@@ -63,16 +63,16 @@ class Client(BrokerHandle, MQ):
         return cast(BrokerStatus, self.status())
 
     def blocking(self) -> Self:
-        """Another client of the same broker, to be closed by itself."""
+        """Another client of the same broker. Close it separately."""
         return self.of(self._target)
 
     @property
     def clock(self) -> Clock:
-        """The clock by which leases end (`lease_deadline`)."""
+        """The clock that `lease_deadline` refers to."""
         return self._target.clock
 
     def do(self, request: Request[T], /) -> T:
-        """What the broker answers to a request."""
+        """Send a request to the broker and return its result."""
         return self._exchange(ClientCall(request))
 
     def _claim(self, request: Request[T], hand: Callable[[T], R]) -> R:
@@ -119,16 +119,15 @@ class Client(BrokerHandle, MQ):
 
 def connect(endpoint: str, *, token: str = "", **options: Unpack[ClientOptions]) -> Client:
     """A client of the broker at `endpoint`, an http(s) URL or `mqlite(s)://[token@]host[:port]`;
-    `token` overrides the one written there.
+    `token` overrides the one in the URL.
 
-    Nothing is sent before the first call, so the broker may start later; `status()` tells
-    whether it is there.
+    Nothing is sent before the first call, so the broker may start later; `status()` checks the
+    connection.
 
-    `timeout` is how long a call waits for an answer, beyond what the broker was asked to wait
-    (30 s); `connect_timeout` for how long it tries to connect (5 s); `retry_for` for how long
-    what may be repeated is repeated after its answer was lost (10 s, 0 for not at all).
-    `ssl_context` replaces the one that verifies against the system's authorities; `clock`
-    is for tests. Raises InvalidArgument.
+    `timeout` is how long a call waits for a response, in addition to its own `wait` (30 s).
+    `connect_timeout` limits connecting (5 s). `retry_for` is how long safe operations are retried
+    after a lost response (10 s; 0 disables retries). `ssl_context` replaces the default, which
+    verifies against the system's authorities; `clock` is for tests. Raises InvalidArgument.
     """
     return Client(endpoint, token=token, **options)
 

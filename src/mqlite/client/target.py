@@ -40,7 +40,9 @@ class Target:
         read = parse_endpoint(checks.text(endpoint, "endpoint"))
         self.base_url = without_credentials(read.base_url)
         if self.base_url != read.base_url:
-            raise InvalidArgument("an http endpoint holds no user name; give the token apart")
+            raise InvalidArgument(
+                "an HTTP endpoint must not contain credentials; pass the token separately"
+            )
         self.token = unwrapped(checks.text(token or "", "token")) or read.token
         self.headers = _headers(self.token)
         self.options = options

@@ -146,7 +146,7 @@ class BackgroundPublisher:
             before, number, whole = self.messages, self.messages + len(messages), self.bytes + size
             if before and (number > most.messages or whole > most.bytes):
                 raise Unavailable(
-                    f"{before} messages already wait to be written",
+                    f"{before} messages are already waiting to be written",
                     reason="overloaded",
                     retry_after=1,
                 )
@@ -270,7 +270,7 @@ class BackgroundPublisher:
         for refused in answers:
             for index in refused.conflicts:
                 LOGGER.warning(
-                    "message %s was not published: its key is that of another message",
+                    "message %s was not published: its key belongs to another message",
                     refused[index].message_id,
                 )
 

@@ -44,19 +44,19 @@ class Transaction(Settling):
         return self._held
 
     def do(self, request: Request[T], /) -> T:
-        """What the queue answers, if the transaction commits: a lease is checked now, and a
-        sequence number means nothing until then."""
+        """Run a request in the transaction and return its result. A lease is checked now; a
+        sequence number means nothing until the commit."""
         return self._here().run(in_transaction(request, self._sender, self._names))
 
     def execute(self, sql: str, parameters: Parameters = ()) -> sqlite3.Cursor:
-        """Run a statement of the caller's own; the cursor lives until the transaction's end. On
-        PostgreSQL it is psycopg's, and so are the parameters: `%s`. Raises the errors of sqlite3 or
-        psycopg, and InvalidArgument for a statement that would end the transaction."""
+        """Run the caller's SQL; the cursor is valid until the transaction ends. On PostgreSQL it is
+        psycopg's, with `%s` parameters. Raises the errors of sqlite3 or psycopg, and
+        InvalidArgument for a statement that would end the transaction."""
         cursor: sqlite3.Cursor = self._here().execute(sql, parameters)
         return cursor
 
     def executemany(self, sql: str, rows: Iterable[Parameters]) -> sqlite3.Cursor:
-        """Run a statement of the caller's own for each row of parameters. Raises what `execute` does."""
+        """Run the caller's SQL for each row of parameters. Raises what `execute` does."""
         cursor: sqlite3.Cursor = self._here().executemany(sql, rows)
         return cursor
 
@@ -74,7 +74,7 @@ class AsyncTransaction(AsyncSettling):
         return await self._held.call(self._sync.do, request)
 
     async def execute(self, sql: str, parameters: Parameters = ()) -> list[Any]:
-        """Run a statement of the caller's own; answers its rows. Raises what `Transaction.execute` does."""
+        """Run the caller's SQL and return its rows. Raises what `Transaction.execute` does."""
 
         def rows() -> list[Any]:
             cursor = self._sync.execute(sql, parameters)
@@ -83,7 +83,7 @@ class AsyncTransaction(AsyncSettling):
         return await self._held.call(rows)
 
     async def executemany(self, sql: str, rows: Iterable[Parameters]) -> None:
-        """Run a statement of the caller's own for each row of parameters. Raises what `execute` does."""
+        """Run the caller's SQL for each row of parameters. Raises what `execute` does."""
         await self._held.call(self._sync.executemany, sql, rows)
 
 

@@ -10,6 +10,8 @@ from __future__ import annotations
 import json
 import math
 import re
+import sys
+from itertools import accumulate
 from typing import Any
 
 from .budget import Budget
@@ -21,6 +23,9 @@ _SURROGATE_ESCAPE = re.compile(
     r"\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2}"
     r"|(\\u[dD][89a-fA-F][0-9a-fA-F]{2})|\\."
 )
+_NO_BRACKET = re.compile(r'(?:"(?:[^"\\]++|\\.)*+"|[^"\[\]{}]++)++')
+_STEPS = {"[": 1, "{": 1, "]": -1, "}": -1}
+_FAST_DEPTH = 1000
 
 
 def from_json(budget: Budget, text: str) -> Value:
@@ -37,9 +42,21 @@ def decoded(budget: Budget, text: str) -> Value:
     if "\\u" in text:
         text = _SURROGATE_ESCAPE.sub(_replace_lone, text)
     try:
-        return _DECODER.decode(text)
+        value = _DECODER.decode(text)
     except RecursionError:
         return read_strictly(budget, text)
+    # Since Python 3.12 the recursion limit does not apply, and since 3.14 only the stack size does.
+    if sys.version_info >= (3, 12) and _is_deep(text):
+        return read_strictly(budget, text)
+    return value
+
+
+def _is_deep(text: str) -> bool:
+    """Whether valid JSON is nested more than `_FAST_DEPTH` levels."""
+    if len(text) <= 2 * _FAST_DEPTH or text.count("[") + text.count("{") <= _FAST_DEPTH:
+        return False
+    steps = map(_STEPS.__getitem__, _NO_BRACKET.sub("", text))
+    return max(accumulate(steps), default=0) > _FAST_DEPTH
 
 
 def _replace_lone(found: re.Match[str]) -> str:

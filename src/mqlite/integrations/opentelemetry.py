@@ -1,4 +1,4 @@
-"""OpenTelemetry spans for what this process sends, receives, handles and settles."""
+"""OpenTelemetry spans for the messages that this process sends, receives, handles and settles."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sentry events for the failures of handlers, in the trace of whoever has sent the message."""
+"""Sentry events for handler failures, in the trace of the message's sender."""
 
 from __future__ import annotations
 

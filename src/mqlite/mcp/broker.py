@@ -102,8 +102,8 @@ def _failure(outcome: AttemptResult, base_url: str, reads: bool) -> ToolError:
     if isinstance(outcome, Response) and not from_a_gateway(outcome):
         return _refusal(outcome)
     if isinstance(outcome, Response):
-        outcome = Lost(f"a gateway answered {_shown(outcome)}")
-    missing = f"no answer from the broker at {base_url}: {outcome.reason[:MAX_SHOWN]}"
+        outcome = Lost(f"a gateway returned {_shown(outcome)}")
+    missing = f"no response from the broker at {base_url}: {outcome.reason[:MAX_SHOWN]}"
     if reads or isinstance(outcome, Unreached):
         return tool_error("unavailable", f"{missing}; nothing was done")
     return tool_error("outcome_unknown", f"{missing}; it may or may not have been done")
@@ -122,8 +122,8 @@ def _refusal(answer: Response) -> ToolError:
 def _no_broker(answer: Response) -> ToolError:
     return tool_error(
         "internal",
-        "the endpoint answers in a form no mqlite broker uses; is MQLITE_ENDPOINT right?"
-        f" {_shown(answer)}",
+        "the endpoint's response is not an mqlite broker's; is MQLITE_ENDPOINT right? "
+        f"{_shown(answer)}",
     )
 
 

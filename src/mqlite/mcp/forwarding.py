@@ -106,7 +106,7 @@ async def create_missing(broker: BrokerClient, tool: Tool, request: JsonObject) 
         queues = msgspec.json.decode(listed, type=_Listing).queues or []
     except msgspec.ValidationError:
         raise tool_error(
-            "internal", f"ListQueues answered no list of queues: {listed[:MAX_SHOWN]}"
+            "internal", f"ListQueues returned no list of queues: {listed[:MAX_SHOWN]}"
         ) from None
     if any(queue.name == request["name"] and queue.kind == "queue" for queue in queues):
         return _CREATED
@@ -159,7 +159,7 @@ def bounded(given: Given) -> JsonObject:
     that has to be said."""
     everything, most = given.get("all", False), given.get("max")
     if everything and most is not None:
-        raise InvalidArgument("max and all exclude each other; give one of them")
+        raise InvalidArgument("max and all are mutually exclusive")
     if not everything and (most is None or most < 1):
         raise InvalidArgument(
             "max must be 1 or more; to delete every dead letter of the queue, give all: true"

@@ -41,40 +41,34 @@ class ErrorReport(NamedTuple):
         return self.category == "interrupted"
 
 
-_CANCELED: Final = ErrorReport(
-    "canceled", "interrupted", "whoever asked for it did not wait for it"
-)
+_CANCELED: Final = ErrorReport("canceled", "interrupted", "the caller stopped waiting")
 _CLOSED: Final = ErrorReport("closed", "interrupted", "the queue was closing")
 _BUSY: Final = ErrorReport(
     "busy", "busy", "the database was in use for longer than the operation could wait"
 )
 _FULL: Final = ErrorReport(
-    "full", "storage", "the disk, or the room the database may take, is full"
+    "full", "storage", "the disk is full, or the database has reached its size limit"
 )
 _IO: Final = ErrorReport("io", "storage", "the database could not be read or written")
 _GONE: Final = ErrorReport("io", "storage", "the database is not where it was opened")
 _CORRUPT: Final = ErrorReport("corrupt", "storage", "the database file is damaged")
 _NO_MEMORY: Final = ErrorReport("other", "storage", "SQLite is out of memory")
-_CONSTRAINT: Final = ErrorReport(
-    "other", "constraint", "the database refused a row that breaks one of its rules"
-)
-_SCHEMA: Final = ErrorReport(
-    "other", "schema", "the tables of the database are not as they should be"
-)
+_CONSTRAINT: Final = ErrorReport("other", "constraint", "a database constraint was violated")
+_SCHEMA: Final = ErrorReport("other", "schema", "the database schema is not the expected one")
 _UNKNOWN: Final = ErrorReport(
     "outcome_unknown",
     "outcome_unknown",
-    "the acknowledgement was lost: it may or may not have been done; look before trying again",
+    "the acknowledgement was lost: it may or may not have been done; check before retrying",
 )
 _REJECTED: Final = ErrorReport(
     "application",
     "application",
-    "the operation was refused for what was asked of it, or rolled back by the program",
+    "the operation was refused as invalid, or rolled back by the program",
 )
 _OTHER: Final = ErrorReport(
     "other",
     "other",
-    "the operation failed in a way that nobody foresaw; the private log tells more",
+    "the operation failed unexpectedly; the private log has details",
 )
 _UNREACHABLE: Final = ErrorReport(
     "connection", "unavailable", "the database server cannot be reached, or refuses service"

@@ -214,9 +214,9 @@ class Http(Part):
 
 
 class Observation(Part):
-    """A queue and its work, sampled over a moment. The gauges of the queues share one read and
-    one clock value, `sampled_at_ms`; `queues` is None where that read failed. A read of more
-    than a second goes on in a new snapshot of the database."""
+    """A metrics snapshot. The queue gauges share one read and one time, `sampled_at_ms`; `queues`
+    is None if that read failed. A read that takes over a second continues in a new database
+    snapshot."""
 
     sampled_at_ms: Millis
     started_at_ms: Millis

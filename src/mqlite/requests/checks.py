@@ -49,7 +49,7 @@ def check_known(given: Mapping[str, object], known: type, what: str) -> None:
     """Raises InvalidArgument for a name that is no key of the typed dict `known`."""
     if unknown := given.keys() - known.__annotations__.keys():
         raise InvalidArgument(
-            f"unknown {what} {min(unknown)!r}; known are {', '.join(known.__annotations__)}"
+            f"unknown {what} {min(unknown)!r}; expected one of {', '.join(known.__annotations__)}"
         )
 
 
@@ -228,8 +228,8 @@ def result(value: Any) -> msgspec.Raw | None:
     encoded = to_json(value, "result")
     if len(encoded) > MAX_RESULT_BYTES:
         raise MessageTooLarge(
-            f"result is {len(encoded)} bytes of JSON, the limit is {MAX_RESULT_BYTES} bytes; store"
-            " it elsewhere and return where"
+            f"result is {len(encoded)} bytes of JSON, the limit is {MAX_RESULT_BYTES} bytes; "
+            "store it elsewhere and return its location"
         )
     try:
         level = [msgspec.json.decode(encoded)]

@@ -38,9 +38,8 @@ def redrive(
     rate_per_second: int = 0,
     dry_run: bool = False,
 ) -> Request[MoveResult]:
-    """Make dead letters active again, here or in the `target` queue, oldest first; given
-    `seq_numbers`, only those, where they are dead letters. 0 means no bound. A `dry_run`
-    moves none, and answers how many it would be. Raises NotFound."""
+    """Reactivate dead letters, in place or in the `target` queue, oldest first, or only those in
+    `seq_numbers`. A bound of 0 is no bound. `dry_run` only counts them. Raises NotFound."""
     return Redrive(
         queue=queue,
         target=checks.text(target, "target"),
@@ -60,7 +59,7 @@ def purge(
     older_than: Duration = 0,
     dry_run: bool = False,
 ) -> Request[MoveResult]:
-    """Delete dead letters, oldest first; chosen, bounded and tried as by `redrive`. Raises NotFound."""
+    """Delete dead letters, oldest first; the options are those of `redrive`. Raises NotFound."""
     return Purge(
         queue=queue,
         max=checks.bound(max_messages, "max_messages"),

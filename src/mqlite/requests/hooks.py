@@ -70,7 +70,7 @@ def _logged() -> Generator[None]:
             get_logger,  # slow to import, for a script that only sends
         )
 
-        get_logger("mqlite").exception("tracing has failed; the work goes on")
+        get_logger("mqlite").exception("tracing failed; the operation continues")
 
 
 def _enter(blocks: Iterable[AbstractContextManager[None]]) -> ExitStack:

@@ -44,11 +44,12 @@ def create_key(
     permissions: Iterable[Permission],
     expires_at: When | None = None,
 ) -> Asking[CreatedKey]:
-    """Create a key under a public id that `generate_key_id` made and the caller has kept:
-    should the answer be lost, the id tells whether there is a key to be revoked.
+    """Create a key with a public id from `generate_key_id`. Keep the id: after a lost response it
+    shows whether there is a key to revoke.
 
-    The token in the answer cannot be had again. `manage` includes the other permissions.
-    Raises KeyConflict where the id is taken."""
+    The returned token cannot be retrieved again. `manage` includes the other permissions. Raises
+    KeyConflict if the id is taken.
+    """
     created: CreatedKey = yield CreateKey(
         id=checks.text(id, "id"),
         name=checks.text(name, "name"),
@@ -61,11 +62,12 @@ def create_key(
 def list_keys(
     *, after_id: str = "", limit: int = DEFAULT_KEY_PAGE, sort: KeySort = "id_asc"
 ) -> Request[KeyPage]:
-    """Up to 1000 keys, with those that are expired or revoked; never a secret.
+    """Up to 1000 keys, including expired and revoked ones, without secrets.
 
-    Ascending by id, or the newest first (`created_desc`). `after_id` is the
-    `next_after_id` of the page before, under the same `sort`; newest first it must be the
-    id of a key. Raises InvalidArgument."""
+    Sorted by id, or newest first (`created_desc`). `after_id` is the previous page's
+    `next_after_id`, with the same `sort`; with `created_desc` it must be an existing key's id.
+    Raises InvalidArgument.
+    """
     return ListKeys(
         after_id=checks.text(after_id, "after_id"),
         limit=checks.integer(limit, "limit", 1, MAX_KEY_PAGE),
@@ -74,6 +76,5 @@ def list_keys(
 
 
 def revoke_key(id: str) -> Request[None]:
-    """Let the key in no more, from the next request on; for good. Revoking it again
-    changes nothing. Raises NotFound."""
+    """Revoke a key permanently, from the next request on. Idempotent. Raises NotFound."""
     return RevokeKey(id=checks.text(id, "id"))

@@ -28,14 +28,14 @@ def vacuum(*, full: bool = False) -> Request[None]:
 
 
 def examine() -> Request[list[str]]:
-    """What is wrong with the database, a line each; empty when it is sound. SQLite's own
-    checks come first, so all of the file is read. Raises Unavailable."""
+    """The database's integrity problems, one per item; empty if there are none. Runs SQLite's
+    checks first, which read the whole file. Raises Unavailable."""
     return Examine()
 
 
 def repair() -> Request[None]:
-    """Mend what `examine` tells, as far as no message is lost by that; what it tells
-    afterwards is beyond repair. Raises Unavailable for a damaged file."""
+    """Fix the problems that `examine` reports, where that loses no message. Any that remain cannot
+    be repaired. Raises Unavailable for a damaged file."""
     return Repair()
 
 

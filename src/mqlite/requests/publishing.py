@@ -56,15 +56,15 @@ def publish(
     wait: bool = True,
     **fields: Unpack[SendFields],
 ) -> Asking[Published]:
-    """Publish a message to every subscription of a topic; durable when it returns. `fields` are
-    those of `send`, without `message_id`: the topic gives the message its own.
+    """Publish a message to every subscription of a topic; committed when it returns. `fields` are
+    those of `send`, except that the topic assigns the `message_id`.
 
-    Published again under the same `idempotency_key`, until a day after its last delivery is done
-    (or the `retain_completed` of the queues), it is a `duplicate`, and nobody gets it twice. `at`
-    or a `delay` schedule it. Without `wait` it returns as soon as there is room for the message in memory, from
-    where it is written within 50 ms or so: a crash can lose it, `close()` or a normal exit cannot.
-    Raises NotFound, NoSubscription, MessageTooLarge, DedupConflict where the key is that of another
-    message."""
+    A retry with the same `idempotency_key` is a `duplicate` and is not delivered again, until a day
+    after its last delivery finished, or the queues' `retain_completed`. `at` or `delay` schedules
+    it. With `wait=False` it returns once the message is buffered, and is written within about 50
+    ms: a crash can lose it, but `close()` and a normal exit flush it. Raises NotFound,
+    NoSubscription, MessageTooLarge, and DedupConflict if the key belongs to another message.
+    """
     message = publication(body, idempotency_key=idempotency_key, at=at, delay=delay, **fields)
     [published] = yield Publish(topic=topic, messages=[message], wait=checks.flag(wait, "wait"))
     answer: Published = published
@@ -74,8 +74,7 @@ def publish(
 def publish_batch(
     topic: str, messages: Iterable[Publication | Body], *, wait: bool = True
 ) -> Request[list[Published]]:
-    """Publish messages in one transaction, all or none; `publication` makes one that is more than
-    a body. Raises as `publish`."""
+    """Publish bodies or `publication` objects in one transaction. Raises what `publish` raises."""
     made = [
         _copied(each) if isinstance(each, Publication) else publication(each)
         for each in checks.collection(messages, "messages", MAX_SEND)
@@ -90,7 +89,7 @@ def _copied(message: Publication) -> Publication:
 
 
 def _not_yours() -> InvalidArgument:
-    return InvalidArgument("message_id is the topic's to give; use idempotency_key")
+    return InvalidArgument("message_id cannot be set when publishing; use idempotency_key")
 
 
 def publication(
@@ -116,16 +115,16 @@ def publication(
 
 
 def get_message(topic: str, message_id: str) -> Request[MessageStatus]:
-    """A published message, and how far each of its deliveries is. It is known for as long as any
-    of them is kept. Raises NotFound."""
+    """A published message and the status of its deliveries, available while any of them is
+    retained. Raises NotFound."""
     return GetMessage(topic=topic, message_id=checks.text(message_id, "message_id"))
 
 
 def cancel_message(
     topic: str, message_id: str, *, reason: str = ""
 ) -> Request[list[DeliveryStatus]]:
-    """Cancel every delivery of a published message that is not finished, also those that
-    somebody is working on; answers all of them. Raises NotFound."""
+    """Cancel every unfinished delivery of a published message, even locked ones; returns all its
+    deliveries. Raises NotFound."""
     return CancelMessage(
         topic=topic,
         message_id=checks.text(message_id, "message_id"),

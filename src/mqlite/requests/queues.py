@@ -48,8 +48,8 @@ def create_queue(
 def delete_queue(
     name: str, *, generation: str | None = None, discard_messages: bool = False
 ) -> Asking[None]:
-    """Delete a plain queue, which must be empty unless it is said to `discard_messages`. Without
-    `generation` the present one is looked up once. Raises NotFound, QueueNotEmpty, QueueChanged."""
+    """Delete a queue, which must be empty unless `discard_messages` is true. Without `generation`,
+    the current one is looked up once. Raises NotFound, QueueNotEmpty, QueueChanged."""
     if generation is None:
         generation = present_generation((yield ListQueues()), name)
     yield DeleteQueue(
@@ -68,7 +68,7 @@ def present_generation(queues: list[QueueInfo], name: str) -> str:
 
 
 def pause_queue(name: str) -> Request[None]:
-    """Stop claims; everything else goes on. Receivers wait. Raises NotFound."""
+    """Stop deliveries; sends continue, and receivers wait. Raises NotFound."""
     return PauseQueue(name=name)
 
 

@@ -93,13 +93,13 @@ class PageSchedules(Request[list[Schedule]]):
 def create_schedule(
     name: str, *, queue: str, cron: str, **settings: Unpack[ScheduleSettings]
 ) -> Request[Schedule]:
-    """Send a message to a queue or topic at each time at which a cron expression is due.
+    """Send a message to a queue or topic at the times of a cron expression.
 
-    `settings` are the `timezone` ("UTC"), the `body` and fields of the message, and what happens to
-    runs that come too late or too soon: `misfire_policy` with `misfire_grace`, and
-    `overlap_policy`; see `ScheduleConfig`. The queue takes its schedules along when it is deleted.
-    Raises NotFound, GroupRequired, MessageTooLarge, NameConflict where the queue has a schedule of
-    that name."""
+    `settings` are the `timezone` ("UTC"), the message's `body` and fields, `misfire_policy` with
+    `misfire_grace`, and `overlap_policy`; see `ScheduleConfig`. Deleting the queue deletes its
+    schedules. Raises NotFound, GroupRequired, MessageTooLarge, and NameConflict if the queue has a
+    schedule with that name.
+    """
     return CreateSchedule(queue=queue, schedule=schedule_config(name, cron, settings))
 
 
@@ -111,9 +111,8 @@ def update_schedule(
     version: int | None = None,
     **settings: Unpack[ScheduleSettings],
 ) -> Request[Schedule]:
-    """Replace a schedule as a whole: what is left out has its default again. It is next due after
-    now. Raises as `create_schedule`, and VersionConflict if it has another `version` than that
-    given."""
+    """Replace a schedule; omitted settings return to their defaults, and its next run is computed
+    from now. Raises what `create_schedule` raises, and VersionConflict if `version` is outdated."""
     if version is not None:
         checks.integer(version, "version", 1, MAX_INT64)
     config = schedule_config(name, cron, settings)
@@ -121,14 +120,12 @@ def update_schedule(
 
 
 def pause_schedule(name: str, *, queue: str = "") -> Request[None]:
-    """Let a schedule rest. `queue` is needed where several have a schedule of that name. Raises
-    NotFound."""
+    """Pause a schedule. `queue` is needed if the name is ambiguous. Raises NotFound."""
     return PauseSchedule(queue=queue, name=name)
 
 
 def resume_schedule(name: str, *, queue: str = "") -> Request[None]:
-    """Let a schedule run again; the misfire policy decides on what it has missed. Raises
-    NotFound."""
+    """Resume a schedule; its misfire policy applies to missed times. Raises NotFound."""
     return ResumeSchedule(queue=queue, name=name)
 
 
@@ -138,17 +135,17 @@ def delete_schedule(name: str, *, queue: str = "") -> Request[None]:
 
 
 def run_schedule(name: str, *, queue: str = "", force: bool = False) -> Request[ScheduleRun]:
-    """Run a schedule now, also a paused one; its times stay as they are. The answer may be a run
-    that is skipped or queued for the sake of the one before; `force` runs all the same. Raises
-    NotFound, NoSubscription, GroupRequired."""
+    """Run a schedule now, even a paused one, without changing its regular times. The overlap policy
+    may skip or queue the run, unless `force` is true. Raises NotFound, NoSubscription,
+    GroupRequired."""
     return RunSchedule(queue=queue, name=name, force=checks.flag(force, "force"))
 
 
 def schedule_runs(
     name: str, *, queue: str = "", before_ms: int = 0, limit: int = DEFAULT_RUNS
 ) -> Request[list[ScheduleRun]]:
-    """The latest runs of a schedule, newest first; `before_ms` is the `scheduled_for_ms` of the
-    last one of the page before. Finished ones are kept for 30 days, or for the `retain_runs` of
+    """A schedule's latest runs, newest first; `before_ms` is the previous page's last
+    `scheduled_for_ms`. Finished runs are kept for 30 days, or for the `retain_runs` of
     `mqlite.open`. Raises NotFound."""
     return ScheduleRuns(
         queue=queue,

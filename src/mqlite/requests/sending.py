@@ -56,13 +56,14 @@ def send(
     ttl: Duration | None = None,
     **fields: Unpack[SendFields],
 ) -> Asking[int]:
-    """Send one message to a queue or topic; durable when it returns. `fields` are those
-    of `OutMessage`, and `json` in place of a body: a dict, a dataclass, a `msgspec.Struct`, a
-    pydantic model, or whatever else msgspec can encode.
+    """Send one message to a queue or topic; committed when it returns. `fields` are those of
+    `OutMessage`, and `json` in place of a body: a dict, a dataclass, a `msgspec.Struct`, a pydantic
+    model, or anything else that msgspec can encode.
 
-    Answers its sequence number (of the last accepting subscription for a topic, 0
-    when none accepted). `at` or a `delay` schedule it, `ttl` counts from when it is visible.
-    Raises NotFound, GroupRequired, MessageTooLarge, DedupConflict."""
+    Returns its sequence number: for a topic, that of the last subscription that accepted it, or 0.
+    `at` or `delay` schedules it, and `ttl` counts from when it is visible. Raises NotFound,
+    GroupRequired, MessageTooLarge, DedupConflict.
+    """
     request = Send(queue=queue, messages=[checks.out_message(body, fields)])
     plain = at is None and delay is None and ttl is None
     numbers: list[int] = (yield request) if plain else (yield from _timed(request, at, delay, ttl))
@@ -82,11 +83,11 @@ def send_batch(
     delay: Duration | None = None,
     ttl: Duration | None = None,
 ) -> Asking[list[int]]:
-    """Send messages in one transaction; answers one sequence number each. `message` makes one that
-    is more than a body.
+    """Send bodies or `message` objects in one transaction; returns a sequence number for each.
 
-    A dedup conflict in a batch of two or more is 0 in its slot while the others are
-    sent; any other failure sends nothing. Raises as `send`."""
+    In a batch of two or more, a message with a dedup conflict gets 0 and the others are sent; any
+    other failure sends nothing. Raises what `send` raises.
+    """
     request = Send(queue=queue, messages=checks.out_messages(messages))
     plain = at is None and delay is None and ttl is None
     numbers: list[int] = (yield request) if plain else (yield from _timed(request, at, delay, ttl))
@@ -123,19 +124,19 @@ def _schedule(request: Send, at: When, now: int) -> ScheduleMessage:
 
 
 def cancel(queue: str, seq_number: int, *, force: bool = False, reason: str = "") -> Request[None]:
-    """Delete a scheduled message that was never delivered. With `force`, one in whatever state:
-    who works on it loses its lease; the `reason` is kept where the queue retains what is
-    finished. Raises NotFound; Finished for a dead letter."""
+    """Delete a scheduled message that was never delivered, or with `force` a message in any state,
+    revoking its lease. The `reason` is stored if the queue retains finished messages. Raises
+    NotFound; Finished for a dead letter."""
     seq_number = checks.seq_number(seq_number)
     reason = checks.text(reason, "reason")
     if checks.flag(force, "force"):
         return ForceCancel(queue=queue, seq_number=seq_number, reason=reason)
     if reason:
-        raise InvalidArgument("reason is for what is canceled with force=True")
+        raise InvalidArgument("reason requires force=True")
     return Cancel(queue=queue, seq_number=seq_number)
 
 
 def deliver_now(queue: str, seq_numbers: Iterable[int]) -> Request[int]:
-    """Deliver scheduled messages before they are due, also those that wait for another try; answers
-    how many. Others of these numbers are left as they are. Raises NotFound."""
+    """Make scheduled messages and pending retries due now; returns how many. Other numbers are
+    ignored. Raises NotFound."""
     return DeliverNow(queue=queue, seq_numbers=checks.seq_numbers(seq_numbers))

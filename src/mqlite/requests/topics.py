@@ -67,8 +67,8 @@ class TestFilter(Request[FilterTest]):
 
 
 def create_topic(name: str) -> Request[None]:
-    """Create a topic that stays, with or without subscriptions, until it is deleted; `subscribe`
-    makes one that goes with its last. Raises NameConflict."""
+    """Create a permanent topic. One created by `subscribe` disappears with its last subscription.
+    Raises NameConflict."""
     return CreateTopic(name=name)
 
 
@@ -78,14 +78,13 @@ def delete_topic(name: str) -> Request[None]:
 
 
 def pause_topic(name: str) -> Request[None]:
-    """Stop claims from all subscriptions of the topic; everything else goes on. Receivers wait.
+    """Stop deliveries from all the topic's subscriptions; sends continue, and receivers wait.
     Raises NotFound."""
     return PauseTopic(name=name)
 
 
 def resume_topic(name: str) -> Request[None]:
-    """Allow claims again, but for subscriptions that are paused by themselves. Raises
-    NotFound."""
+    """Resume deliveries, except from individually paused subscriptions. Raises NotFound."""
     return ResumeTopic(name=name)
 
 
@@ -95,9 +94,9 @@ def list_topics() -> Request[list[TopicInfo]]:
 
 
 def subscribe(topic: str, name: str, *, expr: str = "") -> Request[None]:
-    """Create a subscription and its backing queue, or replace its filter, one boolean
-    expression over the message; blank, it lets everything through. Raises
-    InvalidArgument, saying where the expression is wrong; NameConflict."""
+    """Create a subscription and its backing queue, or replace its filter, a boolean expression over
+    the message. A blank filter accepts everything. Raises InvalidArgument with the position of a
+    filter's error, and NameConflict."""
     checks.text(expr, "expr")
     return Subscribe(topic=topic, name=name, filter=SubscriptionFilter(expr=expr) if expr else None)
 
@@ -105,8 +104,8 @@ def subscribe(topic: str, name: str, *, expr: str = "") -> Request[None]:
 def unsubscribe(
     topic: str, name: str, *, generation: str | None = None, discard_messages: bool = False
 ) -> Asking[None]:
-    """Remove a subscription and its backing queue, which must be empty unless it is said to
-    `discard_messages`. Raises NotFound, QueueNotEmpty, QueueChanged."""
+    """Remove a subscription and its backing queue, which must be empty unless `discard_messages` is
+    true. Raises NotFound, QueueNotEmpty, QueueChanged."""
     if generation is None:
         generation = present_generation((yield ListQueues()), name)
     yield Unsubscribe(
@@ -129,11 +128,11 @@ def test_filter(
     enqueued_at: When | None = None,
     visible_at: When | None = None,
 ) -> Asking[FilterTest]:
-    """Whether a filter can be used and, given a message, whether it would let it through.
+    """Check whether a filter is valid and, given a message, whether it matches.
 
-    The message counts as sent now, or at `enqueued_at`, and as visible at once, or at
-    `visible_at`. A filter that is wrong or fails is no exception: the answer tells.
-    Raises MessageTooLarge."""
+    `enqueued_at` and `visible_at` default to now. A filter's errors are returned in the result, not
+    raised. Raises MessageTooLarge.
+    """
     checks.text(expr, "expr")
     sample = None
     if message is not None:

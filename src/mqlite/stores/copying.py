@@ -142,7 +142,7 @@ def copy(source: str, target: str, tell: Tell, kind_of: Callable[[str], Kind]) -
     with kind_of(source).source(normalized(source)) as old:
         if old.execute(_COUNT_APPLIED) != [(len(migrations()),)]:
             raise SchemaMismatch(
-                f"{old.name} is of an earlier version: bring it up to date with 'mqlite migrate'"
+                f"{old.name} is from an earlier version: upgrade it with 'mqlite migrate'"
             )
         with kind_of(target).target(normalized(target)) as new:
             begun, told = _begin(new, old.name), _Source(old, tell)
@@ -153,7 +153,8 @@ def copy(source: str, target: str, tell: Tell, kind_of: Callable[[str], Kind]) -
                 raise InvalidArgument(f"{new.name} has a queue already: give an empty database")
             if difference:
                 raise Unavailable(
-                    f"{new.name} has not stored what it got: {difference}", reason="storage"
+                    f"{new.name} differs from the source after the copy: {difference}",
+                    reason="storage",
                 )
             new.execute(_DROP_UNFINISHED)
         return Copied(old.name, new.name, counts)
@@ -212,7 +213,7 @@ def _begin(new: Database, source: str) -> bool:
             new.execute(_INSERT_UNFINISHED, (source,))
         elif begun != [(source,)]:
             raise InvalidArgument(
-                f"{new.name} has an unfinished copy of {begun[0][0]}: end that, or delete it"
+                f"{new.name} has an unfinished copy of {begun[0][0]}: resume that copy, or delete it"
             )
     return True
 

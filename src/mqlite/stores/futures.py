@@ -252,9 +252,7 @@ def hand_out(tickets: Iterable[Ticket]) -> None:
 
 def too_late() -> Unavailable:
     """What a caller is told at its deadline."""
-    return Unavailable(
-        "the operation's turn did not come in time", reason="overloaded", retry_after=1
-    )
+    return Unavailable("timed out waiting for the writer lock", reason="overloaded", retry_after=1)
 
 
 def _settle(tickets: list[AsyncTicket]) -> None:
@@ -349,7 +347,7 @@ class Admission:
         # Whatever its size, an operation may wait alone: it could never be admitted.
         if waiting >= most or (waiting and size + ticket.size > most_bytes):
             raise Unavailable(
-                f"{waiting} operations ({size} bytes) already wait for the database",
+                f"{waiting} operations ({size} bytes) are already waiting for the database",
                 reason="overloaded",
                 retry_after=1,
             )

@@ -1,5 +1,4 @@
-"""For tests of programs that use a queue: time moves when the test says so, and handlers run
-when it says so, on its own thread.
+"""Helpers for tests: a manual clock, and handlers that run on the test's own thread.
 
 The pytest fixtures are in `mqlite.testing.fixtures`.
 """
@@ -40,13 +39,13 @@ __all__ = [
 
 
 def open_memory() -> Embedded:
-    """A queue in memory. Its `clock` is a `ManualClock` that starts now, and stands still."""
+    """A queue in memory. Its `clock` is a `ManualClock`, stopped at the current time."""
     return open_queue(":memory:", clock=ManualClock(SystemClock().now()))
 
 
 def open_file(path: str | os.PathLike[str]) -> Embedded:
-    """A queue in a file or at a PostgreSQL URL, for what sends by `mqlite.outbox`: that goes by the
-    system's time. So time does not stand still here; `later` moves it ahead."""
+    """A queue in a file or at a PostgreSQL URL, for code that uses `mqlite.outbox`. The outbox uses
+    the system's time, so this clock keeps running; `later` moves it ahead."""
     return open_queue(path, clock=_Ahead())
 
 
@@ -70,8 +69,7 @@ class _Ahead(ManualClock):
 
 
 def later(mq: Embedded | AsyncEmbedded, duration: Duration) -> None:
-    """Let time pass and everything that is due by then happen: schedules, ends of leases and
-    of lives."""
+    """Advance the clock and run what falls due: schedules, lease expiry and time to live."""
     clock = mq.clock
     if not isinstance(clock, ManualClock):
         raise InvalidArgument(
@@ -82,10 +80,10 @@ def later(mq: Embedded | AsyncEmbedded, duration: Duration) -> None:
 
 
 def drain(mq: Embedded, queue: str, handler: Handler, **options: Unpack[ReceiverOptions]) -> Counts:
-    """Hand every message that is due to the handler, one after the other, and settle it as
-    `mq.receiver(queue, **options).run(handler)` would; answers what became of them.
+    """Handle every due message in turn, and settle it as `mq.receiver(queue,
+    **options).run(handler)` would; returns the counts.
 
-    A message that is due again at once comes again, until it is dead-lettered.
+    Without a retry delay, a failing message is handled again until it is dead-lettered.
     """
     check_sync(mq, instead="drain_async")
     inline = _Inline(mq, queue, _plain(handler), options)
@@ -107,9 +105,9 @@ async def drain_async(
 
 
 def work(mq: Embedded, workers: Workers | None = None) -> dict[str, Counts]:
-    """`drain` for all workers, those declared with `mq.worker` or the ones given, until nothing
-    is due in any of their queues: also what they send each other. Creates the schedules of those
-    declared with `cron`. Answers by queue. Raises InvalidArgument where there are none."""
+    """`drain` for all workers, those declared with `mq.worker` or the ones given, until nothing is
+    due in any of their queues, including messages they send each other. Creates the schedules
+    declared with `cron`. Returns counts by queue. Raises InvalidArgument if there are no workers."""
     check_sync(mq, instead="work_async")
     workers = workers or mq.workers
     declared = workers.declared()
@@ -194,7 +192,7 @@ class _Inline:
             return
         try:
             if not claim.hold():
-                raise LockLost(f"the lease on {claim} ran out")
+                raise LockLost(f"the lease on {claim} expired")
             dead = settle(self._calls, claim.queue, claim.lease, outcome, claim.result)
         except LockLost as error:
             self._reporter.add("lost")

@@ -17,7 +17,7 @@ from mqlite.testing import open_file, open_memory
 
 @pytest.fixture
 def mq() -> Iterator[Embedded]:
-    """A queue in memory, new for each test; time stands still."""
+    """A new in-memory queue for each test, with a stopped clock."""
     with open_memory() as opened:
         yield opened
 
@@ -37,12 +37,12 @@ def file_mq(mq_path: Path) -> Iterator[Embedded]:
 
 @pytest.fixture
 def async_mq(mq: Embedded) -> AsyncEmbedded:
-    """The queue of `mq`, for async callers of whatever event loop."""
+    """The queue of `mq`, for async callers on any event loop."""
     return AsyncEmbedded(mq.opened)
 
 
 @pytest.fixture
 def mq_clock(mq: Embedded) -> ManualClock:
-    """The clock of `mq`; `mqlite.testing.later` moves it and does what is due then."""
+    """The clock of `mq`; `mqlite.testing.later` moves it and runs what falls due."""
     assert isinstance(mq.clock, ManualClock)
     return mq.clock

@@ -105,7 +105,7 @@ def _options(parts: SplitResult) -> list[str]:
     only where it cannot be a part of a secret."""
     options = parts.query.split("&") if parts.query else []
     ours = parts.scheme in _OURS
-    known = "known are tls=true and tls=false" if ours else f"an {parts.scheme} URL takes none"
+    known = "expected tls=true or tls=false" if ours else f"an {parts.scheme} URL takes none"
     for option in options:
         if not (ours and option in _TLS):
             name, _, value = option.partition("=")

@@ -50,9 +50,9 @@ class Unreached(NamedTuple):
 
 AttemptResult = Response | Lost | Unreached
 
-CUT_OFF: Final = Lost("the answer was cut off, or does not say where it ends")
+CUT_OFF: Final = Lost("the response was cut off, or has no length")
 """An end that only the connection's is might be a cut; brokers always say how long an answer is."""
-TOO_LATE: Final = Lost("no answer came in time")
+TOO_LATE: Final = Lost("timed out waiting for the response")
 
 
 class Origin:
@@ -100,7 +100,7 @@ class AnswerReader:
             if self._answer is None:
                 raise ValueError(f"no HTTP: {error}") from None
         if self._overhead > _MOST_OVERHEAD:
-            raise ValueError("an answer with endless headers")
+            raise ValueError("the response headers are too large")
         answer, self._answer = self._answer, None
         return answer
 

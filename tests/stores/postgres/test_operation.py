@@ -72,7 +72,9 @@ def test_a_role_that_may_only_work_needs_somebody_to_migrate(
         mq.maintain()
         assert mq.examine() == []
         assert mq.status().warnings == []
-        with pytest.raises(mqlite.Unavailable, match=r"the role may not do this.*vacuum"):
+        with pytest.raises(
+            mqlite.Unavailable, match=r"the role lacks a required privilege.*vacuum"
+        ):
             mq.vacuum()
     with psycopg.connect(postgres.server(), autocommit=True) as control:
         control.execute(_DROP_FUNCTIONS)  # another version may have others beside the same tables

@@ -55,7 +55,10 @@ def spoil(path: Path, sql: str) -> None:
             "INSERT INTO mqlite_failures VALUES (1, 99, 1, 1, 0, 'why')",
             "a failure belongs to no message",
         ),
-        ("INSERT INTO mqlite_subscriptions VALUES (99, 't', 's', '', 0, 0)", "that are not there"),
+        (
+            "INSERT INTO mqlite_subscriptions VALUES (99, 't', 's', '', 0, 0)",
+            "refer to missing rows",
+        ),
         ("INSERT INTO mqlite_subscriptions VALUES (99, 't', 's', '', 0, 0)", "has no queue"),
         ("DELETE FROM mqlite_topics", "a subscription has no topic"),
         ("INSERT INTO mqlite_topics VALUES (9, 'id', 'u', 0, 0, 0)", "made by its subscriptions"),

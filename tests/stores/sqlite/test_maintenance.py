@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import sqlite3
 import threading
 from collections.abc import Iterator
 from contextlib import closing
@@ -39,6 +40,7 @@ from mqlite.stores.effects import decode, encode
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.plan_driver import Stop, drive, drive_async
 from mqlite.stores.sqlite import SqliteStore
+from mqlite.stores.sqlite.connection import has_log_reset_bug
 from patience import PATIENCE_S, eventually, start
 from stores.toys import bodies, failing, foreign, put
 
@@ -255,7 +257,8 @@ def test_foreign_commits_are_noticed_and_told(
     assert told == [Event("put", 1), Event("put", 2)]
     assert "unreadable" in caplog.text
     assert other.execute("SELECT count(*) FROM mqlite_effects").fetchone() == (0,)
-    assert any("WAL-reset" in text for text in store.status().warnings)
+    warned = any("WAL-reset" in text for text in store.status().warnings)
+    assert warned == has_log_reset_bug(sqlite3.sqlite_version_info)
     other.close()
 
 

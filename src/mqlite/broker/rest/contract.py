@@ -48,7 +48,7 @@ class MethodNotAllowed(Unsupported):
 
     def __init__(self, methods: Sequence[str]) -> None:
         self.allow = ", ".join(methods)
-        super().__init__(f"the methods of this path are {self.allow}")
+        super().__init__(f"this path accepts only {self.allow}")
 
 
 TABLE: Final[Table] = Table.of(topics.TABLE, messages.TABLE, deliveries.TABLE, schedules.TABLE)

@@ -57,10 +57,11 @@ def _shown(
     query=("timeout", "lease", "limit"),
 )
 async def claim_deliveries(asked: RestRequest) -> Reply:
-    """Claim deliveries: the highest priority first, then those due longest.
+    """Claim deliveries, by priority and then by due time.
 
-    Waits for the first one up to `timeout` (30s, at most 60s), and takes up to `limit` (10). Each
-    has a receipt, which settles it."""
+    Waits up to `timeout` (30s, at most 60s) for the first, and returns up to `limit` (10). Each has
+    a receipt token for settling it.
+    """
     call, limit = asked.call, asked.limit(_CLAIMED)
     timeout = milliseconds(
         asked.parameter("timeout") or _POLL, "timeout", above="0", most=LONGEST_POLL
@@ -92,9 +93,10 @@ async def claim_deliveries(asked: RestRequest) -> Reply:
 
 @_settlement(f"{_DELIVERY}/ack", body=inputs.Ack, data=outputs.Outcome)
 async def ack_delivery(asked: RestRequest, given: inputs.Ack) -> Reply:
-    """Finish a delivery.
+    """Acknowledge a delivery.
 
-    To repeat it with the same receipt does no harm."""
+    Safe to retry with the same receipt token.
+    """
     token = given.receipt_token
     await asked.run(deliveries.acknowledge(*asked.delivery, token))
     return Reply(outputs.Outcome(status="processed"))
@@ -102,9 +104,10 @@ async def ack_delivery(asked: RestRequest, given: inputs.Ack) -> Reply:
 
 @_settlement(f"{_DELIVERY}/nack", body=inputs.Nack, data=outputs.Outcome)
 async def nack_delivery(asked: RestRequest, given: inputs.Nack) -> Reply:
-    """Give a delivery back as failed.
+    """Report a delivery as failed.
 
-    It is delivered again, or becomes a dead letter."""
+    It is redelivered or dead-lettered.
+    """
     token, delay = given.receipt_token, _retry_delay(given.retry_delay, "retry_delay")
     due = await asked.run(deliveries.fail(*asked.delivery, token, delay, given.error))
     return Reply(outputs.Outcome(status="pending", dead_letter=due is None))
@@ -117,7 +120,7 @@ def _retry_delay(text: str, field: str) -> int | None:
 
 @_settlement(f"{_DELIVERY}/lease", body=inputs.Extension, data=outputs.Lease)
 async def extend_lease(asked: RestRequest, given: inputs.Extension) -> Reply:
-    """Add to a lease."""
+    """Extend a lease."""
     token = given.receipt_token
     more = 0
     if given.extension:
@@ -128,9 +131,10 @@ async def extend_lease(asked: RestRequest, given: inputs.Extension) -> Reply:
 
 @_settlement(f"{_DELIVERY}/snooze", body=inputs.Snooze, data=outputs.Snoozed)
 async def snooze_delivery(asked: RestRequest, given: inputs.Snooze) -> Reply:
-    """Put a delivery off.
+    """Postpone a delivery.
 
-    No failure is counted."""
+    No failure is counted.
+    """
     token = given.receipt_token
     delay = milliseconds(given.delay, "delay") if given.delay else 0
     due = await asked.run(deliveries.snooze(*asked.delivery, token, delay))
@@ -161,7 +165,7 @@ async def cancel_delivery(asked: RestRequest, given: inputs.DeliveryCancellation
     settles=True,
 )
 async def ack_deliveries(asked: RestRequest, given: list[inputs.BatchAck]) -> Reply:
-    """Finish many deliveries, each by itself."""
+    """Acknowledge several deliveries, each independently."""
     items = [Item(each.message_id, each.receipt_token) for each in given]
     answers = await asked.run(deliveries.acknowledge_batch(*asked.subscriber, items))
     return Reply(
@@ -181,7 +185,7 @@ async def ack_deliveries(asked: RestRequest, given: list[inputs.BatchAck]) -> Re
     settles=True,
 )
 async def nack_deliveries(asked: RestRequest, given: list[inputs.BatchNack]) -> Reply:
-    """Give many deliveries back as failed, each by itself."""
+    """Report several deliveries as failed, each independently."""
     items = [
         Item(
             each.message_id,
@@ -258,7 +262,7 @@ def _listed(found: Listed, receipts: bool) -> outputs.ListedDelivery:
     "POST", f"{SUBSCRIBER}/dlq/replay", "manage", body=inputs.Replay, data=list[outputs.ItemOutcome]
 )
 async def replay_dead_letters(asked: RestRequest, given: inputs.Replay) -> Reply:
-    """Deliver dead letters again, as if they had never failed."""
+    """Redeliver dead letters, with their failure counts reset."""
     ids = given.message_ids
     answers = await asked.run(deliveries.redrive(*asked.subscriber, ids))
     return Reply(
@@ -273,7 +277,7 @@ async def replay_dead_letters(asked: RestRequest, given: inputs.Replay) -> Reply
 
 @endpoint("GET", f"{_DELIVERY}/errors", "listen", data=outputs.DeliveryErrors, query=PAGE)
 async def list_delivery_errors(asked: RestRequest) -> Reply:
-    """List why a delivery failed, newest first."""
+    """List a delivery's failures, newest first."""
     before, limit = asked.before("failure"), asked.limit()
     queue_id, found = await asked.run(deliveries.list_failures(*asked.delivery, before, limit + 1))
     shown, cursor = page(

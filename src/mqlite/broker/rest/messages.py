@@ -32,7 +32,7 @@ def publication(given: inputs.Message, field: str = "") -> Publication:
     body = checked_body(given, field)
     _check_text(given.idempotency_key, f"{field}idempotency_key", fields.MAX_KEY_BYTES)
     if given.delay and given.schedule_at:
-        raise InvalidArgument(f"{field}delay and {field}schedule_at exclude each other")
+        raise InvalidArgument(f"{field}delay and {field}schedule_at are mutually exclusive")
     return Publication(
         body=body,
         properties=given.headers,
@@ -109,7 +109,8 @@ def told(published: Published, target: str) -> Reply:
 async def publish_message(asked: RestRequest, given: inputs.Message) -> Reply:
     """Publish a message to every subscriber.
 
-    Without `wait_for=commit` it is answered before it is written."""
+    Without `wait_for=commit` the response comes before the message is written.
+    """
     [published] = await _publish(asked, [publication(given)])
     return told(published, prefix_of(asked.call.scope) + asked.target)
 
@@ -139,7 +140,7 @@ async def _publish(asked: RestRequest, messages: Sequence[Publication]) -> list[
 
 @endpoint("GET", "/topics/{topic}/messages/{id}", "listen", data=outputs.MessageStatus)
 async def get_message(asked: RestRequest) -> Reply:
-    """Read a message and how far each subscriber is with it."""
+    """Read a message and the status of its deliveries."""
     topic, id_ = asked.known_topic, asked.path["id"]
     found = await asked.run(delivery_status.get_message(topic.name, id_))
     message = found.message

@@ -20,13 +20,13 @@ _ENDPOINTS: Final = [each for each in TABLE.endpoints if not each.path.endswith(
 """Without second spellings of a path, which would give a generated client one method twice."""
 _REF: Final = "#/components/schemas/{name}"
 PROBLEMS: Final = {
-    400: "What was sent is not what is accepted; `detail` says why.",
+    400: "The request is invalid; `detail` says why.",
     401: "No valid token.",
     403: "The token does not allow this.",
     404: "The topic, subscriber, message or schedule does not exist.",
-    409: "What was asked does not fit the present state; `reason` says what of it.",
+    409: "The request conflicts with the current state; `reason` says how.",
     413: "The request is too large.",
-    429: "Too much is being worked on: try again after `Retry-After` seconds.",
+    429: "The broker is overloaded; retry after `Retry-After` seconds.",
     503: "The broker is stopping, or its database cannot be written to.",
 }
 """When each status is answered that is none of success."""
@@ -35,28 +35,28 @@ _DURATION: Final = {"type": "string", "format": "go-duration", "examples": ["30s
 _QUERY: Final[dict[str, tuple[dict[str, Any], str]]] = {
     "limit": (
         {"type": ["integer", "string"], "examples": [100]},
-        f"How many at most, up to {fields.MAX_ITEMS}. What is no such number is ignored.",
+        f"Maximum number of items, up to {fields.MAX_ITEMS}. An invalid value is ignored.",
     ),
     "cursor": (
         {"type": "string", "format": "cursor"},
-        "The `next_cursor` of the page before.",
+        "The `next_cursor` of the previous page.",
     ),
     "wait_for": (
         {"type": "string", "enum": ["commit", ""]},
-        "`commit`: answer when the message is written.",
+        "`commit`: respond after the message is written.",
     ),
     "timeout": (_DURATION, "How long to wait for the first message, up to 60s. By default 30s."),
     "lease": (
         _DURATION,
-        "How long the claim holds, up to 12h. By default, as the subscriber says.",
+        "Length of the lease, up to 12h. By default the subscriber's setting.",
     ),
-    "force": ({"type": "boolean"}, "Run although the last run is not finished."),
+    "force": ({"type": "boolean"}, "Run even if the previous run is unfinished."),
 }
 _NAME: Final = {"type": "string", "format": "name"}
 _PATH: Final[dict[str, tuple[dict[str, Any], str]]] = {
     "topic": (_NAME, "The name of a topic."),
     "subscriber": (_NAME, "The name of a subscriber of the topic."),
-    "id": ({"type": "string", "format": "uuid"}, "What the broker has called it."),
+    "id": ({"type": "string", "format": "uuid"}, "The id that the broker assigned."),
 }
 _LEADS_TO: Final[dict[str, tuple[str, dict[str, str], str]]] = {
     "create_topic": (

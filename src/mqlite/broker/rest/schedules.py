@@ -92,7 +92,7 @@ async def list_schedules(asked: RestRequest) -> Reply:
     statuses=(201, 409),
 )
 async def create_schedule(asked: RestRequest, given: inputs.ScheduleInput) -> Reply:
-    """Publish a message again and again, at the times of a cron expression."""
+    """Create a schedule that publishes a message at the times of a cron expression."""
     creating = schedules.create(
         asked.path["topic"], _config(given), asked.call.core.max_message_bytes
     )
@@ -114,7 +114,7 @@ async def get_schedule(asked: RestRequest) -> Reply:
     statuses=(200, 409),
 )
 async def update_schedule(asked: RestRequest, given: inputs.ScheduleUpdate) -> Reply:
-    """Replace a schedule, if nobody else has changed it since it was read."""
+    """Replace a schedule, if its version is unchanged."""
     config = _config(given)
     updating = schedules.update(
         _which(asked), config, given.version, asked.call.core.max_message_bytes
@@ -131,13 +131,13 @@ async def delete_schedule(asked: RestRequest) -> Reply:
 
 @endpoint("POST", f"{_SCHEDULE}/pause", "manage", data=outputs.PauseState)
 async def pause_schedule(asked: RestRequest) -> Reply:
-    """Let no time of a schedule be due."""
+    """Pause a schedule."""
     return await _pause(asked, True)
 
 
 @endpoint("POST", f"{_SCHEDULE}/resume", "manage", data=outputs.PauseState)
 async def resume_schedule(asked: RestRequest) -> Reply:
-    """Let a schedule go on; a time that has passed meanwhile is due at once, and once."""
+    """Resume a schedule; missed times cause one immediate run."""
     return await _pause(asked, False)
 
 
@@ -155,7 +155,7 @@ async def _pause(asked: RestRequest, paused: bool) -> Reply:
     query=("force",),
 )
 async def run_schedule(asked: RestRequest) -> Reply:
-    """Run a schedule now, paused or not; its times stay as they are."""
+    """Run a schedule now, even if it is paused, without changing its regular times."""
     force = _TRUTH.get(asked.parameter("force"))
     if force is None:
         raise InvalidArgument("force must be true or false")

@@ -247,7 +247,8 @@ def _options(config: QueueConfig) -> inputs.SubscriberOptions:
 async def update_subscriber(asked: RestRequest, given: inputs.SubscriberOptions) -> Reply:
     """Replace the options of a subscriber.
 
-    Claims that are under way keep theirs."""
+    Existing claims keep the old ones.
+    """
     config = settings(given)
     changed = {name: getattr(config, name) for name in _OPTIONS}
     await asked.run(topics.configure(*asked.subscriber, changed))

@@ -175,7 +175,7 @@ class DirectCall:
                 delivered.add_done_callback(self._delivered)
             self._broker.record(answer, self._call)
         except Exception:  # other senders are to be told theirs
-            LOGGER.exception("could not answer, or record the answer")
+            LOGGER.exception("could not send or log the response")
 
     def _delivered(self, delivered: asyncio.Future[bool]) -> None:
         self._call.end(delivered=not delivered.cancelled() and delivered.result())

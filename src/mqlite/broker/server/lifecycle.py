@@ -115,7 +115,7 @@ class BrokerServer(uvicorn.Server):
     def _reason(self) -> str:
         if self._signal is not None:
             return self._signal.name
-        return "the queue is closed" if self.broker.closed else "asked to by the program"
+        return "the queue is closed" if self.broker.closed else "requested by the program"
 
     def handle_exit(self, sig: int, frame: FrameType | None) -> None:
         # Not logged here: what was interrupted may hold the log.

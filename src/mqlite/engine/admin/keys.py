@@ -169,7 +169,7 @@ def _normal(permissions: Sequence[str]) -> Permissions:
     others."""
     if unknown := [name for name in permissions if name not in PERMISSIONS]:
         raise InvalidArgument(
-            f"permissions must be of {', '.join(PERMISSIONS)}; got {unknown[0]!r}"
+            f"permissions must be among {', '.join(PERMISSIONS)}; got {unknown[0]!r}"
         )
     if not permissions:
         raise InvalidArgument(f"permissions must name one of {', '.join(PERMISSIONS)}")

@@ -127,7 +127,8 @@ def create_queue(name: str, kind: str, settings: Mapping[str, Any]) -> Steps[Non
         yield from insert_queue(name, kind, fresh)
     elif queue.kind != kind:
         raise NameConflict(
-            f"{name!r} already exists as a {queue.kind}; to change its settings say kind {queue.kind}"
+            f"{name!r} already exists as a {queue.kind}; to change its settings pass kind "
+            f"{queue.kind}"
         )
     else:
         yield from update(queue, merge_settings(settings, queue.config))
@@ -189,7 +190,9 @@ def retire(queue: Queue, expected: str, discard_messages: bool) -> Steps[None]:
     if not expected:
         raise InvalidArgument("generation must be given; list_queues reports it")
     if expected != queue.generation:
-        raise QueueChanged(f"{queue.name!r} is now another queue than generation {expected!r}")
+        raise QueueChanged(
+            f"{queue.name!r} was recreated, and no longer has generation {expected!r}"
+        )
     if not discard_messages:
         counts = dict((yield Statement(COUNT_SOME, (queue.id,) * len(IN_STATE))))
         counts["active"] += counts.pop("aside")

@@ -80,7 +80,9 @@ def subscribe(topic: str, name: str, expr: str = "") -> Steps[None]:
     if found is None:
         found = yield from _new_queue(name, QueueConfig())
     elif found.kind != "subscription":
-        raise NameConflict(f"{name!r} is a queue; a subscription has one of its own, of its name")
+        raise NameConflict(
+            f"{name!r} is a queue; a subscription needs an unused name for its own queue"
+        )
     yield from _attach(found, topic, expr)
     yield Changed(topic)
 

@@ -246,8 +246,8 @@ def _insert_messages(new: Sequence[OutJob], now: int) -> Steps[tuple[dict[str, Q
         send.check_groups(queue, messages)
         if any(job.limit and queue.line_of(job.message.group_id) is not None for job in alike):
             raise InvalidArgument(
-                "limit cannot be combined with a group_id or a strict_fifo queue, which have an order"
-                " of their own"
+                "limit cannot be combined with a group_id or a strict_fifo queue, which already "
+                "run one job at a time"
             )
         contents = yield from content.place(messages)
         seqs += yield from send.insert(queue, messages, contents, shape)
@@ -358,7 +358,7 @@ def _check(job: OutJob) -> None:
     if job.if_failed and not job.after:
         raise InvalidArgument("if_failed needs after, the jobs whose failure it handles")
     if job.debounce_ms and not job.unique:
-        raise InvalidArgument("debounce needs unique, the key of the jobs that count as one")
+        raise InvalidArgument("debounce needs unique, the key that identifies duplicates")
     if limit := job.limit:
         check_name(limit.key, "limit.key")
         check_range("limit.concurrency", limit.concurrency, 0, MAX_LIMIT)

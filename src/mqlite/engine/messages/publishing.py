@@ -97,7 +97,7 @@ def due_at(message: Publication, now: int) -> int:
     Raises InvalidArgument."""
     if message.scheduled_at_ms is not None:
         if message.delay_ms is not None:
-            raise InvalidArgument("delay_ms and scheduled_at_ms exclude each other")
+            raise InvalidArgument("delay_ms and scheduled_at_ms are mutually exclusive")
         return message.scheduled_at_ms
     delay = message.delay_ms or 0
     if not 0 <= delay <= MAX_MS - now:
@@ -116,9 +116,7 @@ def accept(
     written. Raises what can be told by then."""
     send.check_messages(messages, max_bytes)
     if not topic.subscriptions:
-        raise NoSubscription(
-            f"topic {topic.name!r} has no subscription: nobody would get the message"
-        )
+        raise NoSubscription(f"topic {topic.name!r} has no subscription that would get the message")
     if not topic.filtered:
         check_fan_out(len(messages) * len(topic.subscriptions))
     accepted: list[Published] = []
@@ -191,7 +189,7 @@ def _screen(
             known, at = first[message.message_id]
             if asked != known and together:
                 raise InvalidArgument(
-                    f"messages[{index}].idempotency_key is that of another message of this call"
+                    f"messages[{index}].idempotency_key is also used by another message in this call"
                 )
         else:
             found = yield Statement(SELECT_KNOWN, (message.message_id,))

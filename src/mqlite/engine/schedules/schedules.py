@@ -275,14 +275,14 @@ def _first_run(config: ScheduleConfig, max_bytes: int, now: int) -> int:
         raise InvalidArgument(f"name must be 1 to {MAX_NAME_BYTES} bytes of UTF-8")
     send.check_messages([config.message], max_bytes)
     if config.message.message_id:
-        raise InvalidArgument("message_id is given by the schedule, to each run another")
+        raise InvalidArgument("message_id cannot be set; the schedule generates one for each run")
     check_choice("misfire_policy", config.misfire_policy, get_args(MisfirePolicy))
     check_choice("overlap_policy", config.overlap_policy, get_args(OverlapPolicy))
     check_choice("clock_change", config.clock_change, get_args(ClockChange))
     if config.job is not None:
         job_enqueueing.check_jobs([job_of(config.job, "", config.message)], max_bytes)
     if (config.misfire_grace_ms > 0) != (config.misfire_policy == "within"):
-        raise InvalidArgument("misfire_grace and misfire_policy 'within' need each other")
+        raise InvalidArgument("misfire_grace and misfire_policy 'within' must be used together")
     due = due_after(config, now)
     if due is None:
         raise InvalidArgument(f"cron is not due within the next five years: {config.cron!r}")

@@ -22,10 +22,10 @@ KEY_RETAINED_MS: Final = 24 * 3600 * 1000
 """For how long what has a key is retained in queues that retain nothing."""
 
 KEYED: Final = """
-    EXISTS (SELECT 1 FROM mqlite_payloads AS p
-             WHERE p.id = payload_id AND p.fingerprint IS NOT NULL)
+    (SELECT p.fingerprint FROM mqlite_payloads AS p WHERE p.id = payload_id) IS NOT NULL
 """
-"""Whether a message was published under a key."""
+"""Whether a message was published under a key. Not EXISTS, which newer versions of SQLite turn into
+a join that can scan every message with a payload."""
 SELECT_KEYED: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND {KEYED}

@@ -96,7 +96,7 @@ def translated(error: BaseException) -> MqliteError | None:
             return MessageTooLarge(f"the row is too large for the libSQL server ({error})")
         if too_much(error):
             return Unavailable(
-                f"the database server does not answer with so much at once ({error})",
+                f"the response exceeds the database server's size limit ({error})",
                 reason="storage",
             )
         return unavailable(error, "the database")
@@ -118,6 +118,6 @@ def translated(error: BaseException) -> MqliteError | None:
 def unknown(error: Unheard, *, repeatable: bool) -> OutcomeUnknown:
     """What may have been carried out."""
     return (Unacknowledged if repeatable else OutcomeUnknown)(
-        "the answer of the database was lost while it committed: the operation may have been carried"
-        f" out ({error})"
+        "the database's response was lost during the commit: the operation may have been "
+        f"carried out ({error})"
     )

@@ -43,7 +43,7 @@ _PAUSE_S: Final = 0.04
 _CLOSE: Final = {"type": "close"}
 _REASON_CHARS: Final = 500
 _EXPIRED: Final = "STREAM_EXPIRED"
-_ELSEWHERE: Final = "; it wants to be asked at another host, to which the token does not go"
+_ELSEWHERE: Final = "; it redirects to another host, to which the token is not sent"
 
 
 class Query(NamedTuple):
@@ -226,14 +226,14 @@ class Stream:
         if batch.error is not None:
             raise _failure(batch.error)
         if batch.response is None or batch.response.result is None:
-            raise Unheard("the answer is none of a libSQL server")
+            raise Unheard("invalid libSQL response; check the database URL")
         found = batch.response.result
         for error in found.step_errors[: len(asked)]:
             if error is not None:
                 raise _failure(error)
         answers = [answer for answer in found.step_results[: len(asked)] if answer is not None]
         if len(answers) != len(asked):
-            raise Unheard("the answer is none of a libSQL server")
+            raise Unheard("invalid libSQL response; check the database URL")
         return answers
 
     def close(self) -> None:
@@ -254,9 +254,9 @@ class Stream:
         try:
             pipeline = _pipelines.decode(answer.body)
         except (msgspec.DecodeError, RecursionError):
-            raise Unheard("the answer is none of a libSQL server") from None
+            raise Unheard("invalid libSQL response; check the database URL") from None
         if len(pipeline.results) < len(requests):
-            raise Unheard("the answer is none of a libSQL server")
+            raise Unheard("invalid libSQL response; check the database URL")
         self.open = not last
         self._baton = None if last else pipeline.baton
         if pipeline.base_url:

@@ -67,7 +67,7 @@ def parse_location(url: str) -> LibsqlLocation:
         raise InvalidArgument("the database URL is not valid: write libsql://HOST")
     if parts.query or parts.fragment or "@" in parts.netloc:
         raise InvalidArgument(
-            f"the database URL takes no user, options or token: the token belongs into {TOKEN}"
+            f"the database URL takes no user, options or token: put the token in {TOKEN}"
         )
     scheme = parts.scheme.lower()
     secure = "http" if scheme == "http" else "https"

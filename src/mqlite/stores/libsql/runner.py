@@ -282,8 +282,9 @@ def _check_size(row: Sequence[Any]) -> None:
     size = sum(map(utf8_bytes, texts)) + sum(len(each) for each in row if isinstance(each, bytes))
     if size > _ROW_BYTES or len(msgspec.json.encode(texts)) > _TEXT_BYTES:
         raise MessageTooLarge(
-            f"on libSQL the limit is {_ROW_BYTES} bytes for body and properties together, and"
-            f" {_TEXT_BYTES} bytes of JSON each for the properties and for the other texts of a message"
+            f"on libSQL the limit is {_ROW_BYTES} bytes for body and properties together, and "
+            f"{_TEXT_BYTES} bytes of JSON each for the properties and for the other text fields "
+            "of a message"
         )
 
 

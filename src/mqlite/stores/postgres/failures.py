@@ -60,7 +60,7 @@ _REFUSED: Final = ("storage", "the database server refuses the statement")
 _REASONS: Final = {
     "53100": ("disk_full", "the disk of the database server is full"),
     _READ_ONLY: ("read_only", "the database server takes no writes"),
-    "42501": ("read_only", "the role may not do this"),
+    "42501": ("read_only", "the role lacks a required privilege"),
     "42P01": ("database_gone", "the tables of the queue are gone"),
     "3F000": ("database_gone", "the schema of the queue is gone"),
     "57014": ("overloaded", "the database server has canceled the statement"),
@@ -69,8 +69,8 @@ _REASONS: Final = {
     "42P10": _REFUSED,  # by a publication with a row filter or column list
     "42939": ("storage", "the database server refuses the name"),
     "53": ("overloaded", "the database server is short of resources"),
-    "55P03": ("database_locked", "somebody else holds what is needed"),
-    "40": ("database_locked", "somebody else holds what is needed"),
+    "55P03": ("database_locked", "another transaction holds a required lock"),
+    "40": ("database_locked", "another transaction holds a required lock"),
 }
 """By the error's code, or by its class: the first two characters."""
 

@@ -128,13 +128,14 @@ class PostgresJoined:
         settings.check_supported(unsupported)
         if isolation and writes:
             raise InvalidArgument(
-                f"the transaction's isolation level is {isolation.upper()}: a queue can only be joined"
-                " in READ COMMITTED; name that level if default_transaction_isolation is another"
+                f"the transaction's isolation level is {isolation.upper()}: a queue can only be "
+                "joined in READ COMMITTED; set that level explicitly if "
+                "default_transaction_isolation differs"
             )
         if version != len(migrations()):
             raise SchemaMismatch(
-                f"the queue in schema {self._schema!r} is of another version of mqlite: use the same one"
-                " in every process"
+                f"the queue in schema {self._schema!r} is from another version of mqlite: use the "
+                "same one in every process"
             )
         if self._tables not in (None, Tables(*found)):
             raise InvalidArgument(
@@ -163,12 +164,13 @@ class PostgresJoined:
             ) from error
         if isinstance(error, IN_THE_WAY):
             raise TransactionConflict(
-                "another transaction is in the way of this one: roll it back, and run all of it again"
+                "another transaction conflicts with this one: roll it back, and retry the whole "
+                "transaction"
             ) from error
         if isinstance(error, errors.ReadOnlySqlTransaction):
             raise TransactionNotWritable(
-                "the transaction is read-only: by its own choice, by default_transaction_read_only,"
-                " or because the server is a standby"
+                "the transaction is read-only: explicitly, by default_transaction_read_only, or "
+                "because the server is a standby"
             ) from error
         reraise(error)
 

@@ -102,7 +102,7 @@ class ConnectionPool:
             permit.extend(map(self._permits.get, (True,), (max(0.0, timeout),)))
         except queue.Empty:
             raise Unavailable(
-                "no connection to the database came free in time",
+                "timed out waiting for a free connection to the database",
                 reason="overloaded",
                 retry_after=1,
             ) from None

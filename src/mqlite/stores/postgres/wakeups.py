@@ -217,8 +217,8 @@ class Wakeups:
         if not self._told_deaf and not self._stopped.is_set():
             self._told_deaf = True
             self._logger.warning(
-                "the database's notifications do not arrive, as through a pooler in transaction"
-                " mode: while receivers wait, the database is asked every 100 ms"
+                "the database's notifications do not arrive, as through a pooler in transaction "
+                "mode: polling every 100 ms while receivers wait"
             )
 
     def _look(self, connection: Connection) -> None:

@@ -19,16 +19,19 @@ from mqlite.stores.transactions.orm import Unwrapped, packages_of, unsupported, 
 T = TypeVar("T")
 
 DEFERRED_FIX: Final = {
-    "sqlite3": "begin it with `connection.execute('BEGIN IMMEDIATE')` before its first statement "
-    "(with `autocommit=False`, which begins by itself, set `autocommit` to True first)",
+    "sqlite3": (
+        "begin it with `connection.execute('BEGIN IMMEDIATE')` before its first statement "
+        "(with `autocommit=False`, which begins one implicitly, set `autocommit` to True "
+        "first)"
+    ),
     "SQLAlchemy": "call `mqlite.configure(engine)` once after creating the engine, and have nothing "
     "else emit BEGIN",
     "Django": "call `mqlite.configure(connection)` in a receiver of `connection_created`",
 }
 _SUPPORTED: Final = (
-    "use one of the standard library's sqlite3, of aiosqlite, a "
-    "SQLAlchemy Connection or Session over these, sync or async, or Django's. Another SQLite library "
-    "in the same process can break the file's locks"
+    "use a connection of the standard library's sqlite3 or of aiosqlite, a sync or "
+    "async SQLAlchemy Connection or Session over these, or Django's. Another SQLite "
+    "library in the same process can break the file's locks"
 )
 
 # Not a SELECT from pragma_database_list: that would begin reading in the caller's transaction.

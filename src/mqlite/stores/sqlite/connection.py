@@ -26,9 +26,9 @@ KEPT_BYTES: Final = 64 * 1024 * 1024
 """Free room in a file that is worth a word, where it is not given back to the disk."""
 
 LOG_RESET_WARNING: Final = (
-    f"another connection writes to this file, and SQLite {sqlite3.sqlite_version} has the WAL-reset "
-    "bug (fixed in 3.51.3, 3.50.7 and 3.44.6): prepare every other connection with "
-    "mqlite.configure(); where all are prepared, nothing is wrong"
+    f"another connection writes to this file, and SQLite {sqlite3.sqlite_version} has "
+    "the WAL-reset bug (fixed in 3.51.3, 3.50.7 and 3.44.6): prepare every other "
+    "connection with mqlite.configure(); ignore this if all are prepared"
 )
 
 _SLICE_MS: Final = int(SLICE_S * 1000)
@@ -167,15 +167,15 @@ def _use_log(connection: sqlite3.Connection, location: SqliteLocation) -> None:
         if not is_busy(error):
             raise
         raise Unavailable(
-            f"{location} has to be switched to write-ahead logging, once, and another connection is in "
-            "a transaction on it: end that, or call mqlite.configure() on the application's "
-            "connections, which switches as they are made",
+            f"{location} has to be switched to write-ahead logging, once, and another "
+            "connection is in a transaction on it: end that, or call mqlite.configure() on the "
+            "application's connections, which switches it when they connect",
             reason="database_locked",
         ) from error
     if mode != "wal":
         raise Unavailable(
-            f"SQLite cannot use write-ahead logging for {location} (it answers {mode!r}): the file "
-            "system has no shared memory, as on network and some container mounts. Put the "
-            "database on a local disk",
+            f"SQLite cannot use write-ahead logging for {location} (the journal mode is "
+            f"{mode!r}): the file system has no shared memory, as on network and some container "
+            "mounts. Put the database on a local disk",
             reason="storage",
         )

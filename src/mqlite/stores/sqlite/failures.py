@@ -12,11 +12,14 @@ _REASONS: Final = {
     sqlite3.SQLITE_BUSY: ("database_locked", "another connection holds {file}"),
     sqlite3.SQLITE_LOCKED: ("database_locked", "another connection holds {file}"),
     sqlite3.SQLITE_PROTOCOL: ("database_locked", "another connection holds {file}"),
-    sqlite3.SQLITE_FULL: ("disk_full", "the disk, or the room the database may take, is full"),
+    sqlite3.SQLITE_FULL: (
+        "disk_full",
+        "the disk is full, or the database has reached its size limit",
+    ),
     # What SQLite makes of a quota, and of a limit of the size of files.
     sqlite3.SQLITE_IOERR_WRITE: (
         "disk_full",
-        "no more can be written: the disk is full by a quota or a limit, or it fails",
+        "a write failed: the disk is full by a quota or a limit, or it is failing",
     ),
     sqlite3.SQLITE_IOERR_SHMSIZE: ("disk_full", "the disk is full"),
     sqlite3.SQLITE_READONLY_DBMOVED: ("database_gone", "{file} is not where it was opened"),
@@ -28,12 +31,11 @@ _REASONS: Final = {
     sqlite3.SQLITE_NOTADB: ("storage", "{file} is damaged"),
     sqlite3.SQLITE_NOMEM: ("storage", "SQLite is out of memory"),
 }
-DAMAGED_HELP: Final = "; 'The database fails' in docs/operations.md says how to go on"
+DAMAGED_HELP: Final = "; see 'The database fails' in docs/operations.md"
 _HELP: Final = {
     sqlite3.SQLITE_CORRUPT: DAMAGED_HELP,
     sqlite3.SQLITE_NOTADB: DAMAGED_HELP,
-    sqlite3.SQLITE_READONLY_DBMOVED: "; 'The database is gone' in docs/operations.md says how to"
-    " go on",
+    sqlite3.SQLITE_READONLY_DBMOVED: "; see 'The database is gone' in docs/operations.md",
 }
 
 

@@ -114,7 +114,7 @@ def _parse(text: str, is_text: bool, file: Callable[[str], SqliteLocation]) -> S
     scheme = _SCHEME.match(text) if is_text else None
     if scheme is None:
         if is_text and _SERVER.search(text):
-            raise InvalidArgument(f"this is no file, but the address of a server: {_ACCEPTED}")
+            raise InvalidArgument(f"this is the address of a server, not a file: {_ACCEPTED}")
         return file(text)
     if scheme[1].lower() != "file":
         raise InvalidArgument(f"a database cannot be given as {scheme[1]}: {_ACCEPTED}")
@@ -157,6 +157,8 @@ def _file(text: str) -> SqliteLocation:
         path = Path(os.path.realpath(text)) if text else None
         if path is None:
             raise InvalidArgument(f"{text!r} names no file: {_ACCEPTED}")
+        with suppress(FileNotFoundError, NotADirectoryError):
+            path.stat()  # since Python 3.14, `is_dir` hides errors such as a name that is too long
         if path.is_dir():
             example = os.path.join(text, "mq.db")
             raise InvalidArgument(

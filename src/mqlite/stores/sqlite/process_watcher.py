@@ -141,9 +141,9 @@ class Watch:
                     looked = monotonic()
                     self.look(_TURN_S, thorough=False)
             except MqliteError as error:
-                self._logger.debug("could not look for other processes' commits: %s", error)
+                self._logger.debug("could not check for other processes' commits: %s", error)
             except Exception:
-                self._logger.exception("could not look for other processes' commits")
+                self._logger.exception("could not check for other processes' commits")
 
     def _relay(self) -> None:
         rung = self._listener.take_rung()

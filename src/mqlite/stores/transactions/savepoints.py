@@ -45,9 +45,7 @@ class Savepoints:
         words = sql.upper().replace(";", " ").split(maxsplit=3)
         ends = words[:1] in (["BEGIN"], ["COMMIT"], ["END"])
         if ends or (words[:1] == ["ROLLBACK"] and "TO" not in words):
-            raise InvalidArgument(
-                f"{words[0]} is not for here: the transaction ends with its block"
-            )
+            raise InvalidArgument(f"{words[0]} is not allowed: the transaction ends with its block")
         self.seen = self.seen or "savepoint" in sql.lower()
 
     def guard(self, operation: Operation[T]) -> Operation[T]:

@@ -47,10 +47,10 @@ Timestamp = Annotated[str, _format("date-time")]
 Id = Annotated[str, _format("uuid")]
 Receipt = Annotated[str, about("The `receipt_token` of the claim.", min_length=1)]
 Headers = Annotated[
-    dict[str, str], about(f"Texts by name, up to {MAX_HEADERS_BYTES:,} bytes as JSON.")
+    dict[str, str], about(f"String values, up to {MAX_HEADERS_BYTES:,} bytes as JSON.")
 ]
-Correlation = Annotated[str, about("Up to 255 bytes, for you to use.", max_length=255)]
+Correlation = Annotated[str, about("Application-defined, up to 255 bytes.", max_length=255)]
 Priority = Annotated[
-    int, about("The higher, the earlier it is claimed.", ge=-MAX_PRIORITY, le=MAX_PRIORITY)
+    int, about("Higher priorities are claimed first.", ge=-MAX_PRIORITY, le=MAX_PRIORITY)
 ]
-Reason = Annotated[str, about("Why; 16 KiB of it are kept.")]
+Reason = Annotated[str, about("The reason, truncated to 16 KiB.")]

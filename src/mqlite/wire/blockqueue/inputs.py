@@ -28,7 +28,7 @@ _UNCOUNTED_BYTES: Final = 64 * 1024
 _MOST_VALUES: Final = 200_000
 
 _RetryDelay = Annotated[
-    GoDuration, about("When it is delivered again. By default, as the retry policy says.")
+    GoDuration, about("Delay before redelivery. By default the retry policy's.")
 ]
 
 
@@ -39,22 +39,27 @@ class _Input(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defa
 class RetryPolicy(_Input):
     """How long a failed delivery waits for the next one."""
 
-    initial_delay: Annotated[GoDuration, about("After the first failure. By default 1s.")] = ""
+    initial_delay: Annotated[GoDuration, about("Delay after the first failure. By default 1s.")] = (
+        ""
+    )
     max_delay: Annotated[GoDuration, about("The longest delay. By default 1h.")] = ""
     multiplier: Annotated[
         float,
         about(
-            "By how much each delay is longer than the one before. By default 2.",
+            "Growth factor of the delay. By default 2.",
             extra_json_schema={"anyOf": [{"const": 0}, {"minimum": 1}]},
         ),
     ] = 0
     jitter: Annotated[
         float,
         about(
-            "The part of a delay that is random, from 0 to 1. By default 0.2; ignored with `disable_jitter`."
+            "Random fraction of a delay, from 0 to 1. By default 0.2; ignored with "
+            "`disable_jitter`."
         ),
     ] = 0
-    disable_jitter: Annotated[bool, about("No part of it is: the only way to say so.")] = False
+    disable_jitter: Annotated[bool, about("Turns jitter off, which a `jitter` of 0 does not.")] = (
+        False
+    )
 
 
 class SubscriberOptions(_Input, omit_defaults=False):
@@ -63,17 +68,17 @@ class SubscriberOptions(_Input, omit_defaults=False):
     max_attempts: Annotated[
         int,
         about(
-            "After so many failures it is a dead letter. By default 3.", ge=-(2**63), le=2**63 - 1
+            "Failures before a delivery is dead-lettered. By default 3.", ge=-(2**63), le=2**63 - 1
         ),
     ] = 0
     visibility_duration: Annotated[
-        GoDuration, about("How long a claim holds, from 1ms to 12h. By default 5m.")
+        GoDuration, about("Length of a lease, from 1ms to 12h. By default 5m.")
     ] = ""
     dequeue_batch_size: (
         Annotated[
             int,
             about(
-                "Not used: a claim says itself how many it takes.",
+                "Ignored; a claim has its own `limit`.",
                 ge=-(2**63),
                 le=MAX_ITEMS,
             ),
@@ -101,7 +106,7 @@ class NewTopic(_Input):
 
 
 class Message(_Input):
-    """What is published. `delay` and `schedule_at` exclude each other."""
+    """A message to publish. `delay` and `schedule_at` are mutually exclusive."""
 
     message: Annotated[str, about(f"Up to {MAX_MESSAGE_BYTES:,} bytes.")] = ""
     headers: Headers = {}
@@ -109,16 +114,16 @@ class Message(_Input):
     idempotency_key: Annotated[
         str,
         about(
-            "Up to 128 bytes. What is published again under one key is delivered once.",
+            "Up to 128 bytes. Retries with the same key are delivered once.",
             max_length=MAX_KEY_BYTES,
         ),
     ] = ""
     priority: Priority = 0
-    delay: Annotated[GoDuration, about("How long it is held back.")] = ""
+    delay: Annotated[GoDuration, about("Delay before delivery.")] = ""
     schedule_at: Annotated[
         str,
         about(
-            "Until when it is held back.",
+            "Time of delivery.",
             extra_json_schema={"anyOf": [{"format": "date-time"}, {"maxLength": 0}]},
         ),
     ] = ""
@@ -128,13 +133,13 @@ NewMessages = Annotated[list[Message], msgspec.Meta(min_length=1, max_length=MAX
 
 
 class Ack(_Input):
-    """The work is done."""
+    """An acknowledgement."""
 
     receipt_token: Receipt
 
 
 class Nack(_Input):
-    """The work has failed."""
+    """A report of a failed delivery."""
 
     receipt_token: Receipt
     retry_delay: _RetryDelay = ""
@@ -142,45 +147,45 @@ class Nack(_Input):
 
 
 class Extension(_Input):
-    """The work takes longer."""
+    """A lease extension."""
 
     receipt_token: Receipt
     extension: Annotated[
         GoDuration,
-        about("What is added to the lease, up to 12h. By default, as long as a claim holds."),
+        about("Added to the lease, up to 12h. By default the subscriber's lease length."),
     ] = ""
 
 
 class Snooze(_Input):
-    """The work is put off."""
+    """A request to postpone a delivery."""
 
     receipt_token: Receipt
-    delay: Annotated[GoDuration, about("For how long. By default, not at all.")] = ""
+    delay: Annotated[GoDuration, about("Delay before redelivery. By default none.")] = ""
 
 
 class Cancellation(_Input):
-    """The work is not wanted any more."""
+    """A request to cancel a message."""
 
     reason: Reason = ""
 
 
 class DeliveryCancellation(Cancellation):
-    """The work of one subscriber is not wanted any more."""
+    """A request to cancel one subscriber's delivery."""
 
     receipt_token: Annotated[
-        str, about("Cancel only while this claim holds. By default, whoever works on it.")
+        str, about("Cancel only while this claim holds. By default unconditionally.")
     ] = ""
 
 
 class BatchAck(_Input):
-    """One of many `Ack`."""
+    """One `Ack` in a batch."""
 
     message_id: Annotated[str, about("The `id` of the delivery.")] = ""
     receipt_token: Annotated[str, about("The `receipt_token` of the claim.")] = ""
 
 
 class BatchNack(BatchAck):
-    """One of many `Nack`."""
+    """One `Nack` in a batch."""
 
     retry_delay: _RetryDelay = ""
     error: Reason = ""
@@ -197,11 +202,9 @@ class Replay(_Input):
 
 
 class ScheduleInput(_Input):
-    """What is published, and when."""
+    """A message and when to publish it."""
 
-    name: Annotated[
-        str, about("One of its own within the topic.", min_length=1, max_length=MAX_NAME_BYTES)
-    ]
+    name: Annotated[str, about("Unique within the topic.", min_length=1, max_length=MAX_NAME_BYTES)]
     cron: Annotated[
         str,
         about(
@@ -213,7 +216,7 @@ class ScheduleInput(_Input):
     timezone: Annotated[
         str,
         about(
-            "Where the time of `cron` is meant. By default UTC.",
+            "Time zone of `cron`. By default UTC.",
             examples=["Europe/Berlin"],
             extra_json_schema={"format": "timezone"},
         ),
@@ -225,23 +228,23 @@ class ScheduleInput(_Input):
     misfire_policy: Annotated[
         str,
         about(
-            "What becomes of a time that was missed. By default fire_once.",
+            "What happens to a missed run. By default fire_once.",
             extra_json_schema={"enum": ["", "fire_once", "skip"]},
         ),
     ] = ""
     overlap_policy: Annotated[
         str,
         about(
-            "What happens while the last run is not finished. By default skip.",
+            "What happens if the previous run is unfinished. By default skip.",
             extra_json_schema={"enum": ["", "skip", "allow", "queue"]},
         ),
     ] = ""
 
 
 class ScheduleUpdate(ScheduleInput, kw_only=True):
-    """All of a schedule anew."""
+    """The complete new settings of a schedule."""
 
-    version: Annotated[int, about("That of the schedule as it was read.", ge=1)]
+    version: Annotated[int, about("The schedule's version when it was read.", ge=1)]
 
 
 def read(decoder: msgspec.json.Decoder[T], body: bytes | bytearray) -> T:

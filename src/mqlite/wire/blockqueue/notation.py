@@ -119,4 +119,4 @@ def _decoded(cursor: str) -> str:
 
 def bad_cursor() -> InvalidArgument:
     """What is raised for a cursor that is none."""
-    return InvalidArgument("cursor must be the next_cursor of an earlier answer")
+    return InvalidArgument("cursor must be the next_cursor of an earlier response")

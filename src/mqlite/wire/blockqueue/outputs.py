@@ -21,7 +21,7 @@ class Topic(_Output):
 
     id: Id
     name: str
-    paused: Annotated[bool, about("None of its subscribers can claim.")]
+    paused: Annotated[bool, about("Whether claims are paused for all subscribers.")]
     created_at: Timestamp
 
 
@@ -33,12 +33,12 @@ class Topics(_Output):
 
 
 class SubscriberStatus(_Output):
-    """A subscriber, and how much there is for it."""
+    """A subscriber with its message counts."""
 
     topic_id: Id
     name: str
-    unpublished_message: Annotated[int, about("How many deliveries wait, also for their time.")]
-    unacked_message: Annotated[int, about("How many are claimed.")]
+    unpublished_message: Annotated[int, about("Waiting deliveries, including scheduled ones.")]
+    unacked_message: Annotated[int, about("Claimed deliveries.")]
 
 
 class Subscribers(_Output):
@@ -56,41 +56,41 @@ class SubscriberDetail(SubscriberStatus):
 
 
 class PauseState(_Output):
-    """How it is now."""
+    """Whether the resource is paused."""
 
     paused: bool
 
 
 class PublishReceipt(_Output):
-    """What becomes of a message that was published."""
+    """The result of a publish."""
 
     message_id: Id
     state: Annotated[
-        Literal["admitted", "persisted"], about("Whether it is written already, or will be.")
+        Literal["admitted", "persisted"], about("Whether the message is written or still buffered.")
     ]
     duplicate: Annotated[
         bool | None,
-        about("Whether it had been published before under its key. Null: not known yet."),
+        about("Whether its key was already published; null if not yet known."),
     ]
     scheduled_at: Annotated[Timestamp, about("When it can be claimed.")]
 
 
 class MessageDelivery(_Output):
-    """How far a subscriber is with a message."""
+    """The status of a message for one subscriber."""
 
     subscriber_id: Id
     subscriber: str
     status: DeliveryState
-    delivery_count: Annotated[int, about("How often it was claimed.")]
-    failure_count: Annotated[int, about("How often it has failed, or its lease ran out.")]
+    delivery_count: Annotated[int, about("Number of claims.")]
+    failure_count: Annotated[int, about("Number of failures, including expired leases.")]
     visible_at: Timestamp
-    processed_at: Annotated[Timestamp, about("When it ended, in whatever way.")] = ""
+    processed_at: Annotated[Timestamp, about("When it finished, with any outcome.")] = ""
     cancelled_at: Timestamp = ""
     cancel_reason: str = ""
 
 
 class MessageStatus(_Output):
-    """A message, and how far each subscriber is with it."""
+    """A message with the status of its deliveries."""
 
     id: Id
     topic_id: Id
@@ -103,12 +103,12 @@ class MessageStatus(_Output):
     correlation_id: str = ""
     idempotency_key: str = ""
     conflicts: Annotated[
-        int, about("How often something else was published under its key, without waiting.")
+        int, about("Different messages published under its key without waiting.")
     ] = 0
 
 
 class CancelledDelivery(_Output):
-    """What became of one delivery of a message that was cancelled."""
+    """One delivery of a canceled message."""
 
     message_id: Id
     subscriber_id: Id
@@ -116,19 +116,19 @@ class CancelledDelivery(_Output):
 
 
 class Delivery(_Output):
-    """A message as one subscriber gets it. What is 0 or empty is left out."""
+    """A claimed message. Zero and empty fields are omitted."""
 
-    id: Annotated[Id, about("That of the message.")]
+    id: Annotated[Id, about("The message's id.")]
     message: str
     status: DeliveryState
     visible_at: Timestamp
     created_at: Timestamp
     headers: dict[str, str] = {}
     correlation_id: str = ""
-    delivery_count: Annotated[int, about("How often it was claimed.")] = 0
-    failure_count: Annotated[int, about("How often it has failed, or its lease ran out.")] = 0
+    delivery_count: Annotated[int, about("Number of claims.")] = 0
+    failure_count: Annotated[int, about("Number of failures, including expired leases.")] = 0
     priority: int = 0
-    receipt_token: Annotated[str, about("What settles it.")] = ""
+    receipt_token: Annotated[str, about("Required to settle the delivery.")] = ""
     lease_expires_at: Timestamp = ""
 
 
@@ -136,7 +136,7 @@ class ListedDelivery(Delivery):
     """A delivery in a list."""
 
     last_error: Annotated[str, about("Why it is a dead letter.")] = ""
-    dead_lettered_at: Annotated[Timestamp, about("Since when it is one.")] = ""
+    dead_lettered_at: Annotated[Timestamp, about("When it was dead-lettered.")] = ""
 
 
 class Deliveries(_Output):
@@ -147,11 +147,11 @@ class Deliveries(_Output):
 
 
 class Outcome(_Output):
-    """What a delivery is now."""
+    """The new status of a delivery."""
 
     status: DeliveryState
     dead_letter: Annotated[
-        bool, about("It is a dead letter now, although `status` says pending.")
+        bool, about("True if it was dead-lettered, although `status` says pending.")
     ] = False
 
 
@@ -162,18 +162,18 @@ class Lease(_Output):
 
 
 class Snoozed(_Output):
-    """A delivery that was put off."""
+    """A postponed delivery."""
 
     status: DeliveryState
     visible_at: Timestamp
 
 
 class ItemOutcome(_Output):
-    """What became of one item of a batch."""
+    """The result for one item of a batch."""
 
     message_id: str
     status: Literal[DeliveryState, "failed"]
-    error: Annotated[str, about("Why this item failed; the others have not.")] = ""
+    error: Annotated[str, about("Why this item failed; other items are unaffected.")] = ""
 
 
 class DeliveryError(_Output):
@@ -182,7 +182,7 @@ class DeliveryError(_Output):
     id: Id
     message_id: Id
     subscriber_id: Id
-    failure_count: Annotated[int, about("How many there had been with it.")]
+    failure_count: Annotated[int, about("Number of failures, including this one.")]
     error: str
     failed_at: Timestamp
 
@@ -223,7 +223,7 @@ class Schedules(_Output):
 
 
 class ScheduleRun(_Output):
-    """One time that a schedule was due."""
+    """One run of a schedule."""
 
     id: Id
     schedule_id: Id
@@ -231,7 +231,7 @@ class ScheduleRun(_Output):
     started_at: Timestamp
     status: Literal["running", "completed", "skipped", "failed"]
     created_at: Timestamp
-    message_id: Annotated[Id, about("What it published.")] = ""
+    message_id: Annotated[Id, about("The message that it published.")] = ""
     finished_at: Timestamp = ""
     error: str = ""
 
@@ -265,12 +265,12 @@ Code = Literal[
 
 
 class Problem(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """What went wrong, as RFC 9457 has it."""
+    """An error, as RFC 9457 problem details."""
 
-    type: Annotated[str, about("A URI that stands for the `code`; there is no page at it.")]
-    title: Annotated[str, about("What HTTP calls the status.")]
+    type: Annotated[str, about("A URI that identifies the `code`; it serves no page.")]
+    title: Annotated[str, about("The HTTP reason phrase.")]
     status: int
-    detail: Annotated[str, about("For people; programs should not look at it.")]
+    detail: Annotated[str, about("Human-readable; do not parse it.")]
     code: Code
-    instance: Annotated[str, about("The path, where it is what is wrong.")] = ""
-    reason: Annotated[str, about("Tells apart what shares a `code`.")] = ""
+    instance: Annotated[str, about("The request path, if that is the problem.")] = ""
+    reason: Annotated[str, about("Distinguishes causes that share a `code`.")] = ""

@@ -92,9 +92,7 @@ def _refuse_sides(path: Path) -> None:
     for suffix in _SIDES:
         side = path.with_name(path.name + suffix)
         if side.exists():
-            raise InvalidArgument(
-                f"{side} exists: with it beside, {path.name} would not be read as it was taken"
-            )
+            raise InvalidArgument(f"{side} exists, and would change the contents of {path.name}")
 
 
 @contextmanager
@@ -121,7 +119,7 @@ def _examine(path: Path, shown: str) -> list[str]:
     ours = sorted(table for table in orphaned if table.startswith("mqlite_"))
     if ours:
         raise Unavailable(
-            f"{shown} has rows in {', '.join(ours)} that refer to rows that are not there",
+            f"{shown} has rows in {', '.join(ours)} that refer to missing rows",
             reason="storage",
         )
     return sorted(orphaned)

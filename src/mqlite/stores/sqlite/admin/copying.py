@@ -104,7 +104,7 @@ def target(database: str) -> Iterator[SqliteSide]:
     check_library()
     location = parse_location(database)
     if location.path is None:
-        raise InvalidArgument("a queue in memory is gone at once: give a path")
+        raise InvalidArgument("a queue in memory does not outlive the copy: give a path")
     with _owned(location.path) as held:
         check_file(location, unfinished=True)
         connection = held.enter_context(closing(connections.open_writer(location, "NORMAL")))

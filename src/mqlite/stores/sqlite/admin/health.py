@@ -91,15 +91,18 @@ def warnings(
     free = (probe.free_pages or 0) * int(pragmas["page_size"])
     if free >= KEPT_BYTES and not pragmas["auto_vacuum"]:
         found.append(
-            f"{free // 2**20} MiB of the file are free, and kept: it had tables before this queue. "
-            "'mqlite vacuum --full' gives them to the disk, and from then on that happens by itself"
+            f"{free // 2**20} MiB of the file are free, but it does not shrink, because it "
+            "had tables before this queue. 'mqlite vacuum --full' releases the space and "
+            "enables automatic shrinking"
         )
     if presence.lost:
         found.append(f"{location} is not where it was opened: {presence.lost}")
     if reserve.in_use:
-        found.append("the disk is full: sends are refused, and the room left is for consumers")
+        found.append(
+            "the disk is full: sends are refused, and the remaining space is reserved for consumers"
+        )
     if reserve.problem:
-        found.append(f"no room is kept on the disk for consumers: {reserve.problem}")
+        found.append(f"no disk space is reserved for consumers: {reserve.problem}")
     if transaction is not None and transaction.is_long:
         found.append(
             f"a transaction has been open for {transaction.held_s:.1f} s; nothing else can be "

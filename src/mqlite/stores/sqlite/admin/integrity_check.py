@@ -109,6 +109,6 @@ def _dangling(connection: sqlite3.Connection) -> list[str]:
             raise
         return [f"foreign keys cannot be checked ({error})"]  # as they are declared
     return [
-        f"rows of {table} refer to rows of {parent} that are not there: {number}"
+        f"rows of {table} refer to missing rows of {parent}: {number}"
         for table, parent, number in rows
     ]

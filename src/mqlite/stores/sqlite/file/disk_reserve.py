@@ -68,7 +68,8 @@ class Reserve:
         else:
             self.wished_bytes = max(self.wished_bytes, 2 * size)
             raise Unavailable(
-                "the disk is full; what room is left is kept for consumers, to drain the queue",
+                "the disk is full; the remaining space is reserved for consumers, to drain the "
+                "queue",
                 reason="disk_full",
             )
 

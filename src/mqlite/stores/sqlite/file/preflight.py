@@ -30,9 +30,9 @@ class GoFile(SchemaMismatch):
 
     def __init__(self, path: Path, version: str) -> None:
         super().__init__(
-            f"{path} belongs to the Go program mqlite (its schema is {version!r}): give another path."
-            " 'mqlite copy' takes the messages of v0.3 along, whose schema is '5'; those of other versions"
-            " go over HTTP"
+            f"{path} belongs to the Go program mqlite (its schema is {version!r}): give another "
+            "path. 'mqlite copy' imports a file of v0.3, whose schema is '5'; move messages of "
+            "other versions over HTTP"
         )
         self.version = version
 
@@ -106,8 +106,8 @@ def _check(connection: sqlite3.Connection, path: Path, unfinished: bool) -> None
         _check_not_go(connection, path)
     elif tables >= _BLOCKQUEUE_TABLES:
         raise SchemaMismatch(
-            f"{path} belongs to BlockQueue, whose messages are not read here: have it deliver them, and"
-            " give another path"
+            f"{path} belongs to BlockQueue, whose database cannot be read: drain it there, and "
+            "give another path"
         )
 
 

@@ -15,11 +15,14 @@ from mqlite.stores.sqlite.file.overwrite_detection import Contents
 from mqlite.stores.sqlite.inode import Identity, InodeLock, identity
 from mqlite.stores.sqlite.location import log_of
 
-_LOG: Final = {"-wal": "its log (-wal)", "-shm": "the index of its log (-shm)"}
+_LOG: Final = {
+    "-wal": "its write-ahead log (-wal)",
+    "-shm": "the index of its write-ahead log (-shm)",
+}
 _FILES: Final = {"": "the file"} | _LOG
 _GONE: Final = "was deleted or moved away"
 _REPLACED: Final = "was replaced by another"
-_OVERWRITTEN: Final = "was overwritten or cut short"
+_OVERWRITTEN: Final = "was overwritten or truncated"
 
 
 class Presence:

@@ -100,8 +100,8 @@ class FileUpkeep:
             self._logger.warning("%s is back in its place, and in use again", self._location)
             return
         self._logger.error(
-            "%s is not where it was opened: %s. Everything is refused until it is back, or the queue "
-            "is opened anew; 'The database is gone' in docs/operations.md says how to go on",
+            "%s is not where it was opened: %s. All calls are refused until it is back, or the "
+            "queue is reopened; see 'The database is gone' in docs/operations.md",
             self._location,
             self._presence.lost,
         )

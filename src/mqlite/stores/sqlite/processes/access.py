@@ -93,7 +93,7 @@ class FileAccess:
                 self._database.unlink()
             raise Unavailable(
                 f"{self._database} was deleted or replaced while other processes have it open: stop "
-                "them first; 'The database is gone' in docs/operations.md says how to go on",
+                "them first; see 'The database is gone' in docs/operations.md",
                 reason="database_gone",
             )
 
@@ -179,8 +179,8 @@ def _in_use(database: Path, *, share: bool) -> DatabaseLocked:
             "share it: it has opened the file with share=False, or with a clock"
         )
     return DatabaseLocked(
-        f"{database} is already open in this or another process, and this needs the file for "
-        "itself: close it there first"
+        f"{database} is already open in this or another process, and this needs exclusive "
+        "access: close it there first"
     )
 
 
@@ -195,8 +195,9 @@ def _older_version(database: Path) -> DatabaseLocked:
 
 def _closed_to_user(database: Path) -> DatabaseLocked:
     return DatabaseLocked(
-        f"{database}{_LOCK} is closed to this user, and another user's process may have the database "
-        f"open: stop it, or give all files {database.name}* the mode and group of the database"
+        f"this user cannot open {database}{_LOCK}, and another user's process may have the "
+        f"database open: stop it, or give all files {database.name}* the mode and group of "
+        "the database"
     )
 
 

@@ -183,8 +183,8 @@ def _explained(error: sqlite3.Error, library: str) -> Exception:
     """What SQLite's error means to somebody whose transaction is joined."""
     if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_BUSY_SNAPSHOT:
         return TransactionNotWritable(
-            "the transaction has read, or still reads rows of a query, from before another connection "
-            "wrote, and can no longer write; roll it back, fetch all rows before you send, and "
+            "another connection has written since this transaction began to read, so it can no "
+            "longer write; roll it back, fetch all rows before you send, and "
             f"{DEFERRED_FIX[library]}"
         )
     return unavailable(error) or error

@@ -432,9 +432,9 @@ _NOTHING: Final = Operation("refresh", _no_steps, optimistic=True)
 def locked() -> Unavailable:
     """For a caller whose time is over while another connection writes: it may be its own."""
     return Unavailable(
-        "another connection holds the database file; if it is yours, with a transaction still open, "
-        "do this inside it, by mq.join(connection), or end it first. Otherwise look for a process that "
-        "has a long transaction, or was suspended in one",
+        "another connection holds the database file; if it is yours, with a transaction "
+        "still open, use mq.join(connection) or end the transaction first. Otherwise look "
+        "for a process that has a long transaction, or was suspended in one",
         reason="database_locked",
         retry_after=1,
     )

@@ -107,7 +107,7 @@ class GroupCommitter(Committer):
         # A plain ticket undoes a receive, and has no caller who could try again.
         if ticket.deadline <= monotonic() and type(ticket) is not Ticket:
             ticket.error = Unavailable(
-                "the operation's time was over before it started", reason="overloaded"
+                "the operation timed out before it started", reason="overloaded"
             )
             return
         assert ticket.operation is not None

@@ -296,7 +296,7 @@ class Writer:
         try:
             self._committer.run_group(self._backlog, done)
         except BaseException as error:
-            self._logger.exception("the writer met an unexpected error")
+            self._logger.exception("unexpected error in the writer")
             with suppress(Exception):
                 self._committer.settle()
             for ticket in done:
