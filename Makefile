@@ -7,16 +7,18 @@ VENV ?= .venv
 BIN := $(VENV)/$(if $(filter Windows_NT,$(OS)),Scripts,bin)
 READY := $(VENV)/ready
 LOWEST := $(VENV)/lowest
+NEWEST_PYTHON := 3.15
 
 # Without byte code, every process that a test starts would compile mqlite again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help serve test test-slow test-libsql test-lowest check format bench fuzz chaos soak docs dist clean
+.PHONY: help serve test test-newest test-slow test-libsql test-lowest check format bench fuzz chaos soak docs dist clean
 
 help:
 	@echo 'make serve        run a broker on $(ADDR) with its database in $(DATA)/'
 	@echo 'make test         run the fast tests: a few minutes, no server or browser'
+	@echo 'make test-newest  run the fast tests on Python $(NEWEST_PYTHON), from PATH or conda-forge'
 	@echo 'make test-slow    run all other tests, with PostgreSQL, libSQL and a browser'
 	@echo 'make test-libsql  run all tests of the contract on libSQL, of which make test-slow runs a part'
 	@echo 'make test-lowest  run those of the broker with the lowest versions of what it needs'
@@ -37,6 +39,10 @@ serve: $(READY)
 
 test: $(READY)
 	$(BIN)/pytest -n 2 -q -m 'not slow'
+
+test-newest:
+	python=$$(sh tools/get_python.sh $(NEWEST_PYTHON)) && \
+		PYTHON=$$python $(MAKE) test VENV=$(VENV)/python$(NEWEST_PYTHON)
 
 # A program that cannot be had skips its tests; with CI=true it fails them.
 test-slow: $(READY)

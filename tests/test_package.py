@@ -147,7 +147,7 @@ def test_an_option_of_another_type_is_refused_by_name(
 
 
 def test_an_unknown_field_of_a_message_is_refused_like_an_option() -> None:
-    known = "known are message_id, .*, json"
+    known = "expected one of message_id, .*, json"
     with open_memory() as mq:
         mq.create_queue("q")
         with pytest.raises(mqlite.InvalidArgument, match=rf"^unknown field 'prio'; {known}$"):

@@ -289,7 +289,7 @@ def test_what_a_client_cannot_use(connect: Connect, endpoint: str, token: str) -
         ({"timeout": "soon"}, "timeout"),
         ({"connect_timeout": -1}, "connect_timeout"),
         ({"retry_for": None}, "retry_for"),
-        ({"retries": 3}, "known are timeout"),
+        ({"retries": 3}, "expected one of timeout"),
     ],
 )
 def test_options_that_cannot_be(connect: Connect, options: dict[str, Any], field: str) -> None:
