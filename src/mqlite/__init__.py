@@ -9,6 +9,15 @@ TYPE_CHECKING = False  # importing `typing` would slow down short commands
 # Each public name is listed twice. The imports are for type checkers and for tools that bundle
 # programs. At run time the table loads a name on first use, so `mqlite version` loads no engine.
 if TYPE_CHECKING:
+    from .activity import (
+        AttemptReport as AttemptReport,
+        BulkProgress as BulkProgress,
+        FailureGroup as FailureGroup,
+        JobAttempt as JobAttempt,
+        RunningJob as RunningJob,
+        TaskStats as TaskStats,
+        WorkerInfo as WorkerInfo,
+    )
     from .api.messages import AsyncMessage as AsyncMessage, Message as Message
     from .broker.serve import asgi as asgi
     from .client.asynchronous import AsyncClient as AsyncClient, connect_async as connect_async
@@ -61,7 +70,7 @@ if TYPE_CHECKING:
         VersionConflict as VersionConflict,
         WrongProcess as WrongProcess,
     )
-    from .jobs import Job as Job, Limit as Limit, OutJob as OutJob
+    from .jobs import Job as Job, JobPage as JobPage, Limit as Limit, OutJob as OutJob
     from .keys import (
         AccessKey as AccessKey,
         CreatedKey as CreatedKey,
@@ -108,6 +117,9 @@ if TYPE_CHECKING:
     from .values import StoredValue as StoredValue
 else:
     _NAMES = {
+        "activity": """
+            JobAttempt AttemptReport BulkProgress FailureGroup RunningJob TaskStats WorkerInfo
+        """,
         "api.messages": "AsyncMessage Message",
         "broker.serve": "asgi",
         "client.asynchronous": "AsyncClient connect_async",
@@ -125,7 +137,7 @@ else:
             TransactionConflict TransactionNotWritable Unauthenticated Unavailable Unsupported
             VersionConflict WrongProcess
         """,
-        "jobs": "Job Limit OutJob",
+        "jobs": "Job JobPage Limit OutJob",
         "keys": "AccessKey CreatedKey KeyPage generate_key_id",
         "model": """
             DeliveryStatus Failure FilterTest MessageData MessageStatus MoveResult OutMessage

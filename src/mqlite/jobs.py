@@ -22,6 +22,9 @@ JobState = Literal[
 ]
 JOB_STATES: Final[tuple[JobState, ...]] = get_args(JobState)
 
+STATE_OF_JOB: Final = {"active": "queued", "locked": "running", "dead_lettered": "failed"}
+"""By the state of its message, where the two differ."""
+
 MAX_ENQUEUE: Final = 10_000
 MAX_DEPENDENCIES: Final = 100_000
 """In all the `after` of one request."""
@@ -103,3 +106,12 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     def __repr__(self) -> str:
         """Never the result."""
         return f"<Job {self.id} of {self.queue!r} {self.state}>"
+
+
+class JobPage(msgspec.Struct, kw_only=True):
+    """What `find_jobs` found among the jobs that it `examined`. The search continues with
+    `next_before_seq`, which is 0 at the end."""
+
+    jobs: list[Job] = []
+    next_before_seq: int = 0
+    examined: int = 0

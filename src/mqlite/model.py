@@ -250,13 +250,15 @@ a `strict_fifo` queue. `blocked` and `limited` are states of its job."""
 
 class PeekedMessage(MessageData):
     """A message as `peek` answers it, with what the latest failed delivery said, up to 1000
-    characters; `failures` tells all of them. `body_size` is that of a body that was cut."""
+    characters; `failures` tells all of them. `body_size` is that of a body that was cut.
+    `failure_group` is the id of its group, for a dead letter or a retrying message."""
 
     hold: Hold | None = None
     last_error: str = ""
     last_failed_at_ms: int = 0
     dead_lettered_at_ms: int = 0
     body_size: int = 0
+    failure_group: str = ""
 
 
 class PeekedMessages(list[PeekedMessage]):
@@ -271,15 +273,19 @@ class PeekedMessages(list[PeekedMessage]):
         self.examined = examined
 
 
-class Failure(msgspec.Struct, frozen=True):
+class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
     """A failed delivery. Counts are those of the message after it; `error` is what the receiver
-    said, empty where it said nothing. Ids of later failures are higher."""
+    said, empty where it said nothing. Ids of later failures are higher. Workers also report the
+    exception's type, where it was raised, and its traceback."""
 
     id: int
     failure_count: int
     delivery_count: int
     failed_at_ms: int
     error: str
+    error_type: str = ""
+    location: str = ""
+    traceback: str = ""
 
     @property
     def failed_at(self) -> datetime:

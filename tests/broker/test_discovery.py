@@ -82,6 +82,18 @@ ENDPOINTS = [
         f"/mqlite.v1.QueueService/{name}"
         for name in ["SetValue", "GetValues", "DeleteValues", "AppendItem", "ListItems"]
     ),
+    *(
+        f"/mqlite.v1.QueueService/{name}"
+        for name in ["FindJobs", "Heartbeat", "ListAttempts", "ListFailureGroups"]
+    ),
+    *(
+        f"/mqlite.v1.AdminService/{name}"
+        for name in ["ListWorkers", "ListTaskStats", "DrainWorker"]
+    ),
+    *(
+        f"/mqlite.v1.AdminService/{name}"
+        for name in ["BulkStep", "ObserveRecent", "ListRecentStats"]
+    ),
     *(f"/mqlite.v1.AuthService/{name}" for name in ["CreateKey", "ListKeys", "RevokeKey"]),
 ]
 

@@ -35,6 +35,7 @@ NEEDED: Final = {
         "Renew",
         "RenewBatch",
         "ListJobs",
+        *("FindJobs", "Heartbeat", "ListAttempts", "ListFailureGroups"),
         "CanceledJobs",
         "ReportProgress",
     ),
@@ -52,8 +53,10 @@ NEEDED: Final = {
 def needed(path: str) -> str:
     """The permission that the documents want for a route. Fails for a route they do not name."""
     service, _, method = path.removeprefix("/mqlite.v1.").partition("/")
-    if method in ("Observe", "History", "ListStats"):
+    if method in ("Observe", "History", "ListStats", "ObserveRecent", "ListRecentStats"):
         return "observe"
+    if method in ("ListWorkers", "ListTaskStats"):
+        return "listen or observe"
     if service in ("AdminService", "AuthService"):
         return "manage"
     assert service == "QueueService"

@@ -75,7 +75,7 @@ def test_a_command_explains_its_flags_on_stderr(cli: Run, name: str) -> None:
 )
 def test_data_and_admin_commands_take_the_connection_flags(cli: Run, name: str) -> None:
     flags = cli(*name.split(), "-h").err
-    expected = name != "serve"
+    expected = name not in ("serve", "console")
     assert all((flag in flags) is expected for flag in ("--endpoint", "--token", "--output"))
 
 
@@ -143,7 +143,7 @@ def test_exact_arity(cli: Run, args: tuple[str, ...], takes: str) -> None:
     [
         name
         for name, entry in COMMANDS.items()
-        if entry.target and name not in ("send", "publish", "jobs enqueue")
+        if entry.target and name not in ("send", "publish", "jobs enqueue", "workers drain")
     ],
 )
 def test_every_command_answers_a_wrong_number_of_words_with_its_usage(cli: Run, name: str) -> None:

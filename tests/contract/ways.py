@@ -307,16 +307,14 @@ class Held(Message):
     def complete(self, **result: Any) -> None:
         self._await("complete", **result)
 
-    def abandon(
-        self, delay: mqlite.durations.Duration = 0, *, snooze: bool = False, error: str = ""
-    ) -> None:
-        self._await("abandon", delay, snooze=snooze, error=error)
+    def abandon(self, delay: mqlite.durations.Duration = 0, **more: Any) -> None:
+        self._await("abandon", delay, **more)
 
     def release(self, delay: Any = 0) -> None:
         self._await("release", delay)
 
-    def reject(self, reason: str = "", description: str = "") -> None:
-        self._await("reject", reason, description)
+    def reject(self, reason: str = "", description: str = "", **more: Any) -> None:
+        self._await("reject", reason, description, **more)
 
     def defer(self) -> None:
         self._await("defer")

@@ -30,7 +30,10 @@ DOCUMENTED: dict[str, tuple[list[str], list[str]]] = {
     "renew": (LEASE, []),
     "defer": (LEASE, []),
     "receive_deferred": (["queue", "seq_numbers"], []),
-    "peek": (["queue"], ["state", "max", "from_seq", "newest_first", "expr", "explain"]),
+    "peek": (
+        ["queue"],
+        ["state", "max", "from_seq", "newest_first", "expr", "explain", "failure_group"],
+    ),
     "failures": (["queue", "seq_number"], []),
     "stats": (["queue"], []),
     "redrive": (["queue"], ["max", "seq_numbers"]),
@@ -39,6 +42,12 @@ DOCUMENTED: dict[str, tuple[list[str], list[str]]] = {
     "get_job": (["id"], ["wait_time_ms"]),
     "list_jobs": ([], ["queue", "state", "workflow", "before_seq", "limit"]),
     "cancel_job": (["id"], ["reason"]),
+    "list_workers": ([], []),
+    "drain_worker": (["id"], []),
+    "list_attempts": ([], ["id", "queue", "seq_number"]),
+    "list_failure_groups": ([], ["queue", "task"]),
+    "list_task_stats": ([], ["queue", "window_ms"]),
+    "bulk_step": (["action"], ["group", "queue", "task", "error", "states", "dry_run", "cursor"]),
     "create_key": (["id", "name", "permissions"], ["expires_at_ms"]),
     "list_keys": ([], ["after_id", "limit", "sort"]),
     "revoke_key": (["id"], []),
@@ -55,6 +64,7 @@ READING = (
     "get_job",
     "list_jobs",
     "list_keys",
+    *("list_workers", "list_attempts", "list_failure_groups", "list_task_stats"),
 )
 
 
@@ -104,6 +114,8 @@ def test_arrays_and_closed_vocabularies(listed: dict[str, Tool]) -> None:
         ("peek", "state"): ["active", "locked", "deferred", "scheduled", "dead_lettered"],
         ("enqueue", "after"): {"type": "string"},
         ("list_jobs", "state"): [*JOB_STATES],
+        ("bulk_step", "action"): ["retry", "cancel", "delete"],
+        ("bulk_step", "states"): {"type": "string", "enum": [*JOB_STATES]},
         ("create_key", "permissions"): {"type": "string", "enum": ["send", "listen", "manage"]},
         ("list_keys", "sort"): ["id_asc", "created_desc"],
     }
@@ -113,13 +125,16 @@ def test_arrays_and_closed_vocabularies(listed: dict[str, Tool]) -> None:
     ("hint", "names"),
     [
         ("read_only_hint", {*READING}),
-        ("destructive_hint", {"complete", "purge", "cancel_job", "revoke_key"}),
+        (
+            "destructive_hint",
+            {"complete", "purge", "cancel_job", "revoke_key", "drain_worker", "bulk_step"},
+        ),
         (
             "idempotent_hint",
             {
                 *READING,
                 *("create_queue", "complete", "abandon", "reject", "defer", "revoke_key"),
-                "cancel_job",
+                *("cancel_job", "drain_worker"),
             },
         ),
         ("open_world_hint", set()),

@@ -26,6 +26,43 @@ _RUN: Final = "sqlite_autoindex_mqlite_runs_1"
 _TOPIC: Final = "sqlite_autoindex_mqlite_topics_1 (name=?)"
 
 HOT: Final[dict[str, list[str]]] = {
+    # What operators ask for
+    "bulk_actions.SELECT_NEWEST": ["rowid (rowid>?)"],
+    "bulk_actions.SELECT_THESE": ["rowid (rowid=?)"],
+    "bulk_actions.SELECT_IN_WORKFLOW": ["rowid (rowid=?)", "mqlite_jobs_id (job_id=?)"],
+    "bulk_actions.SELECT_LIVE": ["rowid (rowid=?)"],
+    "failure_groups.SELECT_FAILING_QUEUES": [
+        "walk mqlite_queues_name",
+        "mqlite_messages_dead (queue_id=?)",
+        "mqlite_messages_retrying (queue_id=?)",
+    ],
+    "failure_groups.SELECT_FAILING[dead_lettered]": [
+        "mqlite_messages_dead (queue_id=? AND seq>?)",
+        "rowid (rowid=?)",
+        "mqlite_failures_message (seq=?)",
+    ],
+    "failure_groups.SELECT_FAILING[retrying]": [
+        "mqlite_messages_retrying (queue_id=? AND seq>?)",
+        "rowid (rowid=?)",
+        "mqlite_failures_message (seq=?)",
+    ],
+    "timeline.SELECT_JOB": ["mqlite_jobs_id (job_id=?)"],
+    "timeline.SELECT_JOB_OF_MESSAGE": ["rowid (rowid=?)"],
+    "timeline.SELECT_MESSAGE": ["rowid (rowid=?)"],
+    "timeline.SELECT_FAILURES": ["mqlite_failures_message (seq=?)"],
+    "job_search.SELECT_LATEST[workflow]": [
+        "mqlite_jobs_workflow (workflow=? AND rowid<?)",
+        "mqlite_jobs_id (job_id=?)",
+    ],
+    "job_search.SELECT_LATEST[phase]": ["mqlite_jobs_phase (phase=? AND seq<?)"],
+    "job_search.SELECT_LATEST[queue]": ["mqlite_jobs_queue (queue_name=? AND seq<?)"],
+    "job_search.SELECT_LATEST[number]": ["rowid (rowid>? AND rowid<?)"],
+    "job_search.SELECT_LOCKED": ["walk mqlite_messages_locked", "sort"],
+    "job_search.SELECT_THESE": ["rowid (rowid=?)"],
+    "browse.SELECT_EARLIEST[retrying]": ["mqlite_messages_retrying (queue_id=? AND seq>?)"],
+    "browse.SELECT_LATEST[retrying]": ["mqlite_messages_retrying (queue_id=? AND seq<?)"],
+    "browse.SELECT_FAILED": ["rowid (rowid=?)", "mqlite_failures_message (seq=?)"],
+    "job_state.SELECT_SETTLED": ["mqlite_jobs_id (job_id=?)"],
     # Names
     "catalog.SELECT_QUEUE": ["mqlite_queues_name (name=?)", ROWID, _TOPIC],
     "catalog.SELECT_QUEUE_BY_ID": [ROWID, _TOPIC],
@@ -174,7 +211,7 @@ HOT: Final[dict[str, list[str]]] = {
         "mqlite_failures_message (seq=? AND id<?)",
         "mqlite_failures_message (seq=?)",
     ],
-    "failure_history.DELETE_FAILURES": ["mqlite_failures_message (seq=?)"],
+    "failure_history.DELETE_FAILURES": ["mqlite_failures_message (seq=?)", ROWID],
     # By message id
     "deliveries.SELECT_LIVE": ["mqlite_messages_id (message_id=? AND queue_id=?)", "sort"],
     "deliveries.SELECT_LIVE_BY_SEQ": [ROWID],
@@ -308,7 +345,6 @@ HOT: Final[dict[str, list[str]]] = {
     "browse.SELECT_MESSAGES": [
         ROWID,
         "mqlite_messages_head (queue_id=? AND line=?)",
-        "mqlite_failures_message (seq=?)",
     ],
     "browse.COUNT[active]": _ACTIVE,
     "browse.COUNT[locked]": _ALL_LOCKED[:1],
@@ -396,13 +432,12 @@ COLD: Final[dict[str, str]] = {
     "lease_expiry.SELECT_ORPHANED": _ON_OPEN,
     "fifo.PROMOTE_ALL": _REORDER,
     "job_limits.SELECT_ANY_LIMITED": _REORDER,
-    **{
-        f"job_tracking.SELECT_PAGE[{by}]": "seeks by one condition of a list, and reads on for the others"
-        for by in ("workflow", "phase", "queue", "number")
-    },
     **{f"fifo.{name}[{i}]": _REORDER for name in ("TO_STRICT", "FROM_STRICT") for i in range(5)},
 }
 COLD_MODULES: Final = {
+    "workers": "one row for each worker",
+    "task_history": "a bounded number of tasks and periods",
+    "task_counts": "counts everything on purpose, in chunks",
     "doctor": "examines the whole database on purpose",
     "inventory": "counts everything on purpose; bench/observe.py says what it costs",
 }

@@ -23,6 +23,8 @@ from mqlite.api.messages import AsyncMessage, Message, hand_out
 from mqlite.clock import Clock
 from mqlite.model import Received
 from mqlite.requests import (
+    activity,
+    bulk,
     deadletters,
     hooks,
     jobs,
@@ -205,6 +207,7 @@ class BaseMQ(Settling, BaseHandle):
     get_job = blocking(jobs.get_job)
     wait_job = blocking(jobs.wait_job)
     list_jobs = blocking(jobs.list_jobs)
+    find_jobs = blocking(jobs.find_jobs)
     report_progress = blocking(jobs.report_progress)
 
     receive = _claiming(receiving.receive)
@@ -219,6 +222,15 @@ class BaseMQ(Settling, BaseHandle):
     deliver_now = blocking(sending.deliver_now)
     redrive = blocking(deadletters.redrive)
     purge = blocking(deadletters.purge)
+
+    list_workers = blocking(activity.list_workers)
+    drain_worker = blocking(activity.drain_worker)
+    attempts = blocking(activity.attempts)
+    failure_groups = blocking(activity.failure_groups)
+    task_stats = blocking(activity.task_stats)
+    retry_matching = blocking(bulk.retry_matching)
+    cancel_matching = blocking(bulk.cancel_matching)
+    delete_matching = blocking(bulk.delete_matching)
 
     create_key = blocking(keys.create_key)
     list_keys = blocking(keys.list_keys)
@@ -288,6 +300,7 @@ class AsyncBaseMQ(AsyncSettling, BaseHandle):
     get_job = awaited(jobs.get_job)
     wait_job = awaited(jobs.wait_job)
     list_jobs = awaited(jobs.list_jobs)
+    find_jobs = awaited(jobs.find_jobs)
     report_progress = awaited(jobs.report_progress)
 
     receive = _claiming_async(receiving.receive)
@@ -302,6 +315,15 @@ class AsyncBaseMQ(AsyncSettling, BaseHandle):
     deliver_now = awaited(sending.deliver_now)
     redrive = awaited(deadletters.redrive)
     purge = awaited(deadletters.purge)
+
+    list_workers = awaited(activity.list_workers)
+    drain_worker = awaited(activity.drain_worker)
+    attempts = awaited(activity.attempts)
+    failure_groups = awaited(activity.failure_groups)
+    task_stats = awaited(activity.task_stats)
+    retry_matching = awaited(bulk.retry_matching)
+    cancel_matching = awaited(bulk.cancel_matching)
+    delete_matching = awaited(bulk.delete_matching)
 
     create_key = awaited(keys.create_key)
     list_keys = awaited(keys.list_keys)

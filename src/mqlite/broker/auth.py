@@ -27,13 +27,13 @@ Tokens = Sequence[str] | Literal["off"]
 Rights = frozenset[Right]
 
 ADMINISTRATOR: Final[Rights] = frozenset(get_args(Right))
-MONITOR: Final[Rights] = frozenset({"observe"})
+MONITOR: Final[Rights] = frozenset({"observe", "listen or observe"})
 ANYBODY: Final[Rights] = ADMINISTRATOR - {"keys"}
 """Where authentication is off: nobody there can be trusted with keys that outlive that."""
 
 _GRANTED: Final[dict[Permission, Rights]] = {
     "send": frozenset({"send", "send or listen"}),
-    "listen": frozenset({"listen", "send or listen"}),
+    "listen": frozenset({"listen", "send or listen", "listen or observe"}),
     "manage": ADMINISTRATOR,
 }
 
@@ -215,6 +215,8 @@ def denial(right: Right, held: Rights) -> str:
     """What a caller is told who has other rights, and not this one."""
     if held == ANYBODY:
         return "access keys cannot be managed while authentication is off"
+    if right == "listen or observe":
+        return "this needs the permission listen, or the token of a monitor"
     if right == "observe":
         return "this needs the permission manage, or the token of a monitor"
     return f"this needs the permission {'manage' if right == 'keys' else right}"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from mqlite.broker import task_metrics
 from mqlite.broker.exposition import counter, gauge, histogram, written
 from mqlite.model import STATES
 from mqlite.observation.schema import (
@@ -25,9 +26,9 @@ from mqlite.observation.schema import (
 Families = Iterator[list[str]]
 
 
-def exposition(observation: Observation) -> bytes:
+def exposition(observation: Observation, tasks: task_metrics.TaskReadings | None = None) -> bytes:
     """Text exposition 0.0.4."""
-    return written(_families(observation))
+    return written([*_families(observation), *(task_metrics.families(tasks) if tasks else ())])
 
 
 def _families(found: Observation) -> Families:

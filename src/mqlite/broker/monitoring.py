@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from mqlite import __version__, errors
-from mqlite.broker import metrics as prometheus
+from mqlite.broker import metrics as prometheus, task_metrics
 from mqlite.broker.asgi import Header
 from mqlite.broker.auth import EXEMPT, MONITOR, CredentialRefused, Rights
 from mqlite.broker.exposition import CONTENT_TYPE
@@ -80,16 +81,20 @@ class Monitoring:
             auth=self._auth,
         )
 
-    async def observe(self, rights: Rights) -> Observation:
+    async def observe(self, rights: Rights, request: Observe | None = None) -> Observation:
         """Everything, for somebody with these rights."""
-        found: Observation = await dispatch_async(self._core, Observe())
+        found: Observation = await dispatch_async(self._core, request or Observe())
         found.access = self._access(rights)
         found.http = self._meter.snapshot()
         return found
 
     async def exposition(self, rights: Rights) -> bytes:
         """The same, for Prometheus; the loop does not wait for it."""
-        return await asyncio.to_thread(prometheus.exposition, await self.observe(rights))
+        found, tasks = await self.observe(rights), None
+        if found.queues is not None:
+            with suppress(MqliteError):  # a failing database must not take the counters along
+                tasks = await self._core.drive_async(task_metrics.read(self._core))
+        return await asyncio.to_thread(prometheus.exposition, found, tasks)
 
     def _access(self, rights: Rights) -> Access:
         if not self._auth:

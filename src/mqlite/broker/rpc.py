@@ -17,15 +17,17 @@ from mqlite.broker.requestlog import Notes
 from mqlite.broker.routes import Contract, DirectRoute, HttpResponse, Route, ServerCall, come_again
 from mqlite.embedded.core import Core
 from mqlite.embedded.dispatch import dispatch_async, submit
+from mqlite.embedded.receiving import with_due_times
 from mqlite.engine.messages.receive import ClaimedMessages
 from mqlite.engine.messages.send import SequenceNumbers
 from mqlite.errors import Closed, DedupConflict, MqliteError
 from mqlite.model import MoveResult
 from mqlite.requests.base import Request, WatchRequest
+from mqlite.requests.bulk import BulkStep
 from mqlite.requests.keys import CreateKey, RevokeKey
 from mqlite.requests.publishing import CancelMessage, GetMessage, Publish
 from mqlite.requests.receiving import Peek, Receive, ReceiveDeferred
-from mqlite.requests.reports import Observe, Status
+from mqlite.requests.reports import Observe, ObserveRecent, Status
 from mqlite.requests.sending import Send
 from mqlite.requests.settling import Settlement
 from mqlite.requests.topics import CreateTopic, DeleteTopic, PauseTopic, ResumeTopic
@@ -49,6 +51,8 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
             return await _send_each(call.core, request)
         case Status():
             return await call.monitoring.status()
+        case ObserveRecent():
+            return await call.monitoring.observe(call.rights, request)
         case Observe():
             return await call.monitoring.observe(call.rights)
     result = await dispatch_async(call.core, request, call, rpc.work_ms or None)
@@ -118,6 +122,8 @@ def notes(request: Any) -> Notes:
         return ("topic", request.topic, "msg_id", request.message_id)
     if isinstance(request, CreateTopic | DeleteTopic | PauseTopic | ResumeTopic):
         return ("topic", request.name)
+    if isinstance(request, BulkStep):
+        return ("queue", request.queue, "action", request.action[:16])
     if hasattr(request, "topic"):
         return ("topic", request.topic, "sub", request.name)
     if not hasattr(request, "queue"):
@@ -146,7 +152,7 @@ def _received(call: ServerCall, request: Receive, claimed: ClaimedMessages) -> H
     call.claimed(claimed)
     call.notes += ("msgs", len(claimed))
     call.quiet = not claimed
-    return HttpResponse(200, encode(responses.Claimed(claimed, 0)))
+    return HttpResponse(200, encode(responses.Claimed(with_due_times(request, claimed), 0)))
 
 
 async def _answer(rpc: Rpc, call: ServerCall, request: Request[Any]) -> HttpResponse:

@@ -87,6 +87,18 @@ GROUPS: Final[dict[str, tuple[Entry, ...]]] = {
         Entry("jobs wait", "jobs.wait", "wait for a job, and print its result"),
         Entry("jobs cancel", "jobs.cancel", "cancel a job and its dependents"),
     ),
+    "Workers and failures": (
+        Entry("console", "activity.console.console", "open the web console for a database"),
+        Entry("workers list", "activity.workers.list_workers", "list workers and what they run"),
+        Entry("workers drain", "activity.workers.drain", "tell workers to finish and exit"),
+        Entry("health", "activity.workers.health", "check that a worker on this host is alive"),
+        Entry("attempts", "activity.failures.attempts", "show a job's attempts and tracebacks"),
+        Entry("failure-groups", "activity.failures.failure_groups", "group failures by cause"),
+        Entry("bulk retry", "activity.failures.retry", "retry all that match a group or filter"),
+        Entry("bulk cancel", "activity.failures.cancel", "cancel all that match"),
+        Entry("bulk delete", "activity.failures.delete", "delete all that match"),
+        Entry("task-stats", "activity.tasks.task_stats", "show counts, rates and times by task"),
+    ),
     "Schedules": (
         Entry("schedules list", "schedules.list_schedules", "list schedules, and when they run"),
         Entry("schedules create", "schedules.create", "send a message on a cron schedule"),
@@ -229,7 +241,7 @@ def _dispatch(args: list[str]) -> int:
             return OK
         words = "|".join(each.removeprefix(f"{name} ") for each in longer)
         return _failed(f"usage: mqlite {name} {words} [flags]")
-    module, _, attribute = COMMANDS[name].target.partition(".")
+    module, _, attribute = COMMANDS[name].target.rpartition(".")
     from mqlite.cli import command
 
     return command.run(getattr(import_module(f"mqlite.cli.{module}"), attribute), name, rest)

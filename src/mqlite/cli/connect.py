@@ -50,6 +50,10 @@ class Session(NamedTuple):
         with opened as mq:
             yield mq
 
+    def visit(self) -> AbstractContextManager[MQ]:
+        """`connect` for a command that inspects a running application."""
+        return self.connect() if self.target.endpoint else visited()
+
     def connect_stateless(self) -> AbstractContextManager[MQ]:
         """For a question that needs no data: the broker, or else a queue in memory."""
         return self.connect() if self.target.endpoint else mqlite.open(":memory:")
@@ -110,23 +114,37 @@ def variable(name: str) -> str | None:
     return value and unwrapped(value)
 
 
-def open_embedded(**options: Unpack[OpenOptions]) -> Embedded:
+def open_embedded(name: str | None = None, /, **options: Unpack[OpenOptions]) -> Embedded:
     """The database of MQLITE_DB, opened in this process."""
     said: OpenOptions = {"synchronous": synchronous(), "max_message_bytes": max_message_bytes()}
-    return mqlite.open(database(), **(said | options))
+    return mqlite.open(name or database(), **(said | options))
 
 
 @contextmanager
-def embedded(**options: Unpack[OpenOptions]) -> Iterator[Embedded]:
+def embedded(name: str | None = None, /, **options: Unpack[OpenOptions]) -> Iterator[Embedded]:
     """The database of MQLITE_DB, open until the block ends. What it cannot do then because of
     its file is told with the name of that."""
-    with closing(open_embedded(**options)) as mq:
+    with closing(open_embedded(name, **options)) as mq:
         try:
             yield mq
         except Unavailable as error:
             if error.reason not in _OF_THE_FILE:
                 raise
             raise CommandError(f"{mq.opened.location}: {error}") from None
+
+
+def visited(name: str | None = None) -> AbstractContextManager[Embedded]:
+    """`embedded` beside the application that uses the database. A missing file is an error: a new,
+    empty one would hide a wrong path."""
+    from mqlite.stores.sqlite.location import parse_location
+    from mqlite.stores.urls import on_server
+
+    name = name or database()
+    if not on_server(name):
+        path = getattr(parse_location(name), "path", None)
+        if path is not None and not os.path.exists(path):
+            raise CommandError(f"there is no database at {path}; MQLITE_DB names it")
+    return embedded(name, visit=True)
 
 
 def database() -> str:

@@ -114,7 +114,12 @@ def purge_dlq(
 def failures(session: Session, queue: str, seq: int) -> None:
     with session.connect() as mq:
         found = mq.failures(queue, seq)
-    session.out.rows(found, _line, none="(no failures)")
+    if session.out.json or not found:
+        session.out.rows(found, _line, none="(no failures)")
+        return
+    for failure in found:
+        session.out.line(_line(failure))
+        session.out.indented(failure.traceback)
 
 
 def _line(failure: Failure) -> str:

@@ -81,6 +81,8 @@ def _done(session: Session, action: str, job: Job) -> None:
 @option("--queue", default="", help="only of this queue")
 @option("--state", type=OneOf(*JOB_STATES), help=f"only this state: {', '.join(JOB_STATES)}")
 @option("--workflow", default="", metavar="id", help="only the workflow of this job")
+@option("--task", default="", help="only of this task (the subject)")
+@option("--error", default="", metavar="text", help="only if the error contains this")
 @option("--before", type=SEQ, metavar="seq", help="continue below this sequence number")
 @option("--limit", type=Integer(1, MAX_LISTED), default=20, help="at most this many")
 def list_jobs(
@@ -88,13 +90,20 @@ def list_jobs(
     queue: str,
     state: JobState | None,
     workflow: str,
+    task: str,
+    error: str,
     before: int | None,
     limit: int,
 ) -> None:
     with session.connect() as mq:
-        found = mq.list_jobs(
-            queue, state=state, workflow=workflow, before_seq=before or 0, limit=limit
-        )
+        wanted: Any = {"state": state, "workflow": workflow, "before_seq": before or 0}
+        found = [] if task or error else mq.list_jobs(queue, **wanted, limit=limit)
+        while (task or error) and len(found) < limit:
+            page = mq.find_jobs(queue, task=task, error=error, **wanted, limit=limit - len(found))
+            found += page.jobs
+            if not page.next_before_seq:
+                break
+            wanted["before_seq"] = page.next_before_seq
     session.out.rows(found, _line, none="(no jobs)")
     if len(found) == limit:
         streams.note(f"there may be more: --before {found[-1].seq_number}")

@@ -203,6 +203,8 @@ def deliver_now(session: Session, queue: str, numbers: str) -> None:
 @option("--subject", default="", help="only with this subject")
 @option("--prop", multiple=True, metavar="k=v,k=v", help="only with these properties")
 @option("--expr", default="", help="only those that match this filter")
+@option("--error", default="", metavar="text", help="only if the latest error contains this")
+@option("--failure-group", default="", metavar="id", help="only this group of failure-groups")
 def peek(session: Session, queue: str, newest: bool | None, **given: Any) -> None:
     wanted = {
         "state": given["state"],
@@ -212,6 +214,8 @@ def peek(session: Session, queue: str, newest: bool | None, **given: Any) -> Non
         "subject": given["subject"],
         "properties": read_properties(given["prop"]),
         "expr": given["expr"],
+        "error": given["error"],
+        "failure_group": given["failure_group"],
     }
     with session.connect() as mq:
         found = _look(mq, queue, given["from_seq"], given["most"] or DEFAULT_PEEK, wanted)

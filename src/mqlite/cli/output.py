@@ -44,6 +44,11 @@ class Output:
         """One line, whatever the text holds."""
         streams.write(in_one_line(text) + "\n")
 
+    def indented(self, text: str) -> None:
+        """A text of many lines, such as a traceback, below the line that it belongs to."""
+        for line in text.splitlines():
+            self.line(f"    {line}")
+
     def document(self, value: Any) -> None:
         streams.write(_pretty(value) + "\n")
 
@@ -143,6 +148,13 @@ def age(ms: int) -> str:
         if ms >= size:
             return f"{ms // size}{unit}"
     return "0s"
+
+
+def span(ms: int | None) -> str:
+    """A measured time; empty where it is unknown."""
+    if ms is None:
+        return ""
+    return f"{ms}ms" if ms < 1000 else f"{ms / 1000:.1f}s" if ms < 120_000 else age(ms)
 
 
 def quoted(body: bytes) -> str:

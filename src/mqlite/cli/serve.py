@@ -117,7 +117,7 @@ def _run(mq: Embedded, address: str, auth: Auth, options: ServeOptions, configur
     except ImportError as error:
         raise CommandError(str(error)) from None
     except OSError as error:
-        raise CommandError(_cannot_listen(address, error)) from None
+        raise CommandError(cannot_listen(address, error)) from None
 
 
 def _announce(url: str, auth: Auth, configuration: str) -> None:
@@ -268,7 +268,7 @@ def _is_set(value: str | None) -> bool:
     return (value or "").strip().lower() not in ("", "off")
 
 
-def _cannot_listen(address: str, problem: OSError) -> str:
+def cannot_listen(address: str, problem: OSError) -> str:
     if problem.errno == errno.EADDRINUSE:
         return f"{address} is in use; is another broker running? Choose another with --addr"
     return problem.strerror or str(problem)

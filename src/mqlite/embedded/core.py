@@ -13,6 +13,7 @@ from mqlite.durations import Duration, to_ms
 from mqlite.embedded.observing import Observer
 from mqlite.embedded.publish_buffer import BackgroundPublisher, Pending
 from mqlite.embedded.receiving import Receiving
+from mqlite.embedded.recent_counts import RecentCounts
 from mqlite.embedded.send_batching import Gathering
 from mqlite.embedded.sending import Outgoing, Sender, as_told, target_of
 from mqlite.embedded.stats_history import INTERVAL_MS
@@ -53,6 +54,7 @@ class OpenOptions(TypedDict, total=False):
     clock: Clock | None
     logger: logging.Logger
     share: bool
+    visit: bool
 
 
 class Core:
@@ -65,6 +67,7 @@ class Core:
         retain_runs_ms: int,
         max_message_bytes: int,
         pending: Pending,
+        visit: bool = False,
     ) -> None:
         self.store = store
         self.clock = store.clock
@@ -74,11 +77,13 @@ class Core:
         self.background = BackgroundPublisher(store, max_message_bytes, pending)
         self.receiving = Receiving(store)
         self.observer = Observer(store)
+        self.recent = RecentCounts(self.clock, self.drive)
         self._keeps_past = False
         self._stops: set[Callable[[], object]] = set()
-        if store.sole_owner:
+        store.visiting = visit and store.sole_owner
+        if store.sole_owner and not visit:
             self.drive(sweeps.recover())
-        store.maintain_with(sweeps.passes(bounds, retain_runs_ms))
+        store.maintain_with(() if store.visiting else sweeps.passes(bounds, retain_runs_ms))
 
     @classmethod
     def open(cls, database: str | os.PathLike[str], options: OpenOptions) -> Core:
@@ -98,6 +103,7 @@ class Core:
             checks.bound(options.get("dlq_max_bytes") or 0, "dlq_max_bytes"),
         )
         retain_runs_ms = to_ms(options.get("retain_runs", "30d"), "retain_runs")
+        visit = checks.flag(options.get("visit", False), "visit")
         store = open_store(
             database,
             clock=options.get("clock"),
@@ -106,7 +112,7 @@ class Core:
             share=options.get("share", options.get("clock") is None),
         )
         try:
-            return cls(store, bounds, retain_runs_ms, max_message_bytes, pending)
+            return cls(store, bounds, retain_runs_ms, max_message_bytes, pending, visit)
         except BaseException:
             store.close()
             raise

@@ -11,11 +11,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
+from mqlite.embedded import activity_plans
 from mqlite.embedded.core import Core
 from mqlite.embedded.receiving import Waits
 from mqlite.embedded.sending import Outgoing, Sender, target_of
 from mqlite.embedded.watches import watch, watch_async
 from mqlite.engine import filters
+from mqlite.engine.activity import timeline, workers
 from mqlite.engine.admin import (
     inventory,
     keys as access,
@@ -23,7 +25,8 @@ from mqlite.engine.admin import (
     topics as engine_topics,
 )
 from mqlite.engine.content import Room
-from mqlite.engine.jobs import job_enqueueing, job_tracking
+from mqlite.engine.jobs import job_enqueueing, job_search, job_tracking
+from mqlite.engine.jobs.job_search import JobFilter
 from mqlite.engine.messages import (
     batching,
     browse,
@@ -43,6 +46,8 @@ from mqlite.engine.steps import Operation, Plan, Work
 from mqlite.errors import InvalidArgument
 from mqlite.model import DEFAULT_PEEK, MAX_PEEK, STATES, FilterTest, Lease, PeekedMessages
 from mqlite.requests import (
+    activity,
+    bulk,
     checks,
     deadletters,
     jobs,
@@ -217,7 +222,9 @@ def _stored(result: Any) -> bytes:
 
 def _complete(request: settling.Complete) -> Operation[None]:
     result = b"" if request.result is None else _stored(request.result)
-    return settle.complete(request.queue, request.seq_number, request.lock_token, result)
+    return settle.complete(
+        request.queue, request.seq_number, request.lock_token, result, request.attempt
+    )
 
 
 def _complete_batch(request: settling.CompleteBatch) -> Operation[Any]:
@@ -225,7 +232,10 @@ def _complete_batch(request: settling.CompleteBatch) -> Operation[Any]:
     if results and len(results) != len(leases):
         raise InvalidArgument(f"results must be none or {len(leases)}, one for each message")
     by_lease = dict(zip(leases, map(_stored, results), strict=False))
-    return settle_batch.complete_batch(request.queue, leases, by_lease)
+    if request.attempts and len(request.attempts) != len(leases):
+        raise InvalidArgument(f"attempts must be none or {len(leases)}, one for each message")
+    reports = {seq: each for (seq, _), each in zip(leases, request.attempts, strict=False) if each}
+    return settle_batch.complete_batch(request.queue, leases, by_lease, reports)
 
 
 def _create_queue(request: queues.CreateQueue) -> Operation[Any]:
@@ -258,19 +268,30 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
     receiving.Stats: lambda r: browse.stats(r.queue),
     receiving.Failures: lambda r: failure_history.failures(r.queue, r.seq_number),
     settling.Complete: _complete,
-    settling.Abandon: lambda r: settle.abandon(*_held(r), r.delay_ms, r.snooze, r.error),
-    settling.Release: lambda r: settle.release(*_held(r)),
+    settling.Abandon: lambda r: settle.abandon(*_held(r), r.delay_ms, r.snooze, r.error, r.attempt),
+    settling.Release: lambda r: settle.release(*_held(r), r.after_ms),
     settling.Reject: lambda r: settle.reject(
-        *_held(r), r.dead_letter_reason, r.dead_letter_description
+        *_held(r), r.dead_letter_reason, r.dead_letter_description, r.attempt
     ),
     settling.Defer: lambda r: settle.defer(*_held(r)),
     settling.Renew: lambda r: renew.renew(*_held(r)),
     settling.CompleteBatch: _complete_batch,
     settling.ReleaseBatch: lambda r: settle_batch.release_batch(r.queue, _leases(r)),
     settling.RenewBatch: lambda r: renew.renew_batch(r.queue, _leases(r)),
-    jobs.ListJobs: lambda r: job_tracking.list_jobs(
-        r.queue, r.state, r.workflow, r.before_seq, r.limit
+    jobs.ListJobs: lambda r: job_search.list_jobs(
+        JobFilter(queue=r.queue, state=r.state, workflow=r.workflow), r.before_seq, r.limit
     ),
+    jobs.FindJobs: lambda r: job_search.find_jobs(
+        JobFilter(queue=r.queue, state=r.state, workflow=r.workflow, task=r.task, error=r.error),
+        r.before_seq,
+        r.limit,
+    ),
+    activity.Heartbeat: lambda r: workers.heartbeat(
+        r.worker, r.sent_at_ms, r.batch, r.samples, draining=r.draining, stopped=r.stopped
+    ),
+    activity.ListWorkers: lambda r: workers.list_workers(),
+    activity.DrainWorker: lambda r: workers.drain_worker(r.id),
+    activity.ListAttempts: lambda r: timeline.attempts(r.id, r.queue, r.seq_number),
     jobs.CancelJob: lambda r: job_tracking.cancel_job(r.id, r.reason),
     jobs.ReportProgress: lambda r: job_tracking.report_progress(*_held(r), r.progress, r.note),
     queues.CreateQueue: _create_queue,
@@ -309,7 +330,9 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
 
 _MERGEABLE: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
     **_OPERATIONS,
-    settling.Complete: lambda r: batching.complete(*_held(r)) if r.result is None else _complete(r),
+    settling.Complete: lambda r: (
+        batching.complete(*_held(r)) if r.result is None and r.attempt is None else _complete(r)
+    ),
 }
 _OPERATIONS_FOR: Final = {False: _OPERATIONS, True: _MERGEABLE}
 """By `Store.merges`."""
@@ -327,12 +350,14 @@ def _peek(request: receiving.Peek, room: Room | None) -> Plan[PeekedMessages]:
     wanted = browse.Wanted(
         states=asked,
         newest_first=request.newest_first,
-        explained=request.explain,
+        explained=request.explain or bool(request.error or request.failure_group),
         message_id=request.message_id,
         group_id=request.group_id,
         subject=request.subject,
         properties=request.properties,
         expr=request.expr,
+        error=request.error,
+        failure_group=request.failure_group,
     )
     limit = min(request.max, MAX_PEEK) if request.max > 0 else DEFAULT_PEEK
     found = yield from browse.peek(request.queue, wanted, max(request.from_seq, 0), limit, room)
@@ -434,6 +459,11 @@ _PLANS: Final[dict[type[Request[Any]], Callable[[Core, Any], Plan[Any]]]] = {
     schedules.NextRuns: _next_runs,
     deadletters.Redrive: _redrive,
     deadletters.Purge: _purge,
+    activity.ListFailureGroups: activity_plans.list_failure_groups,
+    activity.ListTaskStats: activity_plans.list_task_stats,
+    bulk.BulkStep: activity_plans.bulk_step,
+    reports.ObserveRecent: activity_plans.observe_recent,
+    reports.ListRecentStats: activity_plans.list_recent_stats,
 }
 
 

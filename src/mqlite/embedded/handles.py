@@ -258,6 +258,7 @@ def open_queue(
     - `clock`: another source of time; then no maintenance runs by itself, see `maintain`.
     - `logger`: where to log; `logging.getLogger("mqlite")` by default.
     - `share`: whether other processes can open the file, too; by default, unless there is a `clock`.
+    - `visit`: on libSQL, which one process owns: leave its leases, maintenance and queues alone.
 
     Any number of processes on the machine may open the file, and each writes to it directly, with its
     own options. Raises DatabaseLocked where another process does not share it, SchemaMismatch,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from time import perf_counter
 from typing import Final
 
@@ -55,11 +56,11 @@ class Observer:
             return status
         return self._store.status(*counts)
 
-    def observe(self) -> Observation:
-        """Everything, as of now. A database that cannot be read makes the collection
+    def observe(self, recent: Callable[[], Inventory] | None = None) -> Observation:
+        """Everything, as of now, or with the `recent` counts. A database that cannot be read makes the collection
         unavailable, and leaves the counters. Raises Closed, InTransaction, WrongProcess."""
         store, recorder = self._store, self._store.recorder
-        found, collection = self._collect()
+        found, collection = self._collect(recent)
         counted = [] if found is None else [_gauges(queue, found.at) for queue in found.queues]
         subscriptions = sum(queue.kind == "subscription" for queue in counted)
         lags = {} if found is None else {name: ms / 1000 for name, ms in found.lags.items()}
@@ -95,15 +96,18 @@ class Observer:
         with self._sampling:
             return self._past.since(since_ms, queue)
 
-    def _collect(self) -> tuple[Inventory | None, CollectionStatus]:
+    def _collect(
+        self, recent: Callable[[], Inventory] | None = None
+    ) -> tuple[Inventory | None, CollectionStatus]:
         started = perf_counter()
         found: Inventory | None = None
         code = ""
         effects = self._store.recorder.effects
         self._store.recorder.merge_others()
-        used = effects.queues()  # before the look, which misses what is created meanwhile
+        # Before the count, which misses what is created meanwhile; so does an older one.
+        used = set() if recent else effects.queues()
         try:
-            found = self._store.run(inventory.count_messages())
+            found = recent() if recent else self._store.run(inventory.count_messages())
         except _NOT_NOW:
             raise
         except Exception as error:  # of whatever kind: to be observed is what it is for

@@ -116,7 +116,7 @@ class Receiving:
                     claimed = self.store.run(operation, abandoned=claim.give_back)
                 waits.discard(place.event)
                 self.store.waiters.leave(place)
-            return hand(claimed)
+            return hand(with_due_times(request, claimed))
         except BaseException:
             if claim.place is not None or claim.claimed:
                 _thread.start_new_thread(detach, (claim.undo,))
@@ -139,7 +139,7 @@ class Receiving:
             except BaseException:
                 self.give_back(claimed)
                 raise
-        return claimed
+        return with_due_times(request, claimed)
 
     def submit(self, request: Receive, room: Room | None, waiter: Waiter, alone: bool) -> None:
         """Claim what is there for a remote receiver who needs no task to wait for that."""
@@ -179,6 +179,15 @@ class Receiving:
     def _left(self, claimed: ClaimedMessages, end: int) -> int:
         """For how long to wait on, in milliseconds; not at all if there is an answer."""
         return 0 if claimed or claimed.replayed else end - self._clock.elapsed()
+
+
+def with_due_times(request: Receive, claimed: ClaimedMessages) -> ClaimedMessages:
+    """Set `visible_at_ms` if the request asks for it. It stays 0 for a redriven message."""
+    if request.report_due:
+        for message in claimed:
+            if due := claimed.visible_at.get(message.seq_number):
+                message.visible_at_ms = max(due, message.enqueued_at_ms)
+    return claimed
 
 
 class _Held:

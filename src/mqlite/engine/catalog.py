@@ -146,6 +146,11 @@ def look_up(name: str) -> Steps[Queue | Topic | None]:
     return found
 
 
+@operation(reads=True)
+def all_queues() -> Steps[list[Queue]]:
+    return [queue_from_row(row) for row in (yield Statement(SELECT_QUEUES))]
+
+
 def load_by_id(id_: int) -> Steps[Queue | None]:
     rows = yield Statement(SELECT_QUEUE_BY_ID, (id_,))
     return queue_from_row(rows[0]) if rows else None

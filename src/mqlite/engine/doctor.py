@@ -7,8 +7,7 @@ from typing import Final
 from mqlite.engine import content
 from mqlite.engine.admin import topics
 from mqlite.engine.catalog import kept
-from mqlite.engine.maintenance import janitor
-from mqlite.engine.state import fifo, job_limits
+from mqlite.engine.state import failure_history, fifo, job_limits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Changed, Statement, Steps, operation
 
@@ -55,8 +54,6 @@ _RULES: Final = {
         SELECT id FROM mqlite_payloads WHERE {content.UNUSED}""",
 }
 _RULES_OF_TOPICS: Final = {
-    "a failure belongs to no message": f"""
-        SELECT id FROM mqlite_failures WHERE {janitor.OF_NO_MESSAGE}""",
     "a finished delivery is still in its queue": f"""
         SELECT seq FROM mqlite_finished AS f WHERE {_RETAINED_EARLY}""",
     "what was published under a key cannot be found by its id": """
@@ -73,6 +70,8 @@ _RULES_OF_TOPICS: Final = {
          WHERE name IN (SELECT name FROM mqlite_queues WHERE deleted_at IS NULL)""",
 }
 _RULES_OF_JOBS: Final = {
+    "a failure belongs to no message": f"""
+        SELECT id FROM mqlite_failures WHERE {failure_history.UNUSED}""",
     "a message has lost its job": """
         SELECT seq FROM mqlite_messages AS m WHERE job_id <> '' AND NOT EXISTS (
             SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = m.seq AND j.job_id = m.job_id)""",
@@ -126,7 +125,7 @@ REPAIRS: Final = (
     ),
     Sql.exclusive(f"DELETE FROM mqlite_finished AS f WHERE {_RETAINED_EARLY}"),
     Sql.exclusive(f"DELETE FROM mqlite_payloads WHERE {content.UNUSED}"),
-    Sql.exclusive(f"DELETE FROM mqlite_failures WHERE {janitor.OF_NO_MESSAGE}"),
+    Sql.exclusive(f"DELETE FROM mqlite_failures WHERE {failure_history.UNUSED}"),
     Sql.exclusive(f"""DELETE FROM mqlite_subscriptions AS s WHERE {_DEAF} AND NOT EXISTS (
         SELECT 1 FROM mqlite_messages AS m WHERE m.queue_id = s.queue_id)"""),
     Sql.exclusive(f"DELETE FROM mqlite_topics WHERE {_FORGOTTEN}"),

@@ -27,7 +27,18 @@ from mqlite.mcp.forwarding import (
     with_result,
 )
 from mqlite.model import STATES
-from mqlite.requests import deadletters, jobs, keys, queues, receiving, reports, sending, settling
+from mqlite.requests import (
+    activity,
+    bulk,
+    deadletters,
+    jobs,
+    keys,
+    queues,
+    receiving,
+    reports,
+    sending,
+    settling,
+)
 
 INSTRUCTIONS: Final = """\
 mqlite is a durable message queue. Messages are delivered at least once, so the same one may
@@ -193,6 +204,7 @@ TOOLS: Final = (
             ' subject == "order.paid" && body_json.total > 100.',
             "explain": "true: tell of each in hold why it is not delivered now, and in last_error"
             " what failed.",
+            "failure_group": "Only the messages of this group of list_failure_groups.",
         },
         kinds={"state": one_of(STATES), "newest_first": SWITCH, "explain": SWITCH},
     ),
@@ -286,6 +298,66 @@ TOOLS: Final = (
         _JOB_ID,
         {"reason": "Why; kept as the error of the job."},
         hints=_REMOVES,
+    ),
+    tool(
+        activity.ListWorkers,
+        "List the workers: host, process, version, queues, capacity, memory, last heartbeat, and the"
+        " jobs that each runs. A worker is dead after 30 seconds without a heartbeat.",
+    ),
+    tool(
+        activity.DrainWorker,
+        "Tell a worker to finish its running jobs and exit. No tool starts it again. Needs a manage"
+        " credential.",
+        {"id": "The id of the worker, from list_workers."},
+        hints=_REMOVES,
+    ),
+    tool(
+        activity.ListAttempts,
+        "List the attempts of a job or message, oldest first: worker, waiting and running time, error"
+        " and traceback. Give either id, or queue and seq_number.",
+        optional={**_JOB_ID, **_QUEUE, "seq_number": "The seq_number of a message."},
+    ),
+    tool(
+        activity.ListFailureGroups,
+        "Group dead letters and retrying messages by task, exception type and location, the largest"
+        " group first. Start here to find out what is failing: list_attempts shows the traceback of a"
+        " group's seq_number, and bulk_step acts on its id.",
+        optional={"queue": "Only of this queue.", "task": "Only of this task."},
+    ),
+    tool(
+        activity.ListTaskStats,
+        "For each task: counts by state, and throughput, failure rate and percentiles of waiting and"
+        " running time in a recent window.",
+        optional={
+            "queue": "Only of this queue.",
+            "window_ms": "The window in milliseconds: an hour by default, up to 7 days.",
+        },
+    ),
+    tool(
+        bulk.BulkStep,
+        "Retry, cancel or delete all jobs and messages that match every given filter; at least one is"
+        " required. One call changes up to 500 and returns their count. While the response has a"
+        " cursor, call it again with the same arguments and that cursor. Count with dry_run first."
+        " Needs a manage credential.",
+        {
+            "action": "retry: dead letters and those that wait for a retry. cancel: unfinished ones."
+            " delete: all, for good."
+        },
+        {
+            "group": "The id of a group of list_failure_groups.",
+            "queue": "Only of this queue.",
+            "task": "Only of this task (the subject).",
+            "error": "Only if the latest error contains this text.",
+            "states": "Only in these states.",
+            "dry_run": "true: only count.",
+            "cursor": "From the previous response.",
+        },
+        hints=Hints(destroys=True),
+        kinds={
+            "action": one_of(("retry", "cancel", "delete")),
+            "states": array_of(one_of(JOB_STATES)),
+            "dry_run": SWITCH,
+        },
     ),
     tool(
         keys.CreateKey,

@@ -11,7 +11,7 @@ import msgspec
 
 from mqlite.durations import MAX_MS, Duration, When, to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument, JobFailed, MessageTooLarge
-from mqlite.jobs import DEFAULT_LISTED, MAX_LIMIT, MAX_LISTED, Job, JobState, Limit, OutJob
+from mqlite.jobs import DEFAULT_LISTED, MAX_LIMIT, MAX_LISTED, Job, JobPage, JobState, Limit, OutJob
 from mqlite.model import MAX_ITEMS, MAX_WAIT_MS, Body, Int64, MessageFields, SendFields
 from mqlite.requests import checks
 from mqlite.requests.base import Asking, Request, WatchRequest
@@ -55,6 +55,16 @@ class ListJobs(Request[list[Job]]):
     queue: str = ""
     state: str = ""
     workflow: str = ""
+    before_seq: Int64 = 0
+    limit: Int64 = 0
+
+
+class FindJobs(Request[JobPage]):
+    queue: str = ""
+    state: str = ""
+    workflow: str = ""
+    task: str = ""
+    error: str = ""
     before_seq: Int64 = 0
     limit: Int64 = 0
 
@@ -125,7 +135,7 @@ def job(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> OutJob:
         unique=checks.text(fields.pop("unique", ""), "unique"),
         debounce_ms=checks.positive_ms(fields.pop("debounce", None), "debounce"),
         limit=limit,
-        after=[_id_of(each, "after") for each in before],
+        after=[id_of(each, "after") for each in before],
         if_failed=checks.flag(fields.pop("if_failed", False), "if_failed"),
         expire_running=checks.flag(fields.pop("expire_running", True), "expire_running"),
         message=checks.out_message(body, fields),
@@ -175,7 +185,7 @@ def limit(key: str, *, concurrency: int = 0, rate: int = 0, per: Duration = "1m"
 def get_job(job: JobRef, *, wait: Duration | None = 0) -> Asking[Job]:
     """The state of a job, its progress, attempts, and result or error. With `wait` the answer
     comes when it is finished, or after so long; None waits without end. Raises NotFound."""
-    id_ = _id_of(job, "job")
+    id_ = id_of(job, "job")
     left = MAX_MS if wait is None else to_ms(wait, "wait")
     while True:
         found: Job = yield GetJob(id=id_, wait_time_ms=min(left, MAX_WAIT_MS))
@@ -221,7 +231,30 @@ def list_jobs(
     return ListJobs(
         queue=checks.text(queue, "queue"),
         state=checks.text(state or "", "state"),
-        workflow=_id_of(workflow, "workflow"),
+        workflow=id_of(workflow, "workflow"),
+        before_seq=checks.bound(before_seq, "before_seq"),
+        limit=checks.integer(limit, "limit", 1, MAX_LISTED),
+    )
+
+
+def find_jobs(
+    queue: str = "",
+    *,
+    state: JobState | None = None,
+    workflow: JobRef = "",
+    task: str = "",
+    error: str = "",
+    before_seq: int = 0,
+    limit: int = DEFAULT_LISTED,
+) -> Request[JobPage]:
+    """`list_jobs` that also filters by `task`, and by a text in the `error`. One call examines about
+    10,000 jobs: it may find none, and still return a `next_before_seq` to continue with."""
+    return FindJobs(
+        queue=checks.text(queue, "queue"),
+        state=checks.text(state or "", "state"),
+        workflow=id_of(workflow, "workflow"),
+        task=checks.text(task, "task"),
+        error=checks.text(error, "error"),
         before_seq=checks.bound(before_seq, "before_seq"),
         limit=checks.integer(limit, "limit", 1, MAX_LISTED),
     )
@@ -231,7 +264,7 @@ def cancel_job(job: JobRef, reason: str = "") -> Request[Job]:
     """Cancel a job, and all that come after it; answers it as it is now. One that is finished stays
     as it is. A running handler loses its lease: a task is cancelled, a plain function sees
     `message.canceled`. Raises NotFound."""
-    return CancelJob(id=_id_of(job, "job"), reason=checks.text(reason, "reason"))
+    return CancelJob(id=id_of(job, "job"), reason=checks.text(reason, "reason"))
 
 
 def report_progress(
@@ -251,7 +284,7 @@ def report_progress(
     )
 
 
-def _id_of(job: JobRef, field: str) -> str:
+def id_of(job: JobRef, field: str) -> str:
     if not isinstance(job, JobRef):
         raise InvalidArgument(f"{field} must be a job or its id, got {type(job).__name__}")
     return checks.text(job if isinstance(job, str) else job.id, field)

@@ -22,13 +22,15 @@ RECEIVE_AND_DELETE = 1
 
 
 class Receive(Request[Received]):
-    """`receive_mode` 1 is receive-and-delete; every other number is peek-lock."""
+    """`receive_mode` 1 is receive-and-delete; every other number is peek-lock. With `report_due` each
+    message has `visible_at_ms`, from which workers measure how long it waited."""
 
     queue: str = ""
     max_messages: Int64 = 0
     wait_time_ms: Int64 = 0
     receive_mode: Int64 = 0
     receive_attempt_id: str = ""
+    report_due: bool = False
 
 
 class CancelReceive(Request[None]):
@@ -62,6 +64,8 @@ class Peek(Request[PeekedMessages]):
     properties: dict[str, str] = {}
     expr: str = ""
     body_bytes: Int64 = 0
+    error: str = ""
+    failure_group: str = ""
 
 
 class Failures(Request[list[Failure]]):
@@ -115,13 +119,16 @@ def peek(
     properties: dict[str, str] | None = None,
     expr: str = "",
     body_bytes: int = 0,
+    error: str = "",
+    failure_group: str = "",
 ) -> Asking[PeekedMessages]:
     """Up to 1000 messages in ascending sequence, or the `newest_first`, without locking; each with
     what holds it now and what failed. The answer's `next_from_seq` begins the next page. With
     `body_bytes` bodies are cut to that size, and `body_size` tells the whole one.
 
     Those of some states, with this id, group, subject and these properties, and which the filter
-    `expr` lets through. A search looks at some 10,000 messages at a time: it may have found
+    `expr` lets through; those whose latest error contains `error`, or that are in the `failure_group`
+    with this id. A search looks at some 10,000 messages at a time: it may have found
     nothing, and yet go on at `next_from_seq`. Raises NotFound, and InvalidArgument for a filter."""
     states = [state] if isinstance(state, str) else [*(state or ())]
     request = Peek(
@@ -136,6 +143,8 @@ def peek(
         properties=checks.properties(properties or {}),
         expr=checks.text(expr, "expr"),
         body_bytes=checks.bound(body_bytes, "body_bytes"),
+        error=checks.text(error, "error"),
+        failure_group=checks.text(failure_group, "failure_group"),
     )
     if len(states) == 1:
         request.state = checks.state(states[0])

@@ -21,6 +21,10 @@ class Observe(Request[Observation]):
     pass
 
 
+class ObserveRecent(Observe):
+    """For a page that refreshes: counts above 20,000 may be up to a minute old."""
+
+
 class History(Request[Samples]):
     queue: str = ""
     since_ms: Int64 = 0
@@ -28,6 +32,10 @@ class History(Request[Samples]):
 
 class ListStats(Request[list[QueueOverview]]):
     pass
+
+
+class ListRecentStats(Request[list[QueueOverview]]):
+    """`ListStats` for a page that refreshes: counts above 20,000 may be up to a minute old."""
 
 
 def status() -> Request[StoreStatus]:

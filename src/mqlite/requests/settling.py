@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, TypeVar
 
+from mqlite.activity import AttemptReport
 from mqlite.durations import Duration, to_ms
-from mqlite.errors import LockLost, Unsupported
+from mqlite.errors import InvalidArgument, LockLost, Unsupported
 from mqlite.model import Int64, Lease, Leased, RenewResult, SettleResult
 from mqlite.requests import checks
 from mqlite.requests.base import Asking, Fields, Request
@@ -29,10 +30,11 @@ class Settlement(Request[T]):
 
 class Complete(Settlement[None]):
     result: Any = None
+    attempt: AttemptReport | None = None
 
 
 class Abandon(Settlement[bool]):
-    pass
+    attempt: AttemptReport | None = None
 
 
 class Release(Settlement[None]):
@@ -41,7 +43,7 @@ class Release(Settlement[None]):
 
 
 class Reject(Settlement[None]):
-    pass
+    attempt: AttemptReport | None = None
 
 
 class Defer(Settlement[None]):
@@ -63,6 +65,7 @@ class CompleteBatch(Request[list[SettleResult]]):
     queue: str = ""
     messages: list[LeaseItem] = []
     results: list[Any] = []
+    attempts: list[AttemptReport | None] = []
 
 
 class ReleaseBatch(Request[list[SettleResult]]):
@@ -75,12 +78,24 @@ class RenewBatch(Request[list[RenewResult]]):
     messages: list[LeaseItem] = []
 
 
-def complete(queue: str, seq_number: int, lock_token: str, *, result: Any = None) -> Request[None]:
+def complete(
+    queue: str,
+    seq_number: int,
+    lock_token: str,
+    *,
+    result: Any = None,
+    attempt: AttemptReport | None = None,
+) -> Request[None]:
     """Done: remove the message. If it is a job, that keeps the `result`: up to 64 KiB of what
-    `send` takes as `json`. Safe to repeat for 30 minutes. Raises LockLost, MessageTooLarge."""
+    `send` takes as `json`. It also keeps the `attempt`, for `attempts`. Safe to repeat for 30 minutes.
+    Raises LockLost, MessageTooLarge."""
     seq_number, lock_token = checks.lease(seq_number, lock_token)
     return Complete(
-        queue=queue, seq_number=seq_number, lock_token=lock_token, result=checks.result(result)
+        queue=queue,
+        seq_number=seq_number,
+        lock_token=lock_token,
+        result=checks.result(result),
+        attempt=_report(attempt),
     )
 
 
@@ -92,12 +107,13 @@ def abandon(
     *,
     snooze: bool = False,
     error: str = "",
+    attempt: AttemptReport | None = None,
 ) -> Asking[bool]:
     """Give the message back for another delivery, after `delay` or the queue's retry
     policy; at the delivery limit it is dead-lettered, which is what the answer says. `error` says why: `failures` tells it, up
     to 16 KiB, and it describes the dead letter. A `snooze` counts no failure, so
-    that where a queue counts failures the message can be put off for ever. Raises
-    LockLost."""
+    that where a queue counts failures the message can be put off for ever. `attempt` adds the worker,
+    times and traceback to the history. Raises LockLost."""
     seq_number, lock_token = checks.lease(seq_number, lock_token)
     request = Abandon(
         queue=queue,
@@ -106,11 +122,12 @@ def abandon(
         delay_ms=to_ms(delay, "delay"),
         snooze=checks.flag(snooze, "snooze"),
         error=checks.text(error, "error"),
+        attempt=_report(attempt),
     )
     try:
         dead: bool = yield request
     except Unsupported:
-        if not error:
+        if not error or attempt:
             raise
         request.error = ""  # an older broker keeps no history
         dead = yield request
@@ -127,10 +144,16 @@ def release(queue: str, seq_number: int, lock_token: str, delay: Duration = 0) -
 
 
 def reject(
-    queue: str, seq_number: int, lock_token: str, reason: str = "", description: str = ""
+    queue: str,
+    seq_number: int,
+    lock_token: str,
+    reason: str = "",
+    description: str = "",
+    *,
+    attempt: AttemptReport | None = None,
 ) -> Request[None]:
     """Dead-letter the message; the reason defaults to AppRequested. Reason and description are
-    truncated at 64 KiB each. Raises LockLost."""
+    truncated at 64 KiB each. `attempt` is as in `abandon`. Raises LockLost."""
     seq_number, lock_token = checks.lease(seq_number, lock_token)
     return Reject(
         queue=queue,
@@ -138,6 +161,7 @@ def reject(
         lock_token=lock_token,
         dead_letter_reason=checks.text(reason, "reason"),
         dead_letter_description=checks.text(description, "description"),
+        attempt=_report(attempt),
     )
 
 
@@ -148,12 +172,17 @@ def defer(queue: str, seq_number: int, lock_token: str) -> Request[None]:
 
 
 def complete_batch(
-    queue: str, leases: Iterable[Lease | Leased], *, results: Iterable[Any] = ()
+    queue: str,
+    leases: Iterable[Lease | Leased],
+    *,
+    results: Iterable[Any] = (),
+    attempts: Iterable[AttemptReport | None] = (),
 ) -> Request[list[SettleResult]]:
-    """Complete messages in one transaction; answers by position. `results` are those of their
-    jobs, as in `complete`: one for each, or none."""
+    """Complete messages in one transaction; answers by position. `results` and `attempts` are those of
+    their jobs, as in `complete`: one for each, or none."""
     kept = [*map(checks.result, checks.collection(results, "results"))]
-    return CompleteBatch(queue=queue, messages=_items(leases), results=kept)
+    reports = [*map(_report, checks.collection(attempts, "attempts"))]
+    return CompleteBatch(queue=queue, messages=_items(leases), results=kept, attempts=reports)
 
 
 def release_batch(queue: str, leases: Iterable[Lease | Leased]) -> Request[list[SettleResult]]:
@@ -178,6 +207,12 @@ def renew(queue: str, seq_number: int, lock_token: str) -> Asking[RenewResult]:
 def renew_batch(queue: str, leases: Iterable[Lease | Leased]) -> Request[list[RenewResult]]:
     """Extend up to 512 leases in one statement; positional results. Raises NotFound."""
     return RenewBatch(queue=queue, messages=_items(leases))
+
+
+def _report(attempt: AttemptReport | None) -> AttemptReport | None:
+    if attempt is not None and not isinstance(attempt, AttemptReport):
+        raise InvalidArgument(f"attempt must be an AttemptReport, got {type(attempt).__name__}")
+    return attempt
 
 
 def _items(leases: Iterable[Lease | Leased]) -> list[LeaseItem]:

@@ -63,6 +63,8 @@ class Store(ABC):
     """
 
     schema_version: Final = SCHEMA_VERSION
+    visiting = False
+    """Another process is the sole owner, and this one must not disturb it."""
     sole_owner: ClassVar[bool] = False
     """Whether only one process uses the database, so that opening reclaims all earlier leases."""
     merges: ClassVar[bool] = False

@@ -8,8 +8,16 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from mqlite.activity import (
+    BulkProgress,
+    FailureGroup,
+    HeartbeatReply,
+    JobAttempt,
+    TaskStats,
+    WorkerInfo,
+)
 from mqlite.errors import MqliteError, NotFound, QueueChanged
-from mqlite.jobs import Job
+from mqlite.jobs import Job, JobPage
 from mqlite.keys import CreatedKey, KeyPage
 from mqlite.model import (
     DeliveryStatus,
@@ -25,6 +33,8 @@ from mqlite.model import (
 )
 from mqlite.observation.schema import Observation, Samples
 from mqlite.requests import (
+    activity,
+    bulk,
     deadletters,
     jobs,
     keys,
@@ -45,7 +55,9 @@ from mqlite.wire import responses
 from mqlite.wire.responses import holding
 
 PREFIX: Final = "/mqlite.v1."
-Right = Literal["send", "listen", "send or listen", "manage", "observe", "keys"]
+Right = Literal[
+    "send", "listen", "send or listen", "manage", "observe", "listen or observe", "keys"
+]
 """What a caller must have."""
 
 
@@ -201,6 +213,20 @@ TABLE: Final = (
     _values(values.DeleteValues, responses.Done, REPEATABLE),
     _values(values.AppendItem, holding("position", int), REPEATABLE),
     _values(values.ListItems, holding("items", list[bytes]), READ),
+    _queue(jobs.FindJobs, JobPage, READ),
+    _queue(activity.Heartbeat, HeartbeatReply, REPEATABLE),
+    _queue(activity.ListAttempts, holding("attempts", list[JobAttempt]), READ),
+    _queue(activity.ListFailureGroups, holding("groups", list[FailureGroup]), READ),
+    _admin(
+        activity.ListWorkers, holding("workers", list[WorkerInfo]), READ, right="listen or observe"
+    ),
+    _admin(
+        activity.ListTaskStats, holding("tasks", list[TaskStats]), READ, right="listen or observe"
+    ),
+    _admin(activity.DrainWorker, responses.Done, REPEATABLE),
+    _admin(bulk.BulkStep, BulkProgress, ONCE),
+    _admin(reports.ObserveRecent, Observation, READ, right="observe"),
+    _admin(reports.ListRecentStats, holding("queues", list[QueueOverview]), READ, right="observe"),
     # The answer to a repeated creation would be a conflict, and the token lost.
     _keys(keys.CreateKey, CreatedKey, ONCE),
     _keys(keys.ListKeys, KeyPage, READ),

@@ -52,7 +52,7 @@ def spoil(path: Path, sql: str) -> None:
             "belongs to no message",
         ),
         (
-            "INSERT INTO mqlite_failures VALUES (1, 99, 1, 1, 0, 'why')",
+            "INSERT INTO mqlite_failures VALUES (1, 99, 1, 1, 0, 'why', 0, '', '', '', '')",
             "a failure belongs to no message",
         ),
         (

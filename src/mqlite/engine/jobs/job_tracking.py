@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from mqlite.engine.catalog import Queue, existing_queue
 from mqlite.engine.messages import settle
 from mqlite.engine.messages.deliveries import cancel_live
-from mqlite.engine.names import check_choice, check_name
+from mqlite.engine.names import check_name
 from mqlite.engine.state import failure_history, fifo, removal
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Last, Many, QueueById, Row, Statement, Steps, operation
 from mqlite.errors import InvalidArgument, NotFound
-from mqlite.integers import MAX_INT64
-from mqlite.jobs import DEFAULT_LISTED, JOB_STATES, MAX_LISTED, MAX_NOTE_CHARS, Job
+from mqlite.jobs import MAX_NOTE_CHARS, Job
 
-_OPEN: Final = ("scheduled", "queued", "running", "deferred")
 _STATE: Final = """
     CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
          WHEN m.state = 'locked' THEN 'running' ELSE m.state END
@@ -42,31 +40,18 @@ _LISTED: Final = {
     "step": "j.step",
 }
 """The fields of a `Job` that every answer has."""
-_COLUMNS: Final = ", ".join(_LISTED.values())
-_JOBS: Final = "mqlite_jobs AS j LEFT JOIN mqlite_messages AS m ON m.seq = j.seq"
+COLUMNS: Final = ", ".join(_LISTED.values())
+JOBS: Final = "mqlite_jobs AS j LEFT JOIN mqlite_messages AS m ON m.seq = j.seq"
 
 SELECT_JOB: Final = Sql.no_lock(
-    f"SELECT j.error, j.result, {_COLUMNS} FROM {_JOBS} WHERE j.job_id = ?"
+    f"SELECT j.error, j.result, {COLUMNS} FROM {JOBS} WHERE j.job_id = ?"
 )
 SELECT_JOBS: Final = Sql.no_lock(f"""
-    SELECT {_COLUMNS} FROM {_JOBS} WHERE j.job_id IN (SELECT value FROM json_each(?))
+    SELECT {COLUMNS} FROM {JOBS} WHERE j.job_id IN (SELECT value FROM json_each(?))
 """)
 SELECT_AFTER: Final = Sql.no_lock(
     "SELECT after_id FROM mqlite_dependencies WHERE job_id = ? ORDER BY place"
 )
-SELECT_PAGE: Final = {
-    by: Sql.no_lock(f"""
-    SELECT {_COLUMNS} FROM {_JOBS}
-     WHERE {found} AND j.seq < ? AND ? IN ('', j.queue_name) AND ? IN ('', {_STATE})
-     ORDER BY j.seq DESC LIMIT ?
-    """)
-    for by, found in {
-        "workflow": "j.workflow = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)",
-        "phase": "j.phase = ?",
-        "queue": "j.queue_name = ?",
-        "number": "j.seq > ?",
-    }.items()
-}
 SELECT_UNFINISHED: Final = Sql.for_update(f"""
     SELECT {fifo.REF}, queue_id FROM mqlite_messages
      WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = ? AND j.forget_at = 0)
@@ -81,7 +66,7 @@ REPORT: Final = Sql.write(
 )
 
 
-def _job(row: Row) -> Job:
+def job_in(row: Row) -> Job:
     """A zero is left to the default: the wire would not omit another 0.0."""
     return Job(**{field: value for field, value in zip(_LISTED, row, strict=True) if value})
 
@@ -93,7 +78,7 @@ def no_job(job_id: str) -> NotFound:
 def find(ids: Collection[str]) -> Steps[dict[str, Job]]:
     """Those of these jobs that exist, as in a list."""
     rows = yield Statement(SELECT_JOBS, (json.dumps([*ids]),))
-    return {job.id: job for job in map(_job, rows)}
+    return {job.id: job for job in map(job_in, rows)}
 
 
 @operation(reads=True)
@@ -103,37 +88,13 @@ def get_job(job_id: str) -> Steps[Job]:
     rows = yield Statement(SELECT_JOB, (job_id,))
     if not rows:
         raise no_job(job_id)
-    job = _job(rows[0][2:])
+    job = job_in(rows[0][2:])
     job.error, result = rows[0][:2]
     if result is not None:
         job.result = msgspec.json.decode(result)
     if job.step:
         job.after = [id_ for (id_,) in (yield Statement(SELECT_AFTER, (job_id,)))]
     return job
-
-
-@operation(reads=True)
-def list_jobs(queue: str, state: str, workflow: str, before: int, limit: int) -> Steps[list[Job]]:
-    """A page of jobs, newest first; what is empty lets all through. Raises InvalidArgument, and
-    NotFound for a queue that neither exists nor has left jobs behind."""
-    narrowest: tuple[str, Any] = "number", 0
-    if queue:
-        check_name(queue, "queue")
-        narrowest = "queue", queue
-    if state:
-        check_choice("state", state, JOB_STATES)
-        narrowest = "phase", "open" if state in _OPEN else state
-    if workflow:
-        check_name(workflow, "workflow")
-        narrowest = "workflow", workflow
-    by, value = narrowest
-    limit = min(limit, MAX_LISTED) if limit > 0 else DEFAULT_LISTED
-    rows = yield Statement(SELECT_PAGE[by], (value, before or MAX_INT64, queue, state, limit))
-    if queue and not rows:
-        newest = yield Statement(SELECT_PAGE["queue"], (queue, MAX_INT64, queue, "", 1))
-        if not newest:
-            yield from existing_queue(queue)
-    return [*map(_job, rows)]
 
 
 @operation(settles=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from mqlite.engine import content
-from mqlite.engine.state import finished, removal
+from mqlite.engine.state import failure_history, finished, removal
 from mqlite.engine.state.fifo import IN_STATE, REF, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, UNLOCKED, Many, Plan, Statement, Steps, operation
@@ -53,17 +53,12 @@ DELETE_OF_QUEUE: Final = (
         SELECT attempt_id FROM mqlite_attempts WHERE queue_id = ? LIMIT ?) RETURNING 1"""),
 )
 DELETE_QUEUE: Final = Sql.write("DELETE FROM mqlite_queues WHERE id = ?")
-OF_NO_MESSAGE: Final = """
-    NOT EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.seq = mqlite_failures.seq)
-    AND NOT EXISTS (SELECT 1 FROM mqlite_finished AS f WHERE f.seq = mqlite_failures.seq)
-"""
-"""Whether the message of a failure is gone, live or finished."""
 _OF_NO_SCHEDULE: Final = """
     NOT EXISTS (SELECT 1 FROM mqlite_schedules AS s WHERE s.id = mqlite_runs.schedule_id)
 """
 _ORPHANS: Final = {
     "mqlite_payloads": content.UNUSED,
-    "mqlite_failures": OF_NO_MESSAGE,
+    "mqlite_failures": failure_history.UNUSED,
     "mqlite_runs": _OF_NO_SCHEDULE,
 }
 DELETE_ORPHANS: Final = {

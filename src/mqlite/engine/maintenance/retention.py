@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from mqlite.engine.catalog import SELECT_QUEUES, Queue, queue_from_row
+from mqlite.engine.catalog import Queue, all_queues
 from mqlite.engine.state import removal
 from mqlite.engine.state.fifo import REF, MessageRef
 from mqlite.engine.statements import Sql
@@ -68,12 +68,6 @@ def retain(engine: Bounds) -> Plan[None]:
         for _ in range(CHUNKS_PER_PASS if last else 0):
             if (yield delete_up_to(queue.id, last)) < CHUNK:
                 break
-
-
-@operation(reads=True)
-def all_queues() -> Steps[list[Queue]]:
-    rows = yield Statement(SELECT_QUEUES)
-    return [queue_from_row(row) for row in rows]
 
 
 @operation(reads=True)

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from mqlite.engine.activity import task_history, workers
 from mqlite.engine.maintenance import janitor, retention
 from mqlite.engine.maintenance.retention import Bounds
 from mqlite.engine.schedules import runs
@@ -82,6 +83,8 @@ def _forget_requests() -> Plan[None]:
 def _forget_finished() -> Plan[None]:
     yield from _exhaust(finished.forget, finished.CHUNK)
     yield from _exhaust(job_state.forget_jobs, job_state.CHUNK)
+    yield from _exhaust(task_history.forget_history, task_history.CHUNK)
+    yield workers.forget_workers()
     yield from _exhaust(stored_values.delete_expired, stored_values.CHUNK)
 
 

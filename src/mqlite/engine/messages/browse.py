@@ -17,7 +17,7 @@ from mqlite.engine.catalog import Queue, existing_queue, resolve_queue
 from mqlite.engine.content import Room
 from mqlite.engine.names import check_present
 from mqlite.engine.sizes import LISTED_SIZE, listed_size_of, page, portions
-from mqlite.engine.state import job_state
+from mqlite.engine.state import failure_causes, job_state, removal
 from mqlite.engine.state.fifo import IN_STATE, count, places
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Plan, Row, Statement, Steps, Work, operation
@@ -40,17 +40,21 @@ _CHUNK: Final = 1_000
 _CHUNK_BYTES: Final = 8 * 1024 * 1024
 _FILTER_S: Final = 0.2
 """The processor time that a filter may spend on one chunk."""
-_ERROR_CHARS: Final = 1_000
 
 SEQ: Final = dict.fromkeys(IN_STATE, "seq") | {"locked": "+seq"}
 # Locked rows are indexed by deadline only, which every claim pays for; so few are locked at
 # a time that sorting them here is cheaper. The plus keeps the planner off the whole table.
+FAILING: Final = {
+    "dead_lettered": IN_STATE["dead_lettered"],
+    "retrying": "failure_count > 0 AND state <> 'dead_lettered'",
+}
 _SOURCES: Final = {
+    "retrying": (FAILING["retrying"], "seq"),
     **{place: (IN_STATE[place], seq) for place, seq in SEQ.items()},
     "line": ("line = ?", "seq"),
     "id": ("message_id = ? AND message_id <> ''", "+seq"),
 }
-"""Where messages are found: by state, in a line, by message id."""
+"""Where messages are found: retrying, by state, in a line, by message id."""
 SELECT_EARLIEST: Final = {
     source: Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
@@ -68,16 +72,17 @@ SELECT_LATEST: Final = {
 SELECT_SIZES: Final = Sql.no_lock(f"""
     SELECT seq, {LISTED_SIZE} FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
 """)
-_LATEST_FAILURE: Final = """(
-    SELECT {} FROM mqlite_failures AS f WHERE f.seq = mqlite_messages.seq ORDER BY f.id DESC LIMIT 1)"""
 SELECT_MESSAGES: Final = Sql.no_lock(f"""
     SELECT {columns.PEEKED}, {job_state.PHASE}, head, (
                SELECT h.seq FROM mqlite_messages AS h
                 WHERE h.queue_id = mqlite_messages.queue_id AND h.line = mqlite_messages.line
                   AND h.head = 1),
-           coalesce({_LATEST_FAILURE.format(f"substr(f.error, 1, {_ERROR_CHARS})")}, ''),
-           coalesce({_LATEST_FAILURE.format("f.failed_at")}, 0), dead_lettered_at
+           dead_lettered_at
       FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
+""")
+SELECT_FAILED: Final = Sql.no_lock(f"""
+    SELECT m.seq, {failure_causes.COLUMNS} FROM mqlite_messages AS m {failure_causes.LATEST_FAILURE}
+     WHERE m.seq IN (SELECT value FROM json_each(?))
 """)
 COUNT: Final = {state: Sql.no_lock(f"SELECT {count(state)}") for state in STATES}
 COUNT_ALL: Final = Sql.no_lock(f"SELECT {', '.join(map(count, STATES))}")
@@ -116,18 +121,29 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
     subject: str = ""
     properties: dict[str, str] = {}
     expr: str = ""
+    error: str = ""
+    failure_group: str = ""
 
     @property
     def searched(self) -> bool:
         """Whether messages have to be looked at to know."""
-        return any(
-            (self.message_id, self.group_id, self.subject, self.properties, self.expr.strip())
+        return (
+            any((self.message_id, self.group_id, self.subject, self.properties, self.expr.strip()))
+            or self.failing
         )
+
+    @property
+    def failing(self) -> bool:
+        """Whether only dead letters and retrying messages can match."""
+        return bool(self.error or self.failure_group)
 
     def sources(self, queue: Queue) -> Sequence[tuple[str, str]]:
         """The narrowest places that hold all of them, each with what is sought there."""
         if self.message_id:
             return [("id", self.message_id)]
+        if self.failing:
+            kinds = {"dead_lettered" if s == "dead_lettered" else "retrying" for s in self.states}
+            return [(place, "") for place in FAILING if place in kinds]
         states = [(place, "") for place in places(self.states)]
         if self.group_id and not queue.strict:
             dead = [place for place in states if place[0] == "dead_lettered"]  # in no line
@@ -142,7 +158,17 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
             and self.group_id in ("", message.group_id)
             and self.subject in ("", message.subject)
             and self.properties.items() <= message.properties.items()
+            and self.failure_group in ("", message.failure_group)
+            and (not self.error or self.error.casefold() in _error_of(message).casefold())
         )
+
+
+def _error_of(message: PeekedMessage) -> str:
+    """The latest error, worded as that of its job."""
+    reason, description = message.dead_letter_reason, message.dead_letter_description
+    if reason in ("", removal.MAX_DELIVERIES):
+        return message.last_error or description[: failure_causes.ERROR_CHARS] or reason
+    return (f"{reason}: {description}" if description else reason)[: failure_causes.ERROR_CHARS]
 
 
 def peek(
@@ -227,6 +253,8 @@ def look(
     rows, number = yield from read_page(SELECT_MESSAGES, seqs[:limit], room, most_bytes)
     now: int = yield NOW
     found = PeekedMessages(_peeked(row, queue, now, wanted.explained) for row in rows)
+    if wanted.explained:
+        yield from _add_failures(found, queue)
     found.sort(key=attrgetter("seq_number"), reverse=newest)
     if number < len(seqs):
         found.next_from_seq = seqs[number - 1] + (-1 if newest else 1)
@@ -252,13 +280,26 @@ def read_page(
 def _peeked(row: Row, queue: Queue, now: int, explained: bool) -> PeekedMessage:
     message = PeekedMessage(*astuple(columns.message(row)))
     if explained:
-        phase, head, first, *failure = row[columns.WIDTH :]
+        phase, head, first, message.dead_lettered_at_ms = row[columns.WIDTH :]
         if phase in ("blocked", "limited"):
             message.hold = Hold(phase)
         else:
             message.hold = _hold(message, queue, None if head else first, now)
-        message.last_error, message.last_failed_at_ms, message.dead_lettered_at_ms = failure
     return message
+
+
+def _add_failures(messages: Sequence[PeekedMessage], queue: Queue) -> Steps[None]:
+    """Fill in the latest failure and the failure group of those that have failed."""
+    failed = {
+        each.seq_number: each
+        for each in messages
+        if each.failure_count or each.dead_lettered_at_ms or each.state == "dead_lettered"
+    }
+    for row in (yield Statement(SELECT_FAILED, (json.dumps([*failed]),))) if failed else ():
+        message = failed[row[0]]
+        message.last_error, message.last_failed_at_ms = failure_causes.last_error(row[1:])
+        if cause := failure_causes.cause(row[1:]):
+            message.failure_group = cause.group_id(queue.name, message.subject)
 
 
 def _hold(message: PeekedMessage, queue: Queue, before: int | None, now: int) -> Hold:

@@ -304,10 +304,10 @@ def _move_over(target: Queue, selected: Selected) -> Steps[None]:
     strict, sort_at = target.strict, target.sort_at(now)
     copies = yield Statement(COPY, (target.id, strict, strict, sort_at, now, now, seqs))
     yield removal.delete(selected.refs)
-    yield from failure_history.forget_all(selected.refs)
     unlined = 0 if strict else len(selected.refs) - selected.grouped
     yield from _enter(target, selected, unlined)
     yield from job_state.reopen(target, {id_: seq for id_, seq in copies if id_})
+    yield from failure_history.forget_all(selected.refs)
 
 
 def _enter(queue: Queue, selected: Selected, unlined: int) -> Steps[None]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from mqlite.activity import AttemptReport
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.names import check_present
 from mqlite.engine.state import (
@@ -52,7 +53,9 @@ DEFER: Final = Sql.write("""
 
 
 @operation(settles=True, brief=True)
-def complete(queue_name: str, seq: int, token: str, result: bytes = b"") -> Steps[None]:
+def complete(
+    queue_name: str, seq: int, token: str, result: bytes = b"", report: AttemptReport | None = None
+) -> Steps[None]:
     """Remove the message; its job, if it has one, keeps the `result`. Raises LockLost."""
     queue = yield from _held_queue(queue_name, seq, token)
     now: int = yield NOW
@@ -69,7 +72,9 @@ def complete(queue_name: str, seq: int, token: str, result: bytes = b"") -> Step
         ref = fifo.ref(rows[0])
         if result:
             yield from job_state.keep_results([(result, ref)])
-        yield from removal.finish(queue, [ref], "completed")
+        yield from removal.finish(
+            queue, [ref], "completed", reports={seq: report} if report else None
+        )
     yield Event("completed", queue.id)
     yield receipts.receipt(seq, request, now)
 
@@ -82,6 +87,7 @@ def abandon(
     delay_ms: int = 0,
     snooze: bool = False,
     error: str = "",
+    report: AttemptReport | None = None,
 ) -> Steps[bool]:
     """Give the message back; a positive `delay_ms` parks it, holding its place in line. At
     the queue's limit it is dead-lettered whatever the delay, described by the `error`, which
@@ -103,6 +109,7 @@ def abandon(
         visible_at=now,
         snooze=snooze,
         error=(yield from failure_history.kept(error)),
+        report=report,
     )
     yield Event(outcome, queue.id)
     yield receipts.receipt(seq, request, now)
@@ -128,10 +135,15 @@ def release(queue_name: str, seq: int, token: str, delay_ms: int = 0) -> Steps[N
 
 @operation(settles=True, brief=True)
 def reject(
-    queue_name: str, seq: int, token: str, reason: str = "", description: str = ""
+    queue_name: str,
+    seq: int,
+    token: str,
+    reason: str = "",
+    description: str = "",
+    report: AttemptReport | None = None,
 ) -> Steps[None]:
-    """Dead-letter the message; an empty reason is the same request as AppRequested. Raises
-    LockLost."""
+    """Dead-letter the message; an empty reason is the same request as AppRequested. With a `report`
+    the attempt goes to its history. Raises LockLost."""
     reason = reason or removal.APP_REQUESTED
     queue = yield from _held_queue(queue_name, seq, token)
     now: int = yield NOW
@@ -141,6 +153,10 @@ def reject(
         return
     reason = yield from failure_history.kept(reason, MAX_TEXT_BYTES)
     description = yield from failure_history.kept(description, MAX_TEXT_BYTES)
+    if report is not None:
+        error = failure_history.shortened(f"{reason}: {description}" if description else reason)
+        failed = [(fifo.ref(row), row[fifo.REF_WIDTH])]
+        yield from failure_history.record(failed, now, error, report, rejected=True)
     yield from removal.dead_letter(
         queue.id, [fifo.ref(row)], reason, description=description or None
     )

@@ -6,6 +6,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from mqlite.activity import AttemptReport
 from mqlite.engine.catalog import Queue, resolve_queue
 from mqlite.engine.messages.settle import SIMPLE
 from mqlite.engine.names import check_present
@@ -68,10 +69,14 @@ SELECT_HELD: Final = Sql.for_update(f"""
 
 @operation(settles=True)
 def complete_batch(
-    queue_name: str, leases: Sequence[Lease], results: Mapping[Lease, bytes] | None = None
+    queue_name: str,
+    leases: Sequence[Lease],
+    results: Mapping[Lease, bytes] | None = None,
+    reports: Mapping[int, AttemptReport] | None = None,
 ) -> Steps[list[SettleResult]]:
     """Remove messages; any number. A slot is not ok where its token holds no live lease and
-    the same request was not already carried out. Their jobs keep the `results`."""
+    the same request was not already carried out. Their jobs keep the `results`, and the
+    `reports`, given by sequence number."""
     check_present(queue_name)
     queue = yield from resolve_queue(queue_name)
     if queue is None:
@@ -91,7 +96,7 @@ def complete_batch(
             simple = yield Recorded(COMPLETE, RECORD, asked)
             completed += simple
         if simple < len(chunk):
-            held = yield from _finish_held(queue, chunk, results or {}, now)
+            held = yield from _finish_held(queue, chunk, results or {}, reports, now)
             kept += held
             if simple + len(held) < len(chunk):
                 known = yield from receipts.known([seq for seq, _ in chunk], now)
@@ -113,7 +118,11 @@ def _request(queue: Queue, lease: Lease) -> bytes:
 
 
 def _finish_held(
-    queue: Queue, leases: Sequence[Lease], results: Mapping[Lease, bytes], now: int
+    queue: Queue,
+    leases: Sequence[Lease],
+    results: Mapping[Lease, bytes],
+    reports: Mapping[int, AttemptReport] | None,
+    now: int,
 ) -> Steps[list[Lease]]:
     """Complete those on which something hangs, or of which something is retained; answers which
     these are."""
@@ -124,7 +133,7 @@ def _finish_held(
     if given := [(results[lease], ref) for lease, ref in held.items() if results.get(lease)]:
         yield from job_state.keep_results(given)
     if held:
-        yield from removal.finish(queue, [*held.values()], "completed")
+        yield from removal.finish(queue, [*held.values()], "completed", reports=reports)
     return [*held]
 
 

@@ -6,13 +6,14 @@ import json
 from collections.abc import Sequence
 from typing import Final
 
+from mqlite.activity import MAX_TRACEBACK_BYTES, AttemptReport
 from mqlite.engine.catalog import existing_queue
 from mqlite.engine.state.fifo import MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import HasSpace, Many, Row, Statement, Steps, operation
 from mqlite.errors import NotFound
 from mqlite.integers import MAX_INT64
-from mqlite.model import MAX_ERROR_BYTES, Failure
+from mqlite.model import MAX_ERROR_BYTES, MAX_NAME_BYTES, Failure
 
 KEPT: Final = 100
 """How many failures of one message are kept: the latest."""
@@ -23,8 +24,10 @@ LEASE_EXPIRED: Final = "delivery lease expired"
 
 INSERT_FAILURE: Final = Sql.write(
     """
-    INSERT INTO mqlite_failures (seq, failure_count, delivery_count, failed_at, error)
-    VALUES (?, ?, ?, ?, ?)
+    INSERT INTO mqlite_failures (
+        seq, failure_count, delivery_count, failed_at, error, rejected, attempt, error_type, location,
+        traceback)
+    VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
     """,
     diagnostics=True,
 )
@@ -33,15 +36,22 @@ DELETE_OLDEST: Final = Sql.write("""
         SELECT id FROM mqlite_failures WHERE seq = ? ORDER BY id DESC LIMIT 1 OFFSET ?)
 """)
 SELECT_FAILURES: Final = Sql.no_lock("""
-    SELECT id, failure_count, delivery_count, failed_at, error FROM mqlite_failures
+    SELECT id, failure_count, delivery_count, failed_at, error, error_type, location, traceback
+      FROM mqlite_failures
      WHERE seq = ? AND id < ? ORDER BY id DESC LIMIT ?
 """)
 SELECT_MESSAGE: Final = Sql.no_lock("""
     SELECT 1 FROM mqlite_messages WHERE seq = ? AND queue_id = ?
     UNION ALL SELECT 1 FROM mqlite_finished WHERE seq = ? AND queue_id = ?
 """)
-DELETE_FAILURES: Final = Sql.write("""
-    DELETE FROM mqlite_failures WHERE seq IN (SELECT value FROM json_each(?))
+UNUSED: Final = """
+    NOT EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.seq = mqlite_failures.seq)
+    AND NOT EXISTS (SELECT 1 FROM mqlite_finished AS f WHERE f.seq = mqlite_failures.seq)
+    AND NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = mqlite_failures.seq)
+"""
+"""A history stays for as long as its message, live or finished, or its job."""
+DELETE_FAILURES: Final = Sql.write(f"""
+    DELETE FROM mqlite_failures WHERE seq IN (SELECT value FROM json_each(?)) AND {UNUSED}
 """)
 
 
@@ -72,11 +82,38 @@ def kept(text: str, most: int = MAX_ERROR_BYTES) -> Steps[str]:
     return shortened(text, SMALL_BYTES)
 
 
-def record(failed: Sequence[tuple[MessageRef, int]], now: int, error: str) -> Steps[None]:
-    """Record a failure of each message, given with its delivery count."""
+def record(
+    failed: Sequence[tuple[MessageRef, int]],
+    now: int,
+    error: str,
+    report: AttemptReport | None = None,
+    *,
+    rejected: bool = False,
+) -> Steps[None]:
+    """Record a failure of each message, given with its delivery count. A rejection does not add to
+    the failure count."""
+    told = "", "", "", ""
+    if report is not None:
+        told = (
+            json.dumps(timing(report)),
+            shortened(report.error_type, MAX_NAME_BYTES),
+            shortened(report.location, MAX_NAME_BYTES),
+            (yield from kept(report.traceback, MAX_TRACEBACK_BYTES)),
+        )
     yield Many(
         INSERT_FAILURE,
-        [(ref.seq, ref.failure_count + 1, deliveries, now, error) for ref, deliveries in failed],
+        [
+            (
+                ref.seq,
+                ref.failure_count + (not rejected),
+                deliveries,
+                now,
+                error,
+                int(rejected),
+                *told,
+            )
+            for ref, deliveries in failed
+        ],
     )
     if full := [
         (ref.seq, ref.seq, KEPT)
@@ -86,6 +123,25 @@ def record(failed: Sequence[tuple[MessageRef, int]], now: int, error: str) -> St
         yield Many(DELETE_OLDEST, full)
 
 
+def timing(report: AttemptReport) -> Row:
+    """The part of a report that is stored as JSON. PostgreSQL parses only plain ASCII in every
+    encoding."""
+    worker = report.worker[:MAX_NAME_BYTES]
+    if not (worker.isascii() and worker.isprintable()):
+        worker = worker.encode("unicode_escape").decode()
+    return worker, report.waited_ms, report.ran_ms, report.number, report.max_attempts
+
+
+def reported(stored: str | None) -> AttemptReport:
+    """The inverse of `timing`; an empty report where nothing is stored."""
+    if not stored:
+        return AttemptReport()
+    worker, waited, ran, number, most = json.loads(stored)
+    return AttemptReport(
+        worker=worker, waited_ms=waited, ran_ms=ran, number=number, max_attempts=most
+    )
+
+
 def read(seq: int, before: int, limit: int) -> Steps[list[Failure]]:
     """The latest failures of a message whose ids are below `before`, newest first."""
     rows: list[Row] = yield Statement(SELECT_FAILURES, (seq, before, limit))
@@ -93,7 +149,7 @@ def read(seq: int, before: int, limit: int) -> Steps[list[Failure]]:
 
 
 def forget(seqs: Sequence[int]) -> Steps[None]:
-    """Delete the history of messages that are gone."""
+    """Delete the history of messages that are gone, unless their jobs are still kept."""
     if seqs:
         yield Many(DELETE_FAILURES, [(json.dumps(seqs),)])
 

@@ -12,8 +12,11 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final, Literal, NamedTuple, get_args
 
+import msgspec
+
+from mqlite.activity import AttemptReport
 from mqlite.engine.catalog import Queue
-from mqlite.engine.state import job_limits
+from mqlite.engine.state import failure_history, job_limits
 from mqlite.engine.state.failure_history import SMALL_BYTES
 from mqlite.engine.state.fifo import REF, MessageRef
 from mqlite.engine.statements import Sql
@@ -84,7 +87,8 @@ END: Final = Sql.write(
     UPDATE mqlite_jobs
        SET phase = ?, error = ?, finished_at = ?, forget_at = ? + retain_ms, unique_key = '',
            waiting_for = 0, attempts = coalesce({_OF_MESSAGE.format("delivery_count")}, attempts),
-           lease_until = ? * coalesce({_OF_MESSAGE.format("locked_until")}, 0)
+           lease_until = ? * coalesce({_OF_MESSAGE.format("locked_until")}, 0),
+           last_attempt = json_extract(?, '$."' || seq || '"')
      WHERE {_THESE} AND forget_at = 0
     RETURNING seq, job_id, queue_name, limit_key, followed, lease_until
     """,
@@ -134,8 +138,11 @@ KEEP_ON: Final = Sql.write(f"""
          WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL)
     RETURNING job_id
 """)
+SELECT_SETTLED: Final = Sql.skip_locked(f"""
+    SELECT job_id FROM mqlite_jobs WHERE {_NAMED} AND forget_at > 0 AND lease_until <= ?
+""")
 FORGET: Final = (
-    Sql.write(f"DELETE FROM mqlite_jobs WHERE {_NAMED}"),
+    Sql.write(f"DELETE FROM mqlite_jobs WHERE {_NAMED} RETURNING seq"),
     Sql.write(f"DELETE FROM mqlite_dependencies WHERE {_NAMED}"),
 )
 
@@ -208,10 +215,15 @@ def keep_results(results: Sequence[tuple[bytes, MessageRef]]) -> Steps[None]:
     yield Many(KEEP_RESULT, rows)
 
 
-def end(seqs: Sequence[int], ending: Ending, error: str) -> Steps[RefsByQueue]:
+def end(
+    seqs: Sequence[int],
+    ending: Ending,
+    error: str,
+    reports: Mapping[int, AttemptReport] | None = None,
+) -> Steps[RefsByQueue]:
     """Record how jobs have ended, unless they have before, and start or cancel what comes after
     them. Answers the messages of what was canceled, by queue: they are to be removed."""
-    ended = yield from _record(seqs, ending, error)
+    ended = yield from _record(seqs, ending, error, reports)
     followed = [job.job_id for job in ended if job.followed]
     if ending == "completed":
         canceled = yield from _unblock(followed, _BOTH_KINDS)
@@ -272,10 +284,17 @@ def _with_descendants(ids: Sequence[str]) -> Steps[list[str]]:
     return [*found]
 
 
-def _record(seqs: Sequence[int], ending: Ending, error: str) -> Steps[list[_Ended]]:
+def _record(
+    seqs: Sequence[int],
+    ending: Ending,
+    error: str,
+    reports: Mapping[int, AttemptReport] | None = None,
+) -> Steps[list[_Ended]]:
     now: int = yield NOW
     interrupts = int(ending == "canceled")
-    rows = yield Statement(END, (ending, error, now, now, interrupts, json.dumps(seqs)))
+    timings = {seq: failure_history.timing(report) for seq, report in (reports or {}).items()}
+    last = msgspec.json.encode(timings).decode()
+    rows = yield Statement(END, (ending, error, now, now, interrupts, last, json.dumps(seqs)))
     ended = [_Ended(*row) for row in sorted(rows)]
     for job in ended:
         yield end_of(job.job_id)
@@ -337,9 +356,23 @@ def forget_jobs(limit: int = CHUNK) -> Steps[int]:
     stays while it can be redriven, or another may still ask for its result."""
     now: int = yield NOW
     old = {id_ for (id_,) in (yield Statement(SELECT_OLD, (now, limit)))}
-    if old:
-        kept = yield Statement(KEEP_ON, (now + _KEPT_ON_MS, json.dumps([*old])))
-        gone = json.dumps([*old - {id_ for (id_,) in kept}])
-        for sql in FORGET:
-            yield Many(sql, [(gone,)])
+    yield from _forget(old, now)
     return len(old)
+
+
+def delete_finished(ids: Sequence[str]) -> Steps[int]:
+    """Delete finished jobs now; returns how many. One stays as in `forget_jobs`, and while a worker
+    may not know that it was canceled."""
+    now: int = yield NOW
+    rows = (yield Statement(SELECT_SETTLED, (json.dumps(ids), now))) if ids else []
+    return (yield from _forget({id_ for (id_,) in rows}, now))
+
+
+def _forget(ids: set[str], now: int) -> Steps[int]:
+    if not ids:
+        return 0
+    kept = yield Statement(KEEP_ON, (now + _KEPT_ON_MS, json.dumps([*ids])))
+    gone = json.dumps([*ids - {id_ for (id_,) in kept}])
+    deleted, *_ = yield tuple(Statement(sql, (gone,)) for sql in FORGET)
+    yield from failure_history.forget([seq for (seq,) in deleted])
+    return len(deleted)

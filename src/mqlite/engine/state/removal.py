@@ -6,6 +6,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Final, Literal
 
+from mqlite.activity import AttemptReport
 from mqlite.engine import content
 from mqlite.engine.catalog import Queue
 from mqlite.engine.state import failure_history, fifo, finished, job_state
@@ -51,10 +52,15 @@ def dead_letter(
     yield from fifo.leave(queue_id, [ref.line for ref in refs])
 
 
-def end_jobs(refs: Sequence[MessageRef], ending: job_state.Ending, error: str = "") -> Steps[None]:
+def end_jobs(
+    refs: Sequence[MessageRef],
+    ending: job_state.Ending,
+    error: str = "",
+    reports: Mapping[int, AttemptReport] | None = None,
+) -> Steps[None]:
     """End the jobs of messages that leave, and remove the messages of those that this cancels."""
     if seqs := [ref.seq for ref in refs if ref.job_id]:
-        canceled = yield from job_state.end(seqs, ending, failure_history.shortened(error))
+        canceled = yield from job_state.end(seqs, ending, failure_history.shortened(error), reports)
         yield from remove_canceled(canceled)
 
 
@@ -106,11 +112,13 @@ def finish(
     reason: str = "",
     *,
     keys_only: bool = False,
+    reports: Mapping[int, AttemptReport] | None = None,
 ) -> Steps[None]:
     """Remove messages that are done with. What is retained of them is kept apart, with the
-    `reason`, where nothing of the live queue looks. For `keys_only` see `finished.retain`."""
+    `reason`, where nothing of the live queue looks. For `keys_only` see `finished.retain`. Jobs
+    keep the `reports` of their last attempts, given by sequence number."""
     unkept = yield from finished.retain(queue, refs, outcome, reason, keys_only=keys_only)
-    yield from end_jobs(refs, outcome, reason)
+    yield from end_jobs(refs, outcome, reason, reports)
     yield delete(refs)
     yield from forget(unkept)
     yield from fifo.leave(queue.id, [ref.line for ref in refs])

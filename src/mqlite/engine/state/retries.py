@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from mqlite.activity import AttemptReport
 from mqlite.durations import MAX_MS
 from mqlite.engine.catalog import Queue
 from mqlite.engine.state import failure_history, fifo, job_state, removal
@@ -39,9 +40,10 @@ def fail(
     visible_at: int | None = None,
     snooze: bool = False,
     error: str = "",
+    report: AttemptReport | None = None,
 ) -> Steps[list[int | None]]:
     """Requeue or dead-letter locked messages, given as rows of `COLUMNS`; answers when each is
-    visible again, None for a dead letter. The `error` goes to their history.
+    visible again, None for a dead letter. The `error` and `report` go to their history.
 
     Without a `delay_ms` the queue's retry policy decides for how long they are parked.
     `visible_at` is what an immediate retry is set to, None keeps what it was. A `snooze` is
@@ -76,7 +78,7 @@ def fail(
         if ref.job_id:
             jobs_due_now[ref.seq] = at == now
     if added:
-        yield from failure_history.record(failed, now, error)
+        yield from failure_history.record(failed, now, error, report)
     if retried:
         yield Many(RETRY, retried)
     if jobs_due_now:

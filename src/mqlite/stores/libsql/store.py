@@ -94,11 +94,18 @@ class LibsqlStore(RemoteStore):
         def run() -> T:
             if operation.reads:
                 return self._run_once(operation, deadline)
+            if self.visiting:
+                self.names.clear()  # the owner may have changed them
             if operation.name not in self._alone:
                 try:
                     with self._gate.shared(deadline):
                         return self._run_once(operation, deadline)
                 except MustBeAlone:
+                    if self.visiting:
+                        raise Unsupported(
+                            "on libSQL only the process that owns the database can change queues and"
+                            " topics: ask its broker"
+                        ) from None
                     self._alone.add(operation.name)
             with self._gate.alone(deadline):
                 return self._run_once(operation, deadline, alone=True)

@@ -56,7 +56,8 @@ _WHOLE_CHARACTERS: Final = r"""CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND
     THEN regexp_replace(\g<0>, E'[\\\\xc0-\\\\xff][\\\\x80-\\\\xbf]*$', '') ELSE \g<0> END"""
 """A SQL_ASCII database counts bytes, and would cut a character in two."""
 _FORMS: Final = (
-    (r"\bsubstr\((\w+\.error), 1, (\d+)\)", _WHOLE_CHARACTERS),
+    (r"\bsubstr\((\w+\.(?:error|subject|dead_letter_description)), 1, (\d+)\)", _WHOLE_CHARACTERS),
+    (r"json_extract\(\?, '\$\.\"' \|\| seq \|\| '\"'\)", "((SELECT ?::text::jsonb) ->> seq::text)"),
     (r"\bjson_each\(\?\) AS lease", _LEASES),
     (r"json_extract\((\w+\.value), '\$\[0\]'\)", r"(\1 ->> 0)::bigint"),
     (r"json_extract\((\w+\.value), '\$\[1\]'\)", r"(\1 ->> 1)"),

@@ -119,8 +119,8 @@ const COMMANDS = {
   Publish: publish,
   ForceCancel: ({ queue, seq_number, reason }) => ["cancel", [queue, seq_number], { force: true, reason }],
   CancelMessage: ({ topic, message_id, reason }) => ["cancel-message", [topic, message_id], { reason }],
-  Peek: ({ queue, state, from_seq, max, newest_first, message_id, group_id, subject, properties, expr }) =>
-    ["peek", [queue], { state, from: from_seq, max, newest: newest_first, "message-id": message_id, group: group_id, subject, prop: pairs(properties), expr }],
+  Peek: ({ queue, state, from_seq, max, newest_first, message_id, group_id, subject, properties, expr, error, failure_group }) =>
+    ["peek", [queue], { state, from: from_seq, max, newest: newest_first, "message-id": message_id, group: group_id, subject, prop: pairs(properties), expr, error, "failure-group": failure_group }],
   Receive: ({ queue, max_messages, wait_time_ms }) =>
     ["receive", [queue], { "no-ack": true, max: max_messages, wait: lasting(wait_time_ms) }],
   ReceiveDeferred: ({ queue, seq_numbers }) => ["receive-deferred", [queue], { seq: seq_numbers.join(",") }],
@@ -147,7 +147,14 @@ const COMMANDS = {
   Subscribe: ({ topic, name, filter }) => ["subscribe", [topic, name], { expr: filter?.expr }],
   Unsubscribe: ({ topic, name, discard_messages }) =>
     ["unsubscribe", [topic, name], { "discard-messages": discard_messages }],
-  ListJobs: ({ queue, state, workflow, before_seq, limit }) => ["jobs list", [], { queue, state, workflow, before: before_seq, limit }],
+  FindJobs: ({ queue, state, workflow, task, error, before_seq, limit }) =>
+    ["jobs list", [], { queue, state, workflow, task, error, before: before_seq, limit }],
+  BulkStep: ({ action, queue, group, task, error, states = [], jobs_only, workflow, message_id, group_id, properties, expr }) => [
+    `bulk ${action}`,
+    [],
+    { queue, group, task, error, state: states[0], "jobs-only": jobs_only, workflow, "message-id": message_id, "group-id": group_id, prop: pairs(properties), expr },
+  ],
+  DrainWorker: ({ id }) => ["workers drain", [id]],
   CancelJob: ({ id, reason }) => ["jobs cancel", [id], { reason }],
   PauseSchedule: schedule("pause"),
   ResumeSchedule: schedule("resume"),

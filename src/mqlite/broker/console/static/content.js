@@ -1,8 +1,8 @@
-// What a message carries, and what has failed, as every page on a message shows it.
+// What a message carries, as every page on a message shows it.
 
 import { bytesOf, hex, indented, textOf } from "./body.js";
 import { h } from "./dom.js";
-import { bytes, time } from "./format.js";
+import { bytes } from "./format.js";
 import { redraw } from "./page.js";
 import { card, copyable, facts, switcher } from "./parts.js";
 
@@ -18,16 +18,6 @@ export const labels = (message) => ({
   "Content type": message.content_type,
   Priority: message.priority,
 });
-
-/** Why deliveries have failed, the latest first. */
-export const failed = (failures, title = "Failed deliveries") =>
-  failures.length > 0 &&
-  card(
-    title,
-    failures.map(({ id, error, failed_at_ms, delivery_count }) =>
-      h("div", { key: id }, h("p.quiet", `Delivery ${delivery_count}, `, time(failed_at_ms)), h("pre", error || "The receiver did not say why.")),
-    ),
-  );
 
 /** What a message carries: its body in a form that one chooses, and its properties. */
 export function body(page, { body: coded, properties }) {

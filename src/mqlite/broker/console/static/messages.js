@@ -1,6 +1,7 @@
 // Messages as every page speaks of them, and what can be done with them.
 
 import { request } from "./api.js";
+import { loadAttempts } from "./attempts.js";
 import { bytesOf } from "./body.js";
 import { act, dialog } from "./dialog.js";
 import { h } from "./dom.js";
@@ -14,22 +15,22 @@ import { filled } from "./send.js";
 /** A body, or the beginning of one, on one line. */
 export const preview = ({ body }) => new TextDecoder().decode(bytesOf(body)).replace(/\s+/g, " ");
 
-/** A message, if it is there, and its failures: data for a page, which is sent the body only once. */
+/** A message, if it is there, and its attempts: data for a page, which is sent the body only once. */
 export async function lookUp(page, queue, seq_number) {
   const before = page.data?.message;
   // A body stays as it was sent, except that a debounce replaces that of a job which has not started.
   const known = before?.seq_number === seq_number && (!before.job_id || before.delivery_count > 0);
   try {
-    const [{ messages }, { failures }] = await Promise.all([
+    const [{ messages }, attempts] = await Promise.all([
       page.ask("QueueService/Peek", { queue, from_seq: seq_number, max: 1, explain: true, ...(known && { body_bytes: 1 }) }),
-      page.ask("QueueService/Failures", { queue, seq_number }),
+      loadAttempts(page, { queue, seq_number }),
     ]);
     const message = messages.find((each) => each.seq_number === seq_number);
     if (message && known) message.body = before.body;
-    return { message, failures };
+    return { message, attempts };
   } catch (problem) {
     if (problem.status !== 404) throw problem;
-    return { failures: [] };
+    return { attempts: [] };
   }
 }
 

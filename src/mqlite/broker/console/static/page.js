@@ -43,6 +43,14 @@ export class Page {
     return ask(request(method, body), this.#signal.signal, parse);
   }
 
+  /** Ask for counts that may be a few seconds old where they are large; an older broker only has `exact`. */
+  askRecent(recent, exact) {
+    return this.ask(`AdminService/${recent}`).catch((problem) => {
+      if (problem.status !== 404) throw problem;
+      return this.ask(`AdminService/${exact}`);
+    });
+  }
+
   /** The page's address with another query. */
   href(changes) {
     return href(...this.path, { ...this.query, ...changes });
@@ -61,7 +69,7 @@ export class Page {
     const { signal } = (this.#signal = new AbortController());
     const began = performance.now();
     try {
-      const counting = this.ask("AdminService/ListStats");
+      const counting = this.askRecent("ListRecentStats", "ListStats");
       const [counted, data] = await Promise.all([counting, this.definition.load?.(this, counting)]);
       Object.assign(this, { stats: counted, data: data ?? {}, failure: null, renewedAt: now() });
     } catch (problem) {

@@ -1,6 +1,7 @@
 // Every page there is, in the order of the menu. One without a `name` is not in it.
 
 import { broker } from "./pages/broker.js";
+import { failureGroup, failures } from "./pages/failures.js";
 import { job } from "./pages/job.js";
 import { jobs } from "./pages/jobs.js";
 import { keys } from "./pages/keys.js";
@@ -10,6 +11,8 @@ import { published } from "./pages/published.js";
 import { queue } from "./pages/queue.js";
 import { queues } from "./pages/queues.js";
 import { schedule, schedules } from "./pages/schedules.js";
+import { tasks } from "./pages/tasks.js";
 import { topic, topics } from "./pages/topics.js";
+import { workers } from "./pages/workers.js";
 
-export const pages = [overview, queues, queue, message, jobs, job, topics, topic, published, schedules, schedule, keys, broker];
+export const pages = [overview, queues, queue, message, jobs, job, failures, failureGroup, tasks, workers, topics, topic, published, schedules, schedule, keys, broker];

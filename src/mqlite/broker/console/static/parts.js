@@ -2,7 +2,7 @@
 
 import { curl, mqlite } from "./commands.js";
 import { h } from "./dom.js";
-import { brief, count } from "./format.js";
+import { brief, count, now, time } from "./format.js";
 
 /** The states of messages, in the order of their life, with the words for them. */
 export const STATES = {
@@ -79,6 +79,9 @@ export const tabs = (label, chosen, choices) =>
       ),
     ),
   );
+
+/** Says so where a large count is not current. */
+export const countedAt = ({ counted_at_ms: at } = {}) => now() - at > 10000 && h("small", "Counted ", time(at));
 
 /** Something short to be copied by a click. */
 export const copyable = (text, label = text) =>

@@ -10,7 +10,7 @@ export const broker = {
   name: "Broker",
   path: "broker",
   async load(page) {
-    const [seen, status] = await Promise.all([page.ask("AdminService/Observe"), can("manage") && page.ask("AdminService/Status")]);
+    const [seen, status] = await Promise.all([page.askRecent("ObserveRecent", "Observe"), can("manage") && page.ask("AdminService/Status")]);
     return { seen, status };
   },
   view(page) {

@@ -1,7 +1,8 @@
 // One job: how far it is, what has come of it, and the workflow that it is a step of.
 
 import { request } from "../api.js";
-import { body, failed } from "../content.js";
+import { loadAttempts, numbered, timeline, workerLink } from "../attempts.js";
+import { body } from "../content.js";
 import { dialog } from "../dialog.js";
 import { h } from "../dom.js";
 import { form } from "../form.js";
@@ -27,14 +28,15 @@ export const job = {
         page.ask("QueueService/ListJobs", { workflow: id, limit: MOST_DRAWN }),
       ]);
       const workflow = [job, ...jobs.filter((each) => each.id !== id)];
-      if (["completed", "canceled"].includes(job.state)) return { job, workflow, failures: [] }; // its message is gone
-      return { job, workflow, ...(await lookUp(page, job.queue, job.seq_number)) };
+      const found = ["completed", "canceled"].includes(job.state) ? {} : await lookUp(page, job.queue, job.seq_number);
+      // Its attempts outlive its message, and its queue.
+      return { job, workflow, ...found, ...(!found.message && { attempts: await loadAttempts(page, { id }) }) };
     } catch (problem) {
       if (problem.status !== 404) throw problem;
     }
   },
   view(page) {
-    const { job, workflow, message, failures } = page.data;
+    const { job, workflow, message, attempts } = page.data;
     if (!job) return [heading(page.params.id), empty("There is no such job", "It is no longer retained, or was never enqueued.", h("a.button", { href: href("jobs") }, "Jobs"))];
     // Only its message knows of a paused queue, or of another that goes first.
     const held = job.state === "queued" && message?.state === "active" && message.hold.reason !== "ready";
@@ -49,9 +51,9 @@ export const job = {
       card(null, details(page.data)),
       job.result && card(null, h("div.tools", h("h2", "Result"), copyable(job.result, "Copy")), h("pre.short", { tabindex: 0 }, job.result)),
       // Its first line stands above, and the error of an attempt below.
-      job.error?.includes("\n") && job.error !== failures[0]?.error && card("Error", h("pre", job.error)),
+      job.error?.includes("\n") && job.error !== attempts.at(-1)?.error && card("Error", h("pre", job.error)),
       workflow.length > 1 && drawn(page.data),
-      failed(failures, "Failed attempts"),
+      timeline(attempts),
       message && body(page, message),
     ];
   },
@@ -63,14 +65,16 @@ function withResultAsText(answer) {
   return { ...JSON.parse(answer), result: JSON.stringify(result, null, 2) };
 }
 
-const details = ({ job, workflow, message }) =>
+const details = ({ job, workflow, message, attempts }) =>
   facts({
     "Job id": copyable(job.id),
     Queue: h("a", { href: href("queues", job.queue) }, job.queue),
     Message: message && h("a", { href: href("queues", job.queue, job.seq_number) }, job.seq_number),
     Enqueued: time(job.enqueued_at_ms),
     Finished: job.finished_at_ms && time(job.finished_at_ms),
-    Attempts: count(job.attempts ?? 0),
+    Attempts: attempts.length && job.attempts ? numbered(attempts.at(-1)) : count(job.attempts ?? 0),
+    Worker: job.state === "running" && attempts.at(-1)?.worker ? workerLink(attempts.at(-1).worker) : undefined,
+    Failure: message?.failure_group && h("a", { href: href("failures", message.failure_group) }, "Others like it"),
     "Limit key": job.limit_key,
     "Last note": job.state === "running" ? undefined : job.note,
     After: job.after && [

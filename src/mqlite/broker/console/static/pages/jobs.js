@@ -1,6 +1,7 @@
-// All jobs, or those of a queue, a state or a workflow; the newest first.
+// All jobs, or those of a queue, state, task, error or workflow; the newest first.
 
 import { request } from "../api.js";
+import { actionsFor, bulkButtons } from "../bulk.js";
 import { h } from "../dom.js";
 import { count, time } from "../format.js";
 import { jobBadge, jobLink, standing, TONES } from "../jobs.js";
@@ -11,8 +12,8 @@ import { table } from "../table.js";
 
 const PAGE = 50;
 
-const wanted = ({ query: { queue, state, workflow, before } }) =>
-  request("QueueService/ListJobs", { ...filled({ queue, state, workflow, before_seq: Number(before) }), limit: PAGE });
+const wanted = ({ query: { queue, state, workflow, task, error, before } }) =>
+  request("QueueService/FindJobs", { ...filled({ queue, state, workflow, task, error, before_seq: Number(before) }), limit: PAGE });
 
 export const jobs = {
   name: "Jobs",
@@ -21,21 +22,23 @@ export const jobs = {
   async load(page) {
     const { method, body } = wanted(page);
     try {
-      // One more tells whether there is a next page.
-      const { jobs } = await page.ask(method, { ...body, limit: PAGE + 1 });
-      return { found: jobs.slice(0, PAGE), next: jobs.length > PAGE && jobs[PAGE - 1].seq_number };
+      const { jobs, next_before_seq } = await page.ask(method, body);
+      return { found: jobs, next: next_before_seq > 0 && next_before_seq };
     } catch (problem) {
       if (problem.status !== 400) throw problem;
       return { problem: problem.message };
     }
   },
   view(page) {
-    const { state = "", queue, workflow, before } = page.query;
+    const { state = "", queue, workflow, task, error, before } = page.query;
     const { found, next, problem } = page.data;
     const other = (changes) => page.href({ before: undefined, ...changes });
+    const filter = filled({ queue, workflow, task, error });
+    const narrowed = Object.keys(filter).length > 0;
+    const tools = (state || narrowed) && (found?.length || next) && bulkButtons(actionsFor(state), { ...filter, jobs_only: true, states: state ? [state] : [] }, "job");
     const nothing =
-      state || queue || workflow || before
-        ? empty("Nothing found", "No job is like that. Finished jobs are kept for a day, unless they ask for another time.")
+      state || narrowed || before
+        ? empty("Nothing found", next ? "There are older jobs to search." : "No job is like that. Finished jobs are kept for a day, unless they ask for another time.")
         : empty("No jobs", ["A job is a message with a state and a result. Make one with ", h("code", "mqlite jobs enqueue"), "."]);
     return [
       heading("Jobs"),
@@ -44,15 +47,16 @@ export const jobs = {
         tabs("State", state, ["", ...Object.keys(TONES)].map((each) => [each, each || "All", null, other({ state: each })])),
         h(
           "div.tools",
-          search(queue, other),
+          search(page.query, other),
+          Object.entries(filled({ queue, task, error })).map(([name, value]) => h("p.filter", { key: name }, `${SEARCHES[name]}: `, h("b", value))),
           workflow && h("p", "In the workflow of ", jobLink(workflow)),
-          (queue || workflow) && h("a", { href: other({ queue: "", workflow: "" }) }, "Clear"),
+          narrowed && h("a", { href: other({ queue: "", workflow: "", task: "", error: "" }) }, "Clear"),
         ),
-        problem ? notice("bad", problem) : table(page, { rows: found, key: ({ id }) => id, columns: columns(found, other), empty: nothing, label: "Jobs" }),
+        problem ? notice("bad", problem) : table(page, { rows: found, key: ({ id }) => id, columns: columns(found, other), tools: tools || undefined, empty: nothing, label: "Jobs" }),
         h(
           "div.actions",
           before && h("a.button", { href: other({}) }, "First page"),
-          next && h("a.button", { href: page.href({ before: next }) }, "Next page"),
+          next && h("a.button", { href: page.href({ before: next }) }, found.length ? "Next page" : "Search on"),
           copies(() => wanted(page)),
         ),
       ),
@@ -60,16 +64,19 @@ export const jobs = {
   },
 };
 
-function search(queue, other) {
+// Each search adds to the filter.
+const SEARCHES = { queue: "Queue", task: "Task", error: "Error", id: "Job id" };
+
+function search({ queue }, other) {
   const submit = (event) => {
     event.preventDefault();
     const { by, sought } = event.target.elements;
-    location.hash = by.value === "id" ? href("jobs", sought.value) : other({ queue: sought.value });
+    location.hash = by.value === "id" ? href("jobs", sought.value) : other({ [by.value]: sought.value });
   };
   return h(
     "form.search",
     { onsubmit: submit },
-    h("select", { name: "by", "aria-label": "Search by" }, h("option", { value: "queue" }, "Queue"), h("option", { value: "id" }, "Job id")),
+    h("select", { name: "by", "aria-label": "Search by" }, Object.entries(SEARCHES).map(([value, text]) => h("option", { value }, text))),
     h("input", { name: "sought", type: "search", "aria-label": "Search for", value: queue }),
     h("button", "Search"),
   );

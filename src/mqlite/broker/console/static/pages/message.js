@@ -1,7 +1,8 @@
 // One message: what it is, why it is not delivered now, and what has failed.
 
 import { request } from "../api.js";
-import { body, failed, labels } from "../content.js";
+import { timeline } from "../attempts.js";
+import { body, labels } from "../content.js";
 import { h } from "../dom.js";
 import { count, time } from "../format.js";
 import { jobLink } from "../jobs.js";
@@ -18,10 +19,10 @@ export const message = {
   load: (page) => lookUp(page, page.params.queue, Number(page.params.number)),
   view(page) {
     const { queue, number } = page.params;
-    const { message, failures } = page.data;
+    const { message, attempts } = page.data;
     const next = h("button", { type: "button", onclick: () => receive(request("QueueService/Receive", { queue })) }, "Receive next");
     if (!message) {
-      return [heading(`Message ${number}`), empty("It is not here any more", "It was completed, canceled or purged, or never was.", next), failed(failures)];
+      return [heading(`Message ${number}`), empty("It is not here any more", "It was completed, canceled or purged, or never was.", next), timeline(attempts)];
     }
     const undefer = () => receive(request("QueueService/ReceiveDeferred", { queue, seq_numbers: [message.seq_number] }));
     return [
@@ -34,7 +35,7 @@ export const message = {
       settling(queue, message) ?? h("p", badge(message.state), " ", why(queue, message)),
       card(null, details(page, message)),
       body(page, message),
-      failed(failures),
+      timeline(attempts),
     ];
   },
 };
@@ -48,6 +49,7 @@ function details({ params: { queue }, stats }, message) {
     Expires: message.expires_at_ms ? time(message.expires_at_ms) : undefined,
     Deliveries: count(message.delivery_count ?? 0),
     Failures: message.failure_count && count(message.failure_count),
+    Failure: message.failure_group && h("a", { href: href("failures", message.failure_group) }, "Others like it"),
     ...labels(message),
     Group: group && h("a", { href: href("queues", queue, { by: "group", for: group }) }, group),
     ...(topic && id && { Published: h("a", { href: href("topics", topic, "messages", id) }, `To ${topic}`) }),

@@ -8,9 +8,11 @@ import { badge, card, empty, figure, heading, spread } from "../parts.js";
 import { charts, ranges, recall } from "../past.js";
 import { createQueue } from "../settings.js";
 import { warnings } from "./broker.js";
+import { loadGroups } from "./failures.js";
 
 const SLOW_MS = 300000;
 const MOST_QUEUES = 10;
+const MOST_CAUSES = 3;
 const OBSERVED_EVERY_MS = 30000;
 
 export const overview = {
@@ -57,8 +59,8 @@ function leases(queues) {
 
 /** The queues where people are wanted, and why; null where there are none. */
 function attention(page) {
-  const errors = page.part("errors");
-  const found = page.stats.queues.flatMap((queue) => problems(queue, errors[queue.queue]?.text));
+  const { groups = [] } = page.part("errors");
+  const found = page.stats.queues.flatMap((queue) => problems(queue, causes(queue.queue, groups)));
   if (!found.length) return null;
   found.sort((one, other) => other.weight - one.weight);
   const line = ({ queue, state, tone, what, why }) =>
@@ -82,20 +84,24 @@ function problems({ queue, active, locked, dead_lettered, paused, topic_paused, 
   return found;
 }
 
-/** The latest error of the dead letters, where there are most; asked for again when there are others. */
 async function explain(page, counting) {
   if (!can("manage")) return;
   const { queues } = await counting;
-  const errors = page.part("errors");
-  const most = queues.filter((queue) => queue.dead_lettered).sort((one, other) => other.dead_lettered - one.dead_lettered);
-  await Promise.all(
-    most.slice(0, MOST_QUEUES).map(async ({ queue, dead_lettered: number }) => {
-      if (errors[queue]?.number === number) return;
-      const { messages } = await page.ask("QueueService/Peek", { queue, states: ["dead_lettered"], newest_first: true, max: 1, body_bytes: 1 });
-      const { dead_letter_reason: reason, dead_letter_description: text } = messages[0] ?? {};
-      errors[queue] = { number, text: text || reason };
-    }),
-  );
+  page.part("errors").groups = queues.some((queue) => queue.dead_lettered) ? await loadGroups(page) : [];
+}
+
+/** Why a queue has dead letters: each cause with its own count, the most frequent first. */
+function causes(queue, groups) {
+  const dead = groups.filter((group) => group.queue === queue && group.dead);
+  const types = [...Map.groupBy(dead, ({ error_type }) => error_type)]
+    .map(([type, all]) => ({ type, all, number: all.reduce((sum, group) => sum + group.dead, 0) }))
+    .sort((one, other) => other.number - one.number);
+  const named = types.slice(0, MOST_CAUSES).map(({ type, all: [first], number }, index) => [
+    index > 0 && ", ",
+    `${count(number)} × `,
+    h("a", { href: href("failures", { queue, find: type }) }, number === 1 ? first.error.split("\n")[0].slice(0, 200) : type),
+  ]);
+  return [named, types.length > MOST_CAUSES && ` and ${counted(types.length - MOST_CAUSES, "other cause")}`];
 }
 
 function busiest(queues) {
@@ -123,6 +129,6 @@ async function observe(page) {
   const part = page.part("observed");
   const began = Date.now();
   if (began < part.next) return;
-  part.seen = await page.ask("AdminService/Observe");
+  part.seen = await page.askRecent("ObserveRecent", "Observe");
   part.next = Date.now() + Math.max(OBSERVED_EVERY_MS, 50 * (Date.now() - began));
 }

@@ -2,6 +2,7 @@
 // subscription.
 
 import { can, request } from "../api.js";
+import { actionsFor, bulkButtons } from "../bulk.js";
 import { act } from "../dialog.js";
 import { h } from "../dom.js";
 import { count, counted, time } from "../format.js";
@@ -76,6 +77,8 @@ const SEARCHES = {
   id: ["Message id", (message_id) => ({ message_id })],
   property: ["Property", (text) => ({ properties: { [text.split("=")[0]]: text.split("=").slice(1).join("=") } })],
   filter: ["Filter", (expr) => ({ expr })],
+  error: ["Error", (error) => ({ error })],
+  failure: ["Failure group", (failure_group) => ({ failure_group })],
 };
 
 function wanted({ params, query }) {
@@ -126,7 +129,7 @@ function messages(page, stats) {
           rows: found,
           key: ({ seq_number }) => seq_number,
           chosen,
-          tools: those.length ? deeds(stats.queue, those) : state === "dead_lettered" && stats.dead_lettered > 0 && all(stats.queue),
+          tools: those.length ? deeds(stats.queue, those) : (found.length > 0 || next > 0) && all(wanted(page).body),
           columns: columns(stats.queue, found, state),
           empty: nothing(sought, next),
           label: "Messages",
@@ -141,10 +144,18 @@ function messages(page, stats) {
   );
 }
 
-const all = (queue) => [
-  h("button", { type: "button", onclick: () => redrive(queue) }, "Redrive all"),
-  h("button", { type: "button", onclick: () => purge(queue) }, "Purge all"),
-];
+/** Actions on all that this search finds, and on nothing else. */
+function all({ queue, state, subject, failure_group, group_id, message_id, properties, expr, error }) {
+  const search = filled({ task: subject, group: failure_group, group_id, message_id, properties, expr, error });
+  const searched = Object.keys(search).length > 0;
+  if (!searched && state === "dead_lettered") {
+    return [
+      h("button", { type: "button", onclick: () => redrive(queue) }, "Redrive all"),
+      h("button", { type: "button", onclick: () => purge(queue) }, "Purge all"),
+    ];
+  }
+  return (searched || state) && bulkButtons(actionsFor(state), { queue, ...search, states: state ? [state] : [] }, "message");
+}
 
 const nothing = (sought, next) =>
   sought

@@ -1,0 +1,57 @@
+// The timeline of the attempts of a job or message.
+
+import { h } from "./dom.js";
+import { count, duration, time } from "./format.js";
+import { href } from "./page.js";
+import { badge, card, copyable } from "./parts.js";
+
+const TONES = { running: "locked", completed: "completed", failed: "dead_lettered", rejected: "dead_lettered", canceled: "canceled" };
+
+/** The attempts of `which`: {id}, or {queue, seq_number}. None if it is gone. */
+export async function loadAttempts(page, which) {
+  try {
+    return (await page.ask("QueueService/ListAttempts", which)).attempts;
+  } catch (problem) {
+    if (problem.status !== 404) throw problem;
+    return [];
+  }
+}
+
+/** "2 of 5" */
+export const numbered = ({ number, max_attempts: most }) => (most ? `${count(number)} of ${count(most)}` : count(number));
+
+export const workerLink = (id) => h("a", { href: href("workers", { find: id }) }, id);
+
+/** The latest attempt comes first, and only the latest traceback is open. */
+export function timeline(attempts) {
+  if (!attempts.length) return null;
+  const open = attempts.findLastIndex(({ traceback }) => traceback);
+  const entry = (attempt, index) =>
+    h(
+      "li",
+      { key: index, class: TONES[attempt.outcome] },
+      h("div", h("h3", `Attempt ${numbered(attempt)}`), badge(TONES[attempt.outcome], attempt.outcome)),
+      h("div.attempt", h("p.quiet", timing(attempt)), failure(attempt, index === open)),
+    );
+  return card("Attempts", h("ol.steps.timeline", attempts.map(entry).reverse()));
+}
+
+function timing({ outcome, worker, started_at_ms, finished_at_ms, waited_ms, ran_ms }) {
+  const parts = [
+    started_at_ms ? ["started ", time(started_at_ms)] : finished_at_ms && ["ended ", time(finished_at_ms)],
+    waited_ms !== undefined && `waited ${duration(waited_ms)}`,
+    ran_ms !== undefined && `${outcome === "running" ? "running for" : "ran"} ${duration(ran_ms)}`,
+    worker && ["on ", workerLink(worker)],
+  ].filter(Boolean);
+  return parts.length ? parts.map((part, index) => [index > 0 && " · ", part]) : "with a receiver";
+}
+
+function failure({ outcome, error, location, traceback }, open) {
+  if (outcome !== "failed" && outcome !== "rejected") return null;
+  return [
+    h("pre.short", { tabindex: 0 }, error || "The receiver gave no reason."),
+    traceback && h("details", { open }, h("summary", "Traceback", location && [" of ", h("code", location)]), trace(traceback)),
+  ];
+}
+
+export const trace = (text) => h("div.attempt", h("pre.trace", { tabindex: 0 }, text), h("div", copyable(text, "Copy traceback")));

@@ -1,0 +1,85 @@
+// Retrying, canceling or deleting everything that a view's filter matches.
+
+import { ask, request } from "./api.js";
+import { dialog } from "./dialog.js";
+import { h } from "./dom.js";
+import { count, counted } from "./format.js";
+import { redraw, renew } from "./page.js";
+import { copies, notice, tell } from "./parts.js";
+
+const ACTIONS = {
+  retry: { verb: "Retry", done: "retried", effect: "will run again now" },
+  cancel: { verb: "Cancel", done: "canceled", effect: "will be canceled, with every job that depends on them" },
+  delete: { verb: "Delete", done: "deleted", effect: "will be deleted for good" },
+};
+
+/** The actions that can apply in a state of jobs or messages; all of them without a state. */
+export function actionsFor(state) {
+  if (["failed", "dead_lettered"].includes(state)) return ["retry", "delete"];
+  if (["completed", "canceled"].includes(state)) return ["delete"];
+  return !state || state === "scheduled" ? ["retry", "cancel", "delete"] : ["cancel", "delete"];
+}
+
+/** A button for each action. `filter` has fields of BulkStep; `noun` is "job" or "message". */
+export const bulkButtons = (actions, filter, noun, suffix = " matching") =>
+  actions.map((action) =>
+    h("button", { type: "button", key: action, onclick: () => confirm(action, filter, noun) }, ACTIONS[action].verb + suffix),
+  );
+
+/** Run steps while `goesOn`, and report the total after each. Returns whether the end was reached. */
+async function run({ method, body }, goesOn, report) {
+  let cursor, total = 0;
+  do {
+    const step = await ask({ method, body: { ...body, cursor } });
+    cursor = step.cursor;
+    report((total += step.count));
+  } while (cursor && goesOn());
+  return !cursor;
+}
+
+/** Counts what matches, asks, and then acts. A long count need not be waited for. */
+async function confirm(action, filter, noun) {
+  const { verb, done, effect } = ACTIONS[action];
+  const asked = request("AdminService/BulkStep", { action, ...filter });
+  const state = { open: true, found: 0, counted: false, busy: false, changed: 0, problem: "" };
+  const update = (changes) => (Object.assign(state, changes), redraw());
+  const fail = (problem) => update({ busy: false, problem: problem.message });
+  const dry = request(asked.method, { ...asked.body, dry_run: true });
+  run(dry, () => state.open && !state.busy, (found) => update({ found })).then((ended) => update({ counted: ended }), fail);
+
+  const submit = (close) => async (event) => {
+    event.preventDefault();
+    if (action === "delete" && event.target.elements.typed.value !== "delete") return update({ problem: "Type delete to confirm." });
+    update({ busy: true, problem: "", changed: 0 });
+    try {
+      const ended = await run(asked, () => state.open, (changed) => update({ changed }));
+      tell(`${count(state.changed)} ${done}${ended ? "" : ", then stopped"}`);
+      close();
+    } catch (problem) {
+      fail(problem);
+    }
+    renew();
+  };
+  const summary = () => {
+    if (!state.counted) return `Counting: ${count(state.found)} so far. All that match ${effect}.`;
+    if (!state.found) return `No ${noun} that matches can be ${done}.`;
+    return `${counted(state.found, noun)} ${effect}. This includes those on other pages.`;
+  };
+  await dialog(`${verb} matching ${noun}s`, ({ close }) =>
+    h(
+      "form",
+      { onsubmit: submit(close) },
+      h("p", summary()),
+      action === "delete" && h("label.field", h("span", "Type ", h("b", "delete"), " to confirm"), h("input", { name: "typed", autocomplete: "off" })),
+      state.problem && notice("bad", state.problem),
+      state.busy && h("progress", { "aria-label": "Progress", ...(state.counted && { max: state.found, value: state.changed }) }),
+      h(
+        "footer",
+        state.busy ? h("span.quiet", `${count(state.changed)} so far`) : copies(() => asked),
+        h("button", { type: "button", onclick: () => close() }, state.busy ? "Stop" : "Close"),
+        h("button", { class: action === "retry" ? "primary" : "danger", disabled: state.busy || !state.found }, `${verb} ${state.counted ? count(state.found) : "all"}`),
+      ),
+    ),
+  );
+  state.open = false;
+}

@@ -1,0 +1,90 @@
+// Tasks: their jobs by state, and the throughput, failure rate and times of their recent attempts.
+
+import { can } from "../api.js";
+import { h } from "../dom.js";
+import { brief, count, duration, readDuration } from "../format.js";
+import { href } from "../page.js";
+import { card, countedAt, empty, heading, switcher } from "../parts.js";
+import { table } from "../table.js";
+
+const WINDOWS = ["5m", "1h", "24h", "7d"];
+const WAITING = ["scheduled", "blocked", "limited", "deferred"];
+
+const chosen = ({ query }) => (WINDOWS.includes(query.window) ? query.window : "1h");
+
+export const tasks = {
+  name: "Tasks",
+  path: "tasks",
+  load: (page) => page.ask("AdminService/ListTaskStats", { window_ms: readDuration(chosen(page)) }),
+  view(page) {
+    const { tasks } = page.data;
+    const shared = { rows: tasks, key: ({ queue, task }) => `${queue}\n${task}`, sort: "task" };
+    if (!tasks.length) return [heading("Tasks"), card(null, empty("No tasks", "Jobs and messages are counted here by their subject."))];
+    return [
+      heading("Tasks", switcher("Window", chosen(page), WINDOWS.map((window) => [window, page.href({ window })]))),
+      card(
+        `Attempts in the last ${chosen(page)}`,
+        table(page, { ...shared, columns: ATTEMPTS, filter: "Find a task", label: "Attempts by task" }),
+        h("small.wide", "Times are the 50th, 95th and 99th percentile."),
+      ),
+      card("Jobs by state", table(page, { ...shared, id: "states", columns: STATES, filter: "Find a task's jobs", label: "Jobs by task and state" }), countedAt(tasks[0])),
+    ];
+  },
+};
+
+const TASK = {
+  name: "task",
+  label: "Task",
+  width: "28%",
+  value: ({ task, queue }) => `${task} ${queue}`,
+  cell({ task, queue }) {
+    const name = task || "(no subject)";
+    const target = task ? href("jobs", { queue, task }) : href("queues", queue);
+    return [h("div.clip", can("manage") && task !== "(other)" ? h("a", { href: target }, name) : name), h("div.clip", h("small", queue))];
+  },
+};
+
+const times = (name, label) => ({
+  name,
+  label,
+  number: true,
+  wide: true,
+  value: (task) => task[name]?.p95_ms ?? -1,
+  cell: ({ [name]: found }) => (found ? [found.p50_ms, found.p95_ms, found.p99_ms].map(duration).join(" / ") : "–"),
+});
+
+const ATTEMPTS = [
+  TASK,
+  { name: "succeeded", label: "Succeeded", number: true, wide: true, value: ({ succeeded }) => succeeded, cell: ({ succeeded }) => count(succeeded) },
+  { name: "throughput", label: "Per minute", number: true, value: ({ per_second }) => per_second, cell: ({ per_second }) => brief(60 * per_second) },
+  {
+    name: "rate",
+    label: "Failure rate",
+    number: true,
+    value: ({ failure_rate }) => failure_rate,
+    cell: ({ failure_rate, succeeded, failed }) => (succeeded + failed ? `${Math.round(1000 * failure_rate) / 10} %` : "–"),
+  },
+  times("waiting", "Waiting"),
+  times("running", "Running"),
+];
+
+function state(label, states, wide = false) {
+  const value = ({ counts }) => states.reduce((sum, each) => sum + counts[each], 0);
+  const cell = (row) => {
+    const { queue, task, counts } = row;
+    if (!value(row)) return h("span.quiet", "0");
+    if (states[0] === "failed" && can("manage")) return h("a", { href: href("failures", { queue, task }) }, count(value(row)));
+    return h("span", { title: states.map((each) => `${count(counts[each])} ${each}`).join(", ") }, count(value(row)));
+  };
+  return { name: label, label, number: true, wide, value, cell };
+}
+
+const STATES = [
+  TASK,
+  state("Held back", WAITING, true),
+  state("Queued", ["queued"]),
+  state("Running", ["running"]),
+  state("Completed", ["completed"], true),
+  state("Failed", ["failed"]),
+  state("Canceled", ["canceled"], true),
+];

@@ -1,0 +1,86 @@
+"""The part of `/metrics` on tasks and workers. It is read from the database, so all brokers agree."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import accumulate
+from typing import Final, NamedTuple, get_args
+
+from mqlite.activity import BOUNDS_MS, OTHER, TaskSample, TimeHistogram, WorkerInfo, WorkerState
+from mqlite.broker.exposition import counter, gauge, histogram
+from mqlite.embedded.core import Core
+from mqlite.engine.activity import task_counts, task_history, workers
+from mqlite.engine.activity.task_history import TaskKey
+from mqlite.engine.steps import Plan
+from mqlite.jobs import JOB_STATES
+from mqlite.observation.schema import Bucket, Histogram
+
+MAX_LABELED: Final = 100
+"""Further tasks are summed up under the labels `(other)`."""
+_LABELS: Final = ("queue", "task")
+_BOUNDS_MS: Final = (5, 25, 100, 250, 1000, 2500, 10_000, 30_000, 120_000, 600_000, 3_000_000)
+
+
+class TaskReadings(NamedTuple):
+    totals: list[TaskSample]
+    counts: task_counts.StateCounts
+    workers: list[WorkerInfo]
+
+
+def read(core: Core) -> Plan[TaskReadings]:
+    counts, _ = yield from core.recent.get(task_counts.count)
+    return TaskReadings((yield task_history.totals()), counts, (yield workers.list_workers()))
+
+
+def families(found: TaskReadings) -> Iterator[list[str]]:
+    """A subject becomes a label only if it is that of a job, or a worker has reported it."""
+    ran = {(each.queue, each.task): each for each in found.totals}
+    of_jobs = sorted(key for key, counts in found.counts.items() if counts[task_counts.JOBS])
+    totals: dict[TaskKey, TaskSample] = {}
+    counts: dict[TaskKey, Counter[str]] = {}
+    for number, key in enumerate(dict.fromkeys([*ran, *of_jobs])):
+        label = key if number < MAX_LABELED else (OTHER, OTHER)
+        counts.setdefault(label, Counter()).update(found.counts.get(key, ()))
+        totals.setdefault(label, TaskSample()).add(ran.get(key) or TaskSample())
+    yield gauge(
+        "mqlite_task_jobs",
+        "Jobs and messages of a task, by state.",
+        (*_LABELS, "state"),
+        [((*key, state), each[state]) for key, each in counts.items() for state in JOB_STATES],
+    )
+    yield counter(
+        "mqlite_task_attempts_total",
+        "Attempts that workers have finished, by outcome.",
+        (*_LABELS, "outcome"),
+        [
+            ((*key, outcome), getattr(each, outcome))
+            for key, each in totals.items()
+            for outcome in ("succeeded", "failed")
+        ],
+    )
+    yield histogram(
+        "mqlite_task_waiting_seconds",
+        "Time from when a message was due until its handler started.",
+        _LABELS,
+        [(key, _histogram(each.waiting)) for key, each in totals.items()],
+    )
+    yield histogram(
+        "mqlite_task_running_seconds",
+        "Time that a handler ran.",
+        _LABELS,
+        [(key, _histogram(each.running)) for key, each in totals.items()],
+    )
+    states = Counter(worker.state for worker in found.workers)
+    yield gauge(
+        "mqlite_workers",
+        "Workers, by state.",
+        ("state",),
+        [((state,), states[state]) for state in get_args(WorkerState)],
+    )
+
+
+def _histogram(times: TimeHistogram) -> Histogram:
+    up_to = [*accumulate(times.buckets.get(index, 0) for index in range(len(BOUNDS_MS)))]
+    buckets = [Bucket(le=ms / 1000, count=up_to[BOUNDS_MS.index(ms)]) for ms in _BOUNDS_MS]
+    return Histogram(count=up_to[-1], sum=times.sum_ms / 1000, buckets=buckets)

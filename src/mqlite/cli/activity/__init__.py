@@ -1,0 +1,1 @@
+"""Commands for operators: workers, attempts, failure groups, bulk actions, tasks and the console."""

@@ -1,0 +1,61 @@
+"""`mqlite console`: the web console for a database that an application may have open."""
+
+from __future__ import annotations
+
+import errno
+import sys
+import webbrowser
+from functools import partial
+
+from mqlite.cli import connect, streams
+from mqlite.cli.command import command, flag, option, positional
+from mqlite.cli.serve import cannot_listen, is_loopback
+from mqlite.cli.streams import CommandError
+from mqlite.keys import generate_token
+from mqlite.runtime.threads import daemon
+
+DEFAULT_ADDR = "127.0.0.1:6755"
+
+
+@command(
+    "console",
+    help="Serve the web console for a database (default: MQLITE_DB) to this machine only, with a"
+    " new token. Workers and applications keep running.",
+)
+@positional("database", "[<database>]", required=False)
+@option(
+    "--addr", help=f"loopback address (default {DEFAULT_ADDR}, or a free port if that is in use)"
+)
+@flag("--no-browser", help="do not open a browser")
+def console(database: str | None, addr: str | None, no_browser: bool | None) -> None:
+    if addr is not None and not is_loopback(addr):
+        raise CommandError(
+            f"--addr must be a loopback address such as {DEFAULT_ADDR}, got {addr!r}; 'mqlite serve'"
+            " serves other machines"
+        )
+    if not (database or connect.variable("MQLITE_DB")) and connect.variable("MQLITE_ENDPOINT"):
+        raise CommandError(
+            "the broker of MQLITE_ENDPOINT serves its console at /ui/; to open a database instead,"
+            " name it"
+        )
+    from mqlite.broker.serve import serve
+
+    token = generate_token()
+    with connect.visited(database) as mq:
+
+        def ready(url: str) -> None:
+            streams.note(f"console for {mq.opened.location}; Ctrl-C stops it")
+            streams.write(f"console: {url}/ui/\ntoken:   {token}\n")
+            streams.flush()
+            if sys.stdout.isatty() and not no_browser:
+                # The token stays out of the URL: other users can read a browser's command line.
+                daemon(partial(webbrowser.open, f"{url}/ui/"), "mqlite-browser").start()
+
+        for address in [addr] if addr else [DEFAULT_ADDR, "127.0.0.1:0"]:
+            try:
+                return serve(mq, address, tokens=[token], ready=ready)
+            except ImportError as error:
+                raise CommandError(str(error)) from None
+            except OSError as error:
+                if addr or error.errno != errno.EADDRINUSE:
+                    raise CommandError(cannot_listen(address, error)) from None

@@ -1,0 +1,115 @@
+"""Commands on attempts and failure groups, and bulk actions on what matches a filter."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from mqlite.activity import BulkProgress, FailureGroup, JobAttempt
+from mqlite.cli.command import SEQ, Command, OneOf, flag, option, positional, several, store_command
+from mqlite.cli.connect import Session
+from mqlite.cli.messages import read_properties
+from mqlite.cli.output import Progress, named, shown, span
+from mqlite.cli.times import moment
+from mqlite.jobs import JOB_STATES
+from mqlite.model import STATES
+
+_ERROR_CHARS: Final = 200
+
+
+@store_command(
+    "attempts",
+    help="Show the attempts of a job, or of the message <seq> of a queue, with their tracebacks.",
+)
+@positional("name", "<job id | queue>")
+@positional("seq", "[<seq>]", type=SEQ, required=False)
+def attempts(session: Session, name: str, seq: int | None) -> None:
+    with session.visit() as mq:
+        found = mq.attempts(queue=name, seq_number=seq) if seq else mq.attempts(name)
+    if session.out.json or not found:
+        session.out.rows(found, str, none="(no attempts)")
+        return
+    for attempt in found:
+        session.out.line(_attempt_line(attempt))
+        session.out.indented(attempt.traceback)
+
+
+def _attempt_line(attempt: JobAttempt) -> str:
+    facts = {
+        "worker": attempt.worker,
+        "started": moment(attempt.started_at_ms) if attempt.started_at_ms else "",
+        "waited": span(attempt.waited_ms),
+        "ran": span(attempt.ran_ms),
+        "ended": moment(attempt.finished_at_ms) if attempt.finished_at_ms else "",
+        "error": attempt.error,
+    }
+    most = f" of {attempt.max_attempts}" if attempt.max_attempts else ""
+    return f"attempt {attempt.number}{most} {attempt.outcome}{named(facts)}"
+
+
+@store_command(
+    "failure-groups",
+    help="List dead letters and retrying messages by task, exception type and location.",
+)
+@option("--queue", default="", help="only of this queue")
+@option("--task", default="", help="only of this task")
+def failure_groups(session: Session, queue: str, task: str) -> None:
+    with session.visit() as mq:
+        found = mq.failure_groups(queue, task=task, fresh=True)
+    session.out.rows(found, _group_line, none="(no failures)")
+
+
+def _group_line(group: FailureGroup) -> str:
+    facts = {
+        "queue": group.queue,
+        "task": group.task,
+        "type": group.error_type,
+        "location": group.location,
+        "first": moment(group.first_at_ms),
+        "last": moment(group.last_at_ms),
+        "error": group.error.partition("\n")[0][:_ERROR_CHARS],
+    }
+    return f"{shown(group.id or '-')} dead={group.dead} retrying={group.retrying}{named(facts)}"
+
+
+_FILTERS: Final = several(
+    option("--group", default="", metavar="id", help="only this group of 'mqlite failure-groups'"),
+    option("--queue", default="", help="only of this queue"),
+    option("--task", default="", help="only of this task (the subject)"),
+    option("--error", default="", metavar="text", help="only if the latest error contains this"),
+    option(
+        "--state",
+        type=OneOf(*dict.fromkeys((*JOB_STATES, *STATES))),
+        multiple=True,
+        help="only in this state of a job or message; may be repeated",
+    ),
+    flag("--jobs-only", help="leave out messages that are not jobs"),
+    option("--workflow", default="", metavar="id", help="only the workflow of this job"),
+    option("--message-id", default="", metavar="id", help="only with this message id"),
+    option("--group-id", default="", metavar="key", help="only with this ordering key"),
+    option("--prop", multiple=True, metavar="k=v", help="only with these properties"),
+    option("--expr", default="", metavar="filter", help="only what this filter accepts"),
+    flag("--dry-run", help="only count them"),
+)
+
+
+def _bulk(action: str, done: str, help: str) -> Command:
+    @store_command(f"bulk {action}", help=f"{help} Needs a filter; all given ones must match.")
+    @_FILTERS
+    def act(session: Session, prop: tuple[str, ...], **given: Any) -> None:
+        options: Any = {name: value for name, value in given.items() if value}
+        with session.visit() as mq, Progress() as progress:
+
+            def show(so_far: BulkProgress) -> None:
+                progress.show(f"{so_far.count:,} of {so_far.examined:,} examined")
+
+            options |= {"properties": read_properties(prop), "progress": show}
+            count = getattr(mq, f"{action}_matching")(**options)
+        said = f"would_{action}" if given["dry_run"] else done
+        session.out.done(action=f"bulk-{action}", **{said: count})
+
+    return act
+
+
+retry: Final = _bulk("retry", "retried", "Retry dead letters, and messages that wait for a retry.")
+cancel: Final = _bulk("cancel", "canceled", "Cancel unfinished jobs and messages.")
+delete: Final = _bulk("delete", "deleted", "Delete messages and their jobs.")

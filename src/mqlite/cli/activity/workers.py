@@ -1,0 +1,103 @@
+"""Commands on workers: list them, tell them to drain, and check their health."""
+
+from __future__ import annotations
+
+import socket
+
+from mqlite.activity import RunningJob, WorkerInfo
+from mqlite.cli.command import SEQ, flag, option, positional, store_command
+from mqlite.cli.connect import Session
+from mqlite.cli.output import named, shown
+from mqlite.cli.streams import CommandError
+from mqlite.cli.times import moment
+
+_MIB = 1024 * 1024
+_SHOWN_QUEUES = 10
+
+
+@store_command("workers list", help="List workers, each with the jobs that it runs.")
+def list_workers(session: Session) -> None:
+    with session.visit() as mq:
+        workers = mq.list_workers()
+    if session.out.json or not workers:
+        session.out.rows(workers, str, none="(no workers)")
+        return
+    for worker in workers:
+        session.out.line(_line(worker))
+        for job in worker.running:
+            session.out.line(f"  {_job_line(job)}")
+
+
+def _line(worker: WorkerInfo) -> str:
+    queues = worker.queues[:_SHOWN_QUEUES]
+    if more := len(worker.queues) - len(queues):
+        queues.append(f"+{more}")
+    facts = {
+        "host": worker.host,
+        "pid": str(worker.pid),
+        "version": worker.version,
+        "queues": ",".join(queues),
+        "busy": f"{worker.busy}/{worker.capacity}",
+        "memory": f"{worker.memory_bytes / _MIB:.0f}MiB" if worker.memory_bytes else "",
+        "heartbeat": moment(worker.last_heartbeat_ms),
+    }
+    return f"{worker.state:<8} {shown(worker.id)}{named(facts)}"
+
+
+def _job_line(job: RunningJob) -> str:
+    facts = {
+        "job": job.job_id,
+        "task": job.task,
+        "queue": job.queue,
+        "pid": str(job.pid or ""),
+        "started": moment(job.started_at_ms),
+    }
+    return f"seq={job.seq_number}{named(facts)}"
+
+
+@store_command(
+    "workers drain",
+    help="Tell workers to finish their running jobs and exit. Give their ids, --host or --all.",
+)
+@positional("ids", "<id>...", nargs=-1, required=False)
+@option("--host", default="", help="all workers on this host")
+@flag("--all", "everyone", help="all workers")
+def drain(session: Session, ids: tuple[str, ...], host: str, everyone: bool | None) -> None:
+    if sum(map(bool, (ids, host, everyone))) != 1:
+        raise CommandError("give either the ids of workers, --host or --all")
+    with session.visit() as mq:
+        workers = mq.list_workers()
+        if unknown := set(ids).difference(worker.id for worker in workers):
+            raise CommandError(f"worker {min(unknown)!r} does not exist")
+        chosen = [*dict.fromkeys(ids)] or [
+            worker.id for worker in workers if worker.state != "dead" and host in ("", worker.host)
+        ]
+        if host and not chosen:
+            raise CommandError(f"no worker runs on host {host!r}")
+        for id_ in chosen:
+            mq.drain_worker(id_)
+    session.out.done(action="workers-drain", workers=len(chosen))
+
+
+@store_command(
+    "health",
+    help="Exit with 0 if a worker on this host has sent a heartbeat in the last 30 seconds, else"
+    " with 1. For the health check of a worker's container.",
+)
+@option("--host", default="", help="check this host instead")
+@option("--pid", type=SEQ, help="only the worker with this process id")
+@option("--queue", default="", help="only a worker of this queue")
+def health(session: Session, host: str, pid: int | None, queue: str) -> None:
+    host = host or socket.gethostname()
+    with session.visit() as mq:
+        workers = [
+            worker
+            for worker in mq.list_workers()
+            if worker.host == host and pid in (None, worker.pid) and queue in ("", *worker.queues)
+        ]
+    if not workers:
+        raise CommandError(f"no such worker is registered on host {host!r}")
+    if not (alive := sum(worker.state != "dead" for worker in workers)):
+        last = moment(max(worker.last_heartbeat_ms for worker in workers))
+        raise CommandError(f"the last heartbeat of a worker on host {host!r} was at {last}")
+    session.out.done(action="health", host=host, workers=alive)

@@ -1,0 +1,230 @@
+"""Retries, cancels or deletes what matches a filter, one bounded step at a time.
+
+A step finds messages with the search of `peek` and finished jobs with that of `find_jobs`, so an
+action applies to exactly what those list. Queues are taken by id and messages oldest first, which
+keeps the order of FIFO groups.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from mqlite.activity import BulkProgress
+from mqlite.engine.catalog import Queue, all_queues, existing_queue
+from mqlite.engine.jobs import job_search
+from mqlite.engine.messages import browse, deadletters
+from mqlite.engine.messages.browse import Wanted
+from mqlite.engine.names import check_choice, check_name
+from mqlite.engine.state import delayed, fifo, job_state, removal
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import Event, Plan, QueueById, Statement, Steps, operation
+from mqlite.errors import InvalidArgument
+from mqlite.integers import MAX_INT64
+from mqlite.jobs import JOB_STATES, STATE_OF_JOB, JobPage
+from mqlite.model import STATES, PeekedMessage, PeekedMessages
+
+CHUNK: Final = 500
+_QUEUES_PER_STEP: Final = 50
+_REASON: Final = "canceled by a bulk action"
+_APPLIES_TO: Final[dict[str, Sequence[str]]] = {
+    "retry": ("dead_lettered", "scheduled"),
+    "cancel": ("active", "locked", "deferred", "scheduled"),
+    "delete": STATES,
+}
+_STATE_OF_MESSAGE: Final = {
+    **{job: message for message, job in STATE_OF_JOB.items()},
+    "blocked": "deferred",
+    "limited": "deferred",
+}
+_FINISHED: Final = ("completed", "failed", "canceled")
+
+SELECT_NEWEST: Final = Sql.no_lock("""
+    SELECT (SELECT max(seq) FROM mqlite_messages WHERE seq > 0),
+           (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0)
+""")
+SELECT_THESE: Final = Sql.for_update(
+    f"""
+    SELECT {fifo.REF}, state FROM mqlite_messages
+     WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? ORDER BY seq
+    """
+)
+SELECT_IN_WORKFLOW: Final = Sql.no_lock("""
+    SELECT seq FROM mqlite_jobs WHERE seq IN (SELECT value FROM json_each(?))
+       AND workflow + 0 = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)
+""")
+SELECT_LIVE: Final = Sql.no_lock("""
+    SELECT seq FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
+""")
+
+
+class Selection(msgspec.Struct, frozen=True, kw_only=True):
+    """What an action applies to. `states` are those of jobs or of messages."""
+
+    queue: str
+    states: Sequence[str]
+    jobs_only: bool
+    workflow: str
+    wanted: Wanted
+
+    def has(self, message: PeekedMessage) -> bool:
+        """What `wanted` cannot check."""
+        held = message.hold.reason if message.hold else ""
+        if self.jobs_only and not message.job_id:
+            return False
+        if message.state != "deferred" or not self.states:
+            return True
+        return held in self.states or (not self.jobs_only and "deferred" in self.states)
+
+    def finished_states(self) -> Sequence[str]:
+        """The states of jobs without a message that it includes."""
+        wanted = self.wanted
+        if replace(wanted, subject="", error="").searched:
+            return ()
+        states = [STATE_OF_JOB.get(state, state) for state in self.states]
+        if self.jobs_only:
+            return [state for state in _FINISHED if state in states or not states]
+        return [state for state in ("completed", "canceled") if state in states]
+
+
+class _BulkCursor(NamedTuple):
+    """`newest` leaves out later messages. A negative `place` is a state of `_FINISHED`, counted from
+    the end; any other is the id of a queue."""
+
+    newest: int
+    place: int
+    seq: int
+
+    @classmethod
+    def parse(cls, text: str) -> _BulkCursor:
+        try:
+            cursor = cls(*map(int, text.split(":")))
+        except (TypeError, ValueError):
+            cursor = cls(-1, 0, 0)
+        if (
+            min(cursor.newest, cursor.place + len(_FINISHED), cursor.seq) < 0
+            or max(cursor) >= MAX_INT64
+        ):
+            raise InvalidArgument("cursor must be one that an earlier step returned")
+        return cursor
+
+    def __str__(self) -> str:
+        return ":".join(map(str, self))
+
+
+def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[BulkProgress]:
+    """Raises InvalidArgument, NotFound."""
+    check_choice("action", action, tuple(_APPLIES_TO))
+    for state in selection.states:
+        check_choice("state", state, tuple(dict.fromkeys((*JOB_STATES, *STATES))))
+    if not (
+        selection.queue or selection.states or selection.jobs_only or selection.wanted.searched
+    ):
+        raise InvalidArgument(f"say what to {action}: a queue, group, task, state or error")
+    finished = selection.finished_states() if action == "delete" else ()
+    at = _BulkCursor.parse(cursor) if cursor else _BulkCursor((yield _newest()), -len(_FINISHED), 0)
+    # Finished jobs come first: deleting a message can finish others, which did not match.
+    for place in range(at.place, 0):
+        if _FINISHED[place] in finished:
+            seq = at.seq if place == at.place else 0
+            return (
+                yield from _delete_finished(selection, _BulkCursor(at.newest, place, seq), dry_run)
+            )
+    at = at if at.place > 0 else _BulkCursor(at.newest, 0, 0)
+    queues: list[Queue] = yield _named(selection.queue) if selection.queue else all_queues()
+    queues = sorted((queue for queue in queues if queue.id >= at.place), key=lambda queue: queue.id)
+    asked = {_STATE_OF_MESSAGE.get(state, state) for state in selection.states} or {*STATES}
+    states = [state for state in _APPLIES_TO[action] if state in asked]
+    wanted = replace(selection.wanted, states=states, explained=True)
+    examined = count = 0
+    for number, queue in enumerate(queues if states else ()):
+        if count or examined >= CHUNK or number == _QUEUES_PER_STEP:
+            rest = _BulkCursor(at.newest, queue.id, 0)
+            return BulkProgress(examined=examined, count=count, cursor=str(rest))
+        first = at.seq if queue.id == at.place else 0
+        page: PeekedMessages = yield from browse.peek(queue.name, wanted, first, CHUNK)
+        seqs = [
+            message.seq_number
+            for message in page
+            if message.seq_number <= at.newest
+            and selection.has(message)
+            and (action != "retry" or message.failure_group)
+        ]
+        if seqs and selection.workflow:
+            seqs = yield _in_workflow(selection.workflow, seqs)
+        examined += page.examined or len(page)
+        count += (
+            (yield _apply(action, queue.id, seqs, states)) if seqs and not dry_run else len(seqs)
+        )
+        if 0 < page.next_from_seq <= at.newest:
+            rest = _BulkCursor(at.newest, queue.id, page.next_from_seq)
+            return BulkProgress(examined=examined, count=count, cursor=str(rest))
+    return BulkProgress(examined=examined, count=count)
+
+
+def _delete_finished(selection: Selection, at: _BulkCursor, dry_run: bool) -> Plan[BulkProgress]:
+    search = job_search.JobFilter(
+        queue=selection.queue,
+        state=_FINISHED[at.place],
+        workflow=selection.workflow,
+        task=selection.wanted.subject,
+        error=selection.wanted.error,
+    )
+    page: JobPage = yield job_search.find_jobs(search, at.seq or at.newest + 1, CHUNK)
+    count: int = yield _forget({job.seq_number: job.id for job in page.jobs}, dry_run)
+    rest = _BulkCursor(at.newest, at.place + (not page.next_before_seq), page.next_before_seq)
+    return BulkProgress(examined=page.examined, count=count, cursor=str(rest))
+
+
+@operation(reads=True)
+def _newest() -> Steps[int]:
+    [row] = yield Statement(SELECT_NEWEST)
+    return max(seq or 0 for seq in row)
+
+
+@operation(reads=True)
+def _named(name: str) -> Steps[list[Queue]]:
+    return [(yield from existing_queue(name))]
+
+
+@operation(reads=True)
+def _in_workflow(job_id: str, seqs: Sequence[int]) -> Steps[list[int]]:
+    check_name(job_id, "workflow")
+    return [seq for (seq,) in (yield Statement(SELECT_IN_WORKFLOW, (json.dumps(seqs), job_id)))]
+
+
+@operation()
+def _forget(jobs: dict[int, str], dry_run: bool) -> Steps[int]:
+    """Delete the jobs that have no message; one with a dead letter goes with that."""
+    live = {seq for (seq,) in (yield Statement(SELECT_LIVE, (json.dumps([*jobs]),)))}
+    ids = [id_ for seq, id_ in jobs.items() if seq not in live]
+    return len(ids) if dry_run else (yield from job_state.delete_finished(ids))
+
+
+@operation()
+def _apply(action: str, queue_id: int, seqs: Sequence[int], states: Sequence[str]) -> Steps[int]:
+    """Change those of the messages that are still in one of the `states`; returns how many."""
+    queue: Queue | None = yield QueueById(queue_id)
+    if queue is None:
+        return 0
+    rows = yield Statement(SELECT_THESE, (json.dumps(seqs), queue_id))
+    rows = [row for row in rows if row[-1] in states]
+    dead = [fifo.ref(row) for row in rows if row[-1] == "dead_lettered"]
+    live = [fifo.ref(row) for row in rows if row[-1] != "dead_lettered"]
+    if action == "retry":
+        yield from deadletters.revive(queue, [ref.seq for ref in dead])
+        yield from delayed.deliver_now(queue.name, [ref.seq for ref in live]).start()
+        return len(rows)
+    if live:
+        yield from removal.finish(queue, live, "canceled", _REASON, keys_only=action == "delete")
+        yield Event("canceled", queue_id, len(live))
+    if dead:
+        yield from removal.remove(queue_id, dead)
+        yield Event("purged", queue_id, len(dead))
+    if action == "delete":
+        yield from job_state.delete_finished([ref.job_id for ref in live + dead if ref.job_id])
+    return len(rows)

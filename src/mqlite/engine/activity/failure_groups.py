@@ -1,0 +1,82 @@
+"""Groups dead letters and retrying messages by task, exception type and location."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from mqlite.activity import MAX_TASK_CHARS, OTHER, FailureGroup
+from mqlite.engine.messages.browse import FAILING
+from mqlite.engine.state import failure_causes
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import Plan, Row, Statement, Steps, Work, operation
+
+CHUNK: Final = 2_000
+MAX_LISTED: Final = 1_000
+_MAX_GROUPS: Final = 10_000
+"""Beyond these, a queue's failures are counted in one group without an id."""
+
+SELECT_FAILING_QUEUES: Final = Sql.no_lock(
+    "SELECT q.id, q.name FROM mqlite_queues AS q WHERE q.deleted_at IS NULL AND ("
+    + " OR ".join(
+        f"(SELECT seq FROM mqlite_messages WHERE queue_id = q.id AND {found} ORDER BY seq LIMIT 1) > 0"
+        for found in FAILING.values()
+    )
+    + ")"
+)
+SELECT_FAILING: Final = {
+    place: Sql.no_lock(f"""
+    SELECT m.seq, m.job_id, substr(m.subject, 1, {MAX_TASK_CHARS}), {failure_causes.COLUMNS}
+      FROM mqlite_messages AS m {failure_causes.LATEST_FAILURE}
+     WHERE m.queue_id = ? AND {found.replace("failure_count", "m.failure_count")} AND m.seq > ?
+     ORDER BY m.seq LIMIT ?
+    """)
+    for place, found in FAILING.items()
+}
+
+
+def count() -> Plan[tuple[list[FailureGroup], int]]:
+    """All groups, largest first, and how many messages they have."""
+    groups: dict[str, FailureGroup] = {}
+    for queue_id, name in (yield _read(SELECT_FAILING_QUEUES)):
+        for sql in SELECT_FAILING.values():
+            after, size = 0, CHUNK
+            while size == CHUNK and (rows := (yield _read(sql, queue_id, after, CHUNK))):
+                yield Work(partial(_add, groups, name, rows))
+                after, size = rows[-1][0], len(rows)
+    found = sorted(groups.values(), key=lambda group: (-group.count, -group.last_at_ms, group.id))
+    return found, sum(group.count for group in found)
+
+
+@operation(reads=True)
+def _read(sql: Sql, *values: int) -> Steps[list[Row]]:
+    rows: list[Row] = yield Statement(sql, values)
+    return rows
+
+
+def _add(groups: dict[str, FailureGroup], queue: str, rows: list[Row]) -> None:
+    for row in rows:
+        seq, job_id, task, state = row[:4]
+        if (cause := failure_causes.cause(row[3:])) is None:
+            continue
+        key = id_ = cause.group_id(queue, task)
+        if key not in groups and len(groups) >= _MAX_GROUPS:
+            key, id_, task = f"{OTHER} {queue}", "", OTHER
+            cause = cause._replace(error_type=OTHER, location="")
+        if (group := groups.get(key)) is None:
+            group = groups[key] = FailureGroup(
+                id=id_,
+                queue=queue,
+                task=task,
+                error_type=cause.error_type,
+                location=cause.location,
+                first_at_ms=cause.at,
+            )
+        if state == "dead_lettered":
+            group.dead += 1
+        else:
+            group.retrying += 1
+        group.first_at_ms = min(group.first_at_ms, cause.at)
+        if cause.at >= group.last_at_ms:
+            group.last_at_ms, group.error = cause.at, cause.error
+            group.seq_number, group.job_id = seq, job_id

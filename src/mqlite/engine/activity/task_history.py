@@ -1,0 +1,185 @@
+"""Sums up the samples that workers report for each task: in total, by minute and by hour."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from hashlib import sha256
+from typing import Final
+
+import msgspec
+
+from mqlite.activity import (
+    MAX_TASK_CHARS,
+    MAX_TASKS,
+    MAX_TASKS_OF_QUEUE,
+    MAX_WINDOW_MS,
+    OTHER,
+    TaskSample,
+    TimeHistogram,
+)
+from mqlite.engine.statements import LockKey, Sql
+from mqlite.engine.steps import NOW, Many, Statement, Steps, operation
+
+TaskKey = tuple[str, str]
+"""A queue and a task."""
+
+CHUNK: Final = 1_000
+_MINUTE: Final = 60_000
+_HOUR: Final = 60 * _MINUTE
+_KEPT_MS: Final = {_MINUTE: 2 * _HOUR, _HOUR: MAX_WINDOW_MS}
+"""For how long periods of each length are kept."""
+
+_THESE: Final = "task_id IN (SELECT value FROM json_each(?))"
+LOCK: Final = Sql.advisory("SELECT CAST(? AS TEXT)", key=LockKey((0,)))
+"""One writer at a time: histograms are added up in Python."""
+SELECT_THESE: Final = Sql.no_lock(f"SELECT task_id, totals FROM mqlite_tasks WHERE {_THESE}")
+SELECT_NAMES: Final = Sql.no_lock("SELECT task_id, name, first_at FROM mqlite_tasks")
+SELECT_TOTALS: Final = Sql.no_lock("SELECT name, totals FROM mqlite_tasks ORDER BY first_at, name")
+SELECT_PERIOD: Final = Sql.no_lock(f"""
+    SELECT task_id, totals FROM mqlite_task_periods WHERE span_ms = ? AND start_at = ? AND {_THESE}
+""")
+SELECT_SINCE: Final = Sql.no_lock("""
+    SELECT task_id, totals FROM mqlite_task_periods WHERE span_ms = ? AND start_at >= ?
+""")
+SAVE_TASK: Final = Sql.write("""
+    INSERT INTO mqlite_tasks (task_id, name, first_at, last_at, totals) VALUES (?, ?, ?, ?, ?)
+    ON CONFLICT (task_id) DO UPDATE SET last_at = excluded.last_at, totals = excluded.totals
+""")
+SAVE_PERIOD: Final = Sql.write("""
+    INSERT INTO mqlite_task_periods (span_ms, start_at, task_id, totals) VALUES (?, ?, ?, ?)
+    ON CONFLICT (span_ms, start_at, task_id) DO UPDATE SET totals = excluded.totals
+""")
+SELECT_OLD_PERIODS: Final = Sql.skip_locked("""
+    SELECT span_ms, start_at, task_id FROM mqlite_task_periods
+     WHERE span_ms = ? AND start_at < ? LIMIT ?
+""")
+DELETE_PERIOD: Final = Sql.write(
+    "DELETE FROM mqlite_task_periods WHERE span_ms = ? AND start_at = ? AND task_id = ?"
+)
+SELECT_IDLE_TASKS: Final = Sql.skip_locked("SELECT task_id FROM mqlite_tasks WHERE last_at < ?")
+DELETE_TASK: Final = Sql.write("DELETE FROM mqlite_tasks WHERE task_id = ?")
+
+
+class TaskLimit:
+    """Bounds the number of tasks, since a subject may be any text."""
+
+    def __init__(self) -> None:
+        self._known: set[TaskKey] = set()
+        self._by_queue: Counter[str] = Counter()
+
+    def admit(self, key: TaskKey) -> TaskKey:
+        """The key under which a task is counted."""
+        if key not in self._known:
+            if self._by_queue[key[0]] >= MAX_TASKS_OF_QUEUE:
+                key = key[0], OTHER
+            if key not in self._known and len(self._known) >= MAX_TASKS:
+                key = OTHER, OTHER
+            self.add(key)
+        return key
+
+    def add(self, key: TaskKey) -> None:
+        self._by_queue[key[0]] += key not in self._known
+        self._known.add(key)
+
+
+def add(samples: Sequence[TaskSample], now: int) -> Steps[None]:
+    """Add samples to the totals, and to the current minute and hour."""
+    yield Statement(LOCK, ("task history",))
+    keys = [(each.queue[:MAX_TASK_CHARS], each.task[:MAX_TASK_CHARS]) for each in samples]
+    totals = dict((yield Statement(SELECT_THESE, (json.dumps([*map(_id, keys)]),))))
+    if len(totals) < len({*keys}):
+        limit = TaskLimit()
+        for _, name, _ in (yield Statement(SELECT_NAMES)):
+            limit.add(_key(name))
+        keys = [*map(limit.admit, keys)]
+        totals = dict((yield Statement(SELECT_THESE, (json.dumps([*map(_id, keys)]),))))
+    names = {_id(key): json.dumps(key) for key in keys}
+    new = {id_: TaskSample() for id_ in names}
+    for key, sample in zip(keys, samples, strict=True):
+        new[_id(key)].add(sample)
+    yield Many(SAVE_TASK, [(id_, names[id_], now, now, text) for id_, text in _sums(totals, new)])
+    for span in _KEPT_MS:
+        start = now - now % span
+        stored = dict((yield Statement(SELECT_PERIOD, (span, start, json.dumps([*new])))))
+        yield Many(SAVE_PERIOD, [(span, start, *each) for each in _sums(stored, new)])
+
+
+def _sums(stored: Mapping[str, str], new: Mapping[str, TaskSample]) -> list[tuple[str, str]]:
+    rows = []
+    for id_, sample in new.items():
+        total = _decode(stored[id_]) if id_ in stored else TaskSample()
+        total.add(sample)
+        parts = [(each.buckets, each.sum_ms) for each in (total.waiting, total.running)]
+        rows.append((id_, msgspec.json.encode((total.succeeded, total.failed, *parts)).decode()))
+    return rows
+
+
+_Stored = tuple[dict[int, int], int]
+_decoder: Final = msgspec.json.Decoder(tuple[int, int, _Stored, _Stored])
+
+
+def _decode(text: str) -> TaskSample:
+    succeeded, failed, waiting, running = _decoder.decode(text)
+    return TaskSample(
+        succeeded=succeeded,
+        failed=failed,
+        waiting=TimeHistogram(*waiting),
+        running=TimeHistogram(*running),
+    )
+
+
+def _id(key: TaskKey) -> str:
+    return sha256(json.dumps(key).encode()).hexdigest()[:16]
+
+
+def _key(name: str) -> TaskKey:
+    queue, task = json.loads(name)
+    return queue, task
+
+
+@operation(reads=True)
+def recent(window_ms: int) -> Steps[tuple[int, dict[TaskKey, tuple[TaskSample, int]]]]:
+    """The length of the window, extended to the start of a minute or hour; and each task's sum in it,
+    with the part of the window since the task first ran."""
+    now: int = yield NOW
+    span = _MINUTE if window_ms <= _KEPT_MS[_MINUTE] else _HOUR
+    start = (now - window_ms) // span * span
+    names, rows = yield Statement(SELECT_NAMES), Statement(SELECT_SINCE, (span, start))
+    sums = {id_: TaskSample() for id_, _, _ in names}
+    for id_, text in rows:
+        if id_ in sums:
+            sums[id_].add(_decode(text))
+    return now - start, {
+        _key(name): (sums[id_], min(now - start, max(now - first_at, _MINUTE)))
+        for id_, name, first_at in names
+    }
+
+
+@operation(reads=True)
+def totals() -> Steps[list[TaskSample]]:
+    """Each task's sum since it first ran, oldest task first."""
+    found = []
+    for name, text in (yield Statement(SELECT_TOTALS)):
+        found.append(total := _decode(text))
+        total.queue, total.task = _key(name)
+    return found
+
+
+@operation()
+def forget_history(limit: int = CHUNK) -> Steps[int]:
+    """Delete old periods, and tasks that have not run in any that is left; returns how many periods."""
+    now: int = yield NOW
+    *periods, idle = yield (
+        *(
+            Statement(SELECT_OLD_PERIODS, (s, now - s - kept, limit))
+            for s, kept in _KEPT_MS.items()
+        ),
+        Statement(SELECT_IDLE_TASKS, (now - _HOUR - MAX_WINDOW_MS,)),
+    )
+    if old := [row for rows in periods for row in rows]:
+        yield Many(DELETE_PERIOD, old)
+    if idle:
+        yield Many(DELETE_TASK, idle)
+    return len(old)

@@ -1,0 +1,130 @@
+"""Lists the attempts of a job or message: those that failed, and the one that runs or ended it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from mqlite.activity import AttemptOutcome, AttemptReport, JobAttempt
+from mqlite.engine.activity.workers import list_workers
+from mqlite.engine.catalog import Queue, existing_queue
+from mqlite.engine.jobs.job_tracking import no_job
+from mqlite.engine.names import check_name
+from mqlite.engine.state import failure_history, removal
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import NOW, QueueById, Statement, Steps, operation
+from mqlite.errors import InvalidArgument, NotFound
+
+_NO_REJECTION: Final = (None, removal.MAX_DELIVERIES, removal.TTL_EXPIRED)
+_JOB: Final = """
+    SELECT seq, queue_id, phase, attempts, finished_at, lease_until, last_attempt FROM mqlite_jobs
+"""
+SELECT_JOB: Final = Sql.no_lock(f"{_JOB} WHERE job_id = ?")
+SELECT_JOB_OF_MESSAGE: Final = Sql.no_lock(f"{_JOB} WHERE seq = ? AND queue_id = ?")
+SELECT_MESSAGE: Final = Sql.no_lock("""
+    SELECT state, delivery_count, failure_count, dead_lettered_at, dead_letter_reason,
+           dead_letter_description
+      FROM mqlite_messages WHERE seq = ?1 AND queue_id = ?2
+    UNION ALL
+    SELECT outcome, delivery_count, failure_count, finished_at, NULL, NULL
+      FROM mqlite_finished WHERE seq = ?1 AND queue_id = ?2
+""")
+SELECT_FAILURES: Final = Sql.no_lock("""
+    SELECT rejected, delivery_count, failure_count, failed_at, attempt, error, error_type, location,
+           traceback
+      FROM mqlite_failures WHERE seq = ? ORDER BY id
+""")
+
+
+class _Timeline:
+    """Numbers attempts as the queue counts them, where the worker did not say."""
+
+    def __init__(self, queue: Queue | None) -> None:
+        self.attempts: list[JobAttempt] = []
+        self._by_failures = queue is not None and queue.config.max_counts == "failures"
+        self._most = queue.config.max_delivery_count if queue else 0
+
+    def add(
+        self,
+        outcome: AttemptOutcome,
+        deliveries: int,
+        failures: int,
+        at: int,
+        report: AttemptReport,
+    ) -> JobAttempt:
+        """An attempt that ended `at`, after this many `failures` of earlier ones."""
+        self._most = report.max_attempts or self._most
+        attempt = JobAttempt(
+            number=report.number or (failures + 1 if self._by_failures else deliveries),
+            max_attempts=self._most,
+            outcome=outcome,
+            worker=report.worker,
+            started_at_ms=0 if report.ran_ms is None else max(at - report.ran_ms, 0),
+            finished_at_ms=0 if outcome == "running" else at,
+            waited_ms=report.waited_ms,
+            ran_ms=report.ran_ms,
+        )
+        self.attempts.append(attempt)
+        return attempt
+
+
+@operation(reads=True)
+def attempts(job_id: str, queue_name: str, seq: int) -> Steps[list[JobAttempt]]:
+    """Oldest first. Raises InvalidArgument, NotFound."""
+    if bool(job_id) == bool(queue_name or seq):
+        raise InvalidArgument("give either a job's id, or a queue and a seq_number")
+    queue: Queue | None
+    if job_id:
+        check_name(job_id, "id")
+        if not (jobs := (yield Statement(SELECT_JOB, (job_id,)))):
+            raise no_job(job_id)
+        seq, queue_id = jobs[0][:2]
+        queue = yield QueueById(queue_id)
+    else:
+        queue = yield from existing_queue(queue_name)
+        queue_id = queue.id
+        jobs = yield Statement(SELECT_JOB_OF_MESSAGE, (seq, queue_id))
+    messages, failed = yield (
+        Statement(SELECT_MESSAGE, (seq, queue_id)),
+        Statement(SELECT_FAILURES, (seq,)),
+    )
+    if not (jobs or messages):
+        raise NotFound(f"queue {queue_name!r} has no message {seq}")
+    line, failures, rejected_at = _Timeline(queue), 0, None
+    for rejected, deliveries, failures, at, timing, *texts in failed:
+        outcome: AttemptOutcome = "rejected" if rejected else "failed"
+        rejected_at = at if rejected else None
+        before = failures if rejected else failures - 1
+        each = line.add(outcome, deliveries, before, at, failure_history.reported(timing))
+        each.error, each.error_type, each.location, each.traceback = texts
+    for _, _, phase, deliveries, at, lease_until, timing in jobs:
+        if phase == "completed" or (phase == "canceled" and lease_until):
+            failures = min(failures, deliveries - 1)  # a redrive counts from 0 again
+            line.add(phase, deliveries, failures, at, failure_history.reported(timing))
+            return line.attempts
+    for state, deliveries, failures, at, reason, description in messages:
+        if state == "locked" and queue is not None:
+            now: int = yield NOW
+            line.add(
+                "running", deliveries, failures, now, (yield from _running(seq, deliveries, now))
+            )
+        elif state == "completed":
+            line.add("completed", deliveries, failures, at, AttemptReport())
+        elif reason not in _NO_REJECTION and at != rejected_at:  # rejected without a report
+            last = line.add("rejected", deliveries, failures, at, AttemptReport())
+            last.error = f"{reason}: {description}" if description else reason
+    return line.attempts
+
+
+def _running(seq: int, deliveries: int, now: int) -> Steps[AttemptReport]:
+    """What the last heartbeats say of this delivery."""
+    for worker in (yield from list_workers().start()):
+        for job in worker.running:
+            if (job.seq_number, job.delivery_count) == (seq, deliveries):
+                return AttemptReport(
+                    worker=worker.id,
+                    waited_ms=job.waited_ms,
+                    ran_ms=max(now - job.started_at_ms, 0),
+                    number=job.number,
+                    max_attempts=job.max_attempts,
+                )
+    return AttemptReport()

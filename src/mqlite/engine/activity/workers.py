@@ -1,0 +1,125 @@
+"""Records the heartbeats of workers, lists workers, and passes on an order to drain."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+from mqlite.activity import (
+    DEAD_AFTER_MS,
+    MAX_RUNNING,
+    MAX_TASKS,
+    REMOVED_AFTER_MS,
+    HeartbeatReply,
+    TaskSample,
+    WorkerInfo,
+    WorkerReport,
+    WorkerState,
+)
+from mqlite.engine.activity import task_history
+from mqlite.engine.names import check_name
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import NOW, REPEATABLE, Many, Statement, Steps, operation
+from mqlite.errors import InvalidArgument, MessageTooLarge, NotFound
+
+MAX_LISTED: Final = 10_000
+_MAX_REPORT_BYTES: Final = 4 * 1024 * 1024
+
+REGISTER: Final = Sql.write("""
+    INSERT INTO mqlite_workers (worker_id, started_at, seen_at, counted, drain, stopped, report)
+    VALUES (?1, ?2, ?2, 0, ?3, ?4, ?5)
+    ON CONFLICT (worker_id) DO UPDATE
+       SET seen_at = excluded.seen_at, drain = mqlite_workers.drain | excluded.drain,
+           stopped = mqlite_workers.stopped | excluded.stopped, report = excluded.report
+    RETURNING counted, drain
+""")
+SET_COUNTED: Final = Sql.write("UPDATE mqlite_workers SET counted = ? WHERE worker_id = ?")
+SELECT_WORKERS: Final = Sql.no_lock("""
+    SELECT started_at, seen_at, drain, report FROM mqlite_workers
+     WHERE stopped = 0 AND seen_at > ? ORDER BY seen_at DESC LIMIT ?
+""")
+DRAIN: Final = Sql.write("""
+    UPDATE mqlite_workers SET drain = 1 WHERE worker_id = ? AND stopped = 0 AND seen_at > ? RETURNING 1
+""")
+SELECT_SILENT: Final = Sql.skip_locked("SELECT worker_id FROM mqlite_workers WHERE seen_at <= ?")
+DELETE: Final = Sql.write("DELETE FROM mqlite_workers WHERE worker_id = ?")
+
+
+@operation()
+def heartbeat(
+    worker: WorkerReport | None,
+    sent_at: int,
+    batch: int,
+    samples: Sequence[TaskSample],
+    *,
+    draining: bool,
+    stopped: bool,
+) -> Steps[HeartbeatReply]:
+    """Store a worker's report, and add its samples unless this batch was added before. The row of a
+    stopped worker stays for a while, for that check. Raises InvalidArgument, MessageTooLarge."""
+    if worker is None:
+        raise InvalidArgument("worker must be given")
+    check_name(worker.id, "worker.id")
+    if len(samples) > 2 * MAX_TASKS:
+        raise MessageTooLarge(
+            f"{len(samples)} samples in a heartbeat, the limit is {2 * MAX_TASKS}"
+        )
+    yield REPEATABLE
+    now: int = yield NOW
+    ahead = sent_at - now if sent_at else 0
+    running = [
+        replace(job, started_at_ms=min(max(job.started_at_ms - ahead, 0), now))
+        for job in worker.running[:MAX_RUNNING]
+    ]
+    report = json.dumps(
+        msgspec.to_builtins(replace(worker, running=running))
+    )  # ASCII fits any database
+    if len(report) > _MAX_REPORT_BYTES:
+        raise MessageTooLarge(f"the report of a worker must be at most {_MAX_REPORT_BYTES} bytes")
+    row = (worker.id, now, int(draining), int(stopped), report)
+    [(counted, drain)] = yield Statement(REGISTER, row)
+    if samples and batch > counted:
+        yield Many(SET_COUNTED, [(batch, worker.id)])
+        yield from task_history.add(samples, now)
+    return HeartbeatReply(now, bool(drain))
+
+
+@operation(reads=True)
+def list_workers() -> Steps[list[WorkerInfo]]:
+    """By host and process."""
+    now: int = yield NOW
+    rows = yield Statement(SELECT_WORKERS, (now - REMOVED_AFTER_MS, MAX_LISTED))
+    found = []
+    for started_at, seen_at, drain, text in rows:
+        state: WorkerState = "draining" if drain else "running"
+        found.append(
+            WorkerInfo(
+                **asdict(msgspec.json.decode(text, type=WorkerReport)),
+                state="dead" if now - seen_at >= DEAD_AFTER_MS else state,
+                started_at_ms=started_at,
+                last_heartbeat_ms=seen_at,
+            )
+        )
+    return sorted(found, key=lambda worker: (worker.host, worker.pid, worker.id))
+
+
+@operation()
+def drain_worker(worker_id: str) -> Steps[None]:
+    """Raises InvalidArgument, NotFound."""
+    check_name(worker_id, "id")
+    yield REPEATABLE
+    now: int = yield NOW
+    if not (yield Statement(DRAIN, (worker_id, now - REMOVED_AFTER_MS))):
+        raise NotFound(f"worker {worker_id!r} does not exist")
+
+
+@operation()
+def forget_workers() -> Steps[None]:
+    """Delete workers that have been silent for too long."""
+    now: int = yield NOW
+    if rows := (yield Statement(SELECT_SILENT, (now - REMOVED_AFTER_MS,))):
+        yield Many(DELETE, rows)

@@ -1,0 +1,132 @@
+"""Lists jobs, newest first.
+
+Several indexes may each hold all jobs that match, among others. A search reads a window from each and
+follows the one that reaches furthest, so its cost depends on the most selective.
+"""
+
+from __future__ import annotations
+
+import json
+from itertools import chain
+from typing import Final
+
+import msgspec
+
+from mqlite.engine.catalog import SELECT_QUEUES, existing_queue, resolve_queue
+from mqlite.engine.jobs.job_tracking import COLUMNS, JOBS, job_in
+from mqlite.engine.messages import browse
+from mqlite.engine.names import check_choice, check_name
+from mqlite.engine.state import fifo
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import Statement, Steps, operation
+from mqlite.integers import MAX_INT64
+from mqlite.jobs import DEFAULT_LISTED, JOB_STATES, MAX_LISTED, Job, JobPage
+
+MOST_EXAMINED: Final = 10_000
+_WINDOW: Final = 2_000
+_OPEN: Final = {
+    "scheduled": "scheduled",
+    "queued": "active",
+    "running": "locked",
+    "deferred": "deferred",
+}
+"""The job states that are those of the message."""
+
+SELECT_LATEST: Final = {
+    by: Sql.no_lock(
+        f"SELECT seq FROM mqlite_jobs WHERE {found} AND seq < ? ORDER BY seq DESC LIMIT ?"
+    )
+    for by, found in {
+        "workflow": "workflow = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)",
+        "phase": "phase = ?",
+        "queue": "queue_name = ?",
+        "number": "seq > ?",
+    }.items()
+}
+SELECT_LOCKED: Final = Sql.no_lock("""
+    SELECT seq FROM mqlite_messages WHERE state = 'locked' AND +seq < ? ORDER BY +seq DESC LIMIT ?
+""")
+SELECT_THESE: Final = Sql.no_lock(f"""
+    SELECT {COLUMNS} FROM {JOBS}
+     WHERE j.seq IN (SELECT value FROM json_each(?)) AND ? IN ('', j.queue_name) AND ? IN ('', j.subject)
+""")
+
+
+class JobFilter(msgspec.Struct, frozen=True, kw_only=True):
+    """An empty field matches every job. `error` is a part of the job's, in any case."""
+
+    queue: str = ""
+    state: str = ""
+    workflow: str = ""
+    task: str = ""
+    error: str = ""
+
+
+@operation(reads=True)
+def list_jobs(wanted: JobFilter, before: int, limit: int) -> Steps[list[Job]]:
+    """A full page, however long that takes. Raises as `find_jobs`."""
+    return (yield from _search(wanted, before, limit, MAX_INT64)).jobs
+
+
+@operation(reads=True)
+def find_jobs(wanted: JobFilter, before: int, limit: int) -> Steps[JobPage]:
+    """What matches among the next `MOST_EXAMINED` jobs. Raises InvalidArgument, and NotFound for a
+    queue that neither exists nor has left jobs behind."""
+    return (yield from _search(wanted, before, limit, MOST_EXAMINED))
+
+
+def _search(wanted: JobFilter, before: int, limit: int, most: int) -> Steps[JobPage]:
+    for field in ("queue", "workflow"):
+        if name := getattr(wanted, field):
+            check_name(name, field)
+    if wanted.state:
+        check_choice("state", wanted.state, JOB_STATES)
+    limit = min(limit, MAX_LISTED) if limit > 0 else DEFAULT_LISTED
+    page = JobPage(next_before_seq=before or MAX_INT64)
+    size, error = limit + 1, wanted.error.casefold()
+    while page.next_before_seq and len(page.jobs) < limit and page.examined < most:
+        seqs = yield from _candidates(wanted, page.next_before_seq, size, narrow=page.examined > 0)
+        rows = yield Statement(SELECT_THESE, (json.dumps(seqs), wanted.queue, wanted.task))
+        jobs = [*map(job_in, rows)]
+        jobs = [j for j in jobs if wanted.state in ("", j.state) and error in j.error.casefold()]
+        page.jobs += sorted(jobs, key=lambda job: -job.seq_number)
+        page.examined += len(seqs)
+        page.next_before_seq = seqs[-1] if len(seqs) == size else 0
+        size = max(min(4 * size, _WINDOW), size)
+    if len(page.jobs) > limit:
+        del page.jobs[limit:]
+        page.next_before_seq = page.jobs[-1].seq_number
+    any_job = Statement(SELECT_LATEST["queue"], (wanted.queue, MAX_INT64, 1))
+    if wanted.queue and not page.jobs and not (yield any_job):
+        yield from existing_queue(wanted.queue)
+    return page
+
+
+def _candidates(wanted: JobFilter, before: int, size: int, *, narrow: bool) -> Steps[list[int]]:
+    """The next `size` sequence numbers, descending; fewer at the end. Only with `narrow` does it read
+    the message indexes, which take a statement for each queue."""
+    phase = "open" if wanted.state in _OPEN else wanted.state
+    keys = {"workflow": wanted.workflow, "phase": phase, "queue": wanted.queue}
+    sources: list[tuple[Statement, ...]] = [
+        (Statement(SELECT_LATEST[by], (key, before, size)),) for by, key in keys.items() if key
+    ] or [(Statement(SELECT_LATEST["number"], (0, before, size)),)]
+    if wanted.state == "running":
+        sources.insert(0, (Statement(SELECT_LOCKED, (before, size)),))
+    elif narrow and wanted.state in _OPEN:
+        if wanted.queue:
+            queue = yield from resolve_queue(wanted.queue)
+            ids = [queue.id] if queue else []
+        else:
+            ids = [row[0] for row in (yield Statement(SELECT_QUEUES))]
+        places = [browse.SELECT_LATEST[place] for place in fifo.places((_OPEN[wanted.state],))]
+        if ids:
+            sources.append(
+                tuple(Statement(s, (id_, before - 1, size)) for id_ in ids for s in places)
+            )
+    windows: list[list[int]] = []
+    for source in sources:
+        seqs = sorted({seq for (seq,) in chain.from_iterable((yield source))}, reverse=True)[:size]
+        if len(seqs) < size:
+            return seqs
+        windows.append(seqs)
+    return min(windows, key=lambda seqs: seqs[-1])

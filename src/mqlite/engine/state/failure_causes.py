@@ -1,0 +1,79 @@
+"""Decides why a message is failing, and so to which failure group it belongs."""
+
+from __future__ import annotations
+
+import json
+import re
+from functools import lru_cache
+from hashlib import sha256
+from typing import Final, NamedTuple
+
+from mqlite.activity import MAX_TASK_CHARS
+from mqlite.engine.state.removal import APP_REQUESTED, MAX_DELIVERIES
+from mqlite.engine.steps import Row
+
+ERROR_CHARS: Final = 1_000
+_TYPE_CHARS: Final = 100
+
+LATEST_FAILURE: Final = """
+    LEFT JOIN mqlite_failures AS f ON f.id = (
+        SELECT l.id FROM mqlite_failures AS l WHERE l.seq = m.seq ORDER BY l.id DESC LIMIT 1)
+"""
+COLUMNS: Final = f"""
+    m.state, m.failure_count, m.dead_lettered_at, m.dead_letter_reason,
+    substr(m.dead_letter_description, 1, {ERROR_CHARS}), f.failed_at, f.rejected,
+    substr(f.error, 1, {ERROR_CHARS}), f.error_type, f.location
+"""
+"""Of a message `m` that is joined to its `LATEST_FAILURE`."""
+
+_EXCEPTION: Final = re.compile(r"((?:\w+\.)*[A-Z]\w*)(?::|$)")
+_VARYING: Final = re.compile(r"\b[\w-]*\d[\w-]*")
+
+
+class Cause(NamedTuple):
+    """The latest failure of a dead letter or a retrying message."""
+
+    error_type: str
+    location: str
+    error: str
+    at: int
+
+    def group_id(self, queue: str, subject: str) -> str:
+        return _digest(queue, subject[:MAX_TASK_CHARS], self.error_type, self.location)
+
+
+def cause(row: Row) -> Cause | None:
+    """From a row of `COLUMNS`; None for a message that is not failing."""
+    state, failures, dead_at, reason, description, at, rejected, error, error_type, location = row
+    dead = state == "dead_lettered"
+    if not (dead or failures):
+        return None
+    if not dead or reason == MAX_DELIVERIES or (rejected and at == dead_at):
+        error = error or description or ""
+        error_type = error_type or _type_in(error) or reason or ""
+        return Cause(
+            error_type, location or "", error or reason or "", dead_at if dead else at or 0
+        )
+    error = f"{reason}: {description}" if description else reason
+    named = _type_in(description or "") if reason == APP_REQUESTED else ""
+    return Cause(named or _type_in(reason), "", error[:ERROR_CHARS], dead_at)
+
+
+def last_error(row: Row) -> tuple[str, int]:
+    """The text and time of the latest failure in a row of `COLUMNS`, also from before a redrive."""
+    *_, at, _, error, _, _ = row
+    return error or "", at or 0
+
+
+@lru_cache(1024)
+def _type_in(error: str) -> str:
+    """Where no worker reported a type: the exception that the text starts with, or else its first
+    line without numbers and ids."""
+    line = error.strip().partition("\n")[0]
+    found = _EXCEPTION.match(line)
+    return (found[1] if found else _VARYING.sub("#", line[: 2 * _TYPE_CHARS]))[:_TYPE_CHARS]
+
+
+@lru_cache(1024)
+def _digest(*parts: str) -> str:
+    return sha256(json.dumps(parts).encode()).hexdigest()[:12]

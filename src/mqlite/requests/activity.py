@@ -1,0 +1,112 @@
+"""Requests of operators: workers, attempts, failure groups and statistics by task."""
+
+from __future__ import annotations
+
+from mqlite.activity import (
+    MAX_WINDOW_MS,
+    Amount,
+    FailureGroup,
+    HeartbeatReply,
+    JobAttempt,
+    TaskSample,
+    TaskStats,
+    WorkerInfo,
+    WorkerReport,
+)
+from mqlite.durations import Duration
+from mqlite.errors import InvalidArgument
+from mqlite.model import Int64
+from mqlite.requests import checks
+from mqlite.requests.base import Request
+from mqlite.requests.jobs import JobRef, id_of
+
+
+class Heartbeat(Request[HeartbeatReply]):
+    """For workers. The `samples` are added once for each `batch` number, so a retry is safe. Times in
+    the report are by the worker's clock, which read `sent_at_ms`."""
+
+    worker: WorkerReport | None = None
+    sent_at_ms: Amount = 0
+    draining: bool = False
+    stopped: bool = False
+    batch: Amount = 0
+    samples: list[TaskSample] = []
+
+
+class ListWorkers(Request[list[WorkerInfo]]):
+    pass
+
+
+class DrainWorker(Request[None]):
+    id: str = ""
+
+
+class ListAttempts(Request[list[JobAttempt]]):
+    """Of the job with this `id`, or of a message."""
+
+    id: str = ""
+    queue: str = ""
+    seq_number: Int64 = 0
+
+
+class ListFailureGroups(Request[list[FailureGroup]]):
+    queue: str = ""
+    task: str = ""
+    fresh: bool = False
+
+
+class ListTaskStats(Request[list[TaskStats]]):
+    queue: str = ""
+    window_ms: Int64 = 0
+    fresh: bool = False
+
+
+def list_workers() -> Request[list[WorkerInfo]]:
+    """All workers, with the jobs that they run, by host and process. A worker is `dead` after 30
+    seconds without a heartbeat, and is removed after 5 minutes."""
+    return ListWorkers()
+
+
+def drain_worker(worker: WorkerInfo | str) -> Request[None]:
+    """Tell a worker to finish its running jobs and exit. It hears this with its next heartbeat, within
+    5 seconds. Raises NotFound."""
+    id_ = worker.id if isinstance(worker, WorkerInfo) else checks.text(worker, "worker")
+    return DrainWorker(id=id_)
+
+
+def attempts(
+    job: JobRef = "", *, queue: str = "", seq_number: int = 0
+) -> Request[list[JobAttempt]]:
+    """The attempts of a job, or of the message `seq_number` of a `queue`, oldest first: worker, waiting
+    and running time, error and traceback. The latest 100 failures are kept. Raises NotFound."""
+    return ListAttempts(
+        id=id_of(job, "job"),
+        queue=checks.text(queue, "queue"),
+        seq_number=checks.bound(seq_number, "seq_number"),
+    )
+
+
+def failure_groups(
+    queue: str = "", *, task: str = "", fresh: bool = False
+) -> Request[list[FailureGroup]]:
+    """Dead letters and retrying messages, grouped by task, exception type and location: the 1,000
+    largest groups. Counts above 20,000 may be up to a minute old, unless `fresh`. Raises NotFound."""
+    return ListFailureGroups(
+        queue=checks.text(queue, "queue"),
+        task=checks.text(task, "task"),
+        fresh=checks.flag(fresh, "fresh"),
+    )
+
+
+def task_stats(
+    queue: str = "", *, window: Duration = "1h", fresh: bool = False
+) -> Request[list[TaskStats]]:
+    """For each task: counts by state, and throughput, failure rate and percentiles of waiting and
+    running time in the last `window`, at most 7 days. Counts above 20,000 may be up to a minute old,
+    unless `fresh`. Raises NotFound."""
+    window_ms = checks.positive_ms(window, "window")
+    if window_ms > MAX_WINDOW_MS:
+        raise InvalidArgument("window must be at most 7 days")
+    return ListTaskStats(
+        queue=checks.text(queue, "queue"), window_ms=window_ms, fresh=checks.flag(fresh, "fresh")
+    )

@@ -1,0 +1,183 @@
+"""Failure groups, searching jobs, and bulk actions on what matches."""
+
+from __future__ import annotations
+
+import pytest
+
+import mqlite
+from mqlite import MQ, AttemptReport, InvalidArgument, ManualClock, NotFound
+from mqlite.engine.activity import bulk_actions, failure_groups
+from mqlite.engine.jobs import job_search
+
+
+@pytest.fixture
+def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bulk_actions, "CHUNK", 2)
+    monkeypatch.setattr(failure_groups, "CHUNK", 2)
+
+
+def fail(mq: MQ, queue: str, number: int, task: str, error: str, location: str = "") -> list[str]:
+    jobs = mq.enqueue_batch([mqlite.job(queue, "x", subject=task) for _ in range(number)])
+    report = AttemptReport(error_type=error.split(":")[0], location=location) if location else None
+    for message in mq.receive(queue, max_messages=number):
+        message.abandon(error=error, attempt=report)
+    return [job.id for job in jobs]
+
+
+@pytest.fixture
+def failing(mq: MQ, clock: ManualClock) -> None:
+    mq.create_queue("mail", max_delivery_count=1)
+    mq.create_queue("later", retry_initial_delay="1h")
+    fail(mq, "mail", 3, "send", "KeyError: 'a'", "a.py:1 in f")
+    clock.advance(1000)
+    fail(mq, "mail", 2, "send", "KeyError: 'b'", "a.py:1 in f")
+    fail(mq, "mail", 4, "send", "KeyError: 'a'", "a.py:9 in g")
+    fail(mq, "mail", 1, "bill", "KeyError: 'a'", "a.py:1 in f")
+    fail(mq, "later", 3, "sync", "SMTP is down")
+
+
+def test_failures_are_grouped_by_task_type_and_location(mq, clock, failing, small_steps):
+    groups = mq.failure_groups()
+    assert [(g.task, g.error_type, g.location, g.dead, g.retrying) for g in groups] == [
+        ("send", "KeyError", "a.py:1 in f", 5, 0),
+        ("send", "KeyError", "a.py:9 in g", 4, 0),
+        ("sync", "SMTP is down", "", 0, 3),
+        ("bill", "KeyError", "a.py:1 in f", 1, 0),
+    ]
+    first = groups[0]
+    assert (first.first_at_ms, first.last_at_ms) == (clock.now() - 1000, clock.now())
+    assert first.error == mq.get_job(first.job_id).error == "KeyError: 'b'"
+    assert [len(mq.peek(g.queue, failure_group=g.id)) for g in groups] == [5, 4, 3, 1]
+    assert mq.failure_groups("mail", task="bill") == groups[3:]
+    with pytest.raises(NotFound):
+        mq.failure_groups("nope")
+
+
+def test_failures_without_a_report_are_grouped_by_their_text(mq: MQ):
+    mq.create_queue("q", max_delivery_count=1)
+    mq.send_batch("q", ["x"] * 6)
+    messages = mq.receive("q", max_messages=6)
+    errors = "order 17 is late", "order 4 is late", "a.BadError: 1"
+    for message, error in zip(messages[:3], errors, strict=True):
+        message.abandon(error=error)
+    messages[3].reject("Invalid", "one")
+    messages[4].reject("Invalid", "two")
+    messages[5].abandon()
+    assert {group.error_type: group.dead for group in mq.failure_groups()} == {
+        "order # is late": 2,
+        "a.BadError": 1,
+        "Invalid": 2,
+        "MaxDeliveryCountExceeded": 1,
+    }
+
+
+def test_retrying_a_group_leaves_the_others(mq: MQ, failing, small_steps):
+    group, *others = mq.failure_groups()
+    assert mq.retry_matching(group=group, dry_run=True) == 5
+    assert mq.stats("mail").active == 0
+    steps = []
+    assert mq.retry_matching(group=group.id, progress=steps.append) == 5
+    assert [step.count for step in steps][:3] == [2, 4, 5]
+    assert steps[-1].cursor == ""
+    assert mq.failure_groups() == others
+    assert len(mq.list_jobs(state="queued")) == 5
+
+
+def test_a_retry_does_not_start_what_has_not_failed(mq: MQ, failing):
+    planned = mq.enqueue("later", "x", subject="sync", delay="1d")
+    assert mq.retry_matching(task="sync") == 3
+    assert mq.get_job(planned).state == "scheduled"
+    assert mq.stats("later").active == 3
+
+
+def test_what_arrives_meanwhile_is_left_out(mq: MQ, failing, small_steps):
+    def fail_more(_):
+        fail(mq, "mail", 2, "send", "KeyError: 'a'")
+
+    assert mq.delete_matching(queue="mail", progress=fail_more) == 10
+
+
+def test_cancel_takes_unfinished_jobs_with_their_dependents(mq: MQ, failing):
+    waiting = mq.list_jobs("later")[0]
+    follower = mq.enqueue("mail", "x", after=waiting)
+    assert mq.cancel_matching(error="smtp IS") == 3
+    assert mq.get_job(follower).state == "canceled"
+    assert mq.cancel_matching(queue="mail") == 0
+    assert mq.attempts(waiting)[0].error == "SMTP is down"
+
+
+def test_delete_takes_messages_with_their_jobs(mq: MQ, failing):
+    assert mq.delete_matching(state="failed", error="'a'", task="send") == 7
+    assert sorted(job.subject for job in mq.list_jobs(state="failed")) == ["bill", "send", "send"]
+    assert mq.stats("mail").dead_lettered == 3
+
+
+@pytest.mark.parametrize("state", ["", *mqlite.jobs.JOB_STATES])
+def test_an_action_applies_to_the_jobs_that_are_listed(mq: MQ, state: str, small_steps):
+    mq.create_queue("q")
+    for task in ("a", "b"):
+        mq.enqueue_batch([mqlite.job("q", "x", subject=task) for _ in range(8)])
+        messages = mq.receive("q", max_messages=8)
+        mq.complete_batch("q", messages[:3])
+        messages[3].reject()
+        messages[4].reject()
+        mq.purge("q", [messages[4].seq_number])
+        messages[5].defer()
+        messages[6].defer()
+        mq.cancel_job(messages[6].job_id)
+    later = mq.enqueue("q", "x", subject="b", delay="1h")
+    for task in ("a", "b"):
+        mq.enqueue("q", "x", subject=task, delay="1h")
+        mq.enqueue("q", "x", subject=task, after=later)
+        for _ in range(2):
+            mq.enqueue("q", "x", subject=task, limit=mqlite.limit(task, concurrency=1))
+        mq.send("q", "plain", subject=task)
+    before = {job.id for job in mq.list_jobs()}
+    listed = {job.id for job in mq.find_jobs(task="a", state=state or None).jobs}
+    wanted = {"task": "a", "state": [state] if state else [], "jobs_only": True}
+    assert mq.delete_matching(**wanted, dry_run=True) == len(listed) > 0
+    assert mq.delete_matching(**wanted) == len(listed)
+    # A job that was canceled as it ran is kept until its worker must have heard of that.
+    left = {job.id for job in mq.list_jobs() if not (job.id in listed and job.state == "canceled")}
+    assert left == before - listed
+    assert sum(not message.job_id for message in mq.peek("q")) == 2
+
+
+def test_an_action_applies_to_the_messages_that_a_search_finds(mq: MQ):
+    mq.create_queue("q")
+    for number in range(6):
+        mq.send("q", json={"n": number}, properties={"odd": str(number % 2)})
+    assert mq.cancel_matching(queue="q", properties={"odd": "1"}, expr="body_json.n > 1") == 2
+    assert [message.json()["n"] for message in mq.peek("q")] == [0, 1, 2, 4]
+    first, _ = mq.enqueue_batch(mqlite.chain(mqlite.job("q"), mqlite.job("q")))
+    other = mq.enqueue("q")
+    assert mq.cancel_matching(workflow=first) == 2
+    assert mq.get_job(other).state == "queued"
+
+
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        ({}, "say what to delete"),
+        ({"task": "", "expr": " "}, "say what to delete"),
+        ({"state": "broken"}, "state must be one of"),
+        ({"tsak": "a"}, "tsak"),
+        ({"queue": "mail", "expr": "1 +"}, "."),
+    ],
+)
+def test_a_bad_filter_changes_nothing(mq: MQ, failing, options, problem):
+    with pytest.raises(InvalidArgument, match=problem):
+        mq.delete_matching(**options)
+    assert len(mq.list_jobs()) == 13
+
+
+def test_a_search_of_jobs_is_bounded_and_continues(mq: MQ, monkeypatch):
+    monkeypatch.setattr(job_search, "MOST_EXAMINED", 5)
+    mq.create_queue("q")
+    rare = mq.enqueue("q", "x", subject="rare", delay="1h")
+    mq.enqueue_batch([mqlite.job("q", "x") for _ in range(30)])
+    page = mq.find_jobs(task="rare", limit=1)
+    assert (page.jobs, page.examined) == ([], 10)
+    while not page.jobs:
+        page = mq.find_jobs(task="rare", limit=1, before_seq=page.next_before_seq)
+    assert page.jobs == [rare] == mq.list_jobs(state="scheduled", limit=1)
