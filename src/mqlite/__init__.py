@@ -1,4 +1,4 @@
-"""mqlite: a durable message queue on one SQLite file; a library first, a broker when needed."""
+"""A durable message and job queue on SQLite, PostgreSQL or libSQL, as a library or a broker."""
 
 from importlib import import_module as _import_module
 

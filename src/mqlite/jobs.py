@@ -48,8 +48,8 @@ class Limit(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
 
 
 class OutJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """A job to enqueue; `mqlite.job` makes one, and says what the fields mean. It is due at
-    `scheduled_at_ms`, after `delay_ms` or after `debounce_ms`, of which at most one is given."""
+    """A job to enqueue; `mqlite.job` creates one and documents the fields. At most one of
+    `scheduled_at_ms`, `delay_ms` and `debounce_ms` sets its due time."""
 
     id: str = ""
     queue: str = ""
@@ -67,16 +67,16 @@ class OutJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fi
 
 
 class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """A job as it was when it was asked for.
+    """A snapshot of a job.
 
-    Before it is `queued` for a worker it may be `scheduled` until `due_at_ms`, also for another
-    attempt; `blocked`, as long as it is `waiting_for` some of the jobs that it comes `after`; or
-    `limited` under its `limit_key`. It ends `completed`, with a `result`; `failed`, as a dead
-    letter; or `canceled`. `error` says why, or what the last attempt failed with.
+    Before it is `queued` for a worker it may be `scheduled` until `due_at_ms`, also for a retry;
+    `blocked` while it is `waiting_for` jobs that it comes `after`; or `limited` under its
+    `limit_key`. It ends `completed`, with a `result`; `failed`, as a dead letter; or `canceled`.
+    `error` holds the reason, or the last attempt's error.
 
-    `progress`, from 0 to 1, and `note` are what its handler has reported. `step` is how many jobs
-    come before it, one after the other. `duplicate`: it stands in for one that was just enqueued
-    under the same `unique` key. Only `get_job` and `cancel_job` tell `result` and `after`.
+    `progress`, from 0 to 1, and `note` are reported by its handler. `step` is its depth in the
+    workflow. `duplicate` means that an enqueue returned this earlier job with the same `unique`
+    key. Only `get_job` and `cancel_job` return `result` and `after`.
     """
 
     id: str

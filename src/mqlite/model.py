@@ -95,10 +95,11 @@ texts_of: Final = attrgetter(*MESSAGE_TEXTS)
 
 
 class Publication(OutMessage, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """A message to publish to a topic, which gives it its `message_id`.
+    """A message to publish to a topic, which assigns its `message_id`.
 
-    What is published again under the same `idempotency_key` is the same message. It becomes
-    visible after `delay_ms`, or at `scheduled_at_ms`, which may have passed."""
+    Publishing again with the same `idempotency_key` is a duplicate. The message becomes visible
+    after `delay_ms`, or at `scheduled_at_ms`, which may be in the past.
+    """
 
     idempotency_key: str = ""
     delay_ms: Int64 | None = None
@@ -106,8 +107,8 @@ class Publication(OutMessage, kw_only=True, omit_defaults=True, forbid_unknown_f
 
 
 class Published(msgspec.Struct, frozen=True):
-    """A published message. `duplicate`: it was there before, and is told as it was then; None where
-    it is not written yet, and nobody knows."""
+    """A published message. If `duplicate` is true, the fields describe the earlier message; it is
+    None while the message is only buffered."""
 
     message_id: str
     scheduled_at_ms: int
@@ -118,8 +119,8 @@ DeliveryState = State | Literal["completed", "canceled"]
 
 
 class DeliveryStatus(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
-    """How far one subscription is with a published message. `finished_at_ms` is when it was
-    completed, canceled or dead-lettered; `reason` why it was canceled."""
+    """The status of a published message in one subscription. `finished_at_ms` is when it was
+    completed, canceled or dead-lettered; `reason` is why it was canceled."""
 
     subscription: str
     generation: str
@@ -133,8 +134,8 @@ class DeliveryStatus(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=Tr
 
 
 class MessageStatus(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
-    """A published message and its deliveries, ascending by subscription. `conflicts`: how often
-    something else was published under its key without anybody waiting for the answer."""
+    """A published message and its deliveries, sorted by subscription. `conflicts` counts different
+    messages published under its key with `wait=False`."""
 
     message: OutMessage
     idempotency_key: str = ""
@@ -165,10 +166,10 @@ class SendFields(MessageFields, total=False):
 
 
 class MessageData(msgspec.Struct, omit_defaults=True):
-    """A stored message as receive and peek report it; also its form on the wire.
+    """A stored message as receive and peek return it; also its form on the wire.
 
-    `lease_ms` is what remained of the lease when the answer was made, so that a client
-    needs no synchronised clock. `job_id` is empty unless it was enqueued as a job.
+    `lease_ms` is the lease's remaining time when the response was built, so a client needs no
+    synchronized clock. `job_id` is empty unless it was enqueued as a job.
     """
 
     seq_number: int = 0
@@ -209,8 +210,7 @@ class MessageData(msgspec.Struct, omit_defaults=True):
 
     @property
     def locked_until(self) -> datetime | None:
-        """When the lease runs out on the broker's clock, at the latest at the end of the year 9999;
-        None where there is no lease."""
+        """When the lease ends on the broker's clock, capped at the year 9999; None without a lease."""
         return from_epoch_ms(self.locked_until_ms) if self.locked_until_ms else None
 
     def __repr__(self) -> str:
@@ -274,9 +274,9 @@ class PeekedMessages(list[PeekedMessage]):
 
 
 class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A failed delivery. Counts are those of the message after it; `error` is what the receiver
-    said, empty where it said nothing. Ids of later failures are higher. Workers also report the
-    exception's type, where it was raised, and its traceback."""
+    """A failed delivery, with the message's counts after it. `error` is the receiver's error text,
+    if any. Later failures have higher ids. Workers also report the exception's type, location and
+    traceback."""
 
     id: int
     failure_count: int
@@ -301,8 +301,8 @@ class Received(msgspec.Struct, frozen=True):
 
 
 class QueueConfig(msgspec.Struct, kw_only=True, frozen=True):
-    """A queue's settings, each with the help of its option on the command line. `dlq_*`: 0
-    inherits the engine's bound, -1 means unbounded."""
+    """A queue's settings. For `dlq_*`, 0 inherits the bound given to `mqlite.open` or the broker,
+    and -1 is unlimited."""
 
     lock_duration_ms: Annotated[int, "lease of a delivery (0: 30s)"] = 30_000
     max_delivery_count: Annotated[int, "deliveries before a message is dead-lettered (0: 10)"] = 10
@@ -323,9 +323,7 @@ class QueueConfig(msgspec.Struct, kw_only=True, frozen=True):
         "deliveries"
     )
     retain_completed_ms: Annotated[int, "keep finished messages this long"] = 0
-    keep_leases: Annotated[
-        bool, "leases taken in the process that has the file survive its end"
-    ] = False
+    keep_leases: Annotated[bool, "leases taken directly on the file outlive their process"] = False
     claim_order: Annotated[ClaimOrder, "sequence or due_time"] = "sequence"
 
 
@@ -360,8 +358,8 @@ class QueueSettings(TypedDict, total=False):
 
 
 class QueueInfo(msgspec.Struct, kw_only=True, frozen=True):
-    """A queue as `list_queues` reports it. `generation` identifies this incarnation of
-    the name; `delete_queue` is fenced by it."""
+    """A queue as `list_queues` returns it. `generation` changes when the queue is recreated;
+    `delete_queue` can require it."""
 
     name: str
     kind: QueueKind
@@ -379,7 +377,7 @@ class SubscriptionInfo(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=
 
 
 class TopicInfo(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
-    """A topic. Its `id` is a UUID, and another one when a topic of this name is created again."""
+    """A topic. Its `id` is a UUID, which changes when the topic is recreated."""
 
     name: str
     id: str
@@ -388,8 +386,8 @@ class TopicInfo(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
 
 
 class FilterTest(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
-    """What trying a filter showed. `valid`: it can be used; `ran`: there was a sample message;
-    `matched`: the filter lets it through; `error`: why it does not compile, or failed."""
+    """The result of `test_filter`. `valid`: it compiles; `ran`: there was a sample message;
+    `matched`: the filter accepts it; `error`: why it does not compile, or failed."""
 
     valid: bool
     error: str = ""
@@ -425,17 +423,17 @@ class QueueOverview(QueueStats, kw_only=True, frozen=True):
 
 
 class SettleResult(msgspec.Struct, frozen=True):
-    """One slot of a batch settlement; positional. `ok` is false where the token held no
-    live lease."""
+    """The result for one message of a batch settlement. `ok` is false if the lease was lost."""
 
     seq_number: int
     ok: bool
 
 
 class RenewResult(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One slot of a batch renewal; positional. The deadline is the one committed.
+    """The result for one message of a renewal, with the committed deadline.
 
-    `lease_deadline` is that of a message (`mqlite.api.messages.BaseMessage`); it does not travel."""
+    `lease_deadline` is computed locally, as for a message, and is not sent over HTTP.
+    """
 
     seq_number: int
     ok: bool
@@ -445,8 +443,7 @@ class RenewResult(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class MoveResult(msgspec.Struct, frozen=True):
-    """How many dead letters were moved or purged; `complete` is false when the call was
-    cut short."""
+    """How many dead letters were moved or purged; `complete` is false if the call stopped early."""
 
     count: int
     complete: bool = True
@@ -455,8 +452,8 @@ class MoveResult(msgspec.Struct, frozen=True):
 class StoreStatus(msgspec.Struct, kw_only=True, frozen=True):
     """A snapshot of the store for an operator; never holds a credential.
 
-    `pragmas` are the settings read back from the open database, `warnings` what an
-    operator should know about them. Sizes are those of files: 0 for a queue in memory.
+    `pragmas` are the settings read from the open database, and `warnings` lists problems. Sizes are
+    file sizes, so 0 for a queue in memory.
     """
 
     backend: str

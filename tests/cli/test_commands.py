@@ -463,7 +463,7 @@ def test_doctor_names_what_is_wrong(cli: Run, ok: Ok, document: Callable[..., An
     path = document("status")["location"]
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         connection.execute("UPDATE mqlite_messages SET head = 0")
-    problem = "a line has no head, or more than one: (1, 'g')"
+    problem = "a FIFO group has no head, or more than one: (1, 'g')"
     refused = f"error: {problem}; run 'mqlite doctor --repair' to fix what can be fixed\n"
     assert cli("doctor") == (1, "", refused)
     assert ok("doctor", "--repair") == f"ok: mended: {problem}\nok: no problems left\n"

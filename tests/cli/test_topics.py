@@ -83,5 +83,5 @@ def test_failures_and_what_is_done_about_them(cli: Run, ok: Ok, database: Path) 
 
 def test_a_send_that_nobody_gets_says_so(ok: Ok, cli: Run) -> None:
     ok("subscribe", "events", "audit", "--expr", 'subject == "a"')
-    assert "nobody gets it" in cli("send", "events", "x").err
+    assert "not stored" in cli("send", "events", "x").err
     assert cli("send", "events", "x", "--subject", "a").err == ""

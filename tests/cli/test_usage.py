@@ -260,7 +260,7 @@ def test_a_sequence_number_of_thousands_of_digits_is_one_line(cli: Run) -> None:
 
 def test_a_scheduled_message_that_nobody_gets_is_warned_about(cli: Run) -> None:
     cli("subscribe", "topic", "nothing", "--expr", "false")
-    assert cli("schedule", "topic", "x", "--at", "1h").err.startswith("warning: nobody gets it")
+    assert cli("schedule", "topic", "x", "--at", "1h").err.startswith("warning: not stored")
 
 
 def test_trying_a_cron_expression_makes_no_database(cli: Run, database: Path) -> None:

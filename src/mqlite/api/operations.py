@@ -151,17 +151,17 @@ class BaseHandle(ABC):
 
     @property
     def remote(self) -> bool:
-        """Whether an answer can get lost on its way; then it retries a receive by itself."""
+        """Whether this is a client of a broker, whose responses can be lost."""
         return True
 
     @property
     @abstractmethod
     def clock(self) -> Clock:
-        """The clock by which leases end (`lease_deadline`)."""
+        """The clock that `lease_deadline` refers to."""
 
     @abstractmethod
     def blocking(self) -> BaseMQ:
-        """Another handle on the same queue, for threads, to be closed by itself."""
+        """A sync handle on the same queue, for threads. Close it separately."""
 
     @cached_property
     def _runs(self) -> WeakSet[_Run]:
@@ -243,7 +243,7 @@ class BaseMQ(Settling, BaseHandle):
 
     @abstractmethod
     def do(self, request: Request[T], /) -> T:
-        """What the queue answers to a request. The operations are made of this."""
+        """Run a request and return its result. Every operation calls this."""
 
     def _claim(self, request: Request[T], hand: Callable[[T], R]) -> R:
         """`do` for what claims messages, which `hand` hands to the caller; where that is interrupted
@@ -252,7 +252,7 @@ class BaseMQ(Settling, BaseHandle):
 
     @abstractmethod
     def close(self) -> None:
-        """Refuse new work, wake long polls, finish what was admitted."""
+        """Refuse new calls, wake long polls, and finish calls in progress."""
 
     def __enter__(self) -> Self:
         return self
@@ -336,11 +336,11 @@ class AsyncBaseMQ(AsyncSettling, BaseHandle):
 
     @abstractmethod
     async def do(self, request: Request[T], /) -> T:
-        """What the queue answers to a request. The operations are made of this."""
+        """Run a request and return its result. Every operation calls this."""
 
     @abstractmethod
     async def close(self) -> None:
-        """Refuse new work, wake long polls, finish what was admitted."""
+        """Refuse new calls, wake long polls, and finish calls in progress."""
 
     async def __aenter__(self) -> Self:
         return self

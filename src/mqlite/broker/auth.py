@@ -102,12 +102,12 @@ class Authenticator:
         for name, value in headers:
             if name == b"authorization":
                 if given:
-                    raise CredentialRefused("a second Authorization header", "invalid")
+                    raise CredentialRefused("only one Authorization header is allowed", "invalid")
                 given = value.rstrip(b" \t") or b" "
         if not given.startswith(_SCHEME):
             raise CredentialRefused(
-                "an 'Authorization: Bearer <token>' header is required: give our clients a token,"
-                " by token= or MQLITE_TOKEN",
+                "an 'Authorization: Bearer <token>' header is required; pass token= or set "
+                "MQLITE_TOKEN",
                 "invalid" if given else "missing",
             )
         token = given[len(_SCHEME) :]
@@ -130,11 +130,11 @@ def _is_among(digests: tuple[bytes, ...], digest: bytes) -> bool:
 
 def _digests(tokens: Sequence[str], field: str) -> tuple[bytes, ...]:
     if not isinstance(tokens, list | tuple) or not all(isinstance(each, str) for each in tokens):
-        raise InvalidArgument(f"{field} must be a list of texts")
+        raise InvalidArgument(f"{field} must be a list of strings")
     cleaned = [bearer_token(token, field) for token in tokens if token.strip()]
     if any(token.lower() == "off" for token in cleaned):
         raise InvalidArgument(
-            f"{field}: 'off' is no token; pass tokens='off' itself to serve without authentication"
+            f"{field}: 'off' is not a token; pass tokens='off' to serve without authentication"
         )
     return tuple(hashlib.sha256(token.encode()).digest() for token in cleaned)
 

@@ -49,7 +49,7 @@ def _families(found: Observation) -> Families:
 def _identity(found: Observation) -> Families:
     yield gauge(
         "mqlite_info",
-        "What runs here; always 1.",
+        "Version, backend and schema version; always 1.",
         ("version", "backend", "schema_version"),
         [((found.version, found.backend, found.runtime.schema_version), 1)],
     )
@@ -73,7 +73,7 @@ def _collection(collection: CollectionStatus) -> Families:
     )
     yield gauge(
         "mqlite_collection_status",
-        "How counting the queues went; always 1.",
+        "Outcome of counting the queues; always 1.",
         ("state", "error_code"),
         [((collection.state, collection.error_code), 1)],
     )
@@ -109,7 +109,7 @@ def _queues(queues: list[QueueGauges]) -> Families:
         ("mqlite_queue_retained_messages", "All messages stored in a queue.", "retained"),
         (
             "mqlite_queue_unexpected_messages",
-            "Messages in a state that none should have.",
+            "Messages in an unknown state.",
             "unexpected",
         ),
         (
@@ -147,7 +147,7 @@ def _messages(messages: list[MessageEvents]) -> Families:
 def _requests(http: Http) -> Families:
     yield counter(
         "mqlite_rpc_requests_total",
-        "Requests to an operation, by the code of the answer.",
+        "Requests by operation and response code.",
         ("rpc", "code"),
         [((each.rpc, each.code), each.count) for each in http.requests],
     )
@@ -159,13 +159,13 @@ def _requests(http: Http) -> Families:
     )
     yield histogram(
         "mqlite_rpc_duration_seconds",
-        "Time from authentication to the answer; long polls wait in it.",
+        "Time from authentication to the response, including long polls.",
         ("rpc",),
         [((each.rpc,), each.duration_seconds) for each in http.handlers],
     )
     yield counter(
         "mqlite_authentication_total",
-        "What became of credentials.",
+        "Authentication attempts by outcome.",
         ("outcome",),
         [((each.outcome,), each.count) for each in http.authentication],
     )
@@ -176,19 +176,19 @@ def _operations(operations: list[StorageOperation]) -> Families:
     ends = [((each.operation, each.outcome, each.error_code), each) for each in operations]
     yield counter(
         "mqlite_storage_operations_total",
-        "Operations of the engine, by how they ended.",
+        "Storage operations by outcome.",
         labels,
         [(end, each.count) for end, each in ends],
     )
     yield histogram(
         "mqlite_storage_operation_duration_seconds",
-        "Time an operation of the engine took, its wait for the writer included.",
+        "Duration of storage operations, including the wait for the writer.",
         labels,
         [(end, each.duration_seconds) for end, each in ends],
     )
     yield counter(
         "mqlite_storage_retries_total",
-        "Safe retries inside operations of the engine.",
+        "Internal retries of storage operations.",
         labels,
         [(end, each.retries) for end, each in ends],
     )
@@ -208,13 +208,13 @@ def _pool(pool: Pool) -> Families:
     )
     yield counter(
         "mqlite_storage_pool_waits_total",
-        "Operations that lined up for the connection that writes.",
+        "Operations that waited for the writer connection.",
         (),
         [((), pool.waits)],
     )
     yield counter(
         "mqlite_storage_pool_wait_duration_seconds_total",
-        "Time spent in that line.",
+        "Time spent waiting for the writer connection.",
         (),
         [((), pool.wait_duration_seconds)],
     )
@@ -223,7 +223,7 @@ def _pool(pool: Pool) -> Families:
 def _database(runtime: Runtime) -> Families:
     yield _single(
         "mqlite_storage_read_available",
-        "1 if the database answered a read, else 0.",
+        "1 if a database read succeeded, else 0.",
         runtime.read_available,
     )
     yield _single(
@@ -238,24 +238,24 @@ def _database(runtime: Runtime) -> Families:
     )
     yield _single(
         "mqlite_storage_sends_refused",
-        "1 while the disk has room for consumers only, and sends are refused.",
+        "1 while the disk is full and sends are refused.",
         runtime.sends_refused,
     )
     for name, text, value in (
         ("mqlite_storage_ping_seconds", "How long a trivial read took.", runtime.ping_seconds),
         (
             "mqlite_storage_size_bytes",
-            "The database on disk: file, write-ahead log and its index.",
+            "Size of the database file, write-ahead log and its index.",
             runtime.db_size_bytes,
         ),
         (
             "mqlite_storage_wal_size_bytes",
-            "The write-ahead log alone; an old snapshot lets it grow.",
+            "Size of the write-ahead log; an open read transaction makes it grow.",
             runtime.wal_size_bytes,
         ),
         (
             "mqlite_storage_free_pages",
-            "Pages of the file that hold nothing.",
+            "Free pages in the database file.",
             runtime.free_pages,
         ),
     ):
@@ -266,13 +266,13 @@ def _database(runtime: Runtime) -> Families:
 def _maintenance(tasks: list[MaintenanceTask]) -> Families:
     yield gauge(
         "mqlite_maintenance_enabled",
-        "1 if the task runs by itself.",
+        "1 if the task runs automatically.",
         ("task",),
         [((each.task,), each.enabled) for each in tasks],
     )
     yield counter(
         "mqlite_maintenance_runs_total",
-        "Passes of a task, by how they ended.",
+        "Maintenance passes by outcome.",
         ("task", "outcome"),
         [
             ((each.task, outcome), getattr(each.runs, outcome))
@@ -282,7 +282,7 @@ def _maintenance(tasks: list[MaintenanceTask]) -> Families:
     )
     yield histogram(
         "mqlite_maintenance_duration_seconds",
-        "Time a pass took.",
+        "Duration of maintenance passes.",
         ("task",),
         [((each.task,), each.duration_seconds) for each in tasks],
     )
@@ -296,7 +296,7 @@ def _maintenance(tasks: list[MaintenanceTask]) -> Families:
     if lags:
         yield gauge(
             "mqlite_maintenance_lag_seconds",
-            "For how long the earliest due work of a task has been waiting.",
+            "How long the earliest due work of a task has been waiting.",
             ("task",),
             lags,
         )

@@ -34,7 +34,11 @@ class Entry(NamedTuple):
 GROUPS: Final[dict[str, tuple[Entry, ...]]] = {
     "Messages": (
         Entry("send", "messages.send", "send a message, or many, to a queue or topic"),
-        Entry("publish", "topics.publish", "publish a message to a topic, once under its key"),
+        Entry(
+            "publish",
+            "topics.publish",
+            "publish a message to a topic, with an optional idempotency key",
+        ),
         Entry("message", "topics.message", "show the delivery status of a published message"),
         Entry("cancel-message", "topics.cancel_message", "cancel a published message everywhere"),
         Entry("receive", "receive.receive", "receive messages and complete what was printed"),
@@ -51,9 +55,9 @@ GROUPS: Final[dict[str, tuple[Entry, ...]]] = {
         ),
     ),
     "Settling": (
-        Entry("complete", "receive.complete", "remove a locked message as processed"),
-        Entry("abandon", "receive.abandon", "give a locked message back for another delivery"),
-        Entry("release", "receive.release", "give a locked message back as if not delivered"),
+        Entry("complete", "receive.complete", "complete a locked message"),
+        Entry("abandon", "receive.abandon", "return a locked message for redelivery"),
+        Entry("release", "receive.release", "unlock a message without counting the delivery"),
         Entry("reject", "receive.reject", "dead-letter a locked message"),
         Entry("defer", "receive.defer", "set a locked message aside"),
         Entry("renew", "receive.renew", "extend the lease of a locked message"),
@@ -62,7 +66,7 @@ GROUPS: Final[dict[str, tuple[Entry, ...]]] = {
         Entry("create-queue", "queues.create_queue", "create a queue, or change its settings"),
         Entry("delete-queue", "queues.delete_queue", "delete a queue"),
         Entry("pause", "queues.pause", "stop deliveries from a queue; it still accepts messages"),
-        Entry("resume", "queues.resume", "deliver from a paused queue again"),
+        Entry("resume", "queues.resume", "resume deliveries from a paused queue"),
         Entry("list", "queues.list_queues", "list queues and subscriptions"),
         Entry("metrics", "queues.metrics", "count the messages of a queue by state"),
         Entry("subscribe", "queues.subscribe", "create a subscription, or replace its filter"),
@@ -76,7 +80,7 @@ GROUPS: Final[dict[str, tuple[Entry, ...]]] = {
         Entry("topics create", "topics.create", "create a topic that stays until it is deleted"),
         Entry("topics delete", "topics.delete", "delete a topic with all its messages"),
         Entry("topics pause", "topics.pause", "stop deliveries from all its subscriptions"),
-        Entry("topics resume", "topics.resume", "deliver from a paused topic again"),
+        Entry("topics resume", "topics.resume", "resume deliveries from a paused topic"),
         Entry("topics list", "topics.list_topics", "list topics"),
         Entry("test-filter", "queues.test_filter", "try a filter, with or without a message"),
     ),
@@ -127,10 +131,8 @@ GROUPS: Final[dict[str, tuple[Entry, ...]]] = {
         Entry("mcp", "mcp.mcp", "offer a broker's operations as tools to an AI agent"),
         Entry("status", "maintenance.status", "describe the store"),
         Entry("observe", "observe.observe", "summarize queue contents and activity"),
-        Entry(
-            "vacuum", "maintenance.vacuum", "give free space in the database file back to the disk"
-        ),
-        Entry("migrate", "maintenance.migrate", "bring the schema of the database up to date"),
+        Entry("vacuum", "maintenance.vacuum", "return the database's free space to the disk"),
+        Entry("migrate", "maintenance.migrate", "create or upgrade the database schema"),
         Entry("backup", "maintenance.backup", "write a verified snapshot of the database file"),
         Entry("copy", "maintenance.copy", "copy a stopped queue into another database"),
         Entry("doctor", "maintenance.doctor", "check the integrity of the database"),
@@ -144,13 +146,13 @@ _META: Final = {
     **dict.fromkeys(("version", "-v", "-version", "--version"), "version"),
     **dict.fromkeys(("help", "-h", "-help", "--help"), "help"),
 }
-_INTRODUCTION: Final = """\
-Usage: mqlite <command> [flags] [arguments]
-
-A durable message queue on one SQLite file. Commands open the database named by
-MQLITE_DB (default file:./mq.db); with MQLITE_ENDPOINT or --endpoint they talk to
-a running broker instead. 'mqlite <command> -h' lists the flags of a command.
-"""
+_INTRODUCTION: Final = (
+    "Usage: mqlite <command> [flags] [arguments]\n"
+    "\n"
+    "A durable message and job queue. Commands open the database named by MQLITE_DB\n"
+    "(default file:./mq.db); with MQLITE_ENDPOINT or --endpoint they use a running\n"
+    "broker instead. 'mqlite <command> -h' lists the flags of a command.\n"
+)
 
 
 class Sigterm:

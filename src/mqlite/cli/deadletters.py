@@ -34,7 +34,7 @@ _CHOSEN: Final = several(
 
 @store_command("redrive", help="Make dead letters active again, oldest first.")
 @positional("queue", "<queue>")
-@option("--to", "target", default="", metavar="queue", help="move them there instead")
+@option("--to", "target", default="", metavar="queue", help="move them to this queue instead")
 @option("--max", "most", type=Integer(0), default=0, help="at most this many (0: all)")
 @option("--older-than", type=DURATION, default="0", help="only those sent longer ago (0: any age)")
 @_CHOSEN
@@ -93,9 +93,7 @@ def purge_dlq(
     _check_age(age)
     bounded = everything or most or parse_duration(age) or chosen is not None
     if not bounded and not dry_run:
-        raise CommandError(
-            "give a bound (--max, --older-than), numbers (--seq), or --all to delete every one"
-        )
+        raise CommandError("give a bound (--max, --older-than), sequence numbers (--seq), or --all")
     with session.connect() as mq:
 
         def delete(count: int, dry_run: bool = False) -> MoveResult:

@@ -33,14 +33,16 @@ _RANKS: Final = {"failed": -3, "running": -2, "canceled": -1, "completed": 1}
 )
 @positional("queue", "<queue>")
 @positional("words", "<body>...", nargs=-1, required=False)
-@option("--id", default="", help="job id; repeating it enqueues nothing (default: a UUID)")
+@option("--id", default="", help="job id; an existing id enqueues nothing (default: a UUID)")
 @option("--at", metavar="time", help="not before this RFC 3339 time, or duration from now")
 @option("--after", multiple=True, metavar="id", help="a job to be completed first; may be repeated")
 @option("--unique", default="", metavar="key", help="skip if a job with this key is unfinished")
 @option("--debounce", type=DURATION, help="with --unique: run once, this long after the last")
-@option("--limit-key", default="", metavar="key", help="what --concurrency and --rate count by")
-@option("--concurrency", type=_BOUND, help="most jobs of the key running at once")
-@option("--rate", type=_BOUND, help="most attempts of the key in each --per")
+@option(
+    "--limit-key", default="", metavar="key", help="the key that --concurrency and --rate apply to"
+)
+@option("--concurrency", type=_BOUND, help="maximum concurrent jobs with the key")
+@option("--rate", type=_BOUND, help="maximum attempts with the key in each --per")
 @option("--per", type=DURATION, help="the period of --rate (default: 1m)")
 @option("--ttl", type=DURATION, help="time to live, from when it is due and not blocked")
 @option("--retain", type=DURATION, help="keep the finished job this long (default: 1d)")
@@ -78,7 +80,7 @@ def _done(session: Session, action: str, job: Job) -> None:
     "jobs list",
     help="List the jobs that match all given flags, newest first.",
 )
-@option("--queue", default="", help="only of this queue")
+@option("--queue", default="", help="only jobs in this queue")
 @option("--state", type=OneOf(*JOB_STATES), help=f"only this state: {', '.join(JOB_STATES)}")
 @option("--workflow", default="", metavar="id", help="only the workflow of this job")
 @option("--task", default="", help="only of this task (the subject)")
@@ -209,7 +211,7 @@ def wait(session: Session, job_id: str, timeout: str | None) -> None:
     " completed or failed.",
 )
 @_ID
-@option("--reason", default="", help="why; kept as its error")
+@option("--reason", default="", help="reason; stored as the job's error")
 def cancel(session: Session, job_id: str, reason: str) -> None:
     with session.connect() as mq:
         job = mq.cancel_job(job_id, reason)

@@ -85,8 +85,10 @@ _message_options: Final = several(
 @option(
     "--batch",
     metavar="path",
-    help="send the messages of a file ('-': standard input) in one transaction: JSON"
-    " message objects, one a line, the body in base64",
+    help=(
+        "send the messages of a file ('-': standard input) in one transaction: JSON "
+        "message objects, one per line, with the body in base64"
+    ),
 )
 def send(
     session: Session, queue: str, words: tuple[str, ...], batch: str | None, **given: Any
@@ -103,7 +105,7 @@ def send(
 
 def _warn_if_dropped(queue: str, seq: int) -> None:
     if not seq:
-        streams.warn(f"nobody gets it: no subscription of {queue!r} takes this message")
+        streams.warn(f"not stored: no subscription of {queue!r} takes this message")
 
 
 def _send_batch(
@@ -166,10 +168,10 @@ def schedule(session: Session, queue: str, words: tuple[str, ...], at: str, **gi
 @positional("queue", "<queue>")
 @positional("seq", "<seq>", type=SEQ)
 @flag("--force", help="in any state but dead-lettered, even locked")
-@option("--reason", default="", help="why, with --force; kept where the queue retains messages")
+@option("--reason", default="", help="reason, with --force; stored if the queue retains messages")
 def cancel(session: Session, queue: str, seq: int, force: bool | None, reason: str) -> None:
     if reason and not force:
-        raise CommandError("--reason is for what is canceled with --force")
+        raise CommandError("--reason requires --force")
     with session.connect() as mq:
         mq.cancel(queue, seq, force=bool(force), reason=reason)
     session.out.done(action="cancel", queue=queue, seq=seq)
@@ -199,7 +201,7 @@ def deliver_now(session: Session, queue: str, numbers: str) -> None:
 @option("--max", "most", type=Clamped(0, MAX_PEEK), default=16, help=f"1 to {MAX_PEEK}")
 @flag("--newest", help="the newest first")
 @option("--message-id", default="", help="only with this message id")
-@option("--group", default="", help="only of this group")
+@option("--group", default="", help="only in this group")
 @option("--subject", default="", help="only with this subject")
 @option("--prop", multiple=True, metavar="k=v,k=v", help="only with these properties")
 @option("--expr", default="", help="only those that match this filter")
@@ -237,7 +239,7 @@ def _look(
             following = page.next_from_seq
             if not following:
                 return
-            progress.show(f"looked at {examined:,} messages")
+            progress.show(f"examined {examined:,} messages")
     streams.note(f"there may be more: --from {following}")
 
 

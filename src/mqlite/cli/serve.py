@@ -133,8 +133,8 @@ def _announce(url: str, auth: Auth, configuration: str) -> None:
         )
     if auth.generated and configuration:
         streams.note(
-            "Clients of BlockQueue send no token, and are refused. To let in everybody on this"
-            f" machine, set http.tokens to off in {configuration}\n"
+            "BlockQueue clients send no token, and are refused. To accept all local clients, "
+            f"set http.tokens to off in {configuration}\n"
         )
 
 
@@ -161,14 +161,14 @@ def broker_auth(setting: str | None) -> Auth:
     value = (setting or "").strip()
     if not value:
         if setting is not None:
-            streams.warn("MQLITE_TOKENS is set, but empty: a token is made for this run")
+            streams.warn("MQLITE_TOKENS is set, but empty: generating a token for this run")
         token = generate_token()
         return Auth([token], token)
     if value.lower() == "off":
         return Auth("off")
     tokens = _listed(value)
     if not tokens:
-        raise CommandError("MQLITE_TOKENS holds no token; unset it to have one made, or use 'off'")
+        raise CommandError("MQLITE_TOKENS holds no token; unset it to generate one, or use 'off'")
     if "off" in map(str.lower, tokens):
         raise CommandError("MQLITE_TOKENS is either 'off' or a list of tokens, not both")
     return Auth([bearer_token(token, "MQLITE_TOKENS") for token in tokens])

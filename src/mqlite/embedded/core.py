@@ -266,7 +266,7 @@ def _check_types(options: OpenOptions) -> None:
     """What would fail later only, in the midst of some operation."""
     clock, logger = options.get("clock"), options.get("logger")
     if clock is not None and not isinstance(clock, Clock):
-        raise InvalidArgument(f"clock must be a mqlite.Clock, got {type(clock).__name__}")
+        raise InvalidArgument(f"clock must be a mqlite.clock.Clock, got {type(clock).__name__}")
     if logger is not None and not isinstance(logger, logging.Logger):
         raise InvalidArgument(f"logger must be a logging.Logger, got {type(logger).__name__}")
     if not isinstance(share := options.get("share", True), bool):

@@ -78,7 +78,7 @@ class _Handle:
 
     @property
     def remote(self) -> bool:
-        """False: no broker is in between."""
+        """False, since this is not a client of a broker."""
         return False
 
     def blocking(self) -> Embedded:
@@ -134,11 +134,10 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
                 raise
 
     def transaction(self) -> AbstractContextManager[Transaction]:
-        """One commit for the caller's SQL, sends and settlements, on the queue's file.
+        """Commit the caller's SQL, sends and settlements together, on the queue's connection.
 
-        An exception in the block rolls everything back. Meanwhile nothing else can write,
-        and in this context every call that is not made through the transaction raises
-        InTransaction.
+        An exception in the block rolls everything back. On SQLite and libSQL it blocks all other
+        writes. Inside the block, calls on the queue itself raise InTransaction.
         """
         return transaction(self.core.store, self.core.sender)
 
@@ -147,14 +146,13 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
     @overload
     def join(self, connection: Any) -> Joined: ...
     def join(self, connection: Any) -> Joined | AsyncJoined:
-        """Send and settle inside a transaction the caller has on the queue's database.
+        """Send and settle inside the caller's transaction on the queue's database.
 
         `connection` is a SQLAlchemy `Connection` or `Session`, Django's connection, or one of
-        `sqlite3`, aiosqlite, psycopg or asyncpg. For an async connection or session the methods of
-        the answer are awaited. What is done becomes true
-        with the caller's commit, and receivers wake then, without the caller's help. Raises
-        InvalidArgument for a connection to another database or without a transaction,
-        TransactionNotWritable, and TransactionConflict.
+        `sqlite3`, aiosqlite, psycopg or asyncpg. For an async connection or session, await the
+        returned object's methods. Operations take effect, and receivers wake, when the caller
+        commits. Raises InvalidArgument for a connection to another database or without a
+        transaction, TransactionNotWritable, and TransactionConflict.
         """
         return join(self.core.store, self.core.sender, connection)
 
@@ -211,11 +209,10 @@ class AsyncEmbedded(_Handle, AsyncUpkeep, AsyncMQ):
         return self._with_deadlines(await dispatch_async(self.opened.core, request, self._context))  # type: ignore[no-any-return]
 
     def transaction(self) -> AbstractAsyncContextManager[AsyncTransaction]:
-        """One commit for the caller's SQL, sends and settlements, on the queue's file.
+        """Commit the caller's SQL, sends and settlements together, on the queue's connection.
 
-        An exception in the block rolls everything back. Meanwhile nothing else can write,
-        and in this context every call that is not made through the transaction raises
-        InTransaction.
+        An exception in the block rolls everything back. On SQLite and libSQL it blocks all other
+        writes. Inside the block, calls on the queue itself raise InTransaction.
         """
         return transaction_async(self.core.store, self.core.sender)
 
@@ -224,8 +221,7 @@ class AsyncEmbedded(_Handle, AsyncUpkeep, AsyncMQ):
     @overload
     def join(self, connection: Any) -> Joined: ...
     def join(self, connection: Any) -> Joined | AsyncJoined:
-        """See `Embedded.join`. What it answers is sync or async as the connection is, not as this
-        queue."""
+        """See `Embedded.join`. The result is async if the connection is, regardless of this queue."""
         return join(self.core.store, self.core.sender, connection)
 
     async def close(self) -> None:
@@ -245,23 +241,25 @@ def open_queue(
 ) -> Embedded:
     """Open a queue in this process.
 
-    `database` is a path, `file:PATH` or `:memory:`. Options:
+    `database` is a path, `file:PATH`, `:memory:`, or a PostgreSQL or libSQL URL. Options:
 
-    - `synchronous`: NORMAL (default: a power failure may lose the last commits, a crash of
-      the process none), FULL, EXTRA or OFF.
+    - `synchronous`: NORMAL (default: a power failure may lose the last commits, a process crash
+      loses none), FULL, EXTRA or OFF.
     - `max_message_bytes`: largest body, 1 MiB by default.
-    - `dlq_max_age`, `dlq_max_count`, `dlq_max_bytes`: bounds for dead letters that queues
-      inherit; unbounded by default.
-    - `retain_runs`: for how long finished runs of schedules are kept, 30 days by default.
-    - `max_pending_messages`, `max_pending_bytes`: what may wait to be written of what is published
-      with `wait=False`; 100,000 and 256 MiB by default.
-    - `clock`: another source of time; then no maintenance runs by itself, see `maintain`.
+    - `dlq_max_age`, `dlq_max_count`, `dlq_max_bytes`: dead letter retention for queues without
+      their own; unlimited by default.
+    - `retain_runs`: how long finished runs of schedules are kept, 30 days by default.
+    - `max_pending_messages`, `max_pending_bytes`: size of the buffer for `publish(wait=False)`;
+      100,000 and 256 MiB by default.
+    - `clock`: another source of time; maintenance then runs only in `maintain`.
     - `logger`: where to log; `logging.getLogger("mqlite")` by default.
-    - `share`: whether other processes can open the file, too; by default, unless there is a `clock`.
-    - `visit`: on libSQL, which one process owns: leave its leases, maintenance and queues alone.
+    - `share`: whether other processes can open the file; true by default, unless there is a
+      `clock`.
+    - `visit`: on libSQL, where another process owns the database, leave its leases, maintenance and
+      queues alone.
 
-    Any number of processes on the machine may open the file, and each writes to it directly, with its
-    own options. Raises DatabaseLocked where another process does not share it, SchemaMismatch,
+    Any number of processes on the machine may open a file, and each writes to it directly, with its
+    own options. Raises DatabaseLocked if another process does not share it, SchemaMismatch,
     InvalidArgument, Unavailable.
     """
     return undisturbed(lambda: Embedded(Opened(database, options)), Embedded.close)

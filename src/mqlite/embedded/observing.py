@@ -29,7 +29,7 @@ from mqlite.stores.store import Store
 _NOT_NOW: Final = (Closed, InTransaction, WrongProcess)
 """Errors that say of the one who asks that he may not, and nothing of the database."""
 
-_NOT_COUNTED: Final = "queues and subscriptions could not be counted, and are told as 0"
+_NOT_COUNTED: Final = "queues and subscriptions could not be counted, and are reported as 0"
 
 
 class Observer:

@@ -27,17 +27,17 @@ _STRANDED: Final = """phase = 'limited'
     AND NOT EXISTS (SELECT 1 FROM mqlite_slots AS s WHERE s.limit_key = j.limit_key)"""
 
 _RULES: Final = {
-    "a line has no head, or more than one": """
+    "a FIFO group has no head, or more than one": """
         SELECT queue_id, line FROM mqlite_messages WHERE line IS NOT NULL
          GROUP BY queue_id, line HAVING sum(head) <> 1""",
-    "the head of a line is not its smallest": """
+    "the head of a FIFO group is not its first message": """
         SELECT queue_id, line FROM mqlite_messages WHERE line IS NOT NULL
          GROUP BY queue_id, line HAVING min(CASE WHEN head = 1 THEN seq END) <> min(seq)""",
-    "a message outside a line is not its own head": """
+    "an ungrouped message is not its own head": """
         SELECT seq FROM mqlite_messages WHERE line IS NULL AND head <> 1""",
-    "a dead letter stands in a line": """
+    "a dead letter is in a FIFO group": """
         SELECT seq FROM mqlite_messages WHERE state = 'dead_lettered' AND line IS NOT NULL""",
-    "a message is in the wrong line": f"""
+    "a message is in the wrong FIFO group": f"""
         SELECT m.seq FROM mqlite_messages AS m JOIN mqlite_queues AS q ON q.id = m.queue_id
          WHERE m.state <> 'dead_lettered' AND m.line IS NOT {_LINE}""",
     "a locked message has no token or deadline": f"""
@@ -56,14 +56,14 @@ _RULES: Final = {
 _RULES_OF_TOPICS: Final = {
     "a finished delivery is still in its queue": f"""
         SELECT seq FROM mqlite_finished AS f WHERE {_RETAINED_EARLY}""",
-    "what was published under a key cannot be found by its id": """
+    "a message published with a key cannot be found by its id": """
         SELECT m.seq FROM mqlite_payloads AS p JOIN mqlite_messages AS m ON m.payload_id = p.id
          WHERE p.fingerprint IS NOT NULL AND length(m.message_id) <> 36""",
     "a subscription has no queue": f"""
         SELECT topic, name FROM mqlite_subscriptions AS s WHERE {_DEAF}""",
     "a subscription has no topic": f"""
         SELECT topic, name FROM mqlite_subscriptions AS s WHERE {_TOPICLESS}""",
-    "a topic that was made by its subscriptions has none": f"""
+    "an implicitly created topic has no subscription": f"""
         SELECT name FROM mqlite_topics WHERE {_FORGOTTEN}""",
     "a topic has the name of a queue": """
         SELECT name FROM mqlite_topics
@@ -81,12 +81,12 @@ _RULES_OF_JOBS: Final = {
          WHERE j.phase || ' ' || coalesce(m.state, 'gone') NOT IN (
             'open active', 'open locked', 'open scheduled', 'open deferred', 'blocked deferred',
             'limited deferred', 'failed dead_lettered', 'failed gone', 'completed gone', 'canceled gone')""",
-    "a job waits for other jobs than it comes after": """
+    "a job's pending dependencies do not match its predecessors": """
         SELECT job_id FROM mqlite_jobs AS j
          WHERE forget_at = 0 AND (waiting_for > 0 OR phase = 'blocked') AND waiting_for <> (
             SELECT count(*) FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
              WHERE d.job_id = j.job_id AND a.forget_at = 0)""",
-    "a slot is held by no job that is queued or runs": """
+    "a slot is held by a job that is neither queued nor running": """
         SELECT id FROM mqlite_slots AS s WHERE seq IS NOT NULL AND NOT EXISTS (
             SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_messages AS m ON m.seq = j.seq
              WHERE j.seq = s.seq AND j.phase = 'open' AND m.state <> 'scheduled')""",

@@ -40,27 +40,37 @@ from mqlite.requests import (
     settling,
 )
 
-INSTRUCTIONS: Final = """\
-mqlite is a durable message queue. Messages are delivered at least once, so the same one may
-come again.
-
-The life of a message: `receive` locks it for you and answers its `seq_number` and
-`lock_token`. Work on it, then settle it with that pair: `complete` (done, it is removed),
-`abandon` (deliver it again), `reject` (move it to the dead letters) or `defer` (set it
-aside). The lock ends at `locked_until_ms`; `renew` extends it before that. Bodies are
-answered in base64.
-
-`lock_lost` means that the lock has ended, and somebody else may have the message: stop
-working on it, do not settle or renew it with that token, and call `receive` again.
-
-A job is a message that is kept track of. `enqueue` answers its `id`, and `get_job` waits for
-its result. A received message with a `job_id` is a job: give `complete` its result.
-
-A tool that fails answers `error:`, a code and what happened. After `unavailable` nothing was
-done, and the call can be repeated. After `outcome_unknown` it may have been done: look with
-`peek`, `stats`, `list_jobs` or `list_keys` before you repeat it. `unauthenticated` and
-`permission_denied` are for the operator to solve; repeating the call does not help.
-"""
+INSTRUCTIONS: Final = (
+    "mqlite is a durable message queue. Messages are delivered at least once, so the "
+    "same one may\n"
+    "arrive again.\n"
+    "\n"
+    "`receive` locks a message for you and returns its `seq_number` and `lock_token`. "
+    "Work on it,\n"
+    "then settle it with that pair: `complete` (done, it is removed), `abandon` "
+    "(deliver it again),\n"
+    "`reject` (move it to the dead letters) or `defer` (set it aside). The lock ends "
+    "at\n"
+    "`locked_until_ms`; `renew` extends it before that. Bodies are returned in base64.\n"
+    "\n"
+    "`lock_lost` means that the lock has ended, and another consumer may have the "
+    "message: stop\n"
+    "working on it, do not settle or renew it with that token, and call `receive` "
+    "again.\n"
+    "\n"
+    "A job is a message with a state and a result. `enqueue` returns its `id`, and "
+    "`get_job` waits\n"
+    "for its result. A received message with a `job_id` is a job: give `complete` its "
+    "result.\n"
+    "\n"
+    "A tool that fails returns `error:`, a code and a description. After `unavailable` "
+    "nothing was\n"
+    "done, and the call can be retried. After `outcome_unknown` it may have been done: "
+    "check with\n"
+    "`peek`, `stats`, `list_jobs` or `list_keys` before you retry. Only the operator "
+    "can fix\n"
+    "`unauthenticated` and `permission_denied`; retrying does not help.\n"
+)
 
 _REPEATS: Final = Hints(repeats=True)
 _REMOVES: Final = Hints(destroys=True, repeats=True)
@@ -73,8 +83,10 @@ _LEASE: Final = {
 }
 _BODY: Final = {"body": "The content, as text, stored in UTF-8. At most 1 MiB."}
 _GROUP: Final = {
-    "group_id": "Messages with the same group_id are delivered one after the other; group_fifo"
-    " queues demand one."
+    "group_id": (
+        "Messages with the same group_id are delivered one at a time; group_fifo queues "
+        "require one."
+    )
 }
 _JOB_ID: Final = {"id": "The id of the job, or the job_id of its message."}
 _KEY_ID: Final = {"id": "Public id of the key: 32 lowercase hexadecimal characters."}
@@ -89,9 +101,9 @@ TOOLS: Final = (
     ),
     tool(
         reports.ListStats,
-        "Count the messages of every queue by state, with those that have failed and will be tried"
-        " again (retrying), the age of the oldest that waits, and what is paused. Begin here; observe"
-        " tells far more than you need for that. Needs a monitor or manage credential.",
+        "Count the messages of every queue by state, with those that have failed and will "
+        "be retried (retrying), the age of the oldest, and what is paused. Start here; "
+        "observe returns far more. Needs a monitor or manage credential.",
     ),
     tool(
         queues.ListQueues,
@@ -107,9 +119,9 @@ TOOLS: Final = (
     ),
     tool(
         sending.Send,
-        "Send one message to a queue or topic. Answers its seq_number; 0 means that no"
-        " subscription of the topic took it. Sending again makes a second message, unless the"
-        " queue has a dedup window and both have the same message_id.",
+        "Send one message to a queue or topic. Returns its seq_number; 0 means that no "
+        "subscription of the topic took it. Sending again creates a second message, unless "
+        "the queue has a dedup window and both have the same message_id.",
         {
             "queue": "Name of the queue or topic.",
             **_BODY,
@@ -136,9 +148,9 @@ TOOLS: Final = (
     ),
     tool(
         settling.Complete,
-        "Settle a received message as done: it is removed for good. Repeating it is safe."
-        " lock_lost means that the lock ended first: the message may be delivered again, to you"
-        " or to somebody else.",
+        "Settle a received message as done, which removes it permanently. Safe to retry. "
+        "lock_lost means that the lock ended first: the message may be delivered again, to "
+        "you or to another consumer.",
         _LEASE,
         {
             "result": "The result of its job, if it has a job_id: a string that holds JSON, such as"
@@ -154,7 +166,7 @@ TOOLS: Final = (
         _LEASE,
         {
             "delay_ms": "Milliseconds before it is delivered again.",
-            "error": "Why, for whoever asks for its failures.",
+            "error": "The error, which failures reports.",
         },
         hints=_REPEATS,
     ),
@@ -163,21 +175,21 @@ TOOLS: Final = (
         "Move a received message to the dead letters, because delivering it again cannot help."
         " redrive brings dead letters back.",
         _LEASE,
-        {"reason": "Why, for whoever looks at the dead letters."},
+        {"reason": "The reason, stored with the dead letter."},
         hints=_REPEATS,
         request=with_reason,
     ),
     tool(
         settling.Renew,
-        "Extend the lock of a received message, to the queue's lock duration from now, so that"
-        " it is not delivered to somebody else while you work on it. Call it well before"
-        " locked_until_ms: a lock that has ended cannot be renewed.",
+        "Extend the lock of a received message, to the queue's lock duration from now, so "
+        "that it is not delivered to another consumer while you work on it. Call it well "
+        "before locked_until_ms: a lock that has ended cannot be renewed.",
         _LEASE,
     ),
     tool(
         settling.Defer,
-        "Set a received message aside: it is delivered no more until receive_deferred asks for"
-        " its seq_number. Keep the number; peek with state deferred finds it again.",
+        "Set a received message aside: it is not delivered until receive_deferred requests "
+        "its seq_number. Keep the number; peek with state deferred finds it again.",
         _LEASE,
         hints=_REPEATS,
     ),
@@ -190,28 +202,29 @@ TOOLS: Final = (
     ),
     tool(
         receiving.Peek,
-        "Look at messages without locking or changing them. They cannot be settled: receive"
-        " them for that. Of a dead letter dead_letter_reason and dead_letter_description say why it"
-        " is one; failures tells more. Where next_from_seq is in the answer, there may be more, also"
-        " if it has no messages: call it again with that as from_seq.",
+        "List messages without locking or changing them. They cannot be settled: receive "
+        "them for that. A dead letter has dead_letter_reason and dead_letter_description; "
+        "failures has more. If the response has next_from_seq, there may be more, even if "
+        "it has no messages: call again with that as from_seq.",
         _QUEUE,
         {
             "state": "Only messages in this state.",
             "max": "At most this many: 32 by default, up to 1000.",
             "from_seq": "Begin at this seq_number.",
             "newest_first": "true: the newest first.",
-            "expr": "Only messages that this filter lets through, an expression such as"
-            ' subject == "order.paid" && body_json.total > 100.',
-            "explain": "true: tell of each in hold why it is not delivered now, and in last_error"
-            " what failed.",
+            "expr": (
+                "Only messages that match this filter, an expression such as subject == "
+                '"order.paid" && body_json.total > 100.'
+            ),
+            "explain": "true: add hold, which says why a message is not being delivered, and last_error.",
             "failure_group": "Only the messages of this group of list_failure_groups.",
         },
         kinds={"state": one_of(STATES), "newest_first": SWITCH, "explain": SWITCH},
     ),
     tool(
         receiving.Failures,
-        "Tell why deliveries of a message failed, with the error of each, the latest first. Ask for"
-        " it before you redrive a dead letter.",
+        "List the failed deliveries of a message with their errors, newest first. Check it "
+        "before you redrive a dead letter.",
         {**_QUEUE, "seq_number": "The message's seq_number, as received or peeked."},
     ),
     tool(
@@ -222,8 +235,9 @@ TOOLS: Final = (
     ),
     tool(
         deadletters.Redrive,
-        "Make dead letters of a queue active again, the oldest first. Do it when what made them"
-        " fail is fixed. complete: false in the answer means that calling it again goes on.",
+        "Make dead letters of a queue active again, oldest first. Use it after the cause "
+        "of their failure is fixed. If the response has complete: false, call again to "
+        "continue.",
         _QUEUE,
         {
             "max": "At most this many; by default all of them.",
@@ -233,9 +247,9 @@ TOOLS: Final = (
     ),
     tool(
         deadletters.Purge,
-        "Delete dead letters of a queue for good, the oldest first. Give max, or all: true. Look"
-        " at them before, with peek and state dead_lettered. complete: false in the answer means"
-        " that calling it again goes on.",
+        "Delete dead letters of a queue permanently, oldest first. Give max, or all: true. "
+        "Inspect them first, with peek and state dead_lettered. If the response has "
+        "complete: false, call again to continue.",
         _QUEUE,
         {
             "max": "At most this many: 1 or more.",
@@ -247,18 +261,22 @@ TOOLS: Final = (
     ),
     tool(
         jobs.Enqueue,
-        "Send one message to a queue as a job, when you want its result, may cancel it, or it has"
-        " to wait for other jobs. Answers the job with its id and state. Give an id of your own,"
-        " and repeating the call is safe; without one it makes a second job.",
+        "Send one message to a queue as a job, when you want its result, may cancel it, or "
+        "it has to wait for other jobs. Returns the job with its id and state. With your "
+        "own id the call is safe to retry; without one a retry creates a second job.",
         {**_QUEUE, **_BODY},
         {
-            "id": "Your id of the job; a UUID by default. If a job has it already, nothing is"
-            " enqueued, and that job is answered.",
+            "id": (
+                "Your id of the job; a UUID by default. If a job already has it, nothing is "
+                "enqueued, and that job is returned."
+            ),
             "subject": "A short label, which lists of jobs show.",
             **_GROUP,
             "delay_ms": "Milliseconds before it is due.",
-            "unique": "A key: while a job of the queue with this key is not finished, nothing is"
-            " enqueued, and that job is answered with duplicate: true.",
+            "unique": (
+                "A key: while an unfinished job in the queue has this key, nothing is enqueued, "
+                "and that job is returned with duplicate: true."
+            ),
             "after": "Ids of jobs that have to be completed first. If one of them fails or is"
             " canceled, this job is canceled.",
         },
@@ -267,10 +285,11 @@ TOOLS: Final = (
     ),
     tool(
         jobs.GetJob,
-        "Tell the state of a job, its progress and attempts, and its result or error; or wait for"
-        " its end. It has ended when its state is completed, failed or canceled; otherwise call it"
-        " again to wait longer. A blocked job waits for those that it comes after, a limited one"
-        " for others with its limit_key. A finished job is kept for a day by default.",
+        "Return the state of a job, its progress and attempts, and its result or error; or "
+        "wait until it finishes. It has finished when its state is completed, failed or "
+        "canceled; otherwise call again to wait longer. A blocked job waits for its "
+        "predecessors, a limited one for others with its limit_key. A finished job is kept "
+        "for a day by default.",
         _JOB_ID,
         {
             "wait_time_ms": "How long to wait for its end, in milliseconds: 0 (the default) to"
@@ -292,11 +311,11 @@ TOOLS: Final = (
     ),
     tool(
         jobs.CancelJob,
-        "Cancel a job for good, also one that runs, and every job that depends on it. Look at the"
-        " state in the answer: a job that has completed or failed before stays so. Repeating it is"
-        " safe.",
+        "Cancel a job permanently, even a running one, and every job that depends on it. "
+        "Check the state in the response: a job that has already completed or failed keeps "
+        "that state. Safe to retry.",
         _JOB_ID,
-        {"reason": "Why; kept as the error of the job."},
+        {"reason": "The reason, stored as the error of the job."},
         hints=_REMOVES,
     ),
     tool(
@@ -361,10 +380,10 @@ TOOLS: Final = (
     ),
     tool(
         keys.CreateKey,
-        "Create an access key. Choose a random id first and keep it. The answer holds the secret"
-        " token, and nothing shows it again. Do not repeat a call that failed with"
-        " outcome_unknown: look for the id with list_keys, revoke it with revoke_key, and create"
-        " another key under a new id. Needs a manage credential.",
+        "Create an access key. Choose a random id first and keep it. The response holds "
+        "the secret token, which is never shown again. Do not retry a call that failed "
+        "with outcome_unknown: look for the id with list_keys, revoke it with revoke_key, "
+        "and create another key under a new id. Needs a manage credential.",
         {
             **_KEY_ID,
             "name": "A label of 1 to 128 bytes; need not be unique.",
@@ -379,9 +398,9 @@ TOOLS: Final = (
     ),
     tool(
         keys.ListKeys,
-        "List access keys, also revoked and expired ones, without their tokens. next_after_id in"
-        " the answer is the after_id of the next page; the last page has none. Needs a manage"
-        " credential.",
+        "List access keys, including revoked and expired ones, without their tokens. "
+        "next_after_id in the response is the after_id of the next page; the last page has "
+        "none. Needs a manage credential.",
         optional={
             "after_id": "Continue after this id; keep the same sort.",
             "limit": "At most this many: 100 by default, up to 1000.",
@@ -391,8 +410,8 @@ TOOLS: Final = (
     ),
     tool(
         keys.RevokeKey,
-        "Revoke an access key by its id: it opens nothing any more, and that cannot be undone."
-        " Repeating it is safe. Needs a manage credential.",
+        "Revoke an access key by its id. That cannot be undone. Safe to retry. Needs a "
+        "manage credential.",
         _KEY_ID,
         hints=_REMOVES,
     ),

@@ -91,34 +91,36 @@ class ReportProgress(Request[None]):
 
 
 def enqueue(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> Asking[Job]:
-    """`send` a message to a queue as a job, whose state and result can be asked for. It takes what
-    `send` takes, and:
+    """Send a message as a job, which has a state and a result. Takes the arguments of `send`, and:
 
-    - `id`: a UUID by default. While a job of this id is retained, nothing else is enqueued.
-    - `retain`: for how long it is kept once it is finished, a day by default.
-    - `unique`: while a job of the queue with this key is not finished, this one is dropped and
-      that one answered, as a `duplicate`.
-    - `debounce`, with `unique`: it is due so long from now. A job with the key that has not started
-      stands in for it, and takes over its time, body and properties.
-    - `limit`: made by `mqlite.limit`.
-    - `after`: jobs that have to be completed first. If one fails or is canceled, this is canceled.
-    - `if_failed`, with `after`: it waits until those jobs have ended, and runs only if one failed.
-    - `expire_running`: False lets an attempt finish that started before the `ttl` ran out.
+    - `id`: a UUID by default. If a job with this id exists, it is returned and nothing is enqueued.
+    - `retain`: how long the finished job is kept, a day by default.
+    - `unique`: if an unfinished job in the queue has this key, it is returned as a `duplicate` and
+      nothing is enqueued.
+    - `debounce`, with `unique`: the job is due after this delay. If a job with the key has not
+      started, that job takes the new time, body and properties instead.
+    - `limit`: created by `mqlite.limit`.
+    - `after`: jobs that must complete first. If one fails or is canceled, this job is canceled.
+    - `if_failed`, with `after`: the job waits until those jobs have ended, and runs only if one
+      failed.
+    - `expire_running`: False lets an attempt finish if it started before the `ttl` ended.
 
-    Raises NotFound, GroupRequired, MessageTooLarge."""
+    Raises NotFound, GroupRequired, MessageTooLarge.
+    """
     enqueued: list[Job] = yield Enqueue(jobs=[job(queue, body, **fields)])
     return enqueued[0]
 
 
 def enqueue_batch(jobs: Iterable[OutJob]) -> Request[list[Job]]:
-    """Enqueue what `mqlite.job` or `mqlite.chain` has made, up to 10,000 jobs for any queues, all
-    or none; answers one for each. A job may come `after` those before it. Raises as `enqueue`."""
+    """Enqueue up to 10,000 jobs from `mqlite.job` or `mqlite.chain`, for any queues, all or none;
+    returns a `Job` for each. A job may come `after` earlier ones in the batch. Raises what
+    `enqueue` raises."""
     return Enqueue(jobs=_out_jobs(jobs, "jobs"))
 
 
 def job(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> OutJob:
-    """A job for `enqueue_batch` or `chain`, with the fields of `enqueue`. It has its `id` from
-    here on, so to enqueue it twice is to enqueue it once."""
+    """A job for `enqueue_batch` or `chain`, with the fields of `enqueue`. Its `id` is assigned now,
+    so enqueueing it twice creates one job."""
     checks.check_known(fields, JobFields, "field")
     when = checks.visible(fields.pop("at", None), fields.pop("delay", None))
     after, limit = fields.pop("after", ()), fields.pop("limit", None)
@@ -143,11 +145,12 @@ def job(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> OutJob:
 
 
 def chain(*steps: OutJob | Iterable[OutJob], on_failure: OutJob | None = None) -> list[OutJob]:
-    """Jobs for `enqueue_batch` of which each step comes after the one before it. A step is a job,
-    or a group of jobs that may run at the same time.
+    """Jobs for `enqueue_batch`, in steps that run in order. A step is a job, or a group of jobs
+    that may run concurrently.
 
-    `on_failure` is last in the list. It runs once, when all steps have ended, if a job of them has
-    failed; otherwise it is canceled."""
+    `on_failure` is last in the list. It runs once, when all steps have ended, if any job in them
+    failed; otherwise it is canceled.
+    """
     chained: list[OutJob] = []
     before: list[str] = []
     dependencies = 0
@@ -183,8 +186,8 @@ def limit(key: str, *, concurrency: int = 0, rate: int = 0, per: Duration = "1m"
 
 
 def get_job(job: JobRef, *, wait: Duration | None = 0) -> Asking[Job]:
-    """The state of a job, its progress, attempts, and result or error. With `wait` the answer
-    comes when it is finished, or after so long; None waits without end. Raises NotFound."""
+    """A job's state, progress, attempts, and result or error. Waits up to `wait` for the job to
+    finish; None waits indefinitely. Raises NotFound."""
     id_ = id_of(job, "job")
     left = MAX_MS if wait is None else to_ms(wait, "wait")
     while True:
@@ -195,10 +198,11 @@ def get_job(job: JobRef, *, wait: Duration | None = 0) -> Asking[Job]:
 
 
 def wait_job(job: JobRef, *, timeout: Duration | None = None, type: Any = None) -> Asking[Any]:
-    """Wait for a job, and answer its result, decoded to the `type` if one is given.
+    """Wait for a job and return its result, decoded to `type` if given.
 
-    Raises JobFailed where it has failed or was canceled; TimeoutError, and the job goes on;
-    NotFound; InvalidArgument for a result that is not of the type."""
+    Raises JobFailed if it failed or was canceled; TimeoutError, which leaves the job running;
+    NotFound; InvalidArgument if the result does not match the type.
+    """
     decode = None if type is None else decoder(type)
     if timeout is not None:
         to_ms(timeout, "timeout")
@@ -225,9 +229,9 @@ def list_jobs(
     before_seq: int = 0,
     limit: int = DEFAULT_LISTED,
 ) -> Request[list[Job]]:
-    """Jobs, newest first, without their results: all, or those of a queue, in a state, or in the
-    `workflow` of a job, which is all that hang together with it by `after`. The next page is that
-    `before_seq` the `seq_number` of the last one. Raises NotFound for an unknown queue."""
+    """Jobs, newest first, without their results: all, or those in a queue, a state, or the
+    `workflow` of a job, meaning all jobs connected to it by `after`. For the next page, pass the
+    last `seq_number` as `before_seq`. Raises NotFound for an unknown queue."""
     return ListJobs(
         queue=checks.text(queue, "queue"),
         state=checks.text(state or "", "state"),
@@ -261,17 +265,17 @@ def find_jobs(
 
 
 def cancel_job(job: JobRef, reason: str = "") -> Request[Job]:
-    """Cancel a job, and all that come after it; answers it as it is now. One that is finished stays
-    as it is. A running handler loses its lease: a task is cancelled, a plain function sees
-    `message.canceled`. Raises NotFound."""
+    """Cancel a job and its dependents, and return the job. A finished job is unchanged. A running
+    handler loses its lease: an async one is canceled, and a sync one sees `message.canceled`.
+    Raises NotFound."""
     return CancelJob(id=id_of(job, "job"), reason=checks.text(reason, "reason"))
 
 
 def report_progress(
     queue: str, seq_number: int, lock_token: str, progress: float, note: str = ""
 ) -> Request[None]:
-    """Tell how far the job of a locked message is, from 0 to 1, with a note of up to 1000
-    characters. Does nothing for a message that is no job. Raises NotFound, LockLost."""
+    """Record the progress of a locked message's job, from 0 to 1, with a note of up to 1000
+    characters. Does nothing for a plain message. Raises NotFound, LockLost."""
     seq_number, lock_token = checks.lease(seq_number, lock_token)
     if not isinstance(progress, int | float) or not 0 <= progress <= 1:
         raise InvalidArgument(f"progress must be a number from 0 to 1, got {progress!r}")

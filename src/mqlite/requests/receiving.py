@@ -87,9 +87,9 @@ def receive(
 ) -> Request[Received]:
     """Claim up to 256 messages, waiting up to 20 s for the first.
 
-    At-least-once under a lease (`peek_lock`) or at-most-once
-    (`receive_and_delete`). A retry under the same `attempt_id` answers the same
-    batch instead of claiming another. Raises NotFound."""
+    At-least-once under a lease (`peek_lock`) or at-most-once (`receive_and_delete`). A retry with
+    the same `attempt_id` returns the same batch instead of claiming another. Raises NotFound.
+    """
     return Receive(
         queue=queue,
         max_messages=checks.batch_size(max_messages),
@@ -100,9 +100,8 @@ def receive(
 
 
 def receive_deferred(queue: str, seq_numbers: Iterable[int]) -> Request[Received]:
-    """Lock deferred messages, up to 256 numbers, in the order given; numbers that are
-    not deferred are skipped. Stops early at 32 MiB: ask again for the numbers
-    that are not in the answer. Raises NotFound."""
+    """Lock deferred messages, up to 256 numbers, in the order given; other numbers are skipped.
+    Stops early at 32 MiB: call again with the numbers that were not returned. Raises NotFound."""
     return ReceiveDeferred(queue=queue, seq_numbers=checks.seq_numbers(seq_numbers))
 
 
@@ -122,14 +121,15 @@ def peek(
     error: str = "",
     failure_group: str = "",
 ) -> Asking[PeekedMessages]:
-    """Up to 1000 messages in ascending sequence, or the `newest_first`, without locking; each with
-    what holds it now and what failed. The answer's `next_from_seq` begins the next page. With
-    `body_bytes` bodies are cut to that size, and `body_size` tells the whole one.
+    """Up to 1000 messages in sequence order, or `newest_first`, without locking them. Each has the
+    reason it is held, and its last error. The result's `next_from_seq` starts the next page.
+    `body_bytes` truncates bodies; `body_size` is then the full size.
 
-    Those of some states, with this id, group, subject and these properties, and which the filter
-    `expr` lets through; those whose latest error contains `error`, or that are in the `failure_group`
-    with this id. A search looks at some 10,000 messages at a time: it may have found
-    nothing, and yet go on at `next_from_seq`. Raises NotFound, and InvalidArgument for a filter."""
+    The other arguments select by state, id, group, subject, properties, the filter `expr`, text in
+    the latest `error`, or `failure_group` id. A search examines about 10,000 messages per call, so
+    an empty page may still have a `next_from_seq`. Raises NotFound, and InvalidArgument for an
+    invalid filter.
+    """
     states = [state] if isinstance(state, str) else [*(state or ())]
     request = Peek(
         queue=queue,
@@ -159,8 +159,7 @@ def peek(
 
 
 def failures(queue: str, seq_number: int) -> Request[list[Failure]]:
-    """Why deliveries of a message failed, the latest first: up to 100 failures, kept for as long
-    as the message. Raises NotFound."""
+    """A message's last 100 failures, newest first, kept as long as the message. Raises NotFound."""
     return Failures(queue=queue, seq_number=checks.seq_number(seq_number))
 
 

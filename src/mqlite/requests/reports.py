@@ -44,21 +44,22 @@ def status() -> Request[StoreStatus]:
 
 
 def observe() -> Request[Observation]:
-    """What the queue holds and what was done in it since it was opened. Where the
-    database cannot be read `queues` is None, and the counters are there all the same."""
+    """A metrics snapshot: queue contents, and counters since the queue was opened. If the database
+    cannot be read, `queues` is None and the counters are still present."""
     return Observe()
 
 
 def history(queue: str = "", *, since_ms: int = 0) -> Request[Samples]:
-    """What happened minute by minute, in all queues or in one, as far as this process remembers: a
-    day, or six hours of a single queue, of which a hundred are remembered. After `since_ms` only.
+    """Samples per minute after `since_ms`, from this process's memory: a day for all queues
+    together, or six hours for one of the first hundred queues.
 
-    A broker remembers from its start. A program remembers the minutes in which it has asked."""
+    A broker samples from its start; a program samples only when this is called.
+    """
     return History(queue=checks.text(queue, "queue"), since_ms=checks.bound(since_ms, "since_ms"))
 
 
 def list_stats() -> Asking[list[QueueOverview]]:
-    """Counts of all queues and backing queues, ascending by name, in one look."""
+    """Counts of all queues and backing queues, sorted by name, from one read."""
     try:
         found: list[QueueOverview] = yield ListStats()
     except Unsupported:  # an older broker, which is asked for one after the other

@@ -86,9 +86,9 @@ def complete(
     result: Any = None,
     attempt: AttemptReport | None = None,
 ) -> Request[None]:
-    """Done: remove the message. If it is a job, that keeps the `result`: up to 64 KiB of what
-    `send` takes as `json`. It also keeps the `attempt`, for `attempts`. Safe to repeat for 30 minutes.
-    Raises LockLost, MessageTooLarge."""
+    """Finish the message and remove it. A job stores the `result`: up to 64 KiB of any value that
+    `send` takes as `json`. It also stores the `attempt`, for `attempts`. Safe to retry for 30
+    minutes. Raises LockLost, MessageTooLarge."""
     seq_number, lock_token = checks.lease(seq_number, lock_token)
     return Complete(
         queue=queue,
@@ -109,11 +109,11 @@ def abandon(
     error: str = "",
     attempt: AttemptReport | None = None,
 ) -> Asking[bool]:
-    """Give the message back for another delivery, after `delay` or the queue's retry
-    policy; at the delivery limit it is dead-lettered, which is what the answer says. `error` says why: `failures` tells it, up
-    to 16 KiB, and it describes the dead letter. A `snooze` counts no failure, so
-    that where a queue counts failures the message can be put off for ever. `attempt` adds the worker,
-    times and traceback to the history. Raises LockLost."""
+    """Return the message for redelivery, after `delay` or the queue's retry delay. At the delivery
+    limit it is dead-lettered instead, and the result is true. `error`, up to 16 KiB, appears in
+    `failures` and in the dead letter's description. A `snooze` counts no failure, so a queue that
+    counts failures allows any number of them. `attempt` adds the worker, times and traceback to the
+    history. Raises LockLost."""
     seq_number, lock_token = checks.lease(seq_number, lock_token)
     request = Abandon(
         queue=queue,
@@ -135,8 +135,8 @@ def abandon(
 
 
 def release(queue: str, seq_number: int, lock_token: str, delay: Duration = 0) -> Request[None]:
-    """Give the message back as if it had not been delivered: the delivery is not counted, the place
-    in line kept. It can be received again after `delay`. Raises LockLost."""
+    """Undo the delivery: it is not counted, and the message keeps its position. It can be received
+    again after `delay`. Raises LockLost."""
     seq_number, lock_token = checks.lease(seq_number, lock_token)
     return Release(
         queue=queue, seq_number=seq_number, lock_token=lock_token, after_ms=to_ms(delay, "delay")
@@ -178,8 +178,8 @@ def complete_batch(
     results: Iterable[Any] = (),
     attempts: Iterable[AttemptReport | None] = (),
 ) -> Request[list[SettleResult]]:
-    """Complete messages in one transaction; answers by position. `results` and `attempts` are those of
-    their jobs, as in `complete`: one for each, or none."""
+    """Complete messages in one transaction; returns a result for each, in order. `results` and
+    `attempts` are those of their jobs, as in `complete`: one for each, or none."""
     kept = [*map(checks.result, checks.collection(results, "results"))]
     reports = [*map(_report, checks.collection(attempts, "attempts"))]
     return CompleteBatch(queue=queue, messages=_items(leases), results=kept, attempts=reports)

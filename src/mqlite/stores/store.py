@@ -52,7 +52,7 @@ class Contended(Unavailable):
     """Somebody holds what one of several needs who share an operation: let each run alone."""
 
     def __init__(self) -> None:
-        super().__init__("somebody else holds what is needed", reason="database_locked")
+        super().__init__("another transaction holds a required lock", reason="database_locked")
 
 
 class Store(ABC):

@@ -39,12 +39,12 @@ def spoil(path: Path, sql: str) -> None:
 @pytest.mark.parametrize(
     ("sql", "says"),
     [
-        ("UPDATE mqlite_messages SET head = 0 WHERE line = 'g'", "a line has no head"),
-        ("UPDATE mqlite_messages SET head = 1 - head WHERE seq IN (2, 3)", "not its smallest"),
+        ("UPDATE mqlite_messages SET head = 0 WHERE line = 'g'", "a FIFO group has no head"),
+        ("UPDATE mqlite_messages SET head = 1 - head WHERE seq IN (2, 3)", "not its first message"),
         ("UPDATE mqlite_messages SET head = 0 WHERE line IS NULL", "not its own head"),
         ("UPDATE mqlite_messages SET line = 'x' WHERE state = 'dead_lettered'", "a dead letter"),
-        ("UPDATE mqlite_messages SET line = NULL, head = 1 WHERE seq = 3", "the wrong line"),
-        ("UPDATE mqlite_queues SET ordering_mode = 'strict_fifo'", "the wrong line"),
+        ("UPDATE mqlite_messages SET line = NULL, head = 1 WHERE seq = 3", "the wrong FIFO group"),
+        ("UPDATE mqlite_queues SET ordering_mode = 'strict_fifo'", "the wrong FIFO group"),
         ("UPDATE mqlite_messages SET lock_token = NULL", "no token"),
         ("UPDATE mqlite_messages SET locked_until = 9", "an unlocked message has"),
         (
@@ -61,7 +61,7 @@ def spoil(path: Path, sql: str) -> None:
         ),
         ("INSERT INTO mqlite_subscriptions VALUES (99, 't', 's', '', 0, 0)", "has no queue"),
         ("DELETE FROM mqlite_topics", "a subscription has no topic"),
-        ("INSERT INTO mqlite_topics VALUES (9, 'id', 'u', 0, 0, 0)", "made by its subscriptions"),
+        ("INSERT INTO mqlite_topics VALUES (9, 'id', 'u', 0, 0, 0)", "implicitly created"),
     ],
 )
 def test_a_broken_rule_is_named_and_mended(
@@ -201,7 +201,7 @@ def test_lines_that_an_earlier_version_left_without_a_head_are_healed_on_opening
         with closing(sqlite3.connect(path, isolation_level=None)) as connection:
             migration_ledger.migrate(connection, 0)
             connection.executescript(EARLIER)
-    assert examine(parse_location(path)) == ["a line has no head, or more than one: (1, 'g')"]
+    assert examine(parse_location(path)) == ["a FIFO group has no head, or more than one: (1, 'g')"]
     with mqlite.open(path) as mq:
         assert mq.receive("q")[0].body == b"1"
         assert mq.examine() == []

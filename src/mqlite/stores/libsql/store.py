@@ -180,7 +180,7 @@ class LibsqlStore(RemoteStore):
 
     def _warnings(self) -> list[str]:
         if self.location.exposed:
-            return ["the token of the database travels unencrypted: use https:// or libsql://"]
+            return ["the database token is sent unencrypted: use https:// or libsql://"]
         return []
 
     def probe(self) -> Probe:
