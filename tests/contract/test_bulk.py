@@ -8,6 +8,7 @@ import mqlite
 from mqlite import MQ, AttemptReport, InvalidArgument, ManualClock, NotFound
 from mqlite.engine.activity import bulk_actions, failure_groups
 from mqlite.engine.jobs import job_search
+from mqlite.requests.bulk import BulkStep
 
 
 @pytest.fixture
@@ -91,10 +92,12 @@ def test_a_retry_does_not_start_what_has_not_failed(mq: MQ, failing):
 
 
 def test_what_arrives_meanwhile_is_left_out(mq: MQ, failing, small_steps):
-    def fail_more(_):
+    step, count = BulkStep(action="delete", queue="mail"), 0
+    while not count or step.cursor:
+        done = mq.do(step)
+        step.cursor, count = done.cursor, count + done.count
         fail(mq, "mail", 2, "send", "KeyError: 'a'")
-
-    assert mq.delete_matching(queue="mail", progress=fail_more) == 10
+    assert count == 10
 
 
 def test_cancel_takes_unfinished_jobs_with_their_dependents(mq: MQ, failing):

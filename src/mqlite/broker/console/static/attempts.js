@@ -23,7 +23,7 @@ export const numbered = ({ number, max_attempts: most }) => (most ? `${count(num
 export const workerLink = (id) => h("a", { href: href("workers", { find: id }) }, id);
 
 /** The latest attempt comes first, and only the latest traceback is open. */
-export function timeline(attempts) {
+export function timeline(attempts, title = "Attempts") {
   if (!attempts.length) return null;
   const open = attempts.findLastIndex(({ traceback }) => traceback);
   const entry = (attempt, index) =>
@@ -33,7 +33,7 @@ export function timeline(attempts) {
       h("div", h("h3", `Attempt ${numbered(attempt)}`), badge(TONES[attempt.outcome], attempt.outcome)),
       h("div.attempt", h("p.quiet", timing(attempt)), failure(attempt, index === open)),
     );
-  return card("Attempts", h("ol.steps.timeline", attempts.map(entry).reverse()));
+  return card(title, h("ol.steps.timeline", attempts.map(entry).reverse()));
 }
 
 function timing({ outcome, worker, started_at_ms, finished_at_ms, waited_ms, ran_ms }) {

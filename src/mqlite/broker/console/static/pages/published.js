@@ -1,7 +1,8 @@
 // What has become of a published message, for each subscription that got it.
 
 import { request } from "../api.js";
-import { body, failed, labels } from "../content.js";
+import { loadAttempts, timeline } from "../attempts.js";
+import { body, labels } from "../content.js";
 import { act } from "../dialog.js";
 import { h } from "../dom.js";
 import { count, time } from "../format.js";
@@ -29,8 +30,8 @@ export const published = {
     const queueOf = (name) => (queues.has(name) ? name : `${topic}/${name}`);
     const deliveries = status.deliveries.map((each) => ({ ...each, queue: queueOf(each.subscription) }));
     const troubled = deliveries.filter((each) => each.failure_count).slice(0, MOST_EXPLAINED);
-    const answers = await Promise.all(troubled.map(({ queue, seq_number }) => page.ask("QueueService/Failures", { queue, seq_number })));
-    return { ...status, deliveries, explained: troubled.map((each, at) => ({ ...each, ...answers[at] })) };
+    const answers = await Promise.all(troubled.map(({ queue, seq_number }) => loadAttempts(page, { queue, seq_number })));
+    return { ...status, deliveries, explained: troubled.map((each, at) => ({ ...each, attempts: answers[at] })) };
   },
   view(page) {
     const { topic, id } = page.params;
@@ -60,7 +61,7 @@ export const published = {
       ),
       card(null, about(page.data, id)),
       body(page, message),
-      explained.map(({ subscription, failures }) => failed(failures, `Failed deliveries to ${subscription}`)),
+      explained.map(({ subscription, attempts }) => timeline(attempts, `Attempts of ${subscription}`)),
     ];
   },
 };
