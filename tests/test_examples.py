@@ -39,6 +39,7 @@ TESTED = {
 ELSEWHERE = {
     "remote_consumer.py",
     "typed_worker.py",
+    "five_tasks.py",
     "fastapi_jobs.py",
     "fastapi_mount.py",
     "curl.sh",
@@ -101,22 +102,19 @@ def test_the_shops_own_tests() -> None:
 def test_the_tutorial_shows_the_shop_as_it_is() -> None:
     shop = "\n".join(file.read_text() for file in (EXAMPLES / "shop").glob("*.py"))
     shown = re.findall(r"^```python\n(.*?)^```$", pages.text("docs/tutorial.md"), re.M | re.S)
-    assert len(shown) > 5
+    assert len(shown) >= 5
     assert [part for part in shown if part not in shop] == []
 
 
 def test_the_shop_at_work(start: Start) -> None:
-    """As the tutorial has it: two web workers and one of jobs, and then a broker."""
+    """As in the tutorial: two web processes and a worker."""
     python = partial(start, sys.executable, "-m", PYTHONPATH=str(EXAMPLES), PYTHONUNBUFFERED="1")
-    ports = []
-    for _ in range(2):
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            ports.append(str(free.getsockname()[1]))
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = str(free.getsockname()[1])
     assert python("shop.prepare").wait(PATIENCE_S) == 0
-    python("uvicorn", "shop.web:app", "--workers", "2", "--port", ports[0])
-    jobs = python("mqlite", "worker", "shop.jobs:workers", MQLITE_DB="file:shop.db")
-
-    orders = f"http://127.0.0.1:{ports[0]}/orders"
+    python("uvicorn", "shop.web:api", "--workers", "2", "--port", port)
+    jobs = python("mqlite", "worker", "shop.jobs:app")
+    orders = f"http://127.0.0.1:{port}/orders"
 
     def order(article: str, cents: int) -> int | None:
         try:
@@ -128,21 +126,20 @@ def test_the_shop_at_work(start: Start) -> None:
     eventually(lambda: order("pen", 0))
     number = order("book", 1999)
     until_said(jobs, f"order {number}: 1999 cents for a book")
+    until_said(jobs, "nothing to pay")
+    fetched(f"{orders}/1?cents=150", b"", method="PUT")
+    assert python("mqlite", "redrive", "default", MQLITE_DB="shop.db").wait(PATIENCE_S) == 0
+    until_said(jobs, "order 1: 150 cents for a pen")
     jobs.send_signal(signal.SIGTERM)
     assert jobs.wait(PATIENCE_S) == 0
 
-    address = f"127.0.0.1:{ports[1]}"
-    broker = {"MQLITE_ENDPOINT": f"http://{address}", "MQLITE_TOKEN": "mqk_x"}
-    serving = python(
-        *("mqlite", "serve", "--addr", address), MQLITE_DB="file:shop.db", MQLITE_TOKENS="mqk_x"
-    )
-    until_said(serving, f"ready: http://{address}")
-    jobs = python("mqlite", "worker", "shop.jobs:workers", **broker)
-    number = order("cup", 500)
-    until_said(jobs, f"order {number}: 500 cents for a cup")
-    fetched(f"{orders}/1?cents=150", b"", method="PUT")
-    assert python("mqlite", "redrive", "orders", **broker).wait(PATIENCE_S) == 0
-    until_said(jobs, "order 1: 150 cents for a pen")
+
+def test_five_tasks_take_21_lines(start: Start) -> None:
+    source = (EXAMPLES / "five_tasks.py").read_text()
+    assert len([line for line in source.splitlines() if line]) <= 21
+    python = partial(start, sys.executable, "-m", PYTHONPATH=str(EXAMPLES.parent))
+    python("mqlite", "worker", "examples.five_tasks:app")
+    assert python("examples.five_tasks").communicate(timeout=PATIENCE_S)[0] == "5\n"
 
 
 def until_said(process: Any, line: str) -> None:
@@ -255,16 +252,16 @@ def test_curl(mq: mqlite.Embedded) -> None:
     assert mq.stats("curl").total == 0
 
 
-def test_the_fastapi_dependency(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_fastapi_routes() -> None:
     from fastapi.testclient import TestClient
 
-    monkeypatch.chdir(tmp_path)
     file = EXAMPLES / "fastapi_jobs.py"
     example = runpy.run_path(str(file))
-    with TestClient(example["app"]) as client, mqlite.open("jobs.db") as mq:
+    with TestClient(example["api"]) as client, testing.open_app(example["app"]) as mq:
         job = f"/jobs/{client.post('/jobs?text=to+be').json()['id']}"
+        mq.pause_queue("default")
         assert client.get(job).json() == {"state": "queued", "result": None}
-        testing.work(mq, example["workers"])
+        mq.resume_queue("default")
         assert client.get(f"{job}?wait=20").json() == {"state": "completed", "result": 2}
         assert client.get(f"/jobs/{uuid4()}").status_code == 404
     [shown] = re.findall(r"^```python\n(.*?)^```$", pages.text("docs/fastapi.md"), re.M | re.S)

@@ -1,40 +1,35 @@
-"""What happens to an order after the customer has gone on.
+"""What happens to an order after the customer has left.
 
-MQLITE_DB=file:shop.db mqlite worker shop.jobs:workers
+mqlite worker shop.jobs:app --concurrency 4
 """
 
-import msgspec
 from sqlalchemy import func, select
 
 import mqlite
-from shop.database import Order, Session
+from shop.database import PATH, Order, Session
 
-workers = mqlite.Workers()
-
-
-class Placed(msgspec.Struct):
-    order: int
+app = mqlite.App(PATH)
 
 
-@workers.worker("orders", type=Placed, concurrency=4, timeout="1m")
-def charge(placed: Placed) -> None:
+@app.task(retries=4, backoff="10s", timeout="1m")
+def charge(number: int) -> None:
     with Session.begin() as session:
-        order = session.get_one(Order, placed.order)
+        order = session.get_one(Order, number)
         if order.paid:
-            return  # the same message can come twice
+            return  # a job can run twice
         if order.cents <= 0:
             raise mqlite.Reject("nothing to pay")
         pay(order)  # reading takes no lock, so the bank may take its time
         order.paid = True
-        remind.send(mqlite.outbox(session), placed, delay="7d")
+        remind.using(on=session, delay="7d").enqueue(number)
 
 
-@workers.worker("reminders", type=Placed)
-def remind(placed: Placed) -> None:
-    print(f"order {placed.order}: how do you like it?")
+@app.task
+def remind(number: int) -> None:
+    print(f"order {number}: how do you like it?")
 
 
-@workers.cron("0 3 * * *", timezone="Europe/Berlin")
+@app.task(cron="0 3 * * *", timezone="Europe/Berlin")
 def report() -> None:
     with Session() as session:
         cents = session.scalar(select(func.sum(Order.cents)).where(Order.paid))
@@ -42,5 +37,5 @@ def report() -> None:
 
 
 def pay(order: Order) -> None:
-    """Ask the bank. Whatever this raises, the message comes again."""
+    """Call the bank. If this raises, the task is retried."""
     print(f"order {order.id}: {order.cents} cents for a {order.article}")

@@ -8,11 +8,11 @@ from fastapi.testclient import TestClient
 from sqlalchemy import create_engine
 
 import mqlite
-from mqlite.testing import later, work
+from mqlite.testing import later, open_app, work
 from shop import jobs
 from shop.database import Base, Order, Session
-from shop.prepare import prepare
-from shop.web import app
+from shop.jobs import app
+from shop.web import api
 
 
 @pytest.fixture
@@ -22,14 +22,14 @@ def mq(file_mq: mqlite.Embedded, mq_path: Path) -> Iterator[mqlite.Embedded]:
     mqlite.configure(engine)
     Session.configure(bind=engine)
     Base.metadata.create_all(engine)
-    prepare(file_mq)
-    yield file_mq
+    with open_app(app, file_mq):
+        yield file_mq
     engine.dispose()
 
 
 @pytest.fixture
 def web(mq: mqlite.Embedded) -> TestClient:
-    return TestClient(app)
+    return TestClient(api)
 
 
 def paid(order: int) -> bool:
@@ -38,36 +38,34 @@ def paid(order: int) -> bool:
 
 
 def test_an_order_is_paid_and_reminded_of(
-    mq: mqlite.Embedded, web: TestClient, capsys: pytest.CaptureFixture[str]
+    web: TestClient, capsys: pytest.CaptureFixture[str]
 ) -> None:
     order = web.post("/orders?article=book&cents=1999").json()
-    work(mq, jobs.workers)
+    work(app)
     assert paid(order)
     capsys.readouterr()
-    later(mq, "7d")
-    work(mq, jobs.workers)
+    later(app, "7d")
+    work(app)
     assert f"order {order}: how do you like it?" in capsys.readouterr().out
 
 
-def test_a_bank_that_is_away_is_asked_again(
-    mq: mqlite.Embedded, web: TestClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_failed_payment_is_retried(web: TestClient, monkeypatch: pytest.MonkeyPatch) -> None:
     order = web.post("/orders?article=book&cents=1999").json()
     with monkeypatch.context() as patch:
         patch.setattr(jobs, "pay", lambda order: 1 / 0)
-        assert work(mq, jobs.workers)["orders"].abandoned == 1
+        assert work(app)["default"].abandoned == 1
     assert not paid(order)
-    later(mq, "10s")
-    work(mq, jobs.workers)
+    later(app, "15s")
+    work(app)
     assert paid(order)
 
 
-def test_a_dead_letter_is_mended_and_sent_back(mq: mqlite.Embedded, web: TestClient) -> None:
+def test_a_dead_letter_is_fixed_and_redriven(mq: mqlite.Embedded, web: TestClient) -> None:
     order = web.post("/orders?article=book&cents=0").json()
-    work(mq, jobs.workers)
-    [letter] = mq.peek("orders", state="dead_lettered")
+    work(app)
+    [letter] = mq.peek("default", state="dead_lettered")
     assert letter.dead_letter_reason == "nothing to pay"
     web.put(f"/orders/{order}?cents=1999")
-    mq.redrive("orders", [letter.seq_number])
-    work(mq, jobs.workers)
+    mq.redrive("default", [letter.seq_number])
+    work(app)
     assert paid(order)

@@ -1,28 +1,27 @@
 """Takes orders, in as many processes as you like.
 
-uvicorn shop.web:app --workers 2
+uvicorn shop.web:api --workers 2
 """
 
 from fastapi import FastAPI
 
-import mqlite
 from shop.database import Order, Session
-from shop.jobs import Placed, charge
+from shop.jobs import charge
 
-app = FastAPI()
+api = FastAPI()
 
 
-@app.post("/orders")
+@api.post("/orders")
 def place(article: str, cents: int) -> int:
     with Session.begin() as session:
         order = Order(article=article, cents=cents)
         session.add(order)
         session.flush()  # gives it its id
-        charge.send(mqlite.outbox(session), Placed(order.id))
+        charge.using(on=session).enqueue(order.id)
         return order.id
 
 
-@app.put("/orders/{number}")
+@api.put("/orders/{number}")
 def correct(number: int, cents: int) -> None:
     with Session.begin() as session:
         session.get_one(Order, number).cents = cents

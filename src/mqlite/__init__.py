@@ -68,6 +68,7 @@ if TYPE_CHECKING:
         Unavailable as Unavailable,
         Unsupported as Unsupported,
         VersionConflict as VersionConflict,
+        WorkerCrashed as WorkerCrashed,
         WrongProcess as WrongProcess,
     )
     from .jobs import Job as Job, JobPage as JobPage, Limit as Limit, OutJob as OutJob
@@ -114,6 +115,9 @@ if TYPE_CHECKING:
     from .requests.publishing import publication as publication
     from .requests.sending import message as message
     from .schedules import Schedule as Schedule, ScheduleRun as ScheduleRun
+    from .tasks.app import App as App
+    from .tasks.context import TaskContext as TaskContext, current_task as current_task
+    from .tasks.task import Task as Task, TaskJob as TaskJob
     from .values import StoredValue as StoredValue
 else:
     _NAMES = {
@@ -135,7 +139,7 @@ else:
             MqliteError NameConflict NoSubscription NotFound OutcomeUnknown Paused
             PermissionDenied QueueChanged QueueNotEmpty SchemaMismatch TransactionClosed
             TransactionConflict TransactionNotWritable Unauthenticated Unavailable Unsupported
-            VersionConflict WrongProcess
+            VersionConflict WorkerCrashed WrongProcess
         """,
         "jobs": "Job JobPage Limit OutJob",
         "keys": "AccessKey CreatedKey KeyPage generate_key_id",
@@ -155,6 +159,9 @@ else:
         "requests.publishing": "publication",
         "requests.sending": "message",
         "schedules": "Schedule ScheduleRun",
+        "tasks.app": "App",
+        "tasks.context": "TaskContext current_task",
+        "tasks.task": "Task TaskJob",
         "values": "StoredValue",
     }
     _MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}

@@ -39,6 +39,10 @@ class JobFailed(MqliteError):
         return ": ".join(filter(None, (f"job {self.job.id} {how}", self.job.error)))
 
 
+class WorkerCrashed(MqliteError):
+    """The process that ran a job died before the job ended."""
+
+
 class InvalidArgument(MqliteError, ValueError):
     """An argument is missing, of the wrong kind, or outside the accepted values."""
 

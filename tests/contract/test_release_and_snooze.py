@@ -203,3 +203,27 @@ def test_who_abandons_hears_whether_it_was_the_last_time(mq: MQ) -> None:
     mq.send("q", "a")
     answers = [mq.abandon("q", *one(mq, "q").lease) for _ in range(2)]
     assert answers == [False, True]
+
+
+def test_a_release_with_a_delay_parks_the_message_uncounted(world: World, queue: str) -> None:
+    mq = world.mq
+    for _ in range(4):
+        message = one(mq, queue)
+        assert (message.delivery_count, message.failure_count) == (1, 0)
+        message.release("10s")
+        message.release("10s")  # a repeat succeeds
+        world.clock.advance(9 * SECOND)
+        world.maintain()
+        assert counts(mq, queue) == {"scheduled": 1}
+        world.clock.advance(SECOND)
+        world.maintain()
+
+
+def test_a_job_that_is_released_with_a_delay_frees_its_slot(world: World) -> None:
+    mq = world.mq
+    mq.create_queue("q")
+    limit = mqlite.limit("key", rate=1, per="1h")
+    first, second = mq.enqueue_batch(mqlite.job("q", limit=limit) for _ in range(2))
+    one(mq, "q").release("10s")
+    assert (mq.get_job(first).state, mq.get_job(first).attempts) == ("scheduled", 0)
+    assert one(mq, "q").job_id == second.id

@@ -49,9 +49,19 @@ class AsyncClient(BrokerHandle, AsyncMQ):
     """
 
     def __init__(self, endpoint: str, *, token: str = "", **options: Unpack[ClientOptions]) -> None:
-        self._target = Target(endpoint, token, options)
-        self._connections = AsyncConnections(self._target)
+        self._attach(Target(endpoint, token, options))
+
+    def _attach(self, target: Target) -> None:
+        self._target = target
+        self._connections = AsyncConnections(target)
         self._gathering = RequestGathering(self._exchange)
+
+    @classmethod
+    def like(cls, client: Client) -> AsyncClient:
+        """A client of the same broker as a sync one, with its options."""
+        made = cls.__new__(cls)
+        made._attach(client._target)
+        return made
 
     async def broker_status(self) -> BrokerStatus:
         """`status()`, with the broker's `version`, `uptime_ms` and `auth` in its type."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Callable
 from typing import Any, Protocol, TypeVar, overload
 
 from mqlite.api.operations import AsyncSending, AsyncSettling, Sending, Settling
@@ -89,7 +91,26 @@ def outbox(
     """
     forks.check()
     clock = SystemClock()
-    joined = factory.join(connection, clock, schema)
+    return _outbox(factory.join(connection, clock, schema), clock, max_message_bytes)
+
+
+def first_outbox(
+    connection: Any,
+    database: str | os.PathLike[str],
+    open_file: Callable[[], object],
+    max_message_bytes: int,
+) -> Outbox | AsyncOutbox:
+    """`outbox` for a SQLite file that may have no queue yet; see `first_use.join`."""
+    from mqlite.stores.sqlite.transactions import first_use
+
+    forks.check()
+    clock = SystemClock()
+    return _outbox(first_use.join(connection, clock, database, open_file), clock, max_message_bytes)
+
+
+def _outbox(
+    joined: JoinedTransaction | AsyncJoinedTransaction, clock: Clock, max_message_bytes: int
+) -> Outbox | AsyncOutbox:
     sender = Sender(clock, max_message_bytes)
     if isinstance(joined, AsyncJoinedTransaction):
         return AsyncOutbox(joined, sender, clock)

@@ -30,9 +30,9 @@ def parameters(handler: Handler) -> list[inspect.Parameter]:
         return []
 
 
-def resolved(handler: Handler, annotation: Any) -> Any:
+def resolved(handler: Handler, annotation: Any, *, extras: bool = False) -> Any:
     """The type that one annotation of the handler names; `Any` if it is missing or unknown at run
-    time. The handler's other annotations need not resolve."""
+    time. The handler's other annotations need not resolve. `extras` keeps `Annotated`."""
     if annotation is inspect.Parameter.empty:
         return Any
     while isinstance(handler, partial):
@@ -42,7 +42,8 @@ def resolved(handler: Handler, annotation: Any) -> Any:
         type(function).__call__, "__globals__", {}
     )
     try:
-        return get_type_hints(SimpleNamespace(__annotations__={"it": annotation}), names)["it"]
+        holder = SimpleNamespace(__annotations__={"it": annotation})
+        return get_type_hints(holder, names, include_extras=extras)["it"]
     except Exception:  # an annotation is any expression
         return Any
 

@@ -26,9 +26,10 @@ def to_json(value: Any, field: str = "json") -> bytes:
         raise InvalidArgument(f"{field} cannot be encoded: {error}") from None
 
 
-def to_json_for(decode: Callable[[bytes], Any], value: Any) -> msgspec.Raw:
+def to_json_for(decode: Callable[[bytes], Any], value: Any, *, exact: bool = False) -> msgspec.Raw:
     """The value as JSON for a handler that reads it with `decode`. Raises InvalidArgument if the
-    handler would reject it or get a different value."""
+    handler would reject it or get a different value. With `exact`, also if it would get
+    plain JSON or another class in place of an object."""
     data = to_json(value)
     try:
         received = decode(data)
@@ -36,12 +37,22 @@ def to_json_for(decode: Callable[[bytes], Any], value: Any) -> msgspec.Raw:
         raise InvalidArgument(
             f"the value does not fit the handler's type: {misfit(error)}"
         ) from None
-    if path := _difference(value, received, "$"):
+    if path := _difference(value, received, "$", exact):
         raise InvalidArgument(
             f"the value would reach the handler changed at `{path}`: JSON cannot hold it, or the"
             " handler's type excludes or converts it"
         )
     return msgspec.Raw(data)
+
+
+def canonical_json(value: Any) -> bytes:
+    """JSON that is the same for equal dicts and sets, whatever their order. Raises InvalidArgument."""
+    try:
+        return msgspec.json.encode(value, enc_hook=_encodable, order="deterministic")
+    except TypeError:  # keys or items that cannot be sorted
+        return msgspec.json.encode(
+            msgspec.json.decode(to_json(value, "key")), order="deterministic"
+        )
 
 
 def _encodable(value: Any) -> Any:
@@ -74,18 +85,34 @@ def _has_secret(dumped: Any) -> bool:
     return hasattr(dumped, "get_secret_value")
 
 
-def _difference(sent: Any, received: Any, path: str) -> str:
+def _difference(sent: Any, received: Any, path: str, exact: bool) -> str:
     """The path of the first value that is lost or changed; empty if there is none.
 
     A conversion that the handler's type asks for is no change: a dict that becomes a model, or a
     datetime that stays text because its field is declared as `Any`."""
     if _equal(sent, received):
         return ""
+    if exact and _loses_type(sent, received):
+        return path
     parts = _parts(sent, received)
     if parts is None:
         comparable = type(sent) is type(received) and _has_equality(type(sent))
         return path if received is None or received is _MISSING or comparable else ""
-    return next(filter(None, (_difference(a, b, path + step) for step, a, b in parts)), "")
+    return next(filter(None, (_difference(a, b, path + step, exact) for step, a, b in parts)), "")
+
+
+def _loses_type(sent: Any, received: Any) -> bool:
+    """For two values that are not equal."""
+    if isinstance(received, dict):
+        text_keys = all(type(key) is str for key in received)
+        return not isinstance(sent, Mapping) or (text_keys and sent.keys() != received.keys())
+    if isinstance(received, list):
+        return not isinstance(sent, list | tuple)
+    if isinstance(received, bytes | bytearray):
+        return True  # text was taken for base64
+    if _fields(sent) is not None:
+        return type(sent) is not type(received)
+    return type(received) in (str, int, float, bool) and type(sent) is not type(received)
 
 
 def _has_equality(kind: type) -> bool:

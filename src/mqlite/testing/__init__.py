@@ -6,7 +6,8 @@ The pytest fixtures are in `mqlite.testing.fixtures`.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager
 from typing import Literal, Unpack
 
 from mqlite.clock import ManualClock, SystemClock
@@ -25,12 +26,15 @@ from mqlite.receiver.replies import failure_of, send_replies
 from mqlite.receiver.reports import Counts, Reporter
 from mqlite.receiver.workers import Workers
 from mqlite.requests.base import run, run_async
+from mqlite.tasks.app import App
+from mqlite.testing import apps
 
 __all__ = [
     "ManualClock",
     "drain",
     "drain_async",
     "later",
+    "open_app",
     "open_file",
     "open_memory",
     "work",
@@ -47,6 +51,16 @@ def open_file(path: str | os.PathLike[str]) -> Embedded:
     """A queue in a file or at a PostgreSQL URL, for code that uses `mqlite.outbox`. The outbox uses
     the system's time, so this clock keeps running; `later` moves it ahead."""
     return open_queue(path, clock=_Ahead())
+
+
+@contextmanager
+def open_app(app: App, mq: Embedded | None = None) -> Generator[Embedded]:
+    """For the block, the app uses a new queue in memory, or `mq`, and runs without a worker: `work`
+    runs the jobs that are due, and so does `job.result()`, which skips over delays and retry pauses."""
+    with ExitStack() as stack:
+        opened = mq or stack.enter_context(open_memory())
+        stack.enter_context(apps.connected(app, opened))
+        yield opened
 
 
 class _Ahead(ManualClock):
@@ -68,8 +82,10 @@ class _Ahead(ManualClock):
         return self.set(self.now() + ms)
 
 
-def later(mq: Embedded | AsyncEmbedded, duration: Duration) -> None:
+def later(mq: Embedded | AsyncEmbedded | App, duration: Duration) -> None:
     """Advance the clock and run what falls due: schedules, lease expiry and time to live."""
+    if isinstance(mq, App):
+        mq = apps.inline(mq).embedded
     clock = mq.clock
     if not isinstance(clock, ManualClock):
         raise InvalidArgument(
@@ -104,10 +120,14 @@ async def drain_async(
     return inline.counts
 
 
-def work(mq: Embedded, workers: Workers | None = None) -> dict[str, Counts]:
+def work(mq: Embedded | App, workers: Workers | None = None) -> dict[str, Counts]:
     """`drain` for all workers, those declared with `mq.worker` or the ones given, until nothing is
     due in any of their queues, including messages they send each other. Creates the schedules
-    declared with `cron`. Returns counts by queue. Raises InvalidArgument if there are no workers."""
+    declared with `cron`. Returns counts by queue. Raises InvalidArgument if there are no workers.
+
+    Given an app inside `open_app`, it runs that app's jobs, sync and async."""
+    if isinstance(mq, App):
+        return apps.inline(mq).work()
     check_sync(mq, instead="work_async")
     workers = workers or mq.workers
     declared = workers.declared()
@@ -118,8 +138,10 @@ def work(mq: Embedded, workers: Workers | None = None) -> dict[str, Counts]:
     return {inline.queue: inline.counts for inline in inlines}
 
 
-async def work_async(mq: AsyncEmbedded, workers: Workers | None = None) -> dict[str, Counts]:
+async def work_async(mq: AsyncEmbedded | App, workers: Workers | None = None) -> dict[str, Counts]:
     """`work` for coroutine functions, and plain ones."""
+    if isinstance(mq, App):
+        return await apps.inline(mq).work_async()
     check_async(mq, instead="work")
     workers = workers or mq.workers
     declared = workers.declared()

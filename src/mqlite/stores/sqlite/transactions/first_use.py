@@ -1,0 +1,83 @@
+"""Joins a transaction on a file that this process has not opened, and that may have no queue yet."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+from collections.abc import Callable
+from typing import Any
+
+from mqlite.clock import Clock
+from mqlite.engine.migrations import SCHEMA_VERSION, migrations
+from mqlite.errors import InvalidArgument, SchemaMismatch
+from mqlite.stores.sqlite.caller_connections import Caller, main_file, same_file
+from mqlite.stores.sqlite.failures import refuse
+from mqlite.stores.sqlite.file import migration_ledger
+from mqlite.stores.sqlite.location import parse_location
+from mqlite.stores.sqlite.transactions import joined
+
+
+def join(
+    connection: Any, clock: Clock, database: str | os.PathLike[str], open_file: Callable[[], object]
+) -> joined.SqliteJoined | joined.AsyncSqliteJoined:
+    """Calls `open_file` if the caller has not begun its transaction. Otherwise that could wait for
+    the caller's write lock, so missing tables are created in the transaction. Raises as
+    `joined.join`."""
+    path = parse_location(database).path
+    if path is None:
+        raise InvalidArgument("a queue in memory cannot be joined; use mq.transaction()")
+
+    def look(caller: Caller) -> None:
+        if not (path.exists() and main_file(caller.connection).samefile(path)):
+            same_file(caller, path=path)  # raises
+        if not caller.connection.in_transaction:
+            open_file()
+        elif not _has_tables(caller.connection):
+            _create_tables(caller.connection, clock.now())
+        joined.check_schema(caller)
+        if caller.connection.in_transaction and not _is_current(caller.connection):
+            raise SchemaMismatch(
+                f"{path} must be upgraded, which cannot be done inside a transaction; call"
+                " app.prepare() at startup, or start a worker first"
+            )
+
+    return joined.join(connection, clock, look)
+
+
+def _create_tables(connection: sqlite3.Connection, now: int) -> None:
+    """Create all tables inside the connection's open transaction. Raises Unavailable."""
+    cursor, statement = sqlite3.Cursor(connection), ""
+    cursor.execute("SAVEPOINT mqlite_create")
+    try:
+        for piece in "\n".join(
+            [migration_ledger.BOOKS, *(each.script for each in migrations())]
+        ).split(";"):
+            if sqlite3.complete_statement(statement := f"{statement}{piece};"):
+                cursor.execute(statement).fetchall()
+                statement = ""
+        applied = [(each.version, each.name, each.checksum, now) for each in migrations()]
+        cursor.executemany(migration_ledger.INSERT_APPLIED, applied)
+        cursor.execute(migration_ledger.INSERT_VERSION, (SCHEMA_VERSION,))
+    except BaseException as error:
+        if connection.in_transaction:
+            cursor.execute("ROLLBACK TO mqlite_create")
+        if isinstance(error, sqlite3.Error):
+            refuse(error)
+        raise
+    finally:
+        if connection.in_transaction:
+            cursor.execute("RELEASE mqlite_create")
+
+
+def _is_current(connection: sqlite3.Connection) -> bool:
+    applied = sqlite3.Cursor(connection).execute("SELECT count(*) FROM main.mqlite_ledger")
+    return bool(applied.fetchone()[0] >= len(migrations()))
+
+
+def _has_tables(connection: sqlite3.Connection) -> bool:
+    """Only compiles a statement: a read would fix a snapshot that may become unwritable."""
+    try:
+        sqlite3.Cursor(connection).execute("EXPLAIN SELECT 1 FROM main.mqlite_ledger").fetchall()
+    except sqlite3.OperationalError as error:
+        return "no such table" not in str(error)
+    return True

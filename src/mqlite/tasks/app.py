@@ -1,0 +1,260 @@
+"""An app: the tasks of a program, and where their jobs are kept."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
+from importlib import import_module
+from types import MappingProxyType
+from typing import Any, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
+
+from mqlite.api.messages import BaseMessage
+from mqlite.durations import Duration
+from mqlite.engine.names import check_name
+from mqlite.errors import InvalidArgument, PermissionDenied
+from mqlite.jobs import Job, OutJob
+from mqlite.model import MAX_PRIORITY
+from mqlite.queue import MQ
+from mqlite.receiver.payloads import is_async
+from mqlite.receiver.reports import log
+from mqlite.receiver.routes import Route
+from mqlite.requests import checks, jobs
+from mqlite.requests.base import Asking
+from mqlite.tasks import periodic
+from mqlite.tasks.arguments import UnknownParameter
+from mqlite.tasks.connection import AppConnection, AppLocation, create_queues
+from mqlite.tasks.execution import DEFAULT_UNKNOWN_WAIT, UnknownTasks, route_of
+from mqlite.tasks.names import default_name
+from mqlite.tasks.options import DEFAULT_QUEUE, AppOptions, TaskBehavior, TaskOptions
+from mqlite.tasks.rules import TaskRules
+from mqlite.tasks.task import PreparedJob, Task, TaskJob
+
+P = ParamSpec("P")
+V = TypeVar("V")
+
+
+class DeclareTask(Protocol):
+    """The decorator that `App.task` returns when it is given options."""
+
+    @overload
+    def __call__(
+        self, function: Callable[P, Coroutine[Any, Any, V]], /
+    ) -> Task[P, Coroutine[Any, Any, V], V]: ...
+    @overload
+    def __call__(self, function: Callable[P, V], /) -> Task[P, V, V]: ...
+
+
+class App:
+    """The tasks of a program. `mqlite worker module:app` runs them.
+
+    `location` is a SQLite file, a `postgresql://` or `libsql://` URL, a broker's URL (with its
+    `token`), an open sync handle, or a function that opens one. By default it is MQLITE_ENDPOINT,
+    else MQLITE_DB, else `mq.db`. Nothing is opened before the first use.
+
+    - `queues`: queues to run in addition to those that tasks name.
+    - `include`: modules with further tasks, which workers import.
+    - `unknown_wait`: how long a job waits for a worker that knows its task.
+    - `schema`: the broker's PostgreSQL schema, for enqueueing in a transaction.
+
+    Other options are defaults for `task`. Raises InvalidArgument.
+    """
+
+    def __init__(
+        self,
+        location: AppLocation = None,
+        *,
+        token: str = "",
+        queues: Iterable[str] = (),
+        include: Iterable[str] = (),
+        unknown_wait: Duration = DEFAULT_UNKNOWN_WAIT,
+        schema: str = "public",
+        **defaults: Unpack[AppOptions],
+    ) -> None:
+        checks.check_known(defaults, AppOptions, "option")
+        TaskRules("app", lambda: None, cast(TaskBehavior, defaults))
+        self._connection = AppConnection(location, token, schema)
+        self._defaults = defaults
+        self._include = checks.collection(include, "include")
+        self._unknown = UnknownTasks(unknown_wait, "unknown_wait")
+        self._queues = dict.fromkeys(_name(q, "queue") for q in checks.collection(queues, "queues"))
+        self._tasks: dict[str, Task[..., Any, Any]] = {}
+        self._routes: dict[str, Route] = {}
+
+    @overload
+    def task(
+        self, function: Callable[P, Coroutine[Any, Any, V]], /, **options: Unpack[TaskOptions]
+    ) -> Task[P, Coroutine[Any, Any, V], V]: ...
+    @overload
+    def task(
+        self, function: Callable[P, V], /, **options: Unpack[TaskOptions]
+    ) -> Task[P, V, V]: ...
+    @overload
+    def task(self, /, **options: Unpack[TaskOptions]) -> DeclareTask: ...
+    def task(self, function: Any = None, /, **options: Unpack[TaskOptions]) -> Any:
+        """Declare the decorated function, sync or async, a task.
+
+        - `name`: by default `module.function`. Waiting jobs find their task by it.
+        - `queue` ("default"), `priority` (0; higher runs first).
+        - `retries` (9): attempts after the first. `retry_on`: the exceptions that are retried, or a
+          function of the exception; by default all.
+        - `backoff` ("2s"): the first pause, which doubles up to `max_backoff` ("1h") and has jitter;
+          or a function of the number of the failed attempt.
+        - `timeout`: for each attempt. `ttl`: no attempt starts later than this after the job is due.
+        - `retain` ("1d"): how long the result is kept.
+        - `unique`: True for a key of all arguments, a template such as "{user_id}", or a function of
+          the arguments. `debounce`: run once, this long after the last call with the key.
+        - `limit`: how many run concurrently; or `mqlite.limit` with a key template; or a function of
+          the arguments that returns one.
+        - `cron` with `timezone`, or `every`: also run periodically, without arguments.
+
+        Raises InvalidArgument."""
+        checks.check_known(options, TaskOptions, "option")
+        merged = cast(TaskOptions, {**self._defaults, **options})
+        if function is None:
+            return lambda function: self._declare(function, merged)
+        return self._declare(function, merged)
+
+    @property
+    def tasks(self) -> Mapping[str, Task[..., Any, Any]]:
+        """The declared tasks, by name."""
+        return MappingProxyType(self._tasks)
+
+    @property
+    def queues(self) -> Collection[str]:
+        """The names of the queues that its workers run."""
+        return self._queues.keys()
+
+    @property
+    def mq(self) -> MQ:
+        """The open handle, for operations such as `list_jobs` and `redrive`."""
+        return self._connection.mq
+
+    @overload
+    def enqueue_batch(
+        self, calls: Iterable[PreparedJob[V]], /, *, on: Any = None
+    ) -> list[TaskJob[V]]: ...
+    @overload
+    def enqueue_batch(
+        self, calls: Iterable[OutJob], /, *, on: Any = None
+    ) -> list[TaskJob[Any]]: ...
+    def enqueue_batch(self, calls: Iterable[OutJob], /, *, on: Any = None) -> list[TaskJob[Any]]:
+        """Enqueue what `task.job` or `mqlite.chain` has made, up to 10,000 jobs, in one transaction:
+        a new one, or the caller's `on`."""
+        return self._handles(self._connection.enqueue(_wanted(calls), self.queues, on))
+
+    @overload
+    async def aenqueue_batch(
+        self, calls: Iterable[PreparedJob[V]], /, *, on: Any = None
+    ) -> list[TaskJob[V]]: ...
+    @overload
+    async def aenqueue_batch(
+        self, calls: Iterable[OutJob], /, *, on: Any = None
+    ) -> list[TaskJob[Any]]: ...
+    async def aenqueue_batch(
+        self, calls: Iterable[OutJob], /, *, on: Any = None
+    ) -> list[TaskJob[Any]]:
+        """`enqueue_batch` for async callers."""
+        return self._handles(await self._connection.enqueue_async(_wanted(calls), self.queues, on))
+
+    def get_job(self, id: str) -> TaskJob[Any]:
+        """The handle of a job of any task."""
+        return TaskJob(self, checks.text(id, "id"))
+
+    def prepare(self) -> None:
+        """Create the tables, queues and schedules now. Workers do this when they start."""
+        self._import_tasks()
+        self._connection.run(self._establish())
+
+    def close(self) -> None:
+        """Close the connection. The next use opens it again."""
+        self._connection.close()
+
+    def __repr__(self) -> str:
+        return f"<App with {len(self._tasks)} tasks>"
+
+    def _declare(self, function: Any, options: TaskOptions) -> Task[..., Any, Any]:
+        if isinstance(function, Task):
+            function = function.function
+        if not callable(function) or isinstance(function, type):
+            raise InvalidArgument(
+                f"a task must be a function, got {type(function).__name__}; options are keywords, as"
+                " in task(name=...)"
+            )
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise InvalidArgument("a task must not be a generator: calling it would do nothing")
+        name = _name(options["name"] if "name" in options else default_name(function), "name")
+        if name in self._tasks and not _redefines(function, self._tasks[name].function):
+            raise InvalidArgument(
+                f"there is already a task {name!r}; give one of them another name="
+            )
+        queue = _name(options.get("queue", DEFAULT_QUEUE), "queue")
+        priority = checks.integer(
+            options.get("priority", 0), "priority", -MAX_PRIORITY, MAX_PRIORITY
+        )
+        task: Task[..., Any, Any] = Task(
+            self, function, TaskRules(name, function, options), queue, priority
+        )
+
+        def call(message: Any) -> Any:
+            self._connection.adopt(message.mq)
+            try:
+                args, kwargs = task._arguments.decode(message.body)
+            except UnknownParameter as error:
+                raise self._unknown.outcome(message, str(error)) from None
+            return function(*args, **kwargs)
+
+        self._routes[name] = route_of(
+            task._rules, call, is_async=is_async(function), decode=self._decode_result
+        )
+        self._tasks[name] = task
+        self._queues[queue] = None
+        return task
+
+    def _route(self, message: BaseMessage) -> Route:
+        name = message.subject
+        return self._routes.get(name) or self._unknown.route(f"task {name[:255]!r} is not declared")
+
+    def _decode_result(self, job: Job) -> Any:
+        task = self._tasks.get(job.subject)
+        return job.result if task is None else task._arguments.decode_result(job.result)
+
+    def _handles(self, enqueued: list[Job]) -> list[TaskJob[Any]]:
+        return [TaskJob(self, job.id, duplicate=job.duplicate) for job in enqueued]
+
+    def _import_tasks(self) -> None:
+        for module in self._include:
+            import_module(module)
+
+    def _establish(self) -> Asking[None]:
+        yield from create_queues(self.queues)
+        schedules = {
+            (task.queue, task.name): task._rules.schedule(task.priority)
+            for task in self._tasks.values()
+            if task._rules.cron
+        }
+        try:
+            yield from periodic.establish(schedules, self.queues, self._tasks.__contains__)
+        except PermissionDenied:
+            if schedules:
+                log.warning(
+                    "this key may not manage schedules; periodic tasks run only as an administrator"
+                    " has created them, with app.prepare()"
+                )
+
+
+def _name(name: str, field: str) -> str:
+    check_name(checks.text(name, field), field)
+    return name
+
+
+def _wanted(calls: Iterable[OutJob]) -> list[OutJob]:
+    return cast(jobs.Enqueue, jobs.enqueue_batch(calls)).jobs
+
+
+def _redefines(new: Any, old: Any) -> bool:
+    """Whether a module was loaded again: reloaded, or run as a script and also imported."""
+    try:
+        same = default_name(new) == default_name(old)
+    except InvalidArgument:
+        return False
+    return same and "<locals>" not in new.__qualname__

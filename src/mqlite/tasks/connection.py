@@ -1,0 +1,214 @@
+"""The store or broker of an app, opened at first use."""
+
+from __future__ import annotations
+
+import os
+import re
+import threading
+from collections.abc import AsyncGenerator, Callable, Collection
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+import mqlite
+from mqlite.api.operations import AsyncSending
+from mqlite.durations import Duration
+from mqlite.errors import InvalidArgument, NotFound, PermissionDenied
+from mqlite.jobs import Job, OutJob
+from mqlite.model import MAX_MESSAGE_BYTES
+from mqlite.queue import MQ, AsyncMQ
+from mqlite.requests import jobs, queues
+from mqlite.requests.base import Asked, Asking, run, run_async
+from mqlite.runtime import forks
+from mqlite.runtime.lazy_imports import asyncio
+from mqlite.runtime.text_input import unwrapped
+from mqlite.stores.transactions.orm import is_async, on_postgres
+from mqlite.stores.urls import on_server
+from mqlite.tasks.execution import QUEUE_SETTINGS
+from mqlite.transport.endpoint import same_endpoint
+
+T = TypeVar("T")
+
+AppLocation = str | os.PathLike[str] | MQ | Callable[[], MQ] | None
+
+_BROKER: Final = re.compile(r"(https?|mqlites?)://", re.IGNORECASE)
+
+
+def create_queues(names: Collection[str]) -> Asking[None]:
+    """Create those that are missing, where permitted. Existing queues keep their settings."""
+    with suppress(PermissionDenied):
+        present = {queue.name for queue in (yield queues.list_queues())}
+        for name in sorted({*names} - present):
+            yield queues.create_queue(name, **QUEUE_SETTINGS)
+
+
+class AppConnection:
+    """Safe to share between threads, event loops and forked processes."""
+
+    def __init__(self, location: AppLocation, token: str = "", schema: str = "public") -> None:
+        """Raises InvalidArgument."""
+        if not (
+            location is None or callable(location) or isinstance(location, str | os.PathLike | MQ)
+        ):
+            raise InvalidArgument(
+                "the location must be a path, a URL, a sync handle or a function that opens one, got"
+                f" {type(location).__name__}"
+            )
+        self.location = location
+        self._token = token
+        self._schema = schema
+        self._mq: MQ | None = location if isinstance(location, MQ) else None
+        self._locks: dict[object, threading.Lock] = {}
+        self._async: dict[object, tuple[AsyncMQ, AsyncGenerator[None] | None]] = {}
+
+    @property
+    def mq(self) -> MQ:
+        """The sync handle. Raises what opening raises."""
+        if self._mq is None:
+            # A lock from before a fork may be held, and one from before gevent's patch would block.
+            with self._locks.setdefault((forks.check(), threading.Lock), threading.Lock()):
+                if self._mq is None:
+                    self._mq = self.open()
+        return self._mq
+
+    def adopt(self, handle: MQ | AsyncMQ) -> None:
+        """Without a location of its own, use the one that the worker's flags have chosen."""
+        if self.location is None and self._mq is None:
+            self._mq = handle.blocking()
+
+    def open(self) -> MQ:
+        """A new handle, for the caller to close."""
+        location = self.location
+        if isinstance(location, MQ):
+            return location.blocking()
+        if callable(location):
+            opened = location()
+            if not isinstance(opened, MQ):
+                raise InvalidArgument(
+                    f"the location must return a sync handle, got {type(opened).__name__}"
+                )
+            return opened
+        if endpoint := self._endpoint():
+            ambient = same_endpoint(endpoint, _variable("MQLITE_ENDPOINT"))
+            token = self._token or (_variable("MQLITE_TOKEN") if ambient else "")
+            return mqlite.connect(endpoint, token=token)
+        return mqlite.open(
+            self._database(),
+            synchronous=_variable("MQLITE_SYNC").upper() or "NORMAL",
+            max_message_bytes=_max_message_bytes(),
+        )
+
+    def close(self) -> None:
+        """Close what it has opened; the next use opens it again."""
+        self._async.clear()
+        if self._mq is not None and self._mq is not self.location:
+            mq, self._mq = self._mq, None
+            mq.close()
+
+    def run(self, asked: Asked[T]) -> T:
+        return run(self.mq, asked)
+
+    async def run_async(self, asked: Asked[T]) -> T:
+        return await run_async(await self._async_handle(), asked)
+
+    def wait(self, job_id: str, timeout: Duration | None) -> Job:
+        """The job when it is finished, or after the timeout."""
+        return self.run(jobs.get_job(job_id, wait=timeout))
+
+    async def wait_async(self, job_id: str, timeout: Duration | None) -> Job:  # noqa: ASYNC109
+        return await self.run_async(jobs.get_job(job_id, wait=timeout))
+
+    def enqueue(self, wanted: list[OutJob], queue_names: Collection[str], on: Any) -> list[Job]:
+        """Enqueue, in the transaction `on` if there is one. Creates the queues if one is missing."""
+        if on is not None and _is_awaited(on):
+            raise InvalidArgument("on is an async connection or transaction; await aenqueue")
+        target = self.mq if on is None else self._joined(on)
+        try:
+            return run(target, jobs.Enqueue(jobs=wanted))
+        except NotFound:
+            # On SQLite the caller's transaction may hold the write lock.
+            run(self.mq if on_postgres(on) else target, create_queues(queue_names))
+        return run(target, jobs.Enqueue(jobs=wanted))
+
+    async def enqueue_async(
+        self, wanted: list[OutJob], queue_names: Collection[str], on: Any
+    ) -> list[Job]:
+        if on is None:
+            target: Any = await self._async_handle()
+        elif _is_awaited(on):
+            if self._mq is None and on_postgres(on):
+                await self._async_handle()
+            target = self._joined(on)
+        else:
+            return self.enqueue(wanted, queue_names, on)  # the connection belongs to this thread
+        try:
+            return await run_async(target, jobs.Enqueue(jobs=wanted))
+        except NotFound:
+            creator = await self._async_handle() if on_postgres(on) else target
+            await run_async(creator, create_queues(queue_names))
+        return await run_async(target, jobs.Enqueue(jobs=wanted))
+
+    def _joined(self, on: Any) -> Any:
+        if _is_handle(on):
+            return on
+        if self._mq is None and not callable(self.location) and not self._endpoint():
+            database = self._database()
+            if not (on_server(database) or on_postgres(on)):
+                from mqlite.embedded.joined import first_outbox
+
+                return first_outbox(on, database, lambda: self.mq, _max_message_bytes())
+        if join := getattr(self.mq, "join", None):
+            return join(on)
+        return mqlite.outbox(on, schema=self._schema)
+
+    def _endpoint(self) -> str:
+        """The broker's URL; empty for a store."""
+        if self.location is None:
+            return _variable("MQLITE_ENDPOINT")
+        is_broker = isinstance(self.location, str) and _BROKER.match(unwrapped(self.location))
+        return str(self.location) if is_broker else ""
+
+    def _database(self) -> str | os.PathLike[str]:
+        if isinstance(self.location, str | os.PathLike):
+            return self.location
+        return os.environ.get("MQLITE_DB") or "file:./mq.db"
+
+    async def _async_handle(self) -> AsyncMQ:
+        mq = self._mq or await asyncio.to_thread(lambda: self.mq)
+        key = asyncio.get_running_loop() if mq.remote else None
+        if key not in self._async:
+            if isinstance(mq, mqlite.Client):
+                for loop in [each for each in self._async.copy() if each.is_closed()]:  # type: ignore[attr-defined]
+                    self._async.pop(loop, None)
+                client = mqlite.AsyncClient.like(mq)
+                closing = _close_with_loop(client)
+                self._async[key] = client, closing
+                await anext(closing)
+            else:
+                self._async[key] = mqlite.AsyncEmbedded(mq.opened), None  # type: ignore[attr-defined]
+        return self._async[key][0]
+
+
+async def _close_with_loop(client: AsyncMQ) -> AsyncGenerator[None]:
+    """An async client belongs to one event loop, which closes its generators when it ends."""
+    try:
+        yield
+    finally:
+        await client.close()
+
+
+def _is_handle(on: Any) -> bool:
+    """Whether it is one of mqlite's own transactions or handles."""
+    return hasattr(on, "enqueue_batch")
+
+
+def _is_awaited(on: Any) -> bool:
+    return isinstance(on, AsyncSending) if _is_handle(on) else is_async(on)
+
+
+def _max_message_bytes() -> int:
+    size = _variable("MQLITE_MAX_MESSAGE_BYTES")
+    return (size.isdecimal() and int(size)) or MAX_MESSAGE_BYTES
+
+
+def _variable(name: str) -> str:
+    return unwrapped(os.environ.get(name, ""))

@@ -1,0 +1,94 @@
+"""Runs one attempt of a task, and leaves an unknown task for a newer worker."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from mqlite.api.messages import BaseMessage
+from mqlite.durations import Duration, to_ms
+from mqlite.model import QueueSettings
+from mqlite.receiver.outcomes import Abandon, Handler, Outcome, Reject, Release
+from mqlite.receiver.reports import log
+from mqlite.receiver.routes import Route
+from mqlite.tasks.context import DecodeResult, TaskContext, running
+from mqlite.tasks.retries import MAX_ATTEMPTS
+from mqlite.tasks.rules import TaskRules
+
+QUEUE_SETTINGS: Final[QueueSettings] = {
+    "max_delivery_count": MAX_ATTEMPTS,
+    "max_counts": "failures",
+    "claim_order": "due_time",
+}
+"""Each task counts its own attempts, so the queue's limit must not end them."""
+DEFAULT_UNKNOWN_WAIT: Final = "1h"
+
+_SHORTEST_PAUSE_MS: Final = 1000
+_LONGEST_PAUSE_MS: Final = 30_000
+_MOST_REPORTED: Final = 1000
+
+
+def route_of(
+    rules: TaskRules,
+    call: Handler,
+    *,
+    is_async: bool = False,
+    decode: DecodeResult = lambda job: job.result,
+    failed: Callable[[BaseMessage, BaseException], Outcome] | None = None,
+) -> Route:
+    """The route that runs `call` with each message, in a task's context."""
+    retry = rules.retry
+
+    def checked(message: BaseMessage, result: Any) -> Any:
+        return retry.requested(message, result) if isinstance(result, Abandon) else result
+
+    def handler(message: Any) -> Any:
+        retry.admit(message)
+        token = running.set(TaskContext(message, retry.attempts, decode))
+        try:
+            return checked(message, call(message))
+        except Abandon as request:
+            raise retry.requested(message, request) from request.__cause__
+        finally:
+            running.reset(token)
+
+    async def async_handler(message: Any) -> Any:
+        retry.admit(message)
+        token = running.set(TaskContext(message, retry.attempts, decode))
+        try:
+            return checked(message, await call(message))
+        except Abandon as request:
+            raise retry.requested(message, request) from request.__cause__
+        finally:
+            running.reset(token)
+
+    return Route(
+        async_handler if is_async else handler,
+        timeout_ms=rules.timeout_ms,
+        repeatable=retry.most_starts > 1,
+        failed=failed or retry.failed,
+    )
+
+
+class UnknownTasks:
+    """During a deployment, new code enqueues tasks that old workers lack."""
+
+    def __init__(self, wait: Duration, option: str) -> None:
+        self._wait_ms = to_ms(wait, option)
+        self._reported: set[str] = set()
+
+    def outcome(self, message: Any, problem: str) -> Release | Reject:
+        """Releases the message uncounted, ever less often, until it has waited too long."""
+        age = max(message.mq.clock.now() - message.enqueued_at_ms, 0)
+        if age >= self._wait_ms:
+            return Reject("UnknownTask", problem)
+        if problem not in self._reported and len(self._reported) < _MOST_REPORTED:
+            self._reported.add(problem)
+            log.warning(
+                "%s; its jobs wait up to %g s for a newer worker", problem, self._wait_ms / 1000
+            )
+        pause = min(max(age // 10, _SHORTEST_PAUSE_MS), _LONGEST_PAUSE_MS, self._wait_ms - age)
+        return Release(pause / 1000)
+
+    def route(self, problem: str) -> Route:
+        return Route(lambda message: self.outcome(message, problem))

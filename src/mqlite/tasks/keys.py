@@ -1,0 +1,118 @@
+"""Derives the unique key and the limit of a job from its arguments."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Callable, Mapping, Sequence
+from string import Formatter
+from typing import Any
+
+import msgspec
+
+from mqlite.errors import InvalidArgument
+from mqlite.jobs import Limit
+from mqlite.model import MAX_NAME_BYTES
+from mqlite.receiver.signatures import signature_of
+from mqlite.requests import jobs
+from mqlite.serialization.encoders import canonical_json
+from mqlite.tasks.options import TaskBehavior
+
+
+def storable(key: str) -> str:
+    """The key, or its digest if it is too long or has control characters."""
+    data = key.encode(errors="surrogatepass")
+    if len(data) <= MAX_NAME_BYTES and key.isprintable():
+        return key
+    return hashlib.sha256(data).hexdigest()
+
+
+class TaskKeys:
+    """The `unique` and `limit` options of one task."""
+
+    def __init__(self, task: str, function: Callable[..., Any], options: TaskBehavior) -> None:
+        """Raises InvalidArgument."""
+        self._task = task
+        self._signature = signature_of(function)
+        self._unique = unique = options.get("unique", False) or bool(options.get("debounce"))
+        limit = options.get("limit")
+        self._limit = jobs.limit(task, concurrency=limit) if isinstance(limit, int) else limit
+        if isinstance(unique, str):
+            self._check_template(unique, "unique")
+        elif not (isinstance(unique, bool) or callable(unique)):
+            raise InvalidArgument(
+                f"unique must be True, a template such as '{{user_id}}' or a function, got {unique!r}"
+            )
+        if isinstance(self._limit, Limit):
+            self._check_template(self._limit.key, "limit")
+        elif not (self._limit is None or callable(self._limit)):
+            raise InvalidArgument(
+                f"limit must be a number, made by mqlite.limit, or a function, got {limit!r}"
+            )
+
+    def scoped(self, key: str) -> str:
+        """A unique key belongs to a queue, which tasks share."""
+        return storable(f"{self._task}:{key}")
+
+    def unique(self, args: Sequence[Any], kwargs: Mapping[str, Any], *, always: bool) -> str:
+        """Empty if the job is not unique. With `always`, all arguments are the default key."""
+        if isinstance(self._unique, str):
+            return self.scoped(self._filled(self._unique, "unique", args, kwargs))
+        if callable(self._unique):
+            key = self._unique(*args, **kwargs)
+            if key is None:
+                return ""
+            return self.scoped(key if isinstance(key, str) else canonical_json(key).decode())
+        if not (self._unique or always):
+            return ""
+        # Without defaults, so that the key survives a new parameter.
+        declared = self._signature.parameters
+        given = {
+            name: value
+            for name, value in self._signature.bind(*args, **kwargs).arguments.items()
+            if not _is_default(value, declared[name].default)
+        }
+        return self.scoped(hashlib.sha256(canonical_json(given)).hexdigest()[:32])
+
+    def limit(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Limit | None:
+        limit = self._limit
+        if limit is None:
+            return None
+        if isinstance(limit, Limit):
+            key = self._filled(limit.key, "limit", args, kwargs)
+            return msgspec.structs.replace(limit, key=storable(key))
+        made = limit(*args, **kwargs)
+        if not isinstance(made, Limit | None):
+            raise InvalidArgument(
+                f"limit of {self._task} must return mqlite.limit(...) or None, got"
+                f" {type(made).__name__}"
+            )
+        return made and msgspec.structs.replace(made, key=storable(made.key))
+
+    def _filled(
+        self, template: str, option: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> str:
+        bound = self._signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        try:
+            return template.format_map(bound.arguments)
+        except (AttributeError, LookupError, TypeError, ValueError) as error:
+            raise InvalidArgument(
+                f"{option} of {self._task}: cannot fill in {template!r}: {error!r}"
+            ) from None
+
+    def _check_template(self, template: str, option: str) -> None:
+        try:
+            fields = [name for _, name, _, _ in Formatter().parse(template) if name is not None]
+        except ValueError as error:
+            raise InvalidArgument(f"{option} {template!r} is no valid template: {error}") from None
+        for field in fields:
+            if re.split(r"[.\[]", field)[0] not in self._signature.parameters:
+                known = ", ".join(self._signature.parameters) or "none"
+                raise InvalidArgument(
+                    f"{option} names {field!r}, which is no parameter of {self._task}; it has: {known}"
+                )
+
+
+def _is_default(value: Any, default: Any) -> bool:
+    return type(value) is type(default) and (value == default) is True

@@ -1,0 +1,111 @@
+"""Decides whether and when a failed attempt of a task is retried."""
+
+from __future__ import annotations
+
+import random
+from typing import Final
+
+from mqlite.api.messages import BaseMessage
+from mqlite.durations import to_ms
+from mqlite.errors import InvalidArgument, WorkerCrashed
+from mqlite.model import MAX_ERROR_BYTES
+from mqlite.receiver.outcomes import Abandon, Reject
+from mqlite.receiver.reports import log
+from mqlite.requests import checks
+from mqlite.tasks.options import TaskDefaults
+
+MAX_ATTEMPTS: Final = 1_000_000
+DEFAULT_RETRIES: Final = 9
+DEFAULT_BACKOFF: Final = "2s"
+"""Doubled each time, nine retries span 17 minutes, and 12 with the least jitter."""
+DEFAULT_MAX_BACKOFF_MS: Final = 3_600_000
+_JITTER: Final = 0.25
+_random: Final = random.SystemRandom()
+"""Tasks may seed the shared generator, and forked processes would share its state."""
+
+
+def attempt_of(message: BaseMessage) -> int:
+    """The number of this attempt, from 1. A snooze or a release is no attempt."""
+    return message.failure_count + 1
+
+
+def describe(error: BaseException) -> tuple[str, str]:
+    """The name of its class as a traceback shows it, and its text."""
+    kind = type(error)
+    module = "" if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}."
+    try:
+        text = str(error)[:MAX_ERROR_BYTES]
+    except Exception:
+        text = "<str() failed>"
+    return module + kind.__qualname__, text.encode(errors="replace").decode()
+
+
+class RetryPolicy:
+    """The retry options of one task. `spare_crashes` are attempts beyond `attempts` that only a lost
+    worker can use."""
+
+    def __init__(self, options: TaskDefaults, spare_crashes: int = 0) -> None:
+        """Raises InvalidArgument."""
+        retries = options.get("retries", DEFAULT_RETRIES)
+        self.attempts = 1 + checks.integer(retries, "retries", 0, MAX_ATTEMPTS - 1)
+        self.most_starts = self.attempts + spare_crashes
+        self._retry_on = retry_on = options.get("retry_on", BaseException)
+        if not callable(retry_on) or isinstance(retry_on, type):
+            many = isinstance(retry_on, tuple | list | set | frozenset)
+            self._retry_on = kinds = tuple(retry_on) if many else (retry_on,)  # type: ignore[arg-type, assignment]
+            if not all(
+                isinstance(each, type) and issubclass(each, BaseException) for each in kinds
+            ):
+                raise InvalidArgument(
+                    "retry_on must be an exception class, a tuple of them, or a function of the"
+                    f" exception, got {retry_on!r}"
+                )
+        self._backoff = backoff = options.get("backoff", DEFAULT_BACKOFF)
+        self._first_ms = to_ms(DEFAULT_BACKOFF if callable(backoff) else backoff, "backoff")
+        self._longest_ms = checks.positive_ms(options.get("max_backoff"), "max_backoff") or max(
+            DEFAULT_MAX_BACKOFF_MS, self._first_ms
+        )
+
+    def admit(self, message: BaseMessage) -> None:
+        """Raises Reject if no attempt is left, as when the last one's lease expired."""
+        if attempt_of(message) > self.most_starts:
+            raise Reject(
+                "MaxDeliveryCountExceeded",
+                "no attempts are left; the worker of the last one was lost, or retries was lowered",
+            )
+
+    def failed(self, message: BaseMessage, error: BaseException) -> Abandon | Reject:
+        """The outcome of an attempt that raised, timed out or crashed."""
+        attempt, crashed = attempt_of(message), isinstance(error, WorkerCrashed)
+        kind, text = describe(error)
+        if attempt < (self.most_starts if crashed else self.attempts) and (
+            crashed or self._retries(error)
+        ):
+            return Abandon(self._delay_ms(attempt) / 1000, f"{kind}: {text}" if text else kind)
+        return Reject(kind, text)
+
+    def requested(self, message: BaseMessage, retry: Abandon) -> Abandon | Reject:
+        """The outcome of an attempt that asked for a retry itself."""
+        attempt = attempt_of(message)
+        if attempt >= self.attempts:
+            return Reject("MaxDeliveryCountExceeded", retry.error)
+        return Abandon(retry.delay or self._delay_ms(attempt) / 1000, retry.error)
+
+    def _retries(self, error: BaseException) -> bool:
+        if isinstance(self._retry_on, tuple):
+            return isinstance(error, self._retry_on)
+        try:
+            return bool(self._retry_on(error))
+        except Exception:
+            log.exception("retry_on failed; the task is retried")
+            return True
+
+    def _delay_ms(self, attempt: int) -> int:
+        if callable(self._backoff):
+            try:
+                return to_ms(self._backoff(attempt), "backoff")
+            except Exception:
+                log.exception("backoff failed; the default is used")
+        doubled = min(self._first_ms << min(attempt - 1, 60), self._longest_ms)
+        shortest, longest = doubled * (1 - _JITTER), min(doubled * (1 + _JITTER), self._longest_ms)
+        return round(_random.uniform(shortest, longest))

@@ -1,0 +1,118 @@
+"""The checked options of one task: what its jobs and its schedule look like."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+from uuid import uuid4
+
+from msgspec.structs import replace
+
+from mqlite.cron import Cron
+from mqlite.durations import to_ms
+from mqlite.errors import InvalidArgument
+from mqlite.jobs import OutJob
+from mqlite.receiver.signatures import signature_of
+from mqlite.requests import checks, jobs
+from mqlite.schedules import RunJob, ScheduleConfig
+from mqlite.tasks.keys import TaskKeys
+from mqlite.tasks.options import TaskBehavior
+from mqlite.tasks.retries import RetryPolicy
+
+_JSON: Final = "application/json"
+
+
+class JobTemplate(NamedTuple):
+    """A checked job that lacks only what depends on the call."""
+
+    job: OutJob
+    keys: TaskKeys
+    has_id: bool
+    has_unique: bool
+    has_limit: bool
+
+    def fill(self, body: bytes, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OutJob:
+        job = replace(self.job, message=replace(self.job.message, body=body))
+        if not self.has_id:
+            job.id = str(uuid4())
+        if not self.has_unique:
+            job.unique = self.keys.unique(args, kwargs, always=job.debounce_ms > 0)
+        if not self.has_limit:
+            job.limit = self.keys.limit(args, kwargs)
+        if not job.unique:
+            job.debounce_ms = 0
+        return job
+
+
+class TaskRules:
+    """Tasks of an app and of Django both enqueue and retry by these."""
+
+    def __init__(
+        self, name: str, function: Callable[..., Any], options: TaskBehavior, spare_crashes: int = 0
+    ) -> None:
+        """Raises InvalidArgument."""
+        self.name = name
+        self.retry = RetryPolicy(options, spare_crashes)
+        self.timeout_ms = checks.positive_ms(options.get("timeout"), "timeout")
+        self._keys = TaskKeys(name, function, options)
+        self._declared: dict[str, Any] = {
+            key: value for key, value in options.items() if key in ("ttl", "retain", "debounce")
+        }
+        jobs.job("", **self._declared)
+        self._timezone = options.get("timezone", "UTC")
+        self.cron = _expression(options)
+        if self.cron:
+            Cron.parse(self.cron, self._timezone, short_steps=True)
+            try:
+                signature_of(function).bind()
+            except TypeError as error:
+                raise InvalidArgument(
+                    f"periodic task {name} is called without arguments: {error}"
+                ) from None
+
+    def template(self, fields: Mapping[str, Any]) -> JobTemplate:
+        """`fields` are the queue and other fields of `mqlite.job`; they override the task's options.
+        Raises InvalidArgument."""
+        given: dict[str, Any] = {**self._declared, **fields}
+        if "debounce" not in fields and any(given.get(key) for key in ("at", "delay", "after")):
+            given.pop("debounce", None)  # the caller has chosen the time
+        if given.get("unique"):
+            given["unique"] = self._keys.scoped(checks.text(given["unique"], "unique"))
+        if after := given.get("after"):
+            several = isinstance(after, Iterable) and not isinstance(after, str)
+            given["after"] = [getattr(each, "id", each) for each in (after if several else [after])]
+        if given.get("ttl") is not None:
+            given["expire_running"] = False
+        job = jobs.job(given.pop("queue"), subject=self.name, content_type=_JSON, **given)
+        return JobTemplate(
+            job, self._keys, bool(given.get("id")), "unique" in given, "limit" in given
+        )
+
+    def schedule(self, priority: int, body: bytes = b"{}") -> ScheduleConfig:
+        """The schedule of a periodic task. With a `ttl`, older missed runs are not made up."""
+        job = self.template({"queue": "", "priority": priority, "debounce": None}).fill(
+            body, (), {}
+        )
+        return ScheduleConfig(
+            name=self.name,
+            cron=self.cron,
+            timezone=self._timezone,
+            message=job.message,
+            misfire_policy="within" if job.ttl_ms else "fire_once",
+            misfire_grace_ms=job.ttl_ms,
+            clock_change="once",
+            job=RunJob(**{field: getattr(job, field) for field in RunJob.__struct_fields__}),
+        )
+
+
+def _expression(options: TaskBehavior) -> str:
+    """The cron expression of `cron` or `every`; empty for a task that is not periodic."""
+    if "every" not in options:
+        if "cron" in options and not checks.text(options["cron"], "cron").strip():
+            raise InvalidArgument("cron must not be empty")
+        return options.get("cron", "")
+    if "cron" in options:
+        raise InvalidArgument("give either cron or every, not both")
+    ms = to_ms(options["every"], "every")
+    units = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
+    return next(f"@every {ms // size}{unit}" for unit, size in units.items() if ms % size == 0)

@@ -1,0 +1,178 @@
+"""A declared task, and the handle of one of its jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import update_wrapper
+from typing import Any, Generic, ParamSpec, Protocol, TypeVar, Unpack
+
+from mqlite.durations import Duration, to_ms
+from mqlite.errors import InvalidArgument, JobFailed
+from mqlite.jobs import Job, OutJob
+from mqlite.requests import checks, jobs
+from mqlite.tasks.arguments import Arguments
+from mqlite.tasks.connection import AppConnection
+from mqlite.tasks.options import EnqueueOptions
+from mqlite.tasks.rules import TaskRules
+
+P = ParamSpec("P")
+Ret_co = TypeVar("Ret_co", covariant=True)
+V_co = TypeVar("V_co", covariant=True)
+
+
+class TaskOwner(Protocol):
+    """What tasks and jobs need of their app."""
+
+    _connection: AppConnection
+
+    @property
+    def queues(self) -> Collection[str]: ...
+
+    def _decode_result(self, job: Job) -> Any: ...
+
+
+class PreparedJob(OutJob, Generic[V_co]):
+    """A call of a task that is not enqueued yet, for `App.enqueue_batch` and `mqlite.chain`."""
+
+
+class TaskJob(Generic[V_co]):
+    """An enqueued call of a task. `duplicate`: an earlier job with its unique key stands in for it."""
+
+    def __init__(self, app: TaskOwner, id: str, *, duplicate: bool = False) -> None:
+        self.id = id
+        self.duplicate = duplicate
+        self._app = app
+
+    def result(self, timeout: Duration | None = None) -> V_co:
+        """Wait for what the task returns. Raises JobFailed if the job failed or was canceled,
+        TimeoutError (the job goes on), and NotFound once it is no longer retained."""
+        return self._result(self._app._connection.wait(self.id, _checked(timeout)))
+
+    async def aresult(self, timeout: Duration | None = None) -> V_co:  # noqa: ASYNC109
+        """`result` for async callers."""
+        return self._result(await self._app._connection.wait_async(self.id, _checked(timeout)))
+
+    def status(self) -> Job:
+        """Its current state, attempts, progress and error. Raises NotFound."""
+        return self._app._connection.run(jobs.get_job(self.id))
+
+    async def astatus(self) -> Job:
+        """`status` for async callers."""
+        return await self._app._connection.run_async(jobs.get_job(self.id))
+
+    def cancel(self, reason: str = "") -> Job:
+        """Cancel it and the jobs after it, unless it is finished; returns its `status`."""
+        return self._app._connection.run(jobs.cancel_job(self.id, reason))
+
+    async def acancel(self, reason: str = "") -> Job:
+        """`cancel` for async callers."""
+        return await self._app._connection.run_async(jobs.cancel_job(self.id, reason))
+
+    def _result(self, job: Job) -> V_co:
+        if not job.finished:
+            raise TimeoutError(f"job {job.id} is still {job.state}")
+        if job.state != "completed":
+            raise JobFailed(job)
+        result: V_co = self._app._decode_result(job)
+        return result
+
+    def __repr__(self) -> str:
+        return f"<TaskJob {self.id}>"
+
+
+def _checked(timeout: Duration | None) -> Duration | None:
+    if timeout is not None:
+        to_ms(timeout, "timeout")
+    return timeout
+
+
+class TaskCaller(Generic[P, V_co]):
+    """A task with options for enqueueing; see `Task.using`."""
+
+    def __init__(
+        self,
+        app: TaskOwner,
+        rules: TaskRules,
+        arguments: Arguments,
+        fields: Mapping[str, Any],
+        on: Any = None,
+    ) -> None:
+        self._app = app
+        self._rules = rules
+        self._arguments = arguments
+        self._fields = fields
+        self._on = on
+        self._template = rules.template(fields)
+
+    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskJob[V_co]:
+        """Have a worker call the task with these arguments. Raises TypeError as a direct call would,
+        and InvalidArgument for a value that does not fit its annotation."""
+        app, wanted = self._app, self._prepare(args, kwargs)
+        [job] = app._connection.enqueue([wanted], app.queues, self._on)
+        return TaskJob(app, job.id, duplicate=job.duplicate)
+
+    async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskJob[V_co]:
+        """`enqueue` for async callers."""
+        app, wanted = self._app, self._prepare(args, kwargs)
+        [job] = await app._connection.enqueue_async([wanted], app.queues, self._on)
+        return TaskJob(app, job.id, duplicate=job.duplicate)
+
+    def job(self, /, *args: P.args, **kwargs: P.kwargs) -> PreparedJob[V_co]:
+        """The call, checked but not enqueued, for `App.enqueue_batch` and `mqlite.chain`."""
+        if self._on is not None:
+            raise InvalidArgument("give on to enqueue_batch, whose jobs share one transaction")
+        made = self._prepare(args, kwargs)
+        return PreparedJob(**{field: getattr(made, field) for field in made.__struct_fields__})
+
+    def using(self, **options: Unpack[EnqueueOptions]) -> TaskCaller[P, V_co]:
+        """The task with options for the calls that follow, such as a `delay`, or a transaction to
+        enqueue `on`. The task itself is unchanged. Raises InvalidArgument."""
+        checks.check_known(options, EnqueueOptions, "option")
+        on = options.pop("on", self._on)
+        if options.get("queue", self._fields["queue"]) not in self._app.queues:
+            raise InvalidArgument(
+                f"no worker of this app would run queue {options['queue']!r}; list it in"
+                " App(queues=[...])"
+            )
+        if isinstance(after := options.get("after"), Iterator):
+            options["after"] = [*after]  # a later `using` reads it again
+        return TaskCaller(self._app, self._rules, self._arguments, {**self._fields, **options}, on)
+
+    def _prepare(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> OutJob:
+        return self._template.fill(self._arguments.encode(args, kwargs), args, kwargs)
+
+
+class Task(TaskCaller[P, V_co], Generic[P, Ret_co, V_co]):
+    """A function that can be enqueued, and can still be called directly. Its type parameters are the
+    function's parameters, its return type, and the type of the job's result."""
+
+    def __init__(
+        self,
+        app: TaskOwner,
+        function: Callable[P, Ret_co],
+        rules: TaskRules,
+        queue: str,
+        priority: int,
+    ) -> None:
+        update_wrapper(self, function, updated=())
+        fields = {"queue": queue, "priority": priority}
+        super().__init__(app, rules, Arguments(rules.name, function), fields)
+        self.function = function
+        self.name = rules.name
+        self.queue = queue
+        self.priority = priority
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Ret_co:
+        return self.function(*args, **kwargs)
+
+    def get_job(self, id: str) -> TaskJob[V_co]:
+        """The handle of a job that was enqueued earlier, perhaps by another process."""
+        return TaskJob(self._app, checks.text(id, "id"))
+
+    def __reduce__(self) -> str:
+        """To be pickled by name, as functions are."""
+        name: str = vars(self)["__qualname__"]
+        return name
+
+    def __repr__(self) -> str:
+        return f"<Task {self.name}>"
