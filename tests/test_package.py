@@ -130,7 +130,10 @@ MISTYPED: list[tuple[Callable[[Any], Any], str]] = [
     ),  # type: ignore[arg-type]
     (lambda mq: mqlite.open(":memory:", max_message_bytes=0), "^max_message_bytes must be an int"),
     (lambda mq: mqlite.open(":memory:", dlq_max_count=-1), "^dlq_max_count must be an integer fro"),
-    (lambda mq: mqlite.open(":memory:", clock=5), r"^clock must be a mqlite\.Clock, got int"),  # type: ignore[arg-type]
+    (
+        lambda mq: mqlite.open(":memory:", clock=5),
+        r"^clock must be a mqlite\.clock\.Clock, got int",
+    ),  # type: ignore[arg-type]
     (lambda mq: mqlite.open(":memory:", logger="x"), r"^logger must be a logging\.Logger, got str"),  # type: ignore[arg-type]
     (lambda mq: mqlite.asgi(mq, tokens="off", cors=5), "^the CORS origin must be printable ASCII"),  # type: ignore[arg-type]
     (lambda mq: mqlite.asgi("mq.db", tokens="off"), r"^mq must be a queue of mqlite\.open"),  # type: ignore[arg-type]

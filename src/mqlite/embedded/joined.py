@@ -26,8 +26,8 @@ class AsyncConnection(Protocol):
 
 
 class Outbox(Sending):
-    """Sends, and only sends, inside the caller's transaction; owns nothing. They become true with
-    the caller's commit; a sequence number means nothing until then."""
+    """Sends inside the caller's transaction. They take effect when the caller commits; a sequence
+    number means nothing until then."""
 
     def __init__(self, joined: JoinedTransaction, sender: Sender, clock: Clock) -> None:
         self.clock = clock
@@ -35,7 +35,7 @@ class Outbox(Sending):
         self._joined = joined
 
     def do(self, request: Request[T], /) -> T:
-        """What the queue answers, if the caller commits."""
+        """Run a request in the caller's transaction and return its result."""
         return self._joined.run(in_transaction(request, self._sender))
 
 
@@ -44,7 +44,7 @@ class Joined(Settling, Outbox):
 
 
 class AsyncOutbox(AsyncSending):
-    """`Outbox` on a connection whose methods are awaited, as these are."""
+    """`Outbox` for an async connection; its methods are awaited."""
 
     def __init__(self, joined: AsyncJoinedTransaction, sender: Sender, clock: Clock) -> None:
         self.clock = clock
@@ -57,7 +57,7 @@ class AsyncOutbox(AsyncSending):
 
 
 class AsyncJoined(AsyncSettling, AsyncOutbox):
-    """`Joined` on a connection whose methods are awaited, as these are."""
+    """`Joined` for an async connection; its methods are awaited."""
 
 
 def join(store: Store, sender: Sender, connection: Any) -> Joined | AsyncJoined:
@@ -79,15 +79,14 @@ def outbox(
 ) -> Outbox | AsyncOutbox:
     """Send inside the caller's transaction, from any process.
 
-    `connection` is a SQLAlchemy `Connection` or `Session`, Django's connection, or one of `sqlite3`
-    or aiosqlite, on the file of a queue that some process has created; waiting
-    receivers notice the commit within 100 ms. Or one of these, of psycopg or asyncpg, to a PostgreSQL
-    database that has a queue in `schema`; receivers wake with the commit. For an async
-    connection or session the sends are awaited. Rolled back, nothing was sent.
+    `connection` is a SQLAlchemy `Connection` or `Session`, Django's connection, or one of
+    `sqlite3`, aiosqlite, psycopg or asyncpg. Its database must already hold a queue, on PostgreSQL
+    in `schema`. For an async connection or session the sends are awaited. Receivers wake when the
+    caller commits; after a rollback nothing was sent.
 
-    Raises InvalidArgument for other connections, DatabaseLocked where the queue is open by
-    another name of the file, SchemaMismatch where there is no queue of this version, Unavailable;
-    for an async connection, and on PostgreSQL, the first send does.
+    Raises InvalidArgument for other connections, DatabaseLocked if the file is open under another
+    name, SchemaMismatch if there is no queue of this version, and Unavailable. For an async
+    connection, and on PostgreSQL, the first send raises these instead.
     """
     forks.check()
     clock = SystemClock()

@@ -71,7 +71,7 @@ def _encodable(value: Any) -> Any:
                 " leave it out, or reveal it with a field_serializer"
             )
         return msgspec.Raw(data)
-    raise TypeError(f"{type(value).__name__} is no type that JSON can be made of")
+    raise TypeError(f"{type(value).__name__} cannot be converted to JSON")
 
 
 encode_json: Final = msgspec.json.Encoder(enc_hook=_encodable).encode
