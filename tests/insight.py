@@ -70,8 +70,7 @@ def destinations(client: Any) -> int:
 
 def hanging(receiver: Any) -> int:
     """How many handlers have timed out, and not come back."""
-    number: int = receiver._run._executor._hanging
-    return number
+    return len(receiver._run._executor._hanging)
 
 
 def held(receiver: Any) -> list[Any]:

@@ -100,6 +100,9 @@ if TYPE_CHECKING:
     from .observation.schema import Observation as Observation
     from .queue import MQ as MQ, AsyncMQ as AsyncMQ
     from .receiver.claims import AsyncDelivery as AsyncDelivery, Delivery as Delivery
+    from .receiver.frontend.declared import Worker as Worker
+    from .receiver.frontend.receivers import AsyncReceiver as AsyncReceiver, Receiver as Receiver
+    from .receiver.frontend.workers import Workers as Workers
     from .receiver.outcomes import (
         Abandon as Abandon,
         Complete as Complete,
@@ -108,9 +111,7 @@ if TYPE_CHECKING:
         Reject as Reject,
         Snooze as Snooze,
     )
-    from .receiver.receivers import AsyncReceiver as AsyncReceiver, Receiver as Receiver
     from .receiver.reports import Counts as Counts
-    from .receiver.workers import Worker as Worker, Workers as Workers
     from .requests.jobs import chain as chain, job as job, limit as limit
     from .requests.publishing import publication as publication
     from .requests.sending import message as message
@@ -135,7 +136,7 @@ else:
         """,
         "errors": """
             CallFailed Canceled Closed DatabaseLocked DedupConflict Finished GroupRequired
-            InTransaction InvalidArgument JobFailed KeyConflict LockLost MessageTooLarge
+            InTransaction InvalidArgument WorkerCrashed JobFailed KeyConflict LockLost MessageTooLarge
             MqliteError NameConflict NoSubscription NotFound OutcomeUnknown Paused
             PermissionDenied QueueChanged QueueNotEmpty SchemaMismatch TransactionClosed
             TransactionConflict TransactionNotWritable Unauthenticated Unavailable Unsupported
@@ -152,9 +153,10 @@ else:
         "queue": "MQ AsyncMQ",
         "receiver.claims": "AsyncDelivery Delivery",
         "receiver.outcomes": "Abandon Complete Defer Outcome Reject Snooze",
-        "receiver.receivers": "AsyncReceiver Receiver",
+        "receiver.frontend.receivers": "AsyncReceiver Receiver",
         "receiver.reports": "Counts",
-        "receiver.workers": "Worker Workers",
+        "receiver.frontend.declared": "Worker",
+        "receiver.frontend.workers": "Workers",
         "requests.jobs": "chain job limit",
         "requests.publishing": "publication",
         "requests.sending": "message",

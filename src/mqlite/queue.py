@@ -31,11 +31,12 @@ from mqlite.runtime.lazy_imports import asyncio
 
 if TYPE_CHECKING:
     from mqlite.receiver.claims import AsyncDelivery, Delivery
+    from mqlite.receiver.frontend.declared import Declare, DeclareAny, DeclareBatch
+    from mqlite.receiver.frontend.receivers import AsyncReceiver, Receiver
+    from mqlite.receiver.frontend.request_reply import Inbox
+    from mqlite.receiver.frontend.workers import Workers
     from mqlite.receiver.options import ReceiverOptions, RunOptions
-    from mqlite.receiver.receivers import AsyncReceiver, Receiver
     from mqlite.receiver.reports import OnError
-    from mqlite.receiver.request_reply import Inbox
-    from mqlite.receiver.workers import Declare, DeclareAny, DeclareBatch, Workers
 
 T = TypeVar("T")
 
@@ -49,14 +50,14 @@ class Handle(BaseHandle):
 
     @cached_property
     def _inbox(self) -> Inbox:
-        from mqlite.receiver.request_reply import Inbox
+        from mqlite.receiver.frontend.request_reply import Inbox
 
         return Inbox(self)
 
     @cached_property
     def workers(self) -> Workers:
         """The handlers declared with `worker`."""
-        from mqlite.receiver.workers import Workers
+        from mqlite.receiver.frontend.workers import Workers
 
         return Workers()
 
@@ -100,7 +101,7 @@ class MQ(BaseMQ, Handle):
         `on_error(error, None)`. Raises InvalidArgument for messages from several queues, or without
         a lease.
         """
-        from mqlite.receiver.lease_renewal import keeping
+        from mqlite.receiver.dispatcher.lease_renewal import keeping
 
         return keeping(self, messages, on_error)
 
@@ -119,7 +120,7 @@ class MQ(BaseMQ, Handle):
         `timeout`. Raises TimeoutError, CallFailed if the message is dead-lettered, and what `send`
         raises.
         """
-        from mqlite.receiver.request_reply import call
+        from mqlite.receiver.frontend.request_reply import call
 
         return call(self, self._inbox, queue, body, timeout, type, fields)
 
@@ -139,12 +140,13 @@ class MQ(BaseMQ, Handle):
         - `retry_delay`: before the next delivery after a handler has failed, a duration or
           a function of the message; by default the queue's retry policy decides.
         - `drain_timeout`: how long handlers may take to finish when it stops, 30 s.
+        - `grace`, `weight`: for `mqlite worker` and `Workers`, see there.
         - `wait`: of one long poll, 20 s.
         - `on_error`: called with each failure, and the message or None, one at a time;
           without it they are logged.
 
         Raises InvalidArgument."""
-        from mqlite.receiver.receivers import Receiver
+        from mqlite.receiver.frontend.receivers import Receiver
 
         return Receiver(self, queue, options)
 
@@ -166,7 +168,7 @@ class AsyncMQ(AsyncBaseMQ, Handle):
         self, messages: Iterable[AsyncMessage], *, on_error: OnError | None = None
     ) -> AbstractContextManager[list[AsyncDelivery]]:
         """`MQ.keeping`, also with a plain `with` block. Renewals do not wait for the event loop."""
-        from mqlite.receiver.lease_renewal import keeping_async
+        from mqlite.receiver.dispatcher.lease_renewal import keeping_async
 
         return keeping_async(self, messages, on_error)
 
@@ -180,13 +182,13 @@ class AsyncMQ(AsyncBaseMQ, Handle):
         **fields: Unpack[SendFields],
     ) -> Any:
         """`MQ.call`."""
-        from mqlite.receiver.request_reply import call_async
+        from mqlite.receiver.frontend.request_reply import call_async
 
         return await call_async(self, self._inbox, queue, body, timeout, type, fields)
 
     def receiver(self, queue: str, **options: Unpack[ReceiverOptions]) -> AsyncReceiver:
         """`MQ.receiver`, whose handler may be a coroutine function."""
-        from mqlite.receiver.receivers import AsyncReceiver
+        from mqlite.receiver.frontend.receivers import AsyncReceiver
 
         return AsyncReceiver(self, queue, options)
 

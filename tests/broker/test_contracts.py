@@ -12,7 +12,7 @@ from broker.support import TOKENS, Api
 from mqlite.broker import rpc, serve
 from mqlite.broker.app import Broker
 from mqlite.broker.asgi import TEXT
-from mqlite.broker.routes import Contract, HttpResponse, Route, ServerCall
+from mqlite.broker.routes import Contract, HttpResponse, HttpRoute, ServerCall
 from mqlite.embedded import Embedded
 from mqlite.embedded.dispatch import dispatch_async
 from mqlite.requests.receiving import Stats
@@ -23,7 +23,9 @@ async def answer(call: ServerCall, queue: Any) -> HttpResponse:
     return HttpResponse(202, b"%d" % found.active, TEXT, ((b"location", call.path.encode()),))
 
 
-COUNT = Route("GET count", "listen", lambda body: json.loads(body or b'"q"'), answer, method="GET")
+COUNT = HttpRoute(
+    "GET count", "listen", lambda body: json.loads(body or b'"q"'), answer, method="GET"
+)
 OTHER = Contract(
     "/other/",
     [COUNT.label],

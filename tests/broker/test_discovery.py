@@ -78,6 +78,7 @@ ENDPOINTS = [
         f"/mqlite.v1.QueueService/{name}"
         for name in ["Enqueue", "GetJob", "ListJobs", "CancelJob", "CanceledJobs", "ReportProgress"]
     ),
+    "/mqlite.v1.QueueService/WaitForMessages",
     *(
         f"/mqlite.v1.QueueService/{name}"
         for name in ["SetValue", "GetValues", "DeleteValues", "AppendItem", "ListItems"]

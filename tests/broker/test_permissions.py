@@ -37,6 +37,7 @@ NEEDED: Final = {
         "ListJobs",
         *("FindJobs", "Heartbeat", "ListAttempts", "ListFailureGroups"),
         "CanceledJobs",
+        "WaitForMessages",
         "ReportProgress",
     ),
     "send or listen": (

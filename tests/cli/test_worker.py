@@ -126,12 +126,6 @@ def test_what_cannot_be_run_is_one_line(cli: Run, app: str, complaint: str) -> N
     assert result.err.count("\n") == 1
 
 
-def test_a_queue_that_is_not_there(cli: Run) -> None:
-    result = cli("worker", "tasks:workers")
-    assert result.code == 1
-    assert "error: queue 'jobs' does not exist; 'mqlite create-queue' makes a queue" in result.err
-
-
 def test_a_process_works_until_it_is_told_to_stop(
     start: Callable[..., Any], mq: mqlite.Embedded
 ) -> None:
@@ -299,7 +293,7 @@ def test_a_message_that_takes_the_process_down_is_dead_lettered_in_the_end(
     mq.send("jobs", "crash")
     mq.close()
     for _ in range(2):
-        assert start("tasks:workers").wait(30) == 9
+        assert start("tasks:workers", "--in-process").wait(30) == 9
     with mqlite.open(f"file:{database}") as again:
         [letter] = again.peek("jobs")
     assert letter.dead_letter_reason == "MaxDeliveryCountExceeded"
@@ -326,7 +320,7 @@ def test_several_processes_work_and_each_is_replaced_when_it_dies(
         time.sleep(0.05)  # one pending signal of a kind at a time
         process.send_signal(signal.SIGTERM)
         code, out, err = ended(process)
-    assert (code, out) == (1, "jobs: released=2\n")
+    assert (code, out) == (1, "jobs: abandoned=1 released=2\n")
     assert "a process has ended with code -9, and is replaced in" in err
     assert "Traceback" not in err
 

@@ -16,7 +16,8 @@ import mqlite
 from client.conftest import Connect
 from faults.brokers import TOKEN, BrokerProcess, proxy
 from mqlite.errors import LockLost, OutcomeUnknown
-from mqlite.receiver import receivers, run_loop
+from mqlite.receiver.dispatcher import run_loop
+from mqlite.receiver.frontend import receivers
 from patience import PATIENCE_S, eventually
 from receiver.driving import Consumer, end_all
 

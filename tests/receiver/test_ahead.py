@@ -11,7 +11,7 @@ import pytest
 
 import mqlite
 from contract.ways import World
-from mqlite.receiver.lease_renewal import IN_VAIN_MS
+from mqlite.receiver.dispatcher.lease_renewal import IN_VAIN_MS
 from patience import eventually
 from receiver.driving import Driven, Gate
 

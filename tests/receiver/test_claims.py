@@ -105,7 +105,7 @@ def test_a_passing_failure_is_ridden_out(
 
     world.mq.create_queue("q")
     world.mq.send("q", "work")
-    receive, failures = Embedded.receive, 3
+    receive, failures = Embedded._claim, 3
 
     def failing(*args: Any, **options: Any) -> Any:
         nonlocal failures
@@ -114,7 +114,7 @@ def test_a_passing_failure_is_ridden_out(
             raise MqliteError("a proxy in between says 502")
         return receive(*args, **options)
 
-    monkeypatch.setattr(Embedded, "receive", failing)
+    monkeypatch.setattr(Embedded, "_claim", failing)
     driven = Driven(world, handle)
     # The first failure is only repeated; the next two are told and waited out.
     eventually(lambda: len(driven.reports) == 1 and world.clock.waiting > 0)

@@ -25,7 +25,7 @@ from mqlite.clock import ManualClock
 from mqlite.model import RenewResult
 from mqlite.queue import MQ
 from mqlite.receiver.claims import give
-from mqlite.receiver.lease_renewal import Renewer
+from mqlite.receiver.dispatcher.lease_renewal import Renewer
 from mqlite.requests.base import Request
 from mqlite.requests.settling import Renew, RenewBatch
 from patience import eventually

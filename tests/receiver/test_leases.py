@@ -12,7 +12,7 @@ import insight
 from contract.ways import World
 from mqlite import Closed, LockLost, NotFound, Reject, Unavailable
 from mqlite.model import RenewResult
-from mqlite.receiver import run_loop
+from mqlite.receiver.dispatcher import run_loop
 from patience import PATIENCE_S, eventually, start
 from receiver.driving import Driven, Gate, call, only
 

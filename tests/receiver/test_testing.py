@@ -175,7 +175,7 @@ def test_a_queue_with_a_clock_of_its_own_is_refused() -> None:
 def test_nothing_is_loaded_for_it_in_production() -> None:
     program = (
         "import sys, mqlite.testing; assert 'pytest' not in sys.modules;"
-        "import mqlite.receiver.receivers; assert 'pydantic' not in sys.modules"
+        "import mqlite.receiver.frontend.receivers; assert 'pydantic' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", program], check=True)
 

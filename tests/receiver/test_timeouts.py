@@ -8,7 +8,7 @@ import pytest
 
 import insight
 from contract.ways import World
-from mqlite.receiver import run_loop
+from mqlite.receiver import handlers
 from patience import eventually
 from receiver.driving import Driven, Gate, only
 
@@ -60,7 +60,7 @@ def test_threads_that_hang_are_counted_until_they_come_back(
         gates[number].until_waiting()
         world.later(5000)
 
-    monkeypatch.setattr(run_loop, "MOST_HANGING", 2)
+    monkeypatch.setattr(handlers, "MOST_HANGING", 2)
     gates = [Gate(), Gate(), Gate()]
     driven = Driven(world, handle, timeout="5s")
     hang(0)

@@ -50,13 +50,7 @@ def _claiming(
     ask: Callable[P, Request[Received]],
 ) -> Callable[Concatenate[BaseMQ, P], list[Message]]:
     def method(mq: BaseMQ, /, *args: P.args, **kwargs: P.kwargs) -> list[Message]:
-        request: Any = ask(*args, **kwargs)
-        hand = partial(hand_out, Message, request.queue, mq=mq)
-        if not hooks.installed:
-            return mq._claim(request, hand)
-        with hooks.requesting(request) as call:
-            call.answer = messages = mq._claim(call.request, hand)
-        return messages
+        return mq._receive(ask(*args, **kwargs))
 
     return described(method, ask)
 
@@ -212,6 +206,7 @@ class BaseMQ(Settling, BaseHandle):
 
     receive = _claiming(receiving.receive)
     receive_deferred = _claiming(receiving.receive_deferred)
+    wait_for_messages = blocking(receiving.wait_for_messages)
     peek = blocking(receiving.peek)
     stats = blocking(receiving.stats)
     failures = blocking(receiving.failures)
@@ -244,6 +239,14 @@ class BaseMQ(Settling, BaseHandle):
     @abstractmethod
     def do(self, request: Request[T], /) -> T:
         """Run a request and return its result. Every operation calls this."""
+
+    def _receive(self, request: Any) -> list[Message]:
+        hand = partial(hand_out, Message, request.queue, mq=self)
+        if not hooks.installed:
+            return self._claim(request, hand)
+        with hooks.requesting(request) as call:
+            call.answer = messages = self._claim(call.request, hand)
+        return messages
 
     def _claim(self, request: Request[T], hand: Callable[[T], R]) -> R:
         """`do` for what claims messages, which `hand` hands to the caller; where that is interrupted
@@ -305,6 +308,7 @@ class AsyncBaseMQ(AsyncSettling, BaseHandle):
 
     receive = _claiming_async(receiving.receive)
     receive_deferred = _claiming_async(receiving.receive_deferred)
+    wait_for_messages = awaited(receiving.wait_for_messages)
     peek = awaited(receiving.peek)
     stats = awaited(receiving.stats)
     failures = awaited(receiving.failures)

@@ -33,7 +33,14 @@ from mqlite.broker.monitoring import OK, Monitoring
 from mqlite.broker.polls import Polls
 from mqlite.broker.requestlog import Notes, RequestLog
 from mqlite.broker.rest import contract as rest
-from mqlite.broker.routes import NO_CONTENT, RETAINED_MS, Contract, HttpResponse, Route, ServerCall
+from mqlite.broker.routes import (
+    NO_CONTENT,
+    RETAINED_MS,
+    Contract,
+    HttpResponse,
+    HttpRoute,
+    ServerCall,
+)
 from mqlite.durations import Duration, to_ms
 from mqlite.errors import Closed, MqliteError, PermissionDenied, Unsupported
 from mqlite.runtime.safe_logging import get_logger
@@ -175,7 +182,7 @@ class Broker:
         body = await call.body(share, self.limits.request_bytes) if route.takes_body else b""
         return await self._perform(call, route, route.read(body))
 
-    def admit(self, call: ServerCall, route: Route) -> Share:
+    def admit(self, call: ServerCall, route: HttpRoute) -> Share:
         """Count a request in, before its body is looked at. Raises where it may not be made, or
         not now."""
         if route.right is not None and route.right not in call.rights:
@@ -188,11 +195,11 @@ class Broker:
         call.pending = True
         return share
 
-    async def _perform(self, call: ServerCall, route: Route, request: Any) -> HttpResponse:
+    async def _perform(self, call: ServerCall, route: HttpRoute, request: Any) -> HttpResponse:
         return await self.budget.answer(partial(route.answer, call, request))
 
     async def go_on(
-        self, call: ServerCall, route: Route, request: Any, _: Scope, __: Receive, send: Send
+        self, call: ServerCall, route: HttpRoute, request: Any, _: Scope, __: Receive, send: Send
     ) -> None:
         """Answer what was admitted already, and read."""
         await self._finish(self._perform(call, route, request), call, send)

@@ -31,7 +31,7 @@ NO_CONTENT: Final = int(HTTPStatus.NO_CONTENT)
 RETAINED_MS: Final = 7 * 24 * 3600 * 1000
 
 
-class Route(msgspec.Struct, frozen=True):
+class HttpRoute(msgspec.Struct, frozen=True):
     """An operation. `label` is what metrics and the request log call it, `right` what its caller
     must have, if anything; `settles` lets it use the part of the budget that is kept for
     settlements. `read` makes a request of a body, an empty one unless it `takes_body`, and `answer`
@@ -46,7 +46,7 @@ class Route(msgspec.Struct, frozen=True):
     settles: bool = False
 
 
-class DirectRoute(Route, frozen=True, kw_only=True):
+class DirectRoute(HttpRoute, frozen=True, kw_only=True):
     """One most of whose requests are answered without a task of their own. `begin` hands a request
     to the queue, which tells the waiter; False where it needs a task, and nothing has happened.
     `told` makes the answer of what the waiter is told; None where it needs a task after all."""
@@ -62,7 +62,7 @@ class Contract(NamedTuple):
 
     prefix: str
     labels: Iterable[str]
-    route: Callable[[str, str, str], Route | None]
+    route: Callable[[str, str, str], HttpRoute | None]
     refusal: Callable[[MqliteError, str], HttpResponse]
 
 
@@ -89,7 +89,7 @@ class ServerCall(msgspec.Struct):
     budget: RequestBudget
     polls: Polls
     monitoring: Monitoring
-    route: Route | None
+    route: HttpRoute | None
     path: str
     scope: Scope
     receive: Receive

@@ -14,7 +14,14 @@ import msgspec
 
 from mqlite.broker.asgi import JSON
 from mqlite.broker.requestlog import Notes
-from mqlite.broker.routes import Contract, DirectRoute, HttpResponse, Route, ServerCall, come_again
+from mqlite.broker.routes import (
+    Contract,
+    DirectRoute,
+    HttpResponse,
+    HttpRoute,
+    ServerCall,
+    come_again,
+)
 from mqlite.embedded.core import Core
 from mqlite.embedded.dispatch import dispatch_async, submit
 from mqlite.embedded.receiving import with_due_times
@@ -168,7 +175,7 @@ def _refusal(problem: MqliteError, path: str) -> HttpResponse:
     return HttpResponse(problem.status, body, JSON, come_again(problem))
 
 
-def _route(rpc: Rpc) -> Route:
+def _route(rpc: Rpc) -> HttpRoute:
     about: dict[str, Any] = {"takes_body": rpc.takes_fields, "settles": rpc.settles}
     read, answer = partial(_read, rpc), partial(_answer, rpc)
     if rpc.request is Receive:
@@ -177,7 +184,7 @@ def _route(rpc: Rpc) -> Route:
         return DirectRoute(
             rpc.name, rpc.right, read, answer, **about, begin=_begin, told=partial(_told, rpc)
         )
-    return Route(rpc.name, rpc.right, read, answer, **about)
+    return HttpRoute(rpc.name, rpc.right, read, answer, **about)
 
 
 _ROUTES: Final = {rpc.path: _route(rpc) for rpc in TABLE}

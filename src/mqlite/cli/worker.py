@@ -1,121 +1,194 @@
-"""`mqlite worker`: runs the handlers that a module declares."""
+"""`mqlite worker`: runs the handlers that a module declares, in supervised child processes."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import os
-import shlex
+import re
 import shutil
 import sys
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
-from importlib import import_module
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Final
 
 import msgspec
 
 import mqlite
-from mqlite.cli import FAILED, OK, streams
+from mqlite.cli import main, streams
 from mqlite.cli.command import Integer, OneOf, flag, option, positional, store_command
 from mqlite.cli.connect import Session
-from mqlite.cli.processes import Tally, obey, report, supervise, supervised
 from mqlite.cli.streams import CommandError
+from mqlite.cli.worker_app import (
+    CLEAR_LINE,
+    StoreAddress,
+    WorkerArguments,
+    load,
+    log_to_stderr,
+    open_queue,
+)
+from mqlite.durations import to_ms
 from mqlite.queue import MQ, AsyncMQ
-from mqlite.receiver.options import DEFAULT_DRAIN, MAX_CONCURRENCY, RunOptions
-from mqlite.receiver.workers import Workers
+from mqlite.receiver.frontend.workers import Workers
+from mqlite.receiver.options import DEFAULT_DRAIN, MAX_CONCURRENCY, MAX_WEIGHT
 from mqlite.runtime.quoting import in_one_line
-from mqlite.runtime.safe_logging import SafeFormatter
+from mqlite.supervisor.children import ChildHandle, ChildOptions
+from mqlite.supervisor.monitor import Redeclared
+from mqlite.supervisor.supervise import Supervisor, dismiss, start_child
 
 _EVERY: Final = 0.5
-_OURS: Final = os.path.dirname(mqlite.__file__)
+_MOST_NAMED: Final = 20
+_SIZE: Final = re.compile(r"(\d+(?:\.\d+)?) ?(?:([kmg])i?b?)?", re.IGNORECASE)
 LEVELS: Final = ("debug", "info", "warning", "error")
-_FORM: Final = "%(asctime)s %(levelname)s %(message)s"
+_log: Final = logging.getLogger(__name__)
 
 
 @store_command("worker", help="Run the workers that a module declares until it is stopped.")
 @positional("app", "<module:name>")
 @option("--queue", "queues", multiple=True, metavar="queue", help="only this; may be repeated")
 @option("--concurrency", type=Integer(1, MAX_CONCURRENCY), help="concurrent handlers per queue")
-@option("--processes", type=Integer(1, 1000), help="number of worker processes")
+@option("--processes", type=Integer(1, 1000), help="number of child processes")
+@option("--max-running", type=Integer(1, MAX_CONCURRENCY), help="per process, over all queues")
+@flag("--strict-order", help="with --max-running: take queues in the order of --queue")
+@option("--weight", "weights", multiple=True, metavar="queue=n", help="its share of --max-running")
+@option("--grace", metavar="duration", help="for a job to stop after its timeout or cancellation")
+@option("--drain-timeout", metavar="duration", help="for running jobs to finish at a shutdown")
+@option("--max-jobs-per-child", type=Integer(1, 2**53), help="replace a process after so many")
+@option("--max-memory-per-child", metavar="size", help="replace a larger process; such as 500MB")
+@flag("--in-process", help="run handlers in this process, unsupervised, as for a debugger")
 @option("--log-level", type=OneOf(*LEVELS), default="info", help=", ".join(LEVELS))
 @flag("--reload", help="restart when a Python file changes; needs the reload extra")
-def worker(
-    session: Session,
-    app: str,
-    queues: tuple[str, ...],
-    concurrency: int | None,
-    processes: int | None,
-    log_level: str | None,
-    reload: bool | None,
-) -> None:
-    if reload:
+def worker(session: Session, app: str, **flags: Any) -> None:
+    if flags["reload"]:
         return _reloading()
-    level = log_level or "info"
-    if processes and not supervised():
-        _log_to(logging.StreamHandler(sys.stderr), level)
-        tally, well = supervise(processes)
-        _tell(session, tally)
-        sys.exit(OK if well else FAILED)  # they have said why
-    found = load(app)
-    workers = found if isinstance(found, Workers) else found.workers
-    if not list(workers):
-        raise CommandError(f"{app} declares no workers")
-    changed: RunOptions = {"concurrency": concurrency} if concurrency else {}
-    workers.limit(queues, **changed)
-    if supervised():
-        obey(workers)
-    with _shown(workers, level):
-        try:
-            if isinstance(found, Workers):
-                finished = _run_opened(session, found)
-            else:
-                finished = _run_own(found)
-        except mqlite.NotFound as error:
-            raise CommandError(f"{error}; 'mqlite create-queue' makes a queue") from None
-    tally = {queue: msgspec.structs.asdict(counts) for queue, counts in workers.counts.items()}
-    if supervised():
-        report(tally)
-    else:
-        _tell(session, tally)
+    arguments = _arguments(session, app, flags)
+    options = ChildOptions(
+        "mqlite.cli.worker_child",
+        arguments,
+        flags["max_jobs_per_child"] or 0,
+        _size(flags["max_memory_per_child"]),
+    )
+    processes = flags["processes"]
+    ended: tuple[Workers | Supervisor, bool] | None = None
+    # A child could not import the running script.
+    if not (flags["in_process"] or app.startswith("__main__:")):
+        ended = _supervise(session, options, processes)
+    if ended is None:
+        if (processes or 1) > 1 or options.max_jobs or options.max_memory:
+            raise CommandError(
+                "--processes and --max-*-per-child need child processes, and there are none with"
+                " --in-process, or on a queue that only one process can open"
+            )
+        ended = _run_here(arguments)
+    counted, finished = ended
+    _tell(session, counted)
     if not finished:
         raise CommandError("some handlers did not finish in time; their messages were handed back")
 
 
-def load(app: str) -> Workers | MQ | AsyncMQ:
-    """What `module:name` stands for: `Workers`, or a queue with workers of its own. Modules are
-    looked for in the current directory first. Raises CommandError."""
-    module, colon, name = app.partition(":")
-    if not (module and colon and name):
-        raise CommandError(f"give the workers as <module:name>, such as tasks:workers, not {app!r}")
-    sys.path.insert(0, os.getcwd())
-    try:
-        found: Any = import_module(module)
-    except (Exception, SystemExit) as error:
-        raise CommandError(f"cannot import {module}: {_reason(error)}") from None
-    try:
-        for part in name.split("."):
-            found = getattr(found, part)
-    except AttributeError:
-        raise CommandError(f"{module} has no {name!r}") from None
-    if not isinstance(found, Workers | MQ | AsyncMQ):
-        kind = type(found).__name__
-        raise CommandError(
-            f"{app} is of type {kind}; it must be mqlite.Workers, or a queue with workers"
-        )
-    return found
+def _arguments(session: Session, app: str, flags: dict[str, Any]) -> WorkerArguments:
+    durations = {name: flags[name] for name in ("grace", "drain_timeout") if flags[name]}
+    return WorkerArguments(
+        app=app,
+        queues=[*flags["queues"]],
+        concurrency=flags["concurrency"],
+        max_running=flags["max_running"],
+        strict_order=bool(flags["strict_order"]),
+        weights=dict(map(_weight, flags["weights"])),
+        timeouts={name: _seconds(name, text) for name, text in durations.items()},
+        level=flags["log_level"] or "info",
+        live=sys.stderr.isatty(),
+        spawn=bool(flags["processes"]),
+        endpoint=session.target.endpoint,
+        token=session.target.token,
+        argv=sys.argv,
+    )
 
 
-def _reason(error: BaseException) -> str:
-    """The failure and the innermost place that is not ours, in one line."""
-    trace, place = error.__traceback__, ""
-    while trace is not None:
-        file = trace.tb_frame.f_code.co_filename
-        if not file.startswith(("<", _OURS)) and "importlib" not in file:
-            place = f" ({os.path.basename(file)}, line {trace.tb_lineno})"
-        trace = trace.tb_next
-    return f"{type(error).__name__}: {error}{place}"
+def _seconds(name: str, text: str) -> float:
+    plain = text.replace(".", "", 1).isdecimal()
+    return to_ms(float(text) if plain else text, f"--{name.replace('_', '-')}") / 1000
+
+
+def _weight(text: str) -> tuple[str, int]:
+    queue, _, number = text.rpartition("=")
+    if not (queue and number.isdecimal() and 1 <= int(number) <= MAX_WEIGHT):
+        raise CommandError(f"--weight must be queue=n with n from 1 to {MAX_WEIGHT}, got {text!r}")
+    return queue, int(number)
+
+
+def _size(text: str | None) -> int:
+    """Bytes. A bare number is MiB, and MB means MiB, as in container limits."""
+    if text is None:
+        return 0
+    match = _SIZE.fullmatch(text.strip())
+    size = int(float(match[1]) * 1024 ** " kmg".index((match[2] or "m").lower())) if match else 0
+    if not 0 < size < 2**62:
+        raise CommandError(f"--max-memory-per-child must be a size such as 500MB, got {text!r}")
+    return size
+
+
+def _supervise(
+    session: Session, options: ChildOptions, processes: int | None
+) -> tuple[Supervisor, bool] | None:
+    """None where the application's queue cannot be shared with children."""
+    arguments, supervisor = options.arguments, Supervisor(options, processes)
+    while True:
+        child = start_child(options)
+        assert child.hello is not None
+        store = msgspec.convert(child.hello.store, StoreAddress | None)
+        if store is not None and not store.shared:
+            dismiss(child)
+            return None
+        log_to_stderr(arguments)
+        try:
+            with _opened(session, store, arguments, child) as mq, _shown(supervisor, arguments):
+                queues = child.hello.queues
+                _log_start(mq, [(q.queue, q.name, q.settings["concurrency"]) for q in queues])
+                return supervisor, supervisor.run(mq, child)
+        except Redeclared:
+            _log.warning("the application now declares other queues or options; starting again")
+
+
+@contextmanager
+def _opened(
+    session: Session, store: StoreAddress | None, arguments: WorkerArguments, child: ChildHandle
+) -> Iterator[MQ]:
+    """The supervisor's own handle on the queue that the child has opened."""
+    try:
+        opening: AbstractContextManager[MQ]
+        if store is None:
+            opening = session.connect()
+        elif store.location:
+            opening = store.open()
+        else:
+            opening = open_queue(load(arguments), arguments).blocking()
+        with opening as mq:
+            if isinstance(mq, mqlite.Embedded):
+                mq.core.store.start(broker=True)  # so that it goes first in maintenance
+            yield mq
+    finally:
+        if child.process.poll() is None:
+            dismiss(child)
+
+
+def _run_here(arguments: WorkerArguments) -> tuple[Workers, bool]:
+    application = load(arguments)
+    log_to_stderr(arguments)
+    workers, mq = application.workers, open_queue(application, arguments)
+    _log.info("running handlers in this process, without a supervisor")
+    names = [(w.queue, getattr(w, "__qualname__", "a handler"), w.options) for w in workers]
+    _log_start(mq, [(queue, name, said.get("concurrency", 1)) for queue, name, said in names])
+
+    async def run(mq: AsyncMQ) -> bool:
+        async with mq:
+            return await workers.run_here_async(mq, handle_signals=True, wait_for_queues=True)
+
+    with _shown(workers, arguments):
+        if isinstance(mq, AsyncMQ):
+            return workers, asyncio.run(run(mq))
+        with mq:
+            return workers, workers.run_here(mq, handle_signals=True, wait_for_queues=True)
 
 
 def _reloading() -> None:
@@ -128,103 +201,54 @@ def _reloading() -> None:
     words.insert([*words, "--"].index("--"), "--reload=false")  # the last occurrence wins
     run_process(
         ".",
-        target=shlex.join([sys.executable, "-m", "mqlite", *words]),
-        target_type="command",
+        target=_run_again,
+        args=(words,),
         watch_filter=PythonFilter(),
         callback=lambda changes: streams.note(f"{len(changes)} files have changed: starting anew"),
         sigint_timeout=DEFAULT_DRAIN,
     )
 
 
-def _run_opened(session: Session, workers: Workers) -> bool:
-    """Over the database or the broker of the environment and the flags."""
-    if not workers.needs_loop:
-        with session.connect() as mq:
-            _log_database(mq)
-            return workers.run(mq)
-
-    async def main() -> bool:
-        async with await session.connect_async() as mq:
-            _log_database(mq)
-            return await workers.run_async(mq, handle_signals=True)
-
-    return asyncio.run(main())
+def _run_again(words: list[str]) -> None:
+    sys.argv[1:] = words
+    sys.exit(main())
 
 
-def _log_database(mq: MQ | AsyncMQ) -> None:
-    """A worker whose MQLITE_DB was forgotten looks at another database than its senders."""
+def _log_start(mq: MQ | AsyncMQ, handlers: Iterable[tuple[str, str, int]]) -> None:
+    for place, handler in enumerate(handlers):
+        level = logging.INFO if place < _MOST_NAMED else logging.DEBUG
+        _log.log(level, "working on %s: %s, %d at once", *handler)
+    # A worker whose MQLITE_DB was forgotten looks at another database than its senders.
     if opened := getattr(mq, "opened", None):
-        logging.getLogger(__name__).info("the database is %s", opened.location)
-
-
-def _run_own(mq: MQ | AsyncMQ) -> bool:
-    """Over the queue that the module has opened; closes it."""
-    if isinstance(mq, AsyncMQ):
-        return asyncio.run(_run_own_async(mq))
-    with mq:
-        return mq.run_workers()
-
-
-async def _run_own_async(mq: AsyncMQ) -> bool:
-    async with mq:
-        return await mq.run_workers(handle_signals=True)
-
-
-class _Screen(logging.Handler):
-    """Log lines above one line of live counters."""
-
-    def __init__(self, workers: Workers) -> None:
-        super().__init__()
-        self._workers = workers
-        self._ended = threading.Event()
-
-    def emit(self, record: logging.LogRecord) -> None:
-        streams.styled(f"\r\x1b[K{self.format(record)}")
-
-    def run(self) -> None:
-        while not self._ended.wait(_EVERY):
-            line = _line(self._workers)[: shutil.get_terminal_size().columns - 1]
-            self.acquire()
-            try:
-                print(f"\r\x1b[K{line}", end="", file=sys.stderr, flush=True)
-            finally:
-                self.release()
-
-    def end(self) -> None:
-        self._ended.set()
-
-
-def _log_to(handler: logging.Handler, level: str) -> None:
-    handler.setFormatter(SafeFormatter(_FORM))
-    logging.basicConfig(level=level.upper(), handlers=[handler])
+        _log.info("the database is %s", opened.location)
 
 
 @contextmanager
-def _shown(workers: Workers, level: str) -> Iterator[None]:
-    """Tell on standard error what happens: live on a terminal, else in log lines."""
-    live = _Screen(workers) if sys.stderr.isatty() and not supervised() else None
-    _log_to(live or logging.StreamHandler(sys.stderr), level)
-    for each in workers:
-        name = getattr(each, "__qualname__", "a handler")
-        most = each.options.get("concurrency", 1)
-        logging.getLogger(__name__).info("working on %s: %s, %d at once", each.queue, name, most)
-    if live is None:
-        yield
-        return
-    thread = threading.Thread(target=live.run, daemon=True)
-    thread.start()
+def _shown(counted: Workers | Supervisor, arguments: WorkerArguments) -> Iterator[None]:
+    """On a terminal, keep a line of counters below the log."""
+    ended = threading.Event()
+
+    def show() -> None:
+        while not ended.wait(_EVERY):
+            line = _line(counted)[: shutil.get_terminal_size().columns - 1]
+            print(CLEAR_LINE + line, end="", file=sys.stderr, flush=True)
+        print(CLEAR_LINE, end="", file=sys.stderr, flush=True)
+
+    thread = threading.Thread(target=show, daemon=True)
+    if arguments.live:
+        thread.start()
     try:
         yield
     finally:
-        live.end()
-        thread.join()
-        print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+        ended.set()
+        if arguments.live:
+            thread.join()
 
 
-def _line(workers: Workers) -> str:
-    running = workers.running
+def _line(counted: Workers | Supervisor) -> str:
+    running = counted.running
     parts = []
-    for queue, counts in workers.counts.items():
+    for queue, counts in counted.counts.items():
         told = [f"{running[queue]} running", f"{counts.completed} completed"]
         others = msgspec.structs.asdict(counts)
         del others["completed"]
@@ -233,8 +257,9 @@ def _line(workers: Workers) -> str:
     return in_one_line("  |  ".join(parts))
 
 
-def _tell(session: Session, tally: Tally) -> None:
+def _tell(session: Session, counted: Workers | Supervisor) -> None:
     """Print what became of messages."""
+    tally = {queue: msgspec.structs.asdict(counts) for queue, counts in counted.counts.items()}
     if session.out.json:
         session.out.document(tally)
         return

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar, cast
 
 from mqlite.embedded import activity_plans
 from mqlite.embedded.core import Core
 from mqlite.embedded.receiving import Waits
+from mqlite.embedded.renewals import can_postpone, renew_or_postpone, renew_or_postpone_async
 from mqlite.embedded.sending import Outgoing, Sender, target_of
 from mqlite.embedded.watches import watch, watch_async
 from mqlite.engine import filters
@@ -137,6 +138,8 @@ def dispatch(
         return core.receiving.receive(request, context.waits, deliver)
     if isinstance(request, WatchRequest):
         return deliver(watch(store, request, context.waits))
+    if kind is settling.RenewBatch and can_postpone(store, renewal := cast(Any, request)):
+        return deliver(renew_or_postpone(store, renewal.queue, _leases(renewal)))
     if kind in _NEED_THREADS:
         store.start()
     elif kind not in _PRODUCING:
@@ -164,6 +167,8 @@ async def dispatch_async(
             request.queue, request.seq_numbers, context.reserve, remote=context.remote
         )
         claimed = await store.run_async(claim, abandoned=receiver.give_back)
+    elif isinstance(request, settling.RenewBatch) and can_postpone(store, request):
+        return await renew_or_postpone_async(store, request.queue, _leases(request))
     elif (operation := _OPERATIONS_FOR[store.merges].get(type(request))) is not None:
         return await store.run_async(operation(request))
     elif isinstance(request, Outgoing):
@@ -185,6 +190,8 @@ def submit(
     store = core.store
     if isinstance(request, sending.Send):
         return core.submit_send(request, waiter, alone)
+    if isinstance(request, settling.RenewBatch) and can_postpone(store, request):
+        return False
     if not isinstance(request, receiving.Receive):
         store.submit(_OPERATIONS_FOR[store.merges][type(request)](request), waiter, alone=alone)
     elif store.merges:  # a merged claim cannot reserve memory for each of its callers

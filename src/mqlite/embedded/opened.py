@@ -25,19 +25,19 @@ class Opened:
 
     def __init__(self, database: str | os.PathLike[str], options: OpenOptions) -> None:
         """Raises what `Core.open` does."""
-        self._options = options
+        self.options = options
         self._closed = False
         self._reopening: dict[object, threading.Lock] = {}
         self._locks: object = None
         self._open(database)
         self.location = self._core.store.location
         # The program may go to another directory. A queue in memory cannot be opened again.
-        self._database: str | os.PathLike[str] | None = getattr(self.location, "path", database)
+        self.database: str | os.PathLike[str] | None = getattr(self.location, "path", database)
         _all.add(self)
 
     def _open(self, database: str | os.PathLike[str]) -> None:
         pid = forks.check()
-        self._core = Core.open(database, self._options)
+        self._core = Core.open(database, self.options)
         self.clock = self._core.clock
         self._pid, self._locks = pid, threading.Lock
 
@@ -51,7 +51,7 @@ class Opened:
 
     def _reopen(self) -> None:
         here = forks.check(), threading.Lock
-        if self._database is None:
+        if self.database is None:
             return
         if self._closed:
             raise Closed
@@ -60,24 +60,24 @@ class Opened:
                 undisturbed(self._replace)
 
     def _replace(self) -> None:
-        assert self._database is not None
+        assert self.database is not None
         if self._pid != forks.pid:
             _inherited.append(self._core)
         else:
             with suppress(MqliteError):
                 self._core.close()
-        self._open(self._database)
+        self._open(self.database)
 
     def suspend(self) -> None:
         """End its threads. The next call opens the queue again."""
-        if self._database is not None and self._pid == forks.pid:
+        if self.database is not None and self._pid == forks.pid:
             with suppress(MqliteError):
                 self._core.close()
                 self._locks = None
 
     def close(self) -> None:
         """See `Core.close`."""
-        if self._pid == forks.check() or self._database is None:
+        if self._pid == forks.check() or self.database is None:
             self._core.close()
         else:
             _inherited.append(self._core)

@@ -77,8 +77,9 @@ class Receiving:
         taker: Taker | None = None,
     ) -> Operation[ClaimedMessages]:
         limit = min(max(request.max_messages, 1), MAX_BATCH)
+        last = request.max_last_deliveries
         deletes = request.receive_mode == RECEIVE_AND_DELETE
-        plain = not deletes and not request.receive_attempt_id
+        plain = not (deletes or request.receive_attempt_id or request.worker or last is not None)
         if self.store.merges and limit == 1 and plain:
             return batching.claim_one(request.queue, remote=remote, taker=taker)
         claim = receive.claim(
@@ -89,6 +90,8 @@ class Receiving:
             room=room,
             remote=remote,
             taker=taker,
+            worker=request.worker,
+            max_last=None if last is None else max(last, 0),
         )
         claim.brief = limit <= _FEW
         claim.claims_from = request.queue

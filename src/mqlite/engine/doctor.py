@@ -87,7 +87,7 @@ _RULES_OF_JOBS: Final = {
             SELECT count(*) FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
              WHERE d.job_id = j.job_id AND a.forget_at = 0)""",
     "a slot is held by a job that is neither queued nor running": """
-        SELECT id FROM mqlite_slots AS s WHERE seq IS NOT NULL AND NOT EXISTS (
+        SELECT id FROM mqlite_slots AS s WHERE seq IS NOT NULL AND free_at IS NULL AND NOT EXISTS (
             SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_messages AS m ON m.seq = j.seq
              WHERE j.seq = s.seq AND j.phase = 'open' AND m.state <> 'scheduled')""",
     "a job waits for a slot, and none is taken": f"""

@@ -135,6 +135,11 @@ class Holder(_Step, frozen=True):
     """What marks this process in its lease tokens; "" where the store cannot tell that it died."""
 
 
+class Postponed(_Step, frozen=True):
+    """Until when the leases of workers do not expire, because a locked database has kept their renewals
+    out; answered with epoch milliseconds."""
+
+
 class Repeatable(_Step, frozen=True):
     """Says that the operation may be run again after a commit whose answer was lost: what it does
     twice does no harm. Those that settle or only read may be in any case."""
@@ -224,6 +229,7 @@ STATEMENT_ROWS: Final = 64
 NOW: Final = Now()
 UNLOCKED: Final = Unlocked()
 HOLDER: Final = Holder()
+POSTPONED: Final = Postponed()
 REPEATABLE: Final = Repeatable()
 LOCK_DUE: Final = "lock"
 ACTIVATION_DUE: Final = "schedule"  # as processes of earlier versions write it, too
@@ -243,6 +249,7 @@ Step = (
     | Append
     | Unlocked
     | Holder
+    | Postponed
     | Now
     | Resolve
     | QueueById

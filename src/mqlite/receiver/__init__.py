@@ -1,12 +1,8 @@
-"""The hands-off consumer: it claims, renews leases and settles; handlers do the work.
+"""The managed consumer: it claims, renews leases and settles; handlers do the work.
 
-From the outside in:
-
-- `receivers` is what `mq.receiver` returns, by `options`. `workers` are declared by `mq.worker`, with
-  their `schedules`. `shutdown` ends several runs together.
-- `run_loop` is one run. `polling` (claims), `handlers`, `lease_renewal` (also for `mq.keeping`),
-  `cancellations` and `settling` each have threads of their own, and share `inflight`.
-- `claims` is one delivery, `payloads` what handlers are called with, `outcomes` what they answer,
-  `reports` what the user is told, and `backoff` which failures pass, and until when.
-- `request_reply` is the sender's side of `mq.call`, `replies` the handler's.
+- `frontend` is what applications call, with `options` and `schedules`.
+- `dispatcher` claims, renews and settles for any number of queues, each with its lane (`lanes`).
+- An `executor` runs the handlers: `handlers` in this process, `mqlite.supervisor` in children. `attempts` is
+  one call, by its `routes` and `payloads`; `outcomes` is what it decides, and `replies` what a caller gets.
+- `claims` is one delivery, `reports` the log and counters, and `backoff` the retry rules.
 """

@@ -6,20 +6,24 @@ import threading
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
 import msgspec
 
 from mqlite.api.messages import AsyncMessage, BaseMessage, Message
 from mqlite.clock import Clock
-from mqlite.errors import LockLost
+from mqlite.errors import LockLost, Unavailable
 from mqlite.model import OutMessage, RenewResult
 from mqlite.receiver.outcomes import COMPLETE, Complete, Outcome, Reject, outcome_of
+from mqlite.requests import settling
 from mqlite.requests.base import AsyncDoer, Doer, Request
+from mqlite.requests.jobs import ReportProgress
 from mqlite.requests.settling import Renew, RenewBatch, Settlement
 
 if TYPE_CHECKING:
     import mqlite  # `Delivery.mq` has the public type of a handle, for programs
+    from mqlite.receiver.lanes import QueueLane
+    from mqlite.receiver.routes import Route
 
 T = TypeVar("T")
 
@@ -36,6 +40,14 @@ class ClaimState(Enum):
     LOST = "lost"
 
 
+class Blocked(NamedTuple):
+    """A handler's own settlement that found the database locked. If the handler fails with this error,
+    its work is done all the same, and the dispatcher settles the message."""
+
+    error: Unavailable
+    outcome: Outcome
+
+
 class Claim:
     """One delivery. Deadlines are on the scale of `clock.elapsed()`, in milliseconds.
 
@@ -46,11 +58,15 @@ class Claim:
     state = ClaimState.HELD
     forfeited = False
     canceled = False
+    refused = False
+    """The queue has refused to renew it."""
     dead = False
     """Its handler has settled it, and that has made it a dead letter."""
     outcome: Outcome = COMPLETE
     reply: OutMessage | None = None
     result: msgspec.Raw | None = None
+    route: Route | None = None
+    blocked: Blocked | None = None
     retries = 0
     retry_at = 0
     tell_lost: Callable[[], object] | None = None
@@ -136,7 +152,7 @@ class Claim:
         """Nothing is left to do. Message and claim refer to each other: without this the body
         would stay until the cycle collector comes by."""
         self.message = _NOTHING
-        self.tell_lost = None
+        self.tell_lost = self.blocked = None
 
     @contextmanager
     def settling(self, outcome: Outcome) -> Generator[None]:
@@ -180,12 +196,22 @@ class Batch:
     """What one call of a handler is for: a single message, unless it takes several. It waits for a
     handler since `claimed`, and is with one since `began`."""
 
-    __slots__ = ("began", "claimed", "claims")
+    __slots__ = ("began", "claimed", "claims", "failure", "lane", "once", "timeout_ms")
 
-    def __init__(self, claims: list[Claim], claimed: int) -> None:
+    def __init__(self, lane: QueueLane, claims: list[Claim], claimed: int) -> None:
+        self.lane = lane
         self.claims = claims
         self.claimed = claimed
         self.began: int | None = None
+        route = claims[0].route if claims else None
+        self.timeout_ms = (route and route.timeout_ms) or lane.settings.timeout_ms
+        self.once = route is not None and not route.repeatable
+        self.failure: Exception | None = None
+        """What the attempt ends with, whatever its handler returns."""
+
+    def timeout_error(self) -> TimeoutError:
+        limit = f"{self.timeout_ms / 1000:g} s"
+        return TimeoutError(f"the handler has taken longer than its timeout of {limit}")
 
     @property
     def lost(self) -> bool:
@@ -258,6 +284,7 @@ class _Guarded:
     def do(self, request: Request[T], /) -> T:
         with _guarding(self._claim, request) as heard:
             return heard(self._mq.do(request))
+        return cast(T, None)
 
 
 class _AsyncGuarded:
@@ -271,6 +298,7 @@ class _AsyncGuarded:
     async def do(self, request: Request[T], /) -> T:
         with _guarding(self._claim, request) as heard:
             return heard(await self._mq.do(request))
+        return cast(T, None)
 
 
 @contextmanager
@@ -283,8 +311,15 @@ def _guarding(claim: Claim, request: Request[T]) -> Generator[Callable[[T], T]]:
             claim.dead = bool(dead) or isinstance(outcome, Reject)
             return dead
 
-        with claim.settling(outcome):
-            yield settled
+        try:
+            with claim.settling(outcome):
+                yield settled
+        except Unavailable as error:
+            if error.reason == "database_locked":
+                if isinstance(request, settling.Complete):
+                    outcome = Complete(request.result)
+                claim.blocked = Blocked(error, outcome)
+            raise
         return
     claim.check()
     asked = claim.now()
@@ -298,17 +333,25 @@ def _guarding(claim: Claim, request: Request[T]) -> Generator[Callable[[T], T]]:
                     claim.renewed(asked, result)
         return answer
 
-    yield heard
+    try:
+        yield heard
+    except Unavailable as error:
+        # Progress is advisory: another job's long transaction must not fail this one.
+        if not isinstance(request, ReportProgress) or error.reason != "database_locked":
+            raise
 
 
 def give(
-    kind: Callable[..., Delivery | AsyncDelivery], mq: Any, messages: Iterable[BaseMessage]
+    kind: Callable[..., Delivery | AsyncDelivery],
+    mq: Any,
+    messages: Iterable[BaseMessage],
+    claim_type: type[Claim] = Claim,
 ) -> list[Claim]:
     """Claimed messages as what handlers are given, who settle them through `mq`."""
     clock, fields = mq.clock, msgspec.structs.astuple
     claims: list[Claim] = []
     for message in messages:
         delivery = kind(*fields(message)[:-1], mq)
-        delivery.claim = claim = Claim(delivery, clock)
+        delivery.claim = claim = claim_type(delivery, clock)
         claims.append(claim)
     return claims

@@ -1,334 +1,351 @@
-"""Handlers: where they run, plain functions in threads and coroutine functions as tasks, and what
-it means when they fail."""
+"""Runs handlers in this process: plain functions in threads, coroutine functions as tasks."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
-from contextvars import Context
+from contextvars import ContextVar, copy_context
 from functools import partial
-from traceback import format_exception_only
-from typing import Any
+from typing import Any, Final
 
 from mqlite.api.messages import BaseMessage
-from mqlite.durations import to_ms
-from mqlite.model import MAX_ERROR_BYTES
+from mqlite.errors import InvalidArgument
+from mqlite.receiver.attempts import QueueHandler
 from mqlite.receiver.backoff import NEVER
-from mqlite.receiver.claims import Batch, Claim
-from mqlite.receiver.options import ReceiverSettings
-from mqlite.receiver.outcomes import (
-    RELEASE,
-    Abandon,
-    Complete,
-    Decided,
-    Handler,
-    InvalidPayload,
-    Outcome,
-    Reject,
-)
-from mqlite.receiver.payloads import Prepare
-from mqlite.receiver.replies import reply_of
-from mqlite.receiver.reports import HANDLER_FAILED, Reporter
-from mqlite.requests import checks
+from mqlite.receiver.claims import AsyncDelivery, Batch, Claim, Delivery
+from mqlite.receiver.executor import AttemptListener
+from mqlite.receiver.lanes import QueueLane
+from mqlite.receiver.options import PoolSettings
+from mqlite.receiver.outcomes import RELEASE, Decided
 from mqlite.runtime.threads import daemon
 
-Began = Callable[[Batch], bool]
-"""Told that a handler is about to be called; false where no message is left for it."""
-Ended = Callable[[Batch, Sequence[Decided]], bool]
-"""Told what a handler has decided of each message; whether anybody has waited for that."""
+MOST_HANGING: Final = 20
+"""So many threads may be busy with handlers that have timed out; then only a new process helps."""
+_OWN_THREADS: Final = 16
+"""Up to this many queues have threads to themselves, since a handler may keep something that works
+only in the thread that made it, such as a `sqlite3` connection. More queues share threads."""
+
+current_batch: Final[ContextVar[Batch | None]] = ContextVar("mqlite batch", default=None)
+"""The batch of the running task."""
 
 
-class Threads:
-    """Runs a plain function in up to `limit` threads, and keeps what is ahead of them.
+class _Seat:
+    """The batches of one lane: how many are admitted, and those that wait for that."""
+
+    def __init__(self, work: QueueHandler, threads: _Threads) -> None:
+        self.work = work
+        self.threads = threads
+        self.admitted = 0
+        self.waiting: deque[Batch] = deque()
+
+
+class LocalExecutor:
+    """The `Executor` for this process. Plain functions get the handle `mq`, and coroutine functions
+    `async_mq`, with which this must be made in their event loop. Set `listener` before `start`."""
+
+    dies_with_handlers: Final = True
+    listener: AttemptListener
+
+    def __init__(
+        self,
+        works: Sequence[QueueHandler],
+        pool: PoolSettings,
+        mq: Any,
+        async_mq: Any = None,
+        claim_type: type[Claim] = Claim,
+    ) -> None:
+        if async_mq is None and any(work.is_async for work in works):
+            raise InvalidArgument(
+                "handler is a coroutine function; use a queue of open_async or connect_async"
+            )
+        self.lock = threading.Lock()
+        self.context = copy_context()
+        self._mq, self._async_mq, self._claim_type = mq, async_mq, claim_type
+        self._most = pool.max_running or NEVER
+        awaits = async_mq is not None and any(work.may_await for work in works)
+        self._tasks = _Tasks(self) if awaits else None
+        shared = _Threads(self) if pool.max_running or len(works) > _OWN_THREADS else None
+        self._seats = {work.lane: _Seat(work, shared or _Threads(self)) for work in works}
+        self._admitted: set[Batch] = set()
+        self._blocked: dict[_Seat, None] = {}
+        """The seats that wait only for the bound over all queues."""
+        self._hanging: set[Batch] = set()
+
+    def work(self, batch: Batch) -> QueueHandler:
+        return self._seats[batch.lane].work
+
+    def give(self, lane: QueueLane, messages: Sequence[BaseMessage]) -> list[Claim]:
+        return self._seats[lane].work.give(messages, self._mq, self._async_mq, self._claim_type)
+
+    def start(self, batches: Sequence[Batch]) -> None:
+        seat = self._seats[batches[0].lane]
+        with self.lock:
+            seat.waiting.extend(batches)
+            self._admit(seat)
+
+    def _admit(self, seat: _Seat) -> None:
+        while seat.waiting and seat.admitted < seat.work.lane.concurrency:
+            if len(self._admitted) >= self._most:
+                self._blocked[seat] = None
+                return
+            batch = seat.waiting.popleft()
+            seat.admitted += 1
+            self._admitted.add(batch)
+            if self._tasks is not None and isinstance(batch.claims[0].message, AsyncDelivery):
+                self._tasks.put(batch)
+            else:
+                seat.threads.put(batch)
+
+    def vacate(self, batch: Batch) -> None:
+        """Under the lock: its place goes to the next batch."""
+        if batch not in self._admitted:
+            self._hanging.discard(batch)
+            return
+        self._admitted.remove(batch)
+        seat = self._seats[batch.lane]
+        seat.admitted -= 1
+        while self._blocked and len(self._admitted) < self._most:
+            first = next(iter(self._blocked))
+            del self._blocked[first]
+            self._admit(first)
+        self._admit(seat)
+
+    def report_starts(self) -> None:
+        """Each is reported as it happens."""
+
+    def take_back(self, batches: Sequence[Batch]) -> list[Batch]:
+        wanted = set(batches)
+        seats = {self._seats[batch.lane] for batch in batches}
+        with self.lock:
+            taken = [batch for seat in seats for batch in _remove(seat.waiting, wanted)]
+            lines = [seat.threads.ready for seat in seats]
+            lines += [self._tasks.ready] if self._tasks else []
+            for batch in [batch for line in lines for batch in _remove(line, wanted)]:
+                self.vacate(batch)
+                taken.append(batch)
+        return taken
+
+    def end(self, batch: Batch, decided: Sequence[Decided]) -> bool:
+        """Report the end of an attempt; False if that was done before."""
+        if not self.listener.ended(batch):
+            return False
+        if batch.failure is not None:
+            decided = [batch.failure] * len(batch.claims)
+        outcomes = self.work(batch).outcomes(batch, decided)
+        for each in decided:
+            if not isinstance(each, Exception | asyncio.CancelledError):
+                self.listener.fail(each)  # the handler's thread or task was told to exit
+        self.listener.settle(batch, outcomes)
+        return True
+
+    def interrupt(self, batch: Batch) -> None:
+        """Ask its handler to end: its messages are lost, and its task is canceled."""
+        for claim in batch.claims:
+            claim.forfeited = True
+        if self._tasks is not None:
+            self._tasks.cancel(batch)
+
+    def time_out(self, batch: Batch) -> None:
+        """The attempt fails now. A thread cannot be stopped, so another one takes its place."""
+        threaded = isinstance(batch.claims[0].message, Delivery)
+        if not self.end(batch, [batch.timeout_error()] * len(batch.claims)):
+            return
+        self.interrupt(batch)
+        with self.lock:
+            threaded &= batch in self._admitted
+            self.vacate(batch)
+            if not threaded:
+                return
+            self._hanging.add(batch)
+            hanging, queue = len(self._hanging), batch.lane.queue
+        text = "%d of at most %d threads are busy with handlers of %r that have timed out"
+        batch.lane.reporter.log(logging.WARNING, text, hanging, MOST_HANGING, queue)
+        if hanging >= MOST_HANGING:
+            why = f"{hanging} handlers of {queue!r} hang; start a new process"
+            self.listener.fail(TimeoutError(why))
+
+    def cut_off(self, batches: Sequence[Batch]) -> bool:
+        if self._tasks is None:
+            return False
+        self._tasks.cutting = True
+        for batch in batches:
+            self._tasks.cancel(batch)
+        return any(isinstance(claim.message, AsyncDelivery) for b in batches for claim in b.claims)
+
+    def kill(self) -> None:
+        """A thread cannot be ended."""
+
+    def stop(self) -> None:
+        with self.lock:
+            for seat in self._seats.values():
+                seat.threads.stop()
+
+
+def _remove(line: deque[Batch], wanted: Collection[Batch]) -> list[Batch]:
+    found = [batch for batch in line if batch in wanted]
+    kept = [batch for batch in line if batch not in wanted]
+    line.clear()
+    line.extend(kept)
+    return found
+
+
+class _Threads:
+    """Threads that are started as admitted batches need them.
 
     A thread is woken only by one that is about to be busy: short handlers then run one after
     the other in a single thread, which is several times faster than waking one for each.
     """
 
-    def __init__(
-        self,
-        handler: Handler,
-        prepare: Prepare,
-        limit: int,
-        context: Context,
-        began: Began,
-        ended: Ended,
-    ) -> None:
-        self._handler = handler
-        self._prepare = prepare
-        self._limit = limit
-        self._context = context
-        self._began = began
-        self._ended = ended
-        self._ready: deque[Batch] = deque()
-        self._lock = threading.Lock()
-        self._work = threading.Condition(self._lock)
+    def __init__(self, local: LocalExecutor) -> None:
+        self.ready: deque[Batch] = deque()
+        self._local = local
+        self._work = threading.Condition(local.lock)
         self._threads = 0
-        self._hanging = 0
         self._idle = 0
-        self._waking = False
+        self._coming = 0
+        """How many threads will look at `ready` without being woken again."""
         self._stopped = False
 
-    def start(self, batches: Sequence[Batch]) -> None:
-        """Run the handler for each, as soon as there is a thread for it."""
-        with self._lock:
-            self._ready.extend(batches)
+    def put(self, batch: Batch) -> None:
+        """Under the lock."""
+        self.ready.append(batch)
+        if not self._coming:
             self._wake()
-
-    def unstarted(self, most: int = NEVER) -> list[Batch]:
-        """Take back what no handler has seen yet, the last first."""
-        with self._lock:
-            return [self._ready.pop() for _ in range(min(most, len(self._ready)))]
-
-    def cut_off(self, batches: Sequence[Batch]) -> bool:
-        """Make running handlers end; whether that can be done."""
-        return False
-
-    def give_up(self, batch: Batch) -> int:
-        """Wait no longer for a handler. A thread cannot be stopped, so another one takes its place;
-        answers how many have been replaced and are still busy."""
-        with self._lock:
-            self._hanging += 1
-            self._wake()
-            return self._hanging
 
     def stop(self) -> None:
-        """Nothing will be started any more."""
-        with self._lock:
-            self._stopped = True
-            self._work.notify_all()
+        """Under the lock."""
+        self._stopped = True
+        self._work.notify_all()
 
     def _wake(self) -> None:
-        if not self._ready or self._waking:
-            return
+        """Raises RuntimeError where the system grants not even the first thread."""
         if self._idle:
-            self._waking = True
+            self._idle -= 1
             self._work.notify()
-        elif self._threads < self._limit + self._hanging:
-            self._begin_thread()
-
-    def _begin_thread(self) -> None:
-        """Raises RuntimeError where the system grants not even the first one."""
-        name = f"mqlite handler {self._threads + 1}"
-        try:
-            daemon(self._serve, name).start()
-        except RuntimeError:
-            if not self._threads:
-                raise
-            return  # those that run will do, and try again
-        self._threads += 1
-        self._waking = True
+        else:
+            try:
+                daemon(self._serve, f"mqlite handler {self._threads + 1}").start()
+            except RuntimeError:
+                if not self._threads:
+                    raise
+                return  # those that run will do, and try again
+            self._threads += 1
+        self._coming += 1
 
     def _serve(self) -> None:
-        context = self._context.copy()
-        awake = True
-        while (batch := self._next(awake)) is not None:
-            awake = False
-            decided = context.copy().run(self._call, batch) if self._began(batch) else []
-            if not self._ended(batch, decided):
-                self._came_back()
-            del batch, decided
+        local, context = self._local, self._local.context.copy()
+        batch = None
+        while (batch := self._next(batch)) is not None:
+            if local.listener.began(batch):
+                local.end(batch, context.copy().run(local.work(batch).call, batch))
+            else:
+                local.end(batch, [])
 
-    def _came_back(self) -> None:
-        with self._lock:
-            self._hanging -= 1
-
-    def _next(self, awake: bool) -> Batch | None:
-        """The next one; None when there will be no more. `awake`: it was woken for this."""
-        with self._lock:
+    def _next(self, done: Batch | None) -> Batch | None:
+        """The next batch; None when there will be no more."""
+        with self._local.lock:
+            if done is not None:
+                self._coming += 1
+                self._local.vacate(done)
             while True:
-                if awake:
-                    self._waking = False
-                if self._threads > self._limit + self._hanging:
-                    self._threads -= 1  # the one that took its place goes on
-                    return None
-                if self._ready:
-                    batch = self._ready.popleft()
-                    self._wake()
+                self._coming -= 1
+                if self.ready:
+                    batch = self.ready.popleft()
+                    if self.ready and not self._coming:
+                        self._wake()
                     return batch
                 if self._stopped:
                     return None
                 self._idle += 1
                 self._work.wait()
-                self._idle -= 1
-                awake = True
-
-    def _call(self, batch: Batch) -> list[Decided]:
-        given, decide = self._prepare([claim.message for claim in batch.claims])
-        try:
-            return decide(self._handler(*given) if given else None)
-        except BaseException as error:
-            return decide(error)
 
 
-class Tasks:
-    """`Threads` for a coroutine function: tasks of an event loop, made from other threads."""
+class _Tasks:
+    """Tasks of the running event loop, for batches that any thread admits."""
 
-    def __init__(
-        self,
-        handler: Callable[..., Awaitable[Any]],
-        prepare: Prepare,
-        limit: int,
-        loop: asyncio.AbstractEventLoop,
-        context: Context,
-        began: Began,
-        ended: Ended,
-    ) -> None:
-        self._handler = handler
-        self._prepare = prepare
-        self._limit = limit
-        self._loop = loop
-        self._context = context
-        self._began = began
-        self._ended = ended
-        self._ready: deque[Batch] = deque()
+    def __init__(self, local: LocalExecutor) -> None:
+        self.ready: deque[Batch] = deque()
+        self.cutting = False
+        self._local = local
+        self._loop = asyncio.get_running_loop()
         self._tasks: dict[Batch, asyncio.Task[None] | None] = {}
         """None for one whose task is just being made."""
-        self._hanging = 0
+        self._coming = False
+        """Whether the loop will look at `ready` without being woken."""
         self._filling = False
-        self._cutting = False
 
-    def start(self, batches: Sequence[Batch]) -> None:
-        self._ready.extend(batches)
-        self._loop.call_soon_threadsafe(self._fill)
+    def put(self, batch: Batch) -> None:
+        """Under the lock."""
+        self.ready.append(batch)
+        if not self._coming:
+            self._coming = True
+            self._loop.call_soon_threadsafe(self._fill)
 
-    def unstarted(self, most: int = NEVER) -> list[Batch]:
-        taken: list[Batch] = []
-        with suppress(IndexError):  # the loop takes from the other end
-            while len(taken) < most:
-                taken.append(self._ready.pop())
-        return taken
+    def cancel(self, batch: Batch) -> None:
+        def cancel() -> None:
+            if task := self._tasks.get(batch):
+                task.cancel()
 
-    def cut_off(self, batches: Sequence[Batch]) -> bool:
-        self._cutting = True
-        for batch in batches:
-            self._cancel(batch)
-        return True
-
-    def give_up(self, batch: Batch) -> int:
-        self._cancel(batch, hangs=True)
-        return 0
-
-    def stop(self) -> None:
-        """Nothing to do: tasks end by themselves."""
+        with suppress(RuntimeError):  # the loop is closed: no handler runs any more
+            self._loop.call_soon_threadsafe(cancel)
 
     def _fill(self) -> None:
-        """Begin as many as there are places for."""
         if self._filling:  # by a task that has run at once
             return
         self._filling = True
-        with suppress(IndexError):
-            while len(self._tasks) < self._limit + self._hanging:
-                self._begin(self._ready.popleft())
-        self._filling = False
+        try:
+            while (batch := self._next()) is not None:
+                self._begin(batch)
+        finally:
+            self._filling = False
+
+    def _next(self) -> Batch | None:
+        with self._local.lock:
+            self._coming = bool(self.ready)
+            return self.ready.popleft() if self.ready else None
 
     def _begin(self, batch: Batch) -> None:
-        if not self._began(batch):
-            self._ended(batch, [])
-            return
         self._tasks[batch] = None
-        task = self._loop.create_task(self._call(batch), context=self._context.copy())
+        task = self._loop.create_task(self._call(batch), context=self._local.context.copy())
         if task.done():  # a loop may run a task at once, as far as it goes
             return
         self._tasks[batch] = task
         for claim in batch.claims:
             claim.tell_lost = partial(self._lost, batch)
         task.add_done_callback(partial(self._never_ran, batch))
-        if self._cutting or batch.lost:
+        if self.cutting:
             task.cancel()
 
     async def _call(self, batch: Batch) -> None:
-        given, decide = self._prepare([claim.message for claim in batch.claims])
-        try:
-            decided = decide((await self._handler(*given)) if given else None)
-        except asyncio.CancelledError as error:
-            # Cut off, it was interrupted; cancelled by anybody else, it has failed.
-            decided = decide(RELEASE if self._cutting else error)
-        except BaseException as error:
-            decided = decide(error)
-        self._end(batch, decided)
+        # No variable holds the result: a failure's traceback leads to this frame.
+        if self._local.listener.began(batch):
+            current_batch.set(batch)
+            self._end(batch, await self._local.work(batch).call_async(batch, self._failure))
+        else:
+            self._end(batch, [])
+
+    def _failure(self, error: BaseException) -> Decided:
+        """Cut off, it was interrupted; canceled by anybody else, it has failed."""
+        return RELEASE if self.cutting and isinstance(error, asyncio.CancelledError) else error
 
     def _end(self, batch: Batch, decided: Sequence[Decided]) -> None:
         self._tasks.pop(batch, None)
-        if not self._ended(batch, decided):
-            self._hanging -= 1
+        self._local.end(batch, decided)
+        with self._local.lock:
+            self._coming = True
+            self._local.vacate(batch)
         self._fill()
 
     def _never_ran(self, batch: Batch, task: asyncio.Task[None]) -> None:
-        """A task that is cancelled before its first step runs nothing of its own."""
+        """A task that is canceled before its first step runs nothing of its own."""
         if batch in self._tasks:
             self._end(batch, [RELEASE] * len(batch.claims))
 
     def _lost(self, batch: Batch) -> None:
         """One of its messages may be; its task goes on for the others."""
         if batch.lost:
-            self._cancel(batch)
-
-    def _cancel(self, batch: Batch, *, hangs: bool = False) -> None:
-        """End its task; the next need not wait for one that `hangs`."""
-
-        def cancel() -> None:
-            if task := self._tasks.get(batch):
-                task.cancel()
-            if hangs:
-                self._hanging += 1
-                self._fill()
-
-        with suppress(RuntimeError):  # the loop is closed: no handler runs any more
-            self._loop.call_soon_threadsafe(cancel)
-
-
-Executor = Threads | Tasks
-
-
-class Judge:
-    """Turns failures into outcomes, and reports them."""
-
-    def __init__(self, settings: ReceiverSettings, reporter: Reporter) -> None:
-        self._retry_delay = settings.retry_delay
-        self._reporter = reporter
-
-    def outcomes(
-        self, claims: Iterable[Claim], decided: Sequence[Decided]
-    ) -> list[tuple[Claim, Outcome]]:
-        """What becomes of each message. A failure of all is reported once."""
-        before = [None, *decided]
-        return [
-            (claim, self._outcome(claim, each, told=each is last))
-            for claim, each, last in zip(claims, decided, before, strict=False)
-        ]
-
-    def _outcome(self, claim: Claim, decided: Decided, *, told: bool) -> Outcome:
-        """A handler that has lost its message may fail: it was told."""
-        if claim.message.job_id and isinstance(decided, Complete):
-            try:
-                claim.result = checks.result(decided.answer)
-            except Exception as error:  # of any kind: encoding runs the answer's own code
-                decided = Reject("InvalidResult", str(error))  # another attempt would end alike
-        if claim.message.reply_to and isinstance(decided, Complete) and claim.completes:
-            claim.reply = reply_of(claim.message, decided)
-        if isinstance(decided, InvalidPayload):
-            self._reporter.hand_on(decided, claim.message)  # the log has it as a dead letter
-        if isinstance(decided, Outcome):
-            return decided
-        if not (told or claim.lost):
-            self._reporter.tell_of_message(HANDLER_FAILED, decided, claim.message)
-        return Abandon(self._delay(claim.message), _said(decided))
-
-    def _delay(self, message: BaseMessage) -> float:
-        delay = self._retry_delay
-        try:
-            return to_ms(delay(message) if callable(delay) else delay, "retry_delay") / 1000
-        except Exception as error:
-            self._reporter.tell_of_message("retry_delay failed", error, message)
-            return 0
-
-
-def _said(error: BaseException) -> str:
-    """The type and text of an exception, as a traceback ends with them: no more than is kept, and
-    one character, by which it is seen to be cut."""
-    text = "".join(format_exception_only(error)).strip()[: MAX_ERROR_BYTES + 1]
-    return text.encode(errors="replace").decode()
+            self.cancel(batch)

@@ -21,6 +21,8 @@ MAX_PREFETCH: Final = 2 * MAX_BATCH
 """So that the next claim can be under way while the messages of the last one are handled."""
 DEFAULT_WAIT: Final = 20
 DEFAULT_DRAIN: Final = 30
+DEFAULT_GRACE: Final = 2
+MAX_WEIGHT: Final = 1_000_000
 
 RetryDelay = Duration | Callable[[BaseMessage], Duration]
 
@@ -36,6 +38,8 @@ class RunOptions(TypedDict, total=False):
     retry_delay: RetryDelay
     wait: Duration
     drain_timeout: Duration
+    grace: Duration
+    weight: int
     on_error: OnError | None
 
 
@@ -60,7 +64,23 @@ class ReceiverSettings(msgspec.Struct, frozen=True, kw_only=True):
     retry_delay: RetryDelay
     wait_ms: int
     drain_ms: int
+    grace_ms: int
+    weight: int
     on_error: OnError | None
+
+
+class PoolSettings(msgspec.Struct, frozen=True):
+    """What holds over all queues of a worker; a `max_running` of 0 is no bound."""
+
+    max_running: int = 0
+    strict_order: bool = False
+
+
+def read_pool(max_running: int | None, strict_order: bool) -> PoolSettings:
+    """Raises InvalidArgument."""
+    if max_running is not None:
+        checks.integer(max_running, "max_running", 1, MAX_CONCURRENCY)
+    return PoolSettings(max_running or 0, checks.flag(strict_order, "strict_order"))
 
 
 def read_options(queue: str, options: ReceiverOptions) -> ReceiverSettings:
@@ -97,5 +117,7 @@ def read_options(queue: str, options: ReceiverOptions) -> ReceiverSettings:
         retry_delay=retry_delay,
         wait_ms=checks.wait_ms(options.get("wait", DEFAULT_WAIT)),
         drain_ms=to_ms(options.get("drain_timeout", DEFAULT_DRAIN), "drain_timeout"),
+        grace_ms=to_ms(options.get("grace", DEFAULT_GRACE), "grace"),
+        weight=checks.integer(options.get("weight", 1), "weight", 1, MAX_WEIGHT),
         on_error=on_error,
     )

@@ -19,6 +19,8 @@ class Route(NamedTuple):
     """Whether the message may be started again after its process died."""
     failed: Callable[[BaseMessage, BaseException], Outcome] | None = None
     """Decides the outcome of a failed attempt: an exception, a timeout or a crash."""
+    max_attempts: int = 0
+    """For display; 0 for that of the queue."""
 
 
 Router = Callable[[BaseMessage], Route]

@@ -76,9 +76,10 @@ class CancelJob(Request[Job]):
 
 class CanceledJobs(WatchRequest[list[str]]):
     """For workers: the ids of the jobs of a queue that were canceled under a lease which would
-    still last. Waits until there is one that is not `known`."""
+    still last. Waits until there is one that is not `known`. `queues` asks about several instead."""
 
     queue: str = ""
+    queues: list[str] = []
     known: list[str] = []
 
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+import msgspec
+
 from mqlite.durations import Duration
-from mqlite.errors import Unsupported
+from mqlite.errors import NotFound, Unsupported
 from mqlite.model import (
     Failure,
     Int64,
@@ -16,14 +18,16 @@ from mqlite.model import (
     State,
 )
 from mqlite.requests import checks
-from mqlite.requests.base import Asking, Request
+from mqlite.requests.base import Asking, Request, WatchRequest
 
 RECEIVE_AND_DELETE = 1
 
 
 class Receive(Request[Received]):
     """`receive_mode` 1 is receive-and-delete; every other number is peek-lock. With `report_due` each
-    message has `visible_at_ms`, from which workers measure how long it waited."""
+    message has `visible_at_ms`, from which workers measure how long it waited. `worker`: the caller renews
+    the leases for as long as it works. `max_last_deliveries`: at most so many of the messages may be on
+    their last delivery."""
 
     queue: str = ""
     max_messages: Int64 = 0
@@ -31,6 +35,26 @@ class Receive(Request[Received]):
     receive_mode: Int64 = 0
     receive_attempt_id: str = ""
     report_due: bool = False
+    worker: bool = False
+    max_last_deliveries: Int64 | None = None
+
+
+class Readiness(msgspec.Struct, omit_defaults=True):
+    """`ready` has a value for each queue with a message, which changes with the next delivery.
+    `single_attempt` are the queues that deliver no message twice."""
+
+    ready: dict[str, str] = {}
+    missing: list[str] = []
+    single_attempt: list[str] = []
+
+
+class WaitForMessages(WatchRequest[Readiness]):
+    """Waits until a queue has a message, other than it had when it was `known`, or is missing and not
+    listed as `missing`."""
+
+    queues: list[str] = []
+    known: dict[str, str] = {}
+    missing: list[str] = []
 
 
 class CancelReceive(Request[None]):
@@ -97,6 +121,16 @@ def receive(
         receive_mode=RECEIVE_AND_DELETE * (checks.receive_mode(mode) == "receive_and_delete"),
         receive_attempt_id=checks.text(attempt_id, "attempt_id"),
     )
+
+
+def wait_for_messages(queues: Iterable[str], *, wait: Duration = 0) -> Asking[list[str]]:
+    """Those of up to 10,000 queues that have a message to receive, waiting up to 20 s for the first.
+    Nothing is claimed, so another receiver may be quicker. Raises NotFound."""
+    names = [checks.text(name, "queue") for name in checks.collection(queues, "queues")]
+    found: Readiness = yield WaitForMessages(queues=names, wait_time_ms=checks.wait_ms(wait))
+    if found.missing:
+        raise NotFound(f"queue {found.missing[0]!r} does not exist")
+    return [name for name in dict.fromkeys(names) if name in found.ready]
 
 
 def receive_deferred(queue: str, seq_numbers: Iterable[int]) -> Request[Received]:

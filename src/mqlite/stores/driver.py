@@ -29,6 +29,7 @@ from mqlite.engine.steps import (
     Many,
     Now,
     Operation,
+    Postponed,
     QueueById,
     Ready,
     Recorded,
@@ -77,6 +78,7 @@ class Driver(ABC):
         """Answers `HasSpace`; a store that keeps a disk reserve replaces it."""
         self.unlocked = False
         self.holder = ""
+        self.postponed: Callable[[], int] = int
         self._clock = clock
         self._names = names
         self._earliest = earliest
@@ -92,6 +94,7 @@ class Driver(ABC):
             Now: self._now,
             Unlocked: lambda _: self.unlocked,
             Holder: lambda _: self.holder,
+            Postponed: lambda _: self.postponed(),
             Repeatable: self._may_repeat,
             Resolve: self._resolve,
             QueueById: self._queue_by_id,

@@ -116,6 +116,15 @@ class Store(ABC):
         if held_here():
             refuse_inside(self)
 
+    @property
+    def postpones_expiry(self) -> bool:
+        """Whether one transaction can keep all renewals out, so that `postpone_expiry` is needed."""
+        return False
+
+    def postpone_expiry(self, until: int) -> int:
+        """Reclaim no lease of a worker before then, in any process; returns until when that holds."""
+        return 0
+
     def check_present(self) -> None:  # noqa: B027 - only a file can go missing unnoticed
         """Raises Unavailable if the database is no longer where it was opened."""
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import threading
 from bisect import bisect_left, insort
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from itertools import count
 from types import TracebackType
@@ -39,6 +39,8 @@ class Waiters:
         self._lock = threading.Lock()
         self._tickets = count()
         self._sleeping: dict[int, list[_Place]] = {}
+        self._watching: dict[int, set[_Place]] = {}
+        """Those who claim nothing: each is woken every time, and uses up no wake-up."""
 
     def join(self, queue_id: int) -> Place:
         """A place for a thread at the end of the queue's line. Raises Closed."""
@@ -54,16 +56,16 @@ class Waiters:
 
     def waiting(self, queue_id: int) -> int:
         """How many receivers of the queue have not been woken."""
-        return len(self._sleeping.get(queue_id, ()))
+        return len(self._sleeping.get(queue_id, ())) + len(self._watching.get(queue_id, ()))
 
     def queues(self) -> list[int]:
         """Where anybody waits."""
-        return list(self._sleeping)
+        return [*{*self._sleeping.copy(), *self._watching.copy()}]
 
     def ready(self, queue_id: int, messages: int) -> None:
         """Wake as many as there are messages, first come first served."""
         woken = 0
-        if queue_id in self._sleeping:
+        if queue_id in self._sleeping or queue_id in self._watching:
             with self._lock:
                 woken = self._wake(queue_id, messages)
         if woken < messages and self.elsewhere is not None:
@@ -83,7 +85,7 @@ class Waiters:
     def wake(self) -> None:
         """Wake everybody, to look again."""
         with self._lock:
-            for queue_id in list(self._sleeping):
+            for queue_id in self.queues():
                 self._wake(queue_id, None)
 
     def close(self) -> None:
@@ -100,10 +102,23 @@ class Waiters:
             place.ticket = next(self._tickets)
             self._insert(place)
 
+    def watch(self, place: _Place, channels: Collection[int]) -> None:
+        """Wake a new place at every event of these queues and signals, until it leaves. Raises Closed."""
+        with self._lock:
+            if self.closed:
+                raise Closed
+            place.channels = channels
+            for channel in channels:
+                self._watching.setdefault(channel, set()).add(place)
+                if self.on_wait is not None:
+                    self.on_wait(channel)
+
     def again(self, place: _Place) -> None:
         """Back to sleep, in the place it had."""
         with self._lock:
-            if place.woken and not self.closed:
+            if place.channels:
+                place.woken = self.closed
+            elif place.woken and not self.closed:
                 self._remove(place)
                 self._insert(place)
                 place.woken, place.was_woken = False, True
@@ -112,6 +127,13 @@ class Waiters:
         """A wake-up that was not used is passed on. So is the last one of a receiver that has
         `failed` or was cancelled: its claim may not have run. Nothing where it has left."""
         with self._lock:
+            for channel in place.channels:
+                watching = self._watching.get(channel, set())
+                watching.discard(place)
+                if not watching:
+                    self._watching.pop(channel, None)
+            if place.channels:
+                return
             self._remove(place)
             unused = place.woken or (failed and place.was_woken)
             place.woken = place.was_woken = False
@@ -140,7 +162,7 @@ class Waiters:
         """The first so many of the queue, or all; answers how many."""
         line = self._sleeping.get(queue_id, [])
         loops: dict[asyncio.AbstractEventLoop, list[_Place]] = {}
-        for place in line[:number]:
+        for place in (*line[:number], *self._watching.get(queue_id, ())):
             place.woken = True
             if place.loop is None:
                 place.event.set()
@@ -163,6 +185,7 @@ class _Place:
 
     event: threading.Event | asyncio.Event
     loop: asyncio.AbstractEventLoop | None
+    channels: Collection[int] = ()
 
     def __init__(self, waiters: Waiters, clock: Clock, queue_id: int) -> None:
         self.queue_id = queue_id

@@ -6,7 +6,7 @@ The pytest fixtures are in `mqlite.testing.fixtures`.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
 from typing import Literal, Unpack
 
@@ -15,16 +15,16 @@ from mqlite.durations import Duration, to_ms
 from mqlite.embedded import AsyncEmbedded, Embedded, open as open_queue
 from mqlite.errors import InvalidArgument, LockLost
 from mqlite.model import MAX_BATCH
-from mqlite.queue import MQ, AsyncMQ, Handle
-from mqlite.receiver.claims import AsyncDelivery, Claim, ClaimState, Delivery, give
-from mqlite.receiver.handlers import Judge
-from mqlite.receiver.options import ReceiverOptions, read_options
+from mqlite.queue import MQ, AsyncMQ
+from mqlite.receiver.attempts import QueueHandler
+from mqlite.receiver.claims import AsyncDelivery, Batch, Claim, ClaimState
+from mqlite.receiver.frontend.receivers import check_async, check_sync
+from mqlite.receiver.frontend.workers import Workers
+from mqlite.receiver.lanes import QueueLane
+from mqlite.receiver.options import PoolSettings, ReceiverOptions, read_options
 from mqlite.receiver.outcomes import Decided, Handler, Outcome, settle
-from mqlite.receiver.payloads import is_async, preparing_for
-from mqlite.receiver.receivers import check_async, check_sync
 from mqlite.receiver.replies import failure_of, send_replies
-from mqlite.receiver.reports import Counts, Reporter
-from mqlite.receiver.workers import Workers
+from mqlite.receiver.reports import Counts
 from mqlite.requests.base import run, run_async
 from mqlite.tasks.app import App
 from mqlite.testing import apps
@@ -102,7 +102,7 @@ def drain(mq: Embedded, queue: str, handler: Handler, **options: Unpack[Receiver
     Without a retry delay, a failing message is handled again until it is dead-lettered.
     """
     check_sync(mq, instead="drain_async")
-    inline = _Inline(mq, queue, _plain(handler), options)
+    inline = _Inline(mq, _plain(_work(queue, handler, options)))
     while inline.run():
         pass
     return inline.counts
@@ -114,7 +114,7 @@ async def drain_async(
     """`drain` for coroutine functions, and plain ones."""
     check_async(mq, instead="drain")
     with mq.blocking() as calls:
-        inline = _AsyncInline(mq, calls, queue, handler, options)
+        inline = _Inline(calls, _work(queue, handler, options), mq)
         while await inline.run_async():
             pass
     return inline.counts
@@ -130,9 +130,9 @@ def work(mq: Embedded | App, workers: Workers | None = None) -> dict[str, Counts
         return apps.inline(mq).work()
     check_sync(mq, instead="work_async")
     workers = workers or mq.workers
-    declared = workers.declared()
+    works = workers.prepare()
     run(mq, workers.establish(mq))
-    inlines = [_Inline(mq, w.queue, _plain(w.func), w.options) for w in declared]
+    inlines = [_Inline(mq, _plain(each)) for each in works]
     while any(inline.run() for inline in inlines):
         pass
     return {inline.queue: inline.counts for inline in inlines}
@@ -144,40 +144,41 @@ async def work_async(mq: AsyncEmbedded | App, workers: Workers | None = None) ->
         return await apps.inline(mq).work_async()
     check_async(mq, instead="work")
     workers = workers or mq.workers
-    declared = workers.declared()
+    works = workers.prepare()
     await run_async(mq, workers.establish(mq))
     with mq.blocking() as calls:
-        inlines = [_AsyncInline(mq, calls, w.queue, w.func, w.options) for w in declared]
+        inlines = [_Inline(calls, each, mq) for each in works]
         while await _one_of(inlines):
             pass
     return {inline.queue: inline.counts for inline in inlines}
 
 
-async def _one_of(inlines: list[_AsyncInline]) -> bool:
+async def _one_of(inlines: list[_Inline]) -> bool:
     for inline in inlines:
         if await inline.run_async():
             return True
     return False
 
 
-def _plain(handler: Handler) -> Handler:
-    if is_async(handler):
+def _work(queue: str, handler: Handler, options: ReceiverOptions) -> QueueHandler:
+    return QueueHandler(QueueLane(read_options(queue, options), PoolSettings()), handler)
+
+
+def _plain(work: QueueHandler) -> QueueHandler:
+    if work.is_async:
         raise InvalidArgument("handler is a coroutine function; use the _async helper")
-    return handler
+    return work
 
 
 class _Inline:
     """Hands the due messages of one queue to a handler. Settles them as a receiver would."""
 
-    def __init__(self, mq: MQ, queue: str, handler: Handler, options: ReceiverOptions) -> None:
-        settings = read_options(queue, options)
-        self._calls = mq
-        self.queue = queue
-        self._handler = handler
-        self._prepare = preparing_for(handler, settings.type, settings.batch)
-        self._most = min(settings.batch or 1, MAX_BATCH)
-        self._reporter = Reporter(queue, settings.on_error)
-        self._judge = Judge(settings, self._reporter)
+    def __init__(self, calls: MQ, work: QueueHandler, async_mq: AsyncMQ | None = None) -> None:
+        self.queue = work.lane.queue
+        self._calls = calls
+        self._work = work
+        self._async_mq = async_mq
+        self._reporter = work.lane.reporter
 
     @property
     def counts(self) -> Counts:
@@ -185,22 +186,25 @@ class _Inline:
 
     def run(self) -> bool:
         """Handle the next message, or batch; whether there was one."""
-        if not (claims := self._next(Delivery, self._calls)):
-            return False
-        given, decide = self._prepare([claim.message for claim in claims])
-        try:
-            decided = decide(self._handler(*given) if given else None)
-        except BaseException as error:
-            decided = decide(error)
-        return self._end(claims, decided)
+        batch = self._next()
+        return bool(batch.claims) and self._end(batch, self._work.call(batch))
 
-    def _next(self, kind: Callable[..., Delivery | AsyncDelivery], mq: Handle) -> list[Claim]:
-        messages = self._calls.receive(self.queue, max_messages=self._most)
-        return give(kind, mq, messages)
+    async def run_async(self) -> bool:
+        """`run`, awaiting the handler where it has to be."""
+        batch = self._next()
+        if batch.claims and isinstance(batch.claims[0].message, AsyncDelivery):
+            return self._end(batch, await self._work.call_async(batch, lambda error: error))
+        return bool(batch.claims) and self._end(batch, self._work.call(batch))
 
-    def _end(self, claims: list[Claim], decided: list[Decided]) -> Literal[True]:
+    def _next(self) -> Batch:
+        lane = self._work.lane
+        most = min(lane.settings.batch or 1, MAX_BATCH)
+        messages = self._calls.receive(self.queue, max_messages=most)
+        return Batch(lane, self._work.give(messages, self._calls, self._async_mq), 0)
+
+    def _end(self, batch: Batch, decided: list[Decided]) -> Literal[True]:
         """Settle them. What makes a run end comes out of it here, too."""
-        for claim, outcome in self._judge.outcomes(claims, decided):
+        for claim, outcome in self._work.outcomes(batch, decided):
             self._settle(claim, outcome)
         for each in decided:
             if not isinstance(each, Exception):
@@ -229,26 +233,3 @@ class _Inline:
             self._reporter.dead_lettered(claim.message, outcome.why)
             claim.reply = failure_of(claim.message, outcome.why)
             send_replies(self._calls, [claim])
-
-
-class _AsyncInline(_Inline):
-    """`_Inline` for a task; the handler may be a coroutine function."""
-
-    def __init__(
-        self, mq: AsyncMQ, calls: MQ, queue: str, handler: Handler, options: ReceiverOptions
-    ) -> None:
-        super().__init__(calls, queue, handler, options)
-        self._mq = mq
-
-    async def run_async(self) -> bool:
-        """`run`, awaiting the handler where it has to be."""
-        if not is_async(self._handler):
-            return self.run()
-        if not (claims := self._next(AsyncDelivery, self._mq)):
-            return False
-        given, decide = self._prepare([claim.message for claim in claims])
-        try:
-            decided = decide((await self._handler(*given)) if given else None)
-        except BaseException as error:
-            decided = decide(error)
-        return self._end(claims, decided)

@@ -208,6 +208,7 @@ TABLE: Final = (
     _queue(jobs.CancelJob, Job, REPEATABLE, right="send"),
     _queue(jobs.CanceledJobs, holding("ids", list[str]), READ),
     _settle(jobs.ReportProgress),
+    _queue(receiving.WaitForMessages, receiving.Readiness, READ),
     _values(values.SetValue, holding("version", int), ONCE),
     _values(values.GetValues, holding("values", list[StoredValue]), READ),
     _values(values.DeleteValues, responses.Done, REPEATABLE),

@@ -20,7 +20,14 @@ from mqlite.broker.rest.endpoints import (
     parameters,
     topic_of,
 )
-from mqlite.broker.routes import Contract, DirectRoute, HttpResponse, Route, ServerCall, come_again
+from mqlite.broker.routes import (
+    Contract,
+    DirectRoute,
+    HttpResponse,
+    HttpRoute,
+    ServerCall,
+    come_again,
+)
 from mqlite.engine.catalog import Topic
 from mqlite.errors import (
     Canceled,
@@ -55,16 +62,18 @@ TABLE: Final[Table] = Table.of(topics.TABLE, messages.TABLE, deliveries.TABLE, s
 """Every endpoint."""
 
 
-def _route(method: str, path: str, target: str) -> Route:
+def _route(method: str, path: str, target: str) -> HttpRoute:
     return (_known if len(target) <= _SHORT else _found)(method, target)
 
 
-def _found(method: str, target: str) -> Route:
+def _found(method: str, target: str) -> HttpRoute:
     address, _, query = target.partition("?")
     found, segments = TABLE.find(address[len(PREFIX) - 1 :])
     endpoint = found.get("GET" if method == "HEAD" else method)
     if endpoint is None:
-        return Route(_NOTHING, None, bytes, partial(_nothing, address, found), "", takes_body=False)
+        return HttpRoute(
+            _NOTHING, None, bytes, partial(_nothing, address, found), "", takes_body=False
+        )
     path_parameters = parameters(endpoint, segments)
     route = endpoint.route(method, path_parameters, query, address)
     return _direct(route, path_parameters, query, address) if endpoint is _PUBLISH else route
@@ -89,7 +98,7 @@ async def _nothing(
     raise NotFound("there is nothing at this path")
 
 
-def _direct(route: Route, path: dict[str, str], query: str, target: str) -> Route:
+def _direct(route: HttpRoute, path: dict[str, str], query: str, target: str) -> HttpRoute:
     """Most messages are published without a task."""
     return DirectRoute(
         route.label,

@@ -14,7 +14,7 @@ import msgspec
 
 from mqlite.broker.asgi import JSON, Header
 from mqlite.broker.requestlog import Notes
-from mqlite.broker.routes import NO_CONTENT, HttpResponse, Route, ServerCall
+from mqlite.broker.routes import NO_CONTENT, HttpResponse, HttpRoute, ServerCall
 from mqlite.engine import catalog
 from mqlite.engine.catalog import Topic
 from mqlite.engine.ids import IdentityKind, number_of
@@ -155,9 +155,9 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
             return self.body()
         return inputs.read(self.decoder, body)
 
-    def route(self, method: str, path: dict[str, str], query: str, target: str) -> Route:
+    def route(self, method: str, path: dict[str, str], query: str, target: str) -> HttpRoute:
         """For one request, by the endpoint's method or by HEAD."""
-        return Route(
+        return HttpRoute(
             self.name,
             self.right,
             _itself,

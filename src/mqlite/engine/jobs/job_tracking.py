@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Final
 
 import msgspec
@@ -11,6 +11,7 @@ import msgspec
 from mqlite.engine.catalog import Queue, existing_queue
 from mqlite.engine.messages import settle
 from mqlite.engine.messages.deliveries import cancel_live
+from mqlite.engine.messages.readiness import check_names
 from mqlite.engine.names import check_name
 from mqlite.engine.state import failure_history, fifo, removal
 from mqlite.engine.statements import Sql
@@ -59,6 +60,11 @@ SELECT_UNFINISHED: Final = Sql.for_update(f"""
 """)
 SELECT_INTERRUPTED: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_jobs WHERE queue_id = ? AND lease_until > ? AND lease_until > 0
+""")
+SELECT_INTERRUPTED_IN: Final = Sql.no_lock("""
+    SELECT j.job_id FROM mqlite_queues AS q CROSS JOIN mqlite_jobs AS j ON j.queue_id = q.id
+     WHERE q.name IN (SELECT value FROM json_each(?)) AND q.deleted_at IS NULL
+       AND j.lease_until > ? AND j.lease_until > 0
 """)
 REPORT: Final = Sql.write(
     "UPDATE mqlite_jobs SET progress = ?, note = ? WHERE seq = ? AND forget_at = 0",
@@ -118,6 +124,15 @@ def interrupted(queue_name: str) -> Steps[list[str]]:
     queue = yield from existing_queue(queue_name)
     now: int = yield NOW
     return [id_ for (id_,) in (yield Statement(SELECT_INTERRUPTED, (queue.id, now)))]
+
+
+@operation(reads=True)
+def interrupted_in(queue_names: Sequence[str]) -> Steps[list[str]]:
+    """`interrupted` for those of these queues that exist. Raises InvalidArgument."""
+    check_names(queue_names)
+    now: int = yield NOW
+    rows = yield Statement(SELECT_INTERRUPTED_IN, (json.dumps(queue_names), now))
+    return [id_ for (id_,) in rows]
 
 
 @operation(settles=True, brief=True)

@@ -16,7 +16,7 @@ from mqlite.engine.messages.receive_attempts import ReceiveAttempt
 from mqlite.engine.messages.restoring import Taken
 from mqlite.engine.names import check_present, key_of, stored_keys
 from mqlite.engine.sizes import SIZE, page, portions, size_of
-from mqlite.engine.state import job_state, lease_expiry, receipts, removal
+from mqlite.engine.state import job_state, lease_expiry, receipts, removal, retries, worker_leases
 from mqlite.engine.state.fifo import REF, MessageRef
 from mqlite.engine.state.ttl_expiry import expire_active
 from mqlite.engine.statements import Sql
@@ -234,13 +234,16 @@ def claim(
     room: Room | None = None,
     remote: bool = False,
     taker: Taker | None = None,
+    worker: bool = False,
+    max_last: int | None = None,
 ) -> Steps[ClaimedMessages]:
     """Claim up to `limit` messages in order of priority, then sequence.
 
     The batch stops at 32 MiB, after at least one message. `lease_ms` replaces the
     queue's lock duration. A retry under the same `attempt_id` answers the first batch. The
-    leases of a `remote` receiver outlive this process. Raises NotFound, InvalidArgument, and
-    what `room` raises, with nothing claimed.
+    leases of a `remote` receiver outlive this process; for those of a `worker` see `worker_leases`. The
+    batch ends before it would have more than `max_last` messages on their last delivery. Raises NotFound,
+    InvalidArgument, and what `room` raises, with nothing claimed.
     """
     queue = yield from existing_queue(queue_name)
     now: int = yield NOW
@@ -252,7 +255,9 @@ def claim(
             room(sum(map(size_of, claimed)))
         yield Ready(queue.id, 1)  # it may have been woken for a message, which it leaves
         return claimed
-    if queue.held_back:
+    if max_last is not None and queue.config.max_delivery_count == 1:
+        limit, max_last = min(limit, max_last), None
+    if queue.held_back or not limit:
         return claimed
     if (yield Earliest(EXPIRY_DUE)) <= now:
         yield from expire_active(queue, now)
@@ -262,8 +267,13 @@ def claim(
         yield from _take(queue, claimed, limit, now, room)
     else:
         until = now + (lease_ms or queue.config.lock_duration_ms)
+        token = lease_expiry.new_token(None if remote else (yield HOLDER))
+        token = worker_leases.marked(token) if worker else token
+        final = not attempt_id and max_last is None
         lock = _lock_one if limit == 1 else partial(_lock_several, limit=limit)
-        yield from lock(queue, claimed, now, until, room, remote)
+        yield from lock(queue, claimed, now, until, room, token, final)
+        if max_last is not None:
+            yield from _limit_last_deliveries(queue, claimed, max_last, now)
     if claimed and attempt_id:
         yield from receive_attempts.record(queue, claimed, mode, now)
     if claimed.more:
@@ -273,14 +283,32 @@ def claim(
     return claimed
 
 
-def _lock_one(
-    queue: Queue, claimed: ClaimedMessages, now: int, until: int, room: Room | None, remote: bool
+def _limit_last_deliveries(
+    queue: Queue, claimed: ClaimedMessages, most: int, now: int
 ) -> Steps[None]:
-    """Reads the body before there is room for it: one is not much."""
-    token = lease_expiry.new_token(None if remote else (yield HOLDER))
+    """Rare, so the claim's statement does not check it, and the surplus is released."""
+    last = [
+        place
+        for place, message in enumerate(claimed)
+        if retries.was_last(queue, message.delivery_count, message.failure_count, 1)
+    ]
+    if len(last) > most:
+        yield from lease_expiry.release(queue, claimed.leases()[last[most] :], now)
+        del claimed[last[most] :]
+
+
+def _lock_one(
+    queue: Queue,
+    claimed: ClaimedMessages,
+    now: int,
+    until: int,
+    room: Room | None,
+    token: str,
+    final: bool,
+) -> Steps[None]:
+    """Reads the body before there is room for it: one is not much. `final`: no statement follows."""
     claim = Statement(CLAIM_ONE, (until, token, queue.id, now))
-    undone = room is not None or claimed.attempt_id
-    found: list[Row] = yield claim if undone else Last(claim)
+    found: list[Row] = yield Last(claim) if final and room is None else claim
     if found:
         claimed.more = bool(found[0][-1])
         claimed.append(columns.message(found[0]))
@@ -299,16 +327,16 @@ def _lock_several(
     now: int,
     until: int,
     room: Room | None,
-    remote: bool,
+    token: str,
+    final: bool,
     *,
     limit: int,
 ) -> Steps[None]:
     first = (queue.id, now, limit, RESPONSE_BODY_BYTES)
     if room is not None:
         room(int((yield Statement(MEASURE, first))[0][0]))
-    token = lease_expiry.new_token(None if remote else (yield HOLDER))[:-8]
-    claim = Statement(CLAIM, (until, token, *first))
-    found: list[Row] = yield claim if claimed.attempt_id else Last(claim)
+    claim = Statement(CLAIM, (until, token[:-8], *first))
+    found: list[Row] = yield Last(claim) if final else claim
     if found:
         _sort(found)
         claimed.more = all(map(itemgetter(-1), found))

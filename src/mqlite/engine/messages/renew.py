@@ -9,6 +9,8 @@ from typing import Final
 from mqlite.engine.catalog import existing_queue
 from mqlite.engine.messages.settle import FENCE, lock_lost
 from mqlite.engine.names import check_present
+from mqlite.engine.state import job_limits
+from mqlite.engine.state.worker_leases import is_marked, live
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import LOCK_DUE, NOW, Due, Last, Statement, Steps, operation
 from mqlite.errors import InvalidArgument
@@ -22,16 +24,20 @@ RENEW: Final = Sql.write(
     lease=True,
 )
 RENEW_BATCH: Final = Sql.write(
-    """
+    f"""
     UPDATE mqlite_messages AS m SET locked_until = max(m.locked_until, ?)
       FROM json_each(?) AS lease
      WHERE m.seq = json_extract(lease.value, '$[0]')
        AND m.lock_token = json_extract(lease.value, '$[1]')
-       AND m.queue_id = ? AND m.state = 'locked' AND m.locked_until > ?
+       AND m.queue_id = ? AND m.state = 'locked' AND {live(row="m.")}
     RETURNING seq, lock_token, locked_until
     """,
     lease=True,
 )
+SELECT_TOKENS: Final = Sql.no_lock("""
+    SELECT seq, lock_token, locked_until FROM mqlite_messages
+     WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
+""")
 
 
 class Renewal(RenewResult, frozen=True):
@@ -87,10 +93,22 @@ def renew_batch(queue_name: str, leases: Sequence[Lease]) -> Steps[Renewals]:
     queue = yield from existing_queue(queue_name)
     now: int = yield NOW
     until = now + queue.config.lock_duration_ms
-    rows = yield Last(Statement(RENEW_BATCH, (until, json.dumps(wanted), queue.id, now)))
+    renewing = Statement(RENEW_BATCH, (until, json.dumps(wanted), queue.id, now))
+    of_worker = [lease for lease in wanted if is_marked(lease[1])]
+    rows = yield renewing if of_worker else Last(renewing)
     renewed = {(row[0], row[1]): row[2] for row in rows}
+    yield from job_limits.extend_hold([each[0] for each in of_worker if each not in renewed], until)
     if renewed:
         yield Due(LOCK_DUE, min(renewed.values()))
     return Renewals(
         RenewResult(lease[0], lease in renewed, renewed.get(lease, 0)) for lease in leases
     )
+
+
+@operation(reads=True)
+def still_held(queue_name: str, leases: Sequence[Lease], until: int) -> Steps[Renewals]:
+    """`renew_batch` without a write, for a worker's leases whose expiry is postponed `until` then."""
+    queue = yield from existing_queue(queue_name)
+    rows = yield Statement(SELECT_TOKENS, (json.dumps([seq for seq, _ in leases]), queue.id))
+    held = {(seq, token): max(locked_until, until) for seq, token, locked_until in rows}
+    return Renewals(RenewResult(lease[0], lease in held, held.get(lease, 0)) for lease in leases)

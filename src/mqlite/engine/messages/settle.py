@@ -21,6 +21,7 @@ from mqlite.engine.state import (
     removal,
     retries,
 )
+from mqlite.engine.state.worker_leases import live
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     NOW,
@@ -36,8 +37,8 @@ from mqlite.engine.steps import (
 from mqlite.errors import LockLost
 from mqlite.model import MAX_TEXT_BYTES
 
-FENCE: Final = """
-    seq = ? AND queue_id = ? AND state = 'locked' AND lock_token = ? AND locked_until > ?
+FENCE: Final = f"""
+    seq = ? AND queue_id = ? AND state = 'locked' AND lock_token = ? AND {live()}
 """
 SIMPLE: Final = """
     line IS NULL AND payload_id IS NULL AND failure_count = 0 AND dead_lettered_at = 0 AND job_id = ''

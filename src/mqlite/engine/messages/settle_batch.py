@@ -10,9 +10,10 @@ from mqlite.activity import AttemptReport
 from mqlite.engine.catalog import Queue, resolve_queue
 from mqlite.engine.messages.settle import SIMPLE
 from mqlite.engine.names import check_present
-from mqlite.engine.state import job_state, receipts, removal
+from mqlite.engine.state import job_limits, job_state, receipts, removal
 from mqlite.engine.state.fifo import REF, MessageRef
 from mqlite.engine.state.lease_expiry import release
+from mqlite.engine.state.worker_leases import is_marked, live
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     NOW,
@@ -32,7 +33,7 @@ CHUNK: Final = 512
 _SIMPLE_HELD: Final = f"""
       FROM json_each(?1) AS lease CROSS JOIN mqlite_messages AS m
         ON m.seq = CAST(lease.key AS INTEGER) AND m.lock_token = lease.value
-     WHERE m.queue_id = ?2 AND m.state = 'locked' AND m.locked_until > ?3 AND {SIMPLE}
+     WHERE m.queue_id = ?2 AND m.state = 'locked' AND {live("?3", "m.")} AND {SIMPLE}
 """
 COMPLETE: Final = Sql.write(
     f"DELETE FROM mqlite_messages WHERE seq IN (SELECT m.seq {_SIMPLE_HELD})",
@@ -42,7 +43,7 @@ COMPLETE: Final = Sql.write(
          USING (SELECT key, value FROM jsonb_each($1::text::jsonb)
                  WHERE jsonb_typeof(value) = 'string') AS lease
          WHERE seq = key::bigint AND lock_token = value #>> '{{}}' AND queue_id = $2
-           AND state || '' = 'locked' AND locked_until > $3 AND {SIMPLE}
+           AND state || '' = 'locked' AND {live("$3")} AND {SIMPLE}
         RETURNING seq, convert_to(queue_id || ' ' || lock_token, 'UTF8') AS digest),
     noted AS (
         INSERT INTO mqlite_receipts (seq, digest, expires_at)
@@ -63,7 +64,7 @@ RECORD: Final = Sql.write(
 SELECT_HELD: Final = Sql.for_update(f"""
     SELECT lock_token, {REF} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
-       AND locked_until > ?
+       AND {live()}
 """)
 
 
@@ -156,6 +157,7 @@ def release_batch(queue_name: str, leases: Sequence[Lease]) -> Steps[list[Settle
     known: set[Row] = set()
     if len(released) < len(wanted):
         known = yield from receipts.known(seqs, now)
+        yield from job_limits.end_hold([seq for token, seq in wanted if is_marked(token)])
     if released:
         yield from release(queue, [(seq, token) for token, seq in released], now)
         rows = [receipts.row(each[1], wanted[each], now) for each in released]

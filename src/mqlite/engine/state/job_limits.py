@@ -6,6 +6,9 @@ end, and a key has no more there than slots: that is what makes keys take turns.
 
 For a rate, a slot stays taken for a period after its attempt has *ended*. Counted from when it was
 taken, all that was let in while no worker ran would start at once.
+
+A job that is canceled while a worker runs it *holds* its slot: that has both a `seq` and a `free_at`, which
+the worker's renewals move on, until the worker releases the job.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from mqlite.engine.catalog import Queue
+from mqlite.engine.state.worker_leases import held_by_worker
 from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import NOW, SLOT_DUE, Due, Many, Ready, Row, Statement, Steps, operation
 from mqlite.errors import InvalidArgument
@@ -27,7 +31,7 @@ DELETE_FREE: Final = Sql.advisory(
     "DELETE FROM mqlite_slots WHERE limit_key = ? AND free_at <= ?", key=LockKey((0,))
 )
 COUNT_TAKEN: Final = Sql.no_lock("""
-    SELECT count(*) - count(free_at), count(*) FROM mqlite_slots WHERE limit_key = ?
+    SELECT count(seq), count(*) FROM mqlite_slots WHERE limit_key = ?
 """)
 SELECT_NEXT: Final = Sql.no_lock("""
     SELECT seq, concurrency, rate FROM mqlite_jobs
@@ -54,6 +58,21 @@ VACATE: Final = Sql.write("""
      WHERE seq IN (SELECT value FROM json_each(?)) AND seq IS NOT NULL
     RETURNING free_at
 """)
+_THESE: Final = "seq IN (SELECT value FROM json_each(?)) AND seq IS NOT NULL"
+HOLD: Final = Sql.write(f"""
+    UPDATE mqlite_slots SET free_at = per_ms + (
+            SELECT m.locked_until FROM mqlite_messages AS m WHERE m.seq = mqlite_slots.seq)
+     WHERE {_THESE} AND (
+            SELECT m.seq FROM mqlite_messages AS m
+             WHERE m.seq = mqlite_slots.seq AND {held_by_worker("m.")}) IS NOT NULL
+    RETURNING seq, free_at
+""")
+EXTEND_HOLD: Final = Sql.write(
+    f"UPDATE mqlite_slots SET free_at = ? + per_ms WHERE {_THESE} AND free_at + 0 > 0"
+)
+SELECT_HELD: Final = Sql.no_lock(
+    f"SELECT seq, limit_key FROM mqlite_slots WHERE {_THESE} AND free_at + 0 > 0"
+)
 SELECT_FREE_FIRST: Final = Sql.no_lock("""
     SELECT limit_key, free_at FROM mqlite_slots WHERE free_at IS NOT NULL ORDER BY free_at LIMIT ?
 """)
@@ -111,6 +130,28 @@ def vacate(keys: Mapping[int, str]) -> Steps[None]:
     if later := [free_at for (free_at,) in rows if free_at > now]:
         yield Due(SLOT_DUE, min(later))
     yield from admit(keys[seq] for seq in seqs)
+
+
+def hold(keys: Mapping[int, str]) -> Steps[dict[int, str]]:
+    """These jobs were canceled. Those that workers run hold their slots; returns the others."""
+    if not (seqs := [seq for seq, key in keys.items() if key]):
+        return {}
+    held = dict((yield Statement(HOLD, (json.dumps(seqs),))))
+    if held:
+        yield Due(SLOT_DUE, min(held.values()))
+    return {seq: keys[seq] for seq in seqs if seq not in held}
+
+
+def extend_hold(seqs: Sequence[int], until: int) -> Steps[None]:
+    """A worker still runs these jobs, which may have been canceled."""
+    if seqs:
+        yield Many(EXTEND_HOLD, [(until, json.dumps(seqs))])
+
+
+def end_hold(seqs: Sequence[int]) -> Steps[None]:
+    """A worker has stopped these jobs, which may have been canceled."""
+    if seqs:
+        yield from vacate(dict((yield Statement(SELECT_HELD, (json.dumps(seqs),)))))
 
 
 @operation()

@@ -230,7 +230,10 @@ def end(
     else:
         canceled = yield from cancel_followers(followed, ending, just_ended=True)
     # Last, as in an enqueue: others of the key wait from here on.
-    yield from job_limits.vacate({job.seq: job.limit_key for job in ended})
+    keys = {job.seq: job.limit_key for job in ended}
+    if any(job.lease_until for job in ended):
+        keys = yield from job_limits.hold(keys)
+    yield from job_limits.vacate(keys)
     return canceled
 
 

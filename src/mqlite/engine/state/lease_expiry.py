@@ -12,11 +12,13 @@ from mqlite.durations import MAX_MS
 from mqlite.engine.catalog import Queue
 from mqlite.engine.random_pool import Randoms
 from mqlite.engine.state import failure_history, fifo, job_state, removal, retries
+from mqlite.engine.state.worker_leases import held_by_worker, live
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     ACTIVATION_DUE,
     LOCK_DUE,
     NOW,
+    POSTPONED,
     REPEATABLE,
     Due,
     Event,
@@ -32,6 +34,7 @@ from mqlite.errors import InvalidArgument
 from mqlite.model import Lease
 
 CHUNK: Final = 500
+_RECHECK_MS: Final = 100
 
 _IN_PROCESS: Final = "own-"
 """The start of a token whose holder has the database open itself. The holder's mark follows."""
@@ -44,6 +47,14 @@ SELECT_EXPIRED: Final = Sql.skip_locked(
     """,
     lines=True,
 )
+SELECT_EXPIRED_PLAIN: Final = Sql.skip_locked(
+    f"""
+    SELECT queue_id, {retries.COLUMNS} FROM mqlite_messages
+     WHERE state = 'locked' AND locked_until <= ? AND NOT {held_by_worker()}
+     ORDER BY locked_until LIMIT ?
+    """,
+    lines=True,
+)
 NEXT_EXPIRY: Final = Sql.no_lock("""
     SELECT locked_until FROM mqlite_messages WHERE state = 'locked' ORDER BY locked_until LIMIT 1
 """)
@@ -53,28 +64,28 @@ SELECT_ORPHANED: Final = Sql.no_lock(f"""
      WHERE m.state = 'locked' AND m.lock_token LIKE ? AND q.keep_leases = 0
      LIMIT ?
 """)
-RELEASE: Final = Sql.write("""
+RELEASE: Final = Sql.write(f"""
     UPDATE mqlite_messages
        SET state = ?, lock_token = NULL, locked_until = 0,
            delivery_count = max(delivery_count - 1, 0)
-     WHERE seq = ? AND lock_token = ? AND queue_id = ? AND state = 'locked' AND locked_until > ?
+     WHERE seq = ? AND lock_token = ? AND queue_id = ? AND state = 'locked' AND {live()}
     RETURNING head, seq, job_id
 """)
-RELEASE_SEVERAL: Final = Sql.write("""
+RELEASE_SEVERAL: Final = Sql.write(f"""
     UPDATE mqlite_messages AS m
        SET state = ?, lock_token = NULL, locked_until = 0,
            delivery_count = max(m.delivery_count - 1, 0)
       FROM json_each(?) AS lease
      WHERE m.seq = json_extract(lease.value, '$[0]')
        AND m.lock_token = json_extract(lease.value, '$[1]')
-       AND m.queue_id = ? AND m.state = 'locked' AND m.locked_until > ?
+       AND m.queue_id = ? AND m.state = 'locked' AND {live(row="m.")}
     RETURNING head, seq, job_id
 """)
-RELEASE_LATER: Final = Sql.write("""
+RELEASE_LATER: Final = Sql.write(f"""
     UPDATE mqlite_messages
        SET state = 'scheduled', visible_at = ?, sort_at = ?, lock_token = NULL, locked_until = 0,
            delivery_count = max(delivery_count - 1, 0)
-     WHERE seq = ? AND lock_token = ? AND queue_id = ? AND state = 'locked' AND locked_until > ?
+     WHERE seq = ? AND lock_token = ? AND queue_id = ? AND state = 'locked' AND {live()}
     RETURNING job_id
 """)
 
@@ -91,12 +102,14 @@ def expire(limit: int = CHUNK) -> Steps[int]:
     """Requeue or dead-letter messages whose lease has run out, whoever held it; answers how
     many."""
     now: int = yield NOW
-    rows: list[Row] = yield Statement(SELECT_EXPIRED, (now, limit))
+    postponed = (yield POSTPONED) > now
+    select = SELECT_EXPIRED_PLAIN if postponed else SELECT_EXPIRED
+    rows: list[Row] = yield Statement(select, (now, limit))
     yield from _reclaim(rows, now, "lock_expired")
     if len(rows) < limit:
         following = yield Statement(NEXT_EXPIRY)
         if following:
-            yield Due(LOCK_DUE, following[0][0])
+            yield Due(LOCK_DUE, max(following[0][0], (now + _RECHECK_MS) * postponed))
     return len(rows)
 
 

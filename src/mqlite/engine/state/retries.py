@@ -60,7 +60,7 @@ def fail(
         ref = fifo.ref(row)
         deliveries, message_id, head = row[fifo.REF_WIDTH :]
         failed.append((ref, deliveries))
-        if _was_last(queue, deliveries, ref.failure_count, added):
+        if was_last(queue, deliveries, ref.failure_count, added):
             dead.append(ref)
             due.append(None)
             continue
@@ -95,7 +95,7 @@ def fail(
     return due
 
 
-def _was_last(queue: Queue, deliveries: int, failures: int, added: int) -> bool:
+def was_last(queue: Queue, deliveries: int, failures: int, added: int) -> bool:
     """Whether the message has reached the maximum of what its queue counts."""
     maximum = queue.config.max_delivery_count
     if queue.config.max_counts == "deliveries":

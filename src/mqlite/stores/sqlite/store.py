@@ -169,6 +169,7 @@ class SqliteStore(Store):
             self.clock,
             self.deadlines,
         )
+        self._committer.runner.postponed = self._membership.postpone_expiry
         self._committer.on_retry = self._meter.retried
         self._backlog = backlog
         self._writer = Writer(self._committer, backlog, self._logger, quick=quick)
@@ -383,6 +384,13 @@ class SqliteStore(Store):
         if monotonic() >= self._upkeep.due_at:
             self.presence.look()
         self.check_present()
+
+    @property
+    def postpones_expiry(self) -> bool:
+        return self._membership.board.attached
+
+    def postpone_expiry(self, until: int) -> int:
+        return self._membership.postpone_expiry(until)
 
     def check_present(self) -> None:
         try:

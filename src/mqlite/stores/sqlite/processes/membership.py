@@ -19,6 +19,7 @@ from mqlite.stores.sqlite.processes.wakeups import Bell, Listener
 _SOON_MS: Final = 2_000
 """Other processes find work that falls due later than this by their own regular look."""
 _SEEN_MS: Final = 1_000
+_MOST_POSTPONED_MS: Final = 10_000
 
 
 class Membership:
@@ -77,6 +78,14 @@ class Membership:
                 self._use_slot(self.access.registry.slot)
             if self._listening and (moved or not self.listener.in_place):
                 self.listen()
+
+    def postpone_expiry(self, until: int = 0) -> int:
+        """See `Store.postpone_expiry`. A time far ahead was written before the clock was set back."""
+        numbers = self.board.numbers
+        if until:
+            numbers[board.POSTPONED] = until
+        until = numbers[board.POSTPONED]
+        return until if until < self._clock.now() + _MOST_POSTPONED_MS else 0
 
     def hold_leases(self) -> str:
         """The mark for this process's lease tokens."""

@@ -7,6 +7,7 @@ import sys
 from argparse import ArgumentParser
 from typing import Any, Final
 
+from django.conf import settings
 from django.core.management.base import BaseCommand
 
 from mqlite import cli
@@ -15,7 +16,18 @@ _PASSED_ON: Final = {
     "--queue": "only this queue; may be repeated",
     "--concurrency": "tasks at once, of each queue in each process",
     "--processes": "how many processes work",
+    "--max-running": "tasks at once in each process, over all queues",
+    "--weight": "queue=n: its share of --max-running; may be repeated",
+    "--grace": "for a task to stop after its timeout or cancellation",
+    "--drain-timeout": "for running tasks to finish at a shutdown",
+    "--max-jobs-per-child": "replace a process after so many tasks",
+    "--max-memory-per-child": "replace a larger process; such as 500MB",
     "--log-level": "debug, info, warning or error",
+}
+_SWITCHES: Final = {
+    "--strict-order": "with --max-running: take queues in the order of --queue",
+    "--in-process": "run tasks in this process, unsupervised, as for a debugger",
+    "--reload": "restart when a file changes",
 }
 
 
@@ -24,16 +36,19 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django has no types
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("--backend", default="default", help="its alias in TASKS")
-        parser.add_argument("--reload", action="store_true", help="restart when a file changes")
+        for flag, text in _SWITCHES.items():
+            parser.add_argument(flag, action="store_true", help=text)
         for flag, text in _PASSED_ON.items():
             parser.add_argument(flag, action="append", default=[], help=text)
 
-    def handle(self, *, backend: str, reload: bool, **options: Any) -> None:
+    def handle(self, *, backend: str, **options: Any) -> None:
         words = ["worker", f"mqlite.integrations.django.workers:{backend}"]
         for flag in _PASSED_ON:
             words += [f"{flag}={value}" for value in options[flag[2:].replace("-", "_")]]
-        if reload:
-            words.append("--reload")
+        # A child process could not load settings that were made by `settings.configure`.
+        options["in_process"] |= not settings.SETTINGS_MODULE
+        words += [flag for flag in _SWITCHES if options[flag[2:].replace("-", "_")]]
+        if options["reload"]:
             os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)  # its process runs no manage.py
-        sys.argv[1:] = words  # from where further processes take their command
+        sys.argv[1:] = words  # from where --reload takes its command
         sys.exit(cli.main())

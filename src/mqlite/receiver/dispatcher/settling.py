@@ -5,8 +5,9 @@ from __future__ import annotations
 
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from mqlite.clock import Clock
@@ -14,7 +15,8 @@ from mqlite.errors import InvalidArgument, LockLost, MqliteError, OutcomeUnknown
 from mqlite.model import MAX_BATCH, MAX_TEXT_BYTES, SettleResult
 from mqlite.receiver.backoff import NEVER, lasting, pause_ms, wait_until
 from mqlite.receiver.claims import Claim, ClaimState
-from mqlite.receiver.inflight import InFlight
+from mqlite.receiver.dispatcher.inflight import InFlight
+from mqlite.receiver.lanes import QueueLane
 from mqlite.receiver.outcomes import Complete, Release, settle
 from mqlite.receiver.replies import failure_of, send_replies
 from mqlite.receiver.reports import Reporter
@@ -38,19 +40,18 @@ class Settler:
     def __init__(
         self,
         mq: BaseMQ,
-        queue: str,
+        lanes: Mapping[str, QueueLane],
         inflight: InFlight,
         clock: Clock,
-        reporter: Reporter,
         fail: Callable[[BaseException], None],
     ) -> None:
         self._mq = mq
-        self._queue = queue
+        self._lanes = lanes
         self._inflight = inflight
         self._clock = clock
-        self._reporter = reporter
         self._fail = fail
         self._new: deque[Claim] = deque()
+        self._canceled: deque[Claim] = deque()
         self._failed: list[Claim] = []
         self._poke = threading.Event()
         self._stopped = False
@@ -71,19 +72,39 @@ class Settler:
         if not self._poke.is_set():
             self._poke.set()
 
+    def forget(self, claim: Claim) -> None:
+        """Its attempt is over, and there is nothing to settle."""
+        if claim.canceled:
+            self._canceled.append(claim)
+            self._poke.set()
+        else:
+            self._inflight.settled([claim])
+
+    def _reporter(self, claim: Claim) -> Reporter:
+        return self._lanes[claim.queue].reporter
+
+    def _free_limit(self, claim: Claim) -> None:
+        """A canceled job keeps the slot of its limit until it is released, or its lease would end."""
+        with suppress(MqliteError):
+            self._release([claim])
+        self._inflight.settled([claim])
+
     def _run(self) -> None:
         while True:
             self._poke.clear()
             stopping = self._stopped
-            if self._inflight.ahead > 0 and not stopping:
+            first = self._lanes[self._new[0].queue] if self._new else None
+            if first and self._inflight.has_prefetched(first) and not stopping:
                 time.sleep(_GATHER_S)
+            while self._canceled:
+                self._free_limit(self._canceled.popleft())
             if claims := self._due(everything=stopping):
                 self._settle(claims)
             elif stopping:
                 return
             elif self._failed:
-                first = min(claim.retry_at for claim in self._failed)
-                wait_until(self._clock, first, self._poke)
+                retry_at = min(claim.retry_at for claim in self._failed)
+                wait_until(self._clock, retry_at, self._poke)
             else:
                 self._poke.wait()
 
@@ -98,21 +119,29 @@ class Settler:
         return claims
 
     def _settle(self, claims: Sequence[Claim]) -> None:
-        together = {Complete: self._complete, Release: self._release}
-        for kind, settle_all in together.items():
-            alike = [claim for claim in claims if isinstance(claim.outcome, kind)]
+        together: dict[tuple[str, bool], list[Claim]] = defaultdict(list)
+        singly = []
+        for claim in claims:
+            outcome = claim.outcome
+            completes = isinstance(outcome, Complete)
+            if completes or (isinstance(outcome, Release) and not outcome.delay):
+                together[claim.queue, completes].append(claim)
+            else:
+                singly.append(claim)
+        for (_, completes), alike in together.items():
+            settle_all = self._complete if completes else self._release
             for start in range(0, len(alike), MAX_BATCH):
                 self._settle_together(alike[start : start + MAX_BATCH], settle_all)
-        for claim in claims:
-            if not isinstance(claim.outcome, Complete | Release):
-                self._settle_one(claim)
+        for claim in singly:
+            self._settle_one(claim)
 
     def _complete(self, claims: Sequence[Claim]) -> list[SettleResult]:
         leases, results = [each.lease for each in claims], [each.result for each in claims]
-        return self._mq.complete_batch(self._queue, leases, results=results if any(results) else ())
+        queue = claims[0].queue
+        return self._mq.complete_batch(queue, leases, results=results if any(results) else ())
 
     def _release(self, claims: Sequence[Claim]) -> list[SettleResult]:
-        return self._mq.release_batch(self._queue, [claim.lease for claim in claims])
+        return self._mq.release_batch(claims[0].queue, [claim.lease for claim in claims])
 
     def _settle_together(
         self, claims: Sequence[Claim], settle_all: Callable[[Sequence[Claim]], list[SettleResult]]
@@ -150,25 +179,28 @@ class Settler:
     def _bury(self, claim: Claim) -> None:
         """It has become a dead letter, which is told."""
         why = claim.outcome.why
-        self._reporter.dead_lettered(claim.message, why)
+        self._reporter(claim).dead_lettered(claim.message, why)
         claim.reply = failure_of(claim.message, why[:MAX_TEXT_BYTES])
         try:
             send_replies(self._mq, [claim])
         except MqliteError as error:
-            self._reporter.tell_of_message("cannot tell the caller", error, claim.message)
+            self._reporter(claim).tell_of_message("cannot tell the caller", error, claim.message)
 
     def _settled(self, claims: Sequence[Claim]) -> None:
         for claim in claims:
             claim.become(ClaimState.SETTLED)
         if claims:
-            self._reporter.add(claims[0].outcome.counted_as, len(claims))
+            self._reporter(claims[0]).add(claims[0].outcome.counted_as, len(claims))
             self._inflight.settled(claims)
 
     def _lost(self, claim: Claim, error: LockLost) -> None:
         claim.become(ClaimState.LOST)
-        self._reporter.add("lost")
-        self._reporter.tell_of_message("lease lost", error, claim.message)
-        self._inflight.settled([claim])
+        self._reporter(claim).add("lost")
+        self._reporter(claim).tell_of_message("lease lost", error, claim.message)
+        if claim.message.job_id:  # it may have been canceled just now
+            self._free_limit(claim)
+        else:
+            self._inflight.settled([claim])
 
     def _not_settled(self, claims: Sequence[Claim], error: Exception) -> None:
         now = self._clock.elapsed()
@@ -181,8 +213,8 @@ class Settler:
         what = "may not be settled" if isinstance(error, OutcomeUnknown) else "not settled"
         for claim in given_up:
             claim.become(ClaimState.LOST)
-            self._reporter.tell_of_message(what, error, claim.message)
-        self._reporter.add("unsettled", len(given_up))
+            self._reporter(claim).tell_of_message(what, error, claim.message)
+        self._reporter(claims[0]).add("unsettled", len(given_up))
         if over and not isinstance(error, InvalidArgument):  # that is the handler's mistake
             self._fail(error)
         self._inflight.settled(given_up)

@@ -19,10 +19,10 @@ from mqlite.durations import Duration, to_ms
 from mqlite.errors import CallFailed, Closed, InvalidArgument, MqliteError, NotFound
 from mqlite.model import Body, SendFields
 from mqlite.receiver.backoff import wait_until
+from mqlite.receiver.frontend.receivers import AsyncReceiver, Receiver, receiver_on
 from mqlite.receiver.options import ReceiverOptions
 from mqlite.receiver.outcomes import InvalidPayload
 from mqlite.receiver.payloads import decoded
-from mqlite.receiver.receivers import AsyncReceiver, Receiver, receiver_on
 from mqlite.receiver.replies import ERROR, PREFIX
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import InterruptibleEvent, undisturbed

@@ -9,6 +9,7 @@ from __future__ import annotations
 import random
 import threading
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any, Final
@@ -31,6 +32,8 @@ _TOGETHER: Final = 0.1
 """Renewals due within this share of the lease travel in one request."""
 IN_VAIN_MS: Final = 100
 """For so long a message that was fetched ahead waits for a handler; then others may have it."""
+_RETRY_MS: Final = 100
+_POSTPONED_MS: Final = 500
 _UNTOLD_MS: Final = 3000
 """Taken for the length of a lease of which the broker tells neither length nor end."""
 
@@ -100,13 +103,12 @@ class HandlerWatch(Rounds):
         self,
         batches: Callable[[], Sequence[Batch]],
         clock: Clock,
-        timeout_ms: int,
         overdue: Callable[[Batch], object],
         in_vain: Callable[[], object],
     ) -> None:
         super().__init__("watch over handlers", clock)
         self._batches = batches
-        self._timeout_ms = timeout_ms
+        self._told: set[Batch] = set()
         self._overdue = overdue
         self._in_vain = in_vain
 
@@ -117,12 +119,16 @@ class HandlerWatch(Rounds):
         if first <= now:
             self._in_vain()
             first = now + IN_VAIN_MS
-        for batch in batches if self._timeout_ms else ():
-            end = (now if batch.began is None else batch.began) + self._timeout_ms
-            if end <= now:
+        self._told.intersection_update(batches)
+        for batch in batches:
+            began = batch.began
+            if began is None or not batch.timeout_ms or batch in self._told:
+                continue
+            if began + batch.timeout_ms <= now:
+                self._told.add(batch)
                 self._overdue(batch)
             else:
-                first = min(first, end)
+                first = min(first, began + batch.timeout_ms)
         return first
 
 
@@ -134,7 +140,7 @@ class Renewer(Rounds):
         mq: BaseMQ,
         held: Held,
         clock: Clock,
-        reporter: Reporter,
+        reporter: Callable[[str], Reporter],
         lost: TellLost,
         fail: Callable[[BaseException], None],
     ) -> None:
@@ -156,31 +162,40 @@ class Renewer(Rounds):
 
     def _round(self, now: int) -> int:
         live = [claim for claim in self._held() if _wants_renewal(claim)]
-        due = [claim for claim in live if claim.renew_at <= now]
-        if due:
-            due = [c for c in live if c.renew_at <= now + (c.deadline - now) * _TOGETHER]
-            for start in range(0, len(due), MAX_RENEW_BATCH):
-                self.renew(due[start : start + MAX_RENEW_BATCH])
+        queues = {claim.queue for claim in live if claim.renew_at <= now}
+        due: dict[str, list[Claim]] = defaultdict(list)
+        for claim in live:
+            soon = now + max(claim.deadline - now, 0) * _TOGETHER
+            if claim.queue in queues and claim.renew_at <= soon:
+                due[claim.queue].append(claim)
+        for claims in due.values():
+            for start in range(0, len(claims), MAX_RENEW_BATCH):
+                self.renew(claims[start : start + MAX_RENEW_BATCH])
         return min((claim.renew_at for claim in live if _wants_renewal(claim)), default=NEVER)
 
-    def renew(self, claims: Sequence[Claim]) -> None:
-        """Renew these now, on whatever thread."""
+    def renew(self, claims: Sequence[Claim]) -> bool:
+        """Renew these, of one queue, now and on whatever thread; returns whether the queue responded."""
         asked = self._clock.elapsed()
         try:
             results = self._results(claims[0].queue, [claim.lease for claim in claims])
         except Exception as error:
             if not self._stopped:  # else nothing is held any more, and closing broke it off
                 self._not_renewed(claims, error)
-            return
+            return False
         self._told.clear()
         for claim, result in zip(claims, results, strict=True):
             if result.ok:
                 claim.renewed(asked, result)
             else:
-                claim.renew_at = NEVER
+                claim.renew_at = asked + max(claim.lease_ms // 3, _RETRY_MS)
+                claim.refused = True
         self.plan([claim for claim, result in zip(claims, results, strict=True) if result.ok])
+        for claim, result in zip(claims, results, strict=True):
+            if 0 < result.lease_ms < claim.lease_ms * (1 - _EARLY[0]):  # the database is locked
+                claim.renew_at = asked + min(_POSTPONED_MS, result.lease_ms // 4)
         # Of one that is being settled this says nothing: it may just have been.
         self._lost([c for c, r in zip(claims, results, strict=True) if not r.ok], "was lost")
+        return True
 
     def _results(self, queue: str, leases: list[Lease]) -> list[RenewResult]:
         """What the queue answers; an older broker is asked for one after the other."""
@@ -189,7 +204,7 @@ class Renewer(Rounds):
                 return self._mq.renew_batch(queue, leases)
             except Unsupported as error:
                 self._batches = False
-                self._reporter.tell_of_queue("renewing one by one the leases of", error)
+                self._reporter(queue).tell_of_queue("renewing one by one the leases of", error)
         return [self._result(queue, lease) for lease in leases]
 
     def _result(self, queue: str, lease: Lease) -> RenewResult:
@@ -202,18 +217,23 @@ class Renewer(Rounds):
         """Tell once of what passes, and once of what lasts; try again while the leases last."""
         over = lasting(error)
         if over not in self._told:
-            self._reporter.tell_of_queue("cannot renew leases of", error)
+            self._reporter(claims[0].queue).tell_of_queue("cannot renew leases of", error)
         self._told.add(over)
         if over:
             self._fail(error)
         now = self._clock.elapsed()
         for claim in claims:
             left = claim.deadline - now
-            claim.renew_at = now + min(max(left // 4, 100), left // 2)
+            pause = min(max(left // 4, _RETRY_MS), left // 2)
+            claim.renew_at = now + (max(pause, _RETRY_MS) if claim.canceled else pause)
 
 
 def _wants_renewal(claim: Claim) -> bool:
-    return claim.state in (ClaimState.HELD, ClaimState.SETTLING) and claim.renew_at < claim.deadline
+    """For a canceled job that still runs, the renewal is refused, but keeps the slot of its limit."""
+    if claim.canceled:
+        return True
+    live = claim.state in (ClaimState.HELD, ClaimState.SETTLING) and not claim.refused
+    return live and claim.renew_at < claim.deadline
 
 
 def keeping(
@@ -254,7 +274,7 @@ def _keeping(mq: BaseMQ, claims: list[Claim], on_error: OnError | None) -> Gener
             claim.lose()
 
     reporter = Reporter("".join(queues), on_error)
-    renewer = Renewer(mq, lambda: claims, clock, reporter, lost, lambda error: None)
+    renewer = Renewer(mq, lambda: claims, clock, lambda _: reporter, lost, lambda error: None)
     for claim in claims:
         if not claim.deadline:
             claim.lease_ms = claim.lease_ms or _UNTOLD_MS

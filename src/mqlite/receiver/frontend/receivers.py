@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
-from collections.abc import Callable
-from contextvars import copy_context
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from mqlite.errors import InvalidArgument, WrongProcess
-from mqlite.receiver.claims import AsyncDelivery, Delivery, give
-from mqlite.receiver.handlers import Executor, Tasks, Threads
-from mqlite.receiver.options import ReceiverOptions, read_options
+from mqlite.receiver.attempts import QueueHandler
+from mqlite.receiver.dispatcher.polling import Source
+from mqlite.receiver.dispatcher.run_loop import HARD_STOP_MS, Run
+from mqlite.receiver.frontend.shutdown import run_together, run_together_async
+from mqlite.receiver.handlers import LocalExecutor
+from mqlite.receiver.lanes import QueueLane
+from mqlite.receiver.options import PoolSettings, ReceiverOptions, read_options
 from mqlite.receiver.outcomes import Handler
-from mqlite.receiver.payloads import is_async, preparing_for
-from mqlite.receiver.polling import Source
-from mqlite.receiver.reports import Counts, Reporter
-from mqlite.receiver.run_loop import HARD_STOP_MS, Run
-from mqlite.receiver.shutdown import run_together, run_together_async
+from mqlite.receiver.reports import Counts
 from mqlite.runtime.threads import daemon
 
 if TYPE_CHECKING:
@@ -37,13 +35,44 @@ def check_async(mq: object, *, instead: str) -> None:
         raise InvalidArgument(f"mq is not async: call {instead}, or give an async handle")
 
 
+def begin_run(
+    mq: BaseHandle,
+    works: Sequence[QueueHandler],
+    pool: PoolSettings,
+    starting: Callable[[Run], object],
+    finished: Callable[[], object],
+    *,
+    wait_for_queues: bool = False,
+) -> Run:
+    """Start a dispatcher whose handlers run in this process; with an async handle, in the running event
+    loop. `starting` gets it before its threads start."""
+    awaits = hasattr(mq, "__aenter__")
+    calls = mq.blocking() if awaits else cast("BaseMQ", mq)
+    executor = LocalExecutor(works, pool, calls, mq if awaits else None)
+    source = Source(calls, mq.blocking(), mq.clock, mq.remote)
+    lanes = [work.lane for work in works]
+    executor.listener = run = Run(source, lanes, pool, executor, wait_for_queues=wait_for_queues)
+
+    def done() -> None:
+        if awaits:
+            # It waits for calls under way, of which one may hang.
+            closing = daemon(calls.close, "mqlite closing")
+            closing.start()
+            closing.join(HARD_STOP_MS / 1000)
+        finished()
+
+    mq._runs.add(run)
+    starting(run)
+    run.start(done)
+    return run
+
+
 class _Receiver:
     """What sync and async receivers share. One runs once."""
 
     def __init__(self, mq: BaseHandle, queue: str, options: ReceiverOptions) -> None:
         self._mq = mq
-        self._settings = read_options(queue, options)
-        self._reporter = Reporter(queue, self._settings.on_error)
+        self._lane = QueueLane(read_options(queue, options), PoolSettings())
         self._pid = os.getpid()
         self._run: Run | None = None
         self._stopped = False
@@ -51,12 +80,12 @@ class _Receiver:
     @property
     def counts(self) -> Counts:
         """What became of the messages so far."""
-        return self._reporter.counts
+        return self._lane.reporter.counts
 
     @property
     def running(self) -> int:
         """How many handlers are running."""
-        return 0 if self._run is None else self._run.running
+        return 0 if self._run is None else self._run.running.total()
 
     @property
     def error(self) -> BaseException | None:
@@ -79,28 +108,25 @@ class _Receiver:
             self._run.abandon()
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} of {self._settings.queue!r}>"
+        return f"<{type(self).__name__} of {self._lane.queue!r}>"
 
     def _check_process(self) -> None:
         if os.getpid() != self._pid:
             raise WrongProcess("this receiver was made before a fork; make another one here")
 
-    def _begin(self, run: Run) -> None:
-        """From here on it can be stopped; and is, if that was asked for before."""
-        self._run = run
-        self._mq._runs.add(run)
-        if self._stopped:
-            run.stop()
-
-    def _check_unused(self) -> None:
+    def begin(self, handler: Handler, finished: Callable[[], object]) -> Run:
+        """Start the threads of a run; for an async receiver, from the event loop of its tasks."""
         self._check_process()
         if self._run is not None:
             raise InvalidArgument("a receiver runs once; make another one")
+        works = [QueueHandler(self._lane, handler)]
+        return begin_run(self._mq, works, PoolSettings(), self._starting, finished)
 
-    def _in_threads(self, run: Run, handler: Handler) -> Executor:
-        settings = self._settings
-        given = preparing_for(handler, settings.type, settings.batch)
-        return Threads(handler, given, settings.concurrency, copy_context(), run.began, run.ended)
+    def _starting(self, run: Run) -> None:
+        """From here on it can be stopped; and is, if that was asked for before."""
+        self._run = run
+        if self._stopped:
+            run.stop()
 
 
 class Receiver(_Receiver):
@@ -116,21 +142,6 @@ class Receiver(_Receiver):
         Raises what lasts, such as NotFound, PermissionDenied or Closed, after reporting it.
         """
         return run_together([partial(self.begin, handler)], handle_signals=handle_signals)
-
-    def begin(self, handler: Handler, finished: Callable[[], object]) -> Run:
-        """Start the threads of a run."""
-        self._check_unused()
-        if is_async(handler):
-            raise InvalidArgument(
-                "handler is a coroutine function; use a queue of open_async or connect_async"
-            )
-        mq = self._mq
-        source = Source(mq, mq.blocking(), mq.clock, mq.remote)
-        run = Run(source, self._settings, self._reporter, partial(give, Delivery, mq))
-        executor = self._in_threads(run, handler)
-        self._begin(run)
-        run.start(executor, finished)
-        return run
 
 
 class AsyncReceiver(_Receiver):
@@ -150,39 +161,6 @@ class AsyncReceiver(_Receiver):
         return await run_together_async(
             [partial(self.begin, handler)], handle_signals=handle_signals
         )
-
-    def begin(self, handler: Handler, finished: Callable[[], object]) -> Run:
-        """Start the threads of a run, from the event loop that its tasks are to run in."""
-        self._check_unused()
-        mq = self._mq
-        calls = mq.blocking()
-        source = Source(calls, mq.blocking(), mq.clock, mq.remote)
-        if is_async(handler):
-            given = partial(give, AsyncDelivery, mq)
-            run = Run(source, self._settings, self._reporter, given)
-            executor: Executor = Tasks(
-                handler,
-                preparing_for(handler, self._settings.type, self._settings.batch),
-                self._settings.concurrency,
-                asyncio.get_running_loop(),
-                copy_context(),
-                run.began,
-                run.ended,
-            )
-        else:
-            run = Run(source, self._settings, self._reporter, partial(give, Delivery, calls))
-            executor = self._in_threads(run, handler)
-
-        def done() -> None:
-            # It waits for calls under way, of which one may hang.
-            closing = daemon(calls.close, "mqlite closing")
-            closing.start()
-            closing.join(HARD_STOP_MS / 1000)
-            finished()
-
-        self._begin(run)
-        run.start(executor, done)
-        return run
 
 
 def receiver_on(mq: BaseHandle, queue: str, options: ReceiverOptions) -> Receiver | AsyncReceiver:

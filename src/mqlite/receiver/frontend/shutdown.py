@@ -14,8 +14,8 @@ from functools import partial
 from types import FrameType
 from typing import Any, Final
 
+from mqlite.receiver.dispatcher.run_loop import Run
 from mqlite.receiver.reports import log
-from mqlite.receiver.run_loop import Run
 from mqlite.runtime.interrupts import undisturbed
 
 Begin = Callable[[Callable[[], object]], Run]
@@ -60,7 +60,7 @@ class _Group:
             run.abandon() if self._signals > 1 else run.stop()
 
     def _tell_of_signal(self) -> None:
-        running = sum(run.running for run in self._runs)
+        running = sum(run.running.total() for run in self._runs)
         if self._signals == 1:
             then = "; a second signal hands their messages back" if running else ""
             log.info("stopping: waiting for %d running handlers%s", running, then)

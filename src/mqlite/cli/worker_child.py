@@ -1,0 +1,82 @@
+"""Where a child process of `mqlite worker` begins."""
+
+from __future__ import annotations
+
+import asyncio
+import faulthandler
+import io
+import os
+import sys
+from contextlib import suppress
+
+import msgspec
+
+from mqlite.cli import FAILED, streams
+from mqlite.cli.streams import CommandError
+from mqlite.cli.worker_app import (
+    StoreAddress,
+    WorkerArguments,
+    load,
+    log_to_stderr,
+    open_queue,
+    reason,
+)
+from mqlite.errors import MqliteError
+from mqlite.queue import AsyncMQ
+from mqlite.receiver.frontend.workers import Workers
+from mqlite.requests import base
+from mqlite.supervisor import protocol
+from mqlite.supervisor.child import Child, Link
+from mqlite.supervisor.processes import memory_of
+
+
+def main() -> None:
+    link = Link()
+    arguments = msgspec.convert(link.launch.arguments, WorkerArguments)
+    _prepare_process(arguments)
+    try:
+        _serve(link, arguments)
+    except (CommandError, MqliteError) as error:
+        link.send(protocol.Failed(str(error)))
+    except Exception as error:
+        link.send(protocol.Failed(f"cannot start the worker: {reason(error)}"))
+    else:
+        return
+    sys.exit(FAILED)
+
+
+def _prepare_process(arguments: WorkerArguments) -> None:
+    sys.argv[:] = arguments.argv
+    streams.prepare()
+    if isinstance(sys.stdout, io.TextIOWrapper):  # or a crash loses what earlier jobs printed
+        sys.stdout.reconfigure(line_buffering=True)
+    with suppress(RuntimeError, OSError, ValueError):  # there may be no standard error
+        faulthandler.enable()
+    if arguments.spawn:
+        import multiprocessing
+
+        multiprocessing.set_start_method("spawn")
+
+
+def _serve(link: Link, arguments: WorkerArguments) -> None:
+    application = load(arguments)
+    log_to_stderr(arguments)
+    workers, mq = application.workers, open_queue(application, arguments)
+    if (cap := link.launch.max_memory) and (used := memory_of(os.getpid())) >= cap:
+        raise CommandError(
+            f"--max-memory-per-child is {cap >> 20} MiB, but a process needs {used >> 20} MiB before"
+            " its first job"
+        )
+    child = Child(link, workers, StoreAddress.of(mq) if application.open else None)
+    if isinstance(mq, AsyncMQ):
+        asyncio.run(_serve_async(child, workers, mq))
+        return
+    with mq:
+        base.run(mq, workers.establish(mq))
+        child.serve(mq)
+
+
+async def _serve_async(child: Child, workers: Workers, mq: AsyncMQ) -> None:
+    async with mq:
+        await base.run_async(mq, workers.establish(mq))
+        await child.serve_async(mq)

@@ -1,0 +1,54 @@
+"""Finds out which of many queues have a message to claim, in one statement."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from mqlite.engine.names import check_present
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import NOW, Statement, Steps, operation
+from mqlite.errors import InvalidArgument
+
+MAX_QUEUES: Final = 10_000
+
+SELECT_NEXT: Final = Sql.no_lock("""
+    SELECT q.id, q.name, q.max_delivery_count, q.paused, (
+            SELECT t.paused FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
+             WHERE s.queue_id = q.id), (
+            SELECT m.seq || '.' || m.delivery_count FROM mqlite_messages AS m
+             WHERE m.queue_id = q.id AND m.state = 'active' AND m.head = 1
+               AND (m.expires_at = 0 OR m.expires_at > ?)
+             ORDER BY m.priority DESC, m.sort_at, m.seq LIMIT 1)
+      FROM mqlite_queues AS q
+     WHERE q.name IN (SELECT value FROM json_each(?)) AND q.deleted_at IS NULL
+""")
+
+
+class QueueState(NamedTuple):
+    """`next` identifies the delivery that a claim would get; it is empty if there is none."""
+
+    id: int
+    name: str
+    max_delivery_count: int
+    next: str
+
+
+def check_names(names: Sequence[str]) -> None:
+    if not 0 < len(names) <= MAX_QUEUES:
+        raise InvalidArgument(f"queues must be 1 to {MAX_QUEUES} names, got {len(names)}")
+    for name in names:
+        check_present(name)
+
+
+@operation(reads=True)
+def queue_states(names: Sequence[str]) -> Steps[list[QueueState]]:
+    """Of those that exist. Raises InvalidArgument."""
+    check_names(names)
+    now: int = yield NOW
+    rows = yield Statement(SELECT_NEXT, (now, json.dumps(names)))
+    return [
+        QueueState(id_, name, most, "" if paused or topic_paused else first or "")
+        for id_, name, most, paused, topic_paused, first in rows
+    ]

@@ -1,0 +1,208 @@
+"""One attempt, in the process that runs handlers: the call, and what its result means for each message."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, ExitStack
+from traceback import format_exception_only
+from typing import Any
+
+from mqlite.api.messages import BaseMessage
+from mqlite.durations import to_ms
+from mqlite.model import MAX_ERROR_BYTES
+from mqlite.receiver.claims import AsyncDelivery, Batch, Claim, Delivery, give
+from mqlite.receiver.lanes import QueueLane
+from mqlite.receiver.outcomes import (
+    Abandon,
+    Complete,
+    Decided,
+    Handler,
+    InvalidPayload,
+    Outcome,
+    Reject,
+)
+from mqlite.receiver.payloads import is_async, preparing_for
+from mqlite.receiver.replies import reply_of
+from mqlite.receiver.reports import HANDLER_FAILED, log
+from mqlite.receiver.routes import Route, Router
+from mqlite.requests import checks
+
+AroundJob = Callable[[Any], AbstractContextManager[object]]
+"""Called with the message, or the list of a batch handler."""
+
+
+class QueueHandler:
+    """The handler of one queue. If `routed`, it is a `Router`."""
+
+    def __init__(
+        self,
+        lane: QueueLane,
+        handler: Handler,
+        *,
+        routed: bool = False,
+        around: Sequence[AroundJob] = (),
+    ) -> None:
+        self.lane = lane
+        self._router: Router | None = handler if routed else None
+        self.is_async = not routed and is_async(handler)
+        self.may_await = routed or self.is_async
+        self._handler = handler
+        self._around = around
+        self._prepare = preparing_for(handler, lane.settings.type, lane.settings.batch)
+        self._judge = Judge(lane)
+
+    def give(
+        self, messages: Sequence[BaseMessage], mq: Any, async_mq: Any, kind: type[Claim] = Claim
+    ) -> list[Claim]:
+        """The claims of these. Plain functions get the handle `mq`; coroutine functions get `async_mq`,
+        and fail without one."""
+
+        def claims_of(messages: Sequence[BaseMessage], awaited: bool) -> list[Claim]:
+            if awaited and async_mq is not None:
+                return give(AsyncDelivery, async_mq, messages, kind)
+            return give(Delivery, mq, messages, kind)
+
+        if self._router is None:
+            return claims_of(messages, self.is_async)
+        claims: list[Claim] = []
+        for message in messages:
+            route = self._route(message)
+            claims += claims_of([message], is_async(route.handler))
+            claims[-1].route = route
+        return claims
+
+    def _route(self, message: BaseMessage) -> Route:
+        """A router that raises fails the attempt, not the worker."""
+        assert self._router is not None
+        try:
+            return self._router(message)
+        except Exception as error:
+            failure = error
+            return Route(lambda _: failure)
+
+    def call(self, batch: Batch) -> list[Decided]:
+        handler, messages = self._begin(batch)
+        given, decide = self._prepare(messages)
+        try:
+            if not self._around:
+                return decide(handler(*given) if given else None)
+            result = None
+            with self._hooks(messages):
+                result = handler(*given) if given else None
+            return decide(result)
+        except BaseException as error:
+            return decide(error)
+
+    async def call_async(
+        self, batch: Batch, replace: Callable[[BaseException], Decided]
+    ) -> list[Decided]:
+        """`call` for a coroutine function. What it raises goes through `replace`."""
+        handler, messages = self._begin(batch)
+        given, decide = self._prepare(messages)
+        try:
+            if not self._around:
+                return decide((await handler(*given)) if given else None)
+            result = None
+            with self._hooks(messages):
+                result = (await handler(*given)) if given else None
+            return decide(result)
+        except BaseException as error:
+            return decide(replace(error))
+
+    def _begin(self, batch: Batch) -> tuple[Handler, list[BaseMessage]]:
+        messages = [claim.message for claim in batch.claims]
+        if log.isEnabledFor(logging.INFO):
+            for message in messages:
+                self.lane.reporter.began(message)
+        route = batch.claims[0].route
+        return self._handler if route is None else route.handler, messages
+
+    def _hooks(self, messages: list[BaseMessage]) -> ExitStack:
+        with ExitStack() as stack:
+            for hook in self._around:
+                stack.enter_context(hook(messages if self.lane.settings.batch else messages[0]))
+            return stack.pop_all()
+
+    def outcomes(self, batch: Batch, decided: Sequence[Decided]) -> list[tuple[Claim, Outcome]]:
+        """What becomes of each message. Failures are reported."""
+        outcomes = self._judge.outcomes(batch.claims, decided)
+        if batch.began is not None and outcomes and log.isEnabledFor(logging.INFO):
+            took = batch.claims[0].now() - batch.began
+            for claim, outcome in outcomes:
+                final = claim.outcome if claim.settled else outcome
+                how = "lost" if claim.lost and not claim.settled else final.counted_as
+                self.lane.reporter.ended(claim.message, "canceled" if claim.canceled else how, took)
+        return outcomes
+
+
+class Judge:
+    """Turns failures into outcomes, and reports them."""
+
+    def __init__(self, lane: QueueLane) -> None:
+        self._retry_delay = lane.settings.retry_delay
+        self._reporter = lane.reporter
+        self._keeps_tracebacks = lane.settings.on_error is not None
+
+    def outcomes(
+        self, claims: Iterable[Claim], decided: Sequence[Decided]
+    ) -> list[tuple[Claim, Outcome]]:
+        """What becomes of each message. A failure of all is reported once."""
+        before = [None, *decided]
+        outcomes = [
+            (claim, self._outcome(claim, each, told=each is last))
+            for claim, each, last in zip(claims, decided, before, strict=False)
+        ]
+        for each in decided:
+            if each.__traceback__ is not None and not self._keeps_tracebacks:
+                _drop_tracebacks(each)
+        return outcomes
+
+    def _outcome(self, claim: Claim, decided: Decided, *, told: bool) -> Outcome:
+        """A handler that has lost its message may fail: it was told."""
+        if claim.blocked is not None and decided is claim.blocked.error:
+            decided = claim.blocked.outcome
+        if claim.message.job_id and isinstance(decided, Complete):
+            try:
+                claim.result = checks.result(decided.answer)
+            except Exception as error:  # of any kind: encoding runs the result's own code
+                decided = Reject("InvalidResult", str(error))  # another attempt would end alike
+        if claim.message.reply_to and isinstance(decided, Complete) and claim.completes:
+            claim.reply = reply_of(claim.message, decided)
+        if isinstance(decided, InvalidPayload):
+            self._reporter.hand_on(decided, claim.message)  # the log has it as a dead letter
+        if isinstance(decided, Outcome):
+            return decided
+        if not (told or claim.lost):
+            self._reporter.tell_of_message(HANDLER_FAILED, decided, claim.message)
+        return self._failure(claim, decided)
+
+    def _failure(self, claim: Claim, error: BaseException) -> Outcome:
+        message, delay = claim.message, self._retry_delay
+        try:
+            if claim.route is not None and claim.route.failed is not None:
+                return claim.route.failed(message, error)
+            ms = to_ms(delay(message) if callable(delay) else delay, "retry_delay")
+        except Exception as mistake:
+            self._reporter.tell_of_message("retry_delay failed", mistake, message)
+            ms = 0
+        return Abandon(ms / 1000, describe(error))
+
+
+def describe(error: BaseException) -> str:
+    """The type and text of an exception, as a traceback ends with them: no more than is kept, and
+    one character, by which it is seen to be cut."""
+    text = "".join(format_exception_only(error)).strip()[: MAX_ERROR_BYTES + 1]
+    return text.encode(errors="replace").decode()
+
+
+def _drop_tracebacks(error: BaseException | None) -> None:
+    """A traceback keeps the handler's local variables, often in a reference cycle that would hold them
+    until the collector runs. An exception that ends the run keeps its own."""
+    pending: list[BaseException | None] = [error] if isinstance(error, Exception) else []
+    while pending:
+        if (error := pending.pop()) is not None and error.__traceback__ is not None:
+            error.__traceback__ = None
+            pending += [error.__cause__, error.__context__]
+            if isinstance(error, BaseExceptionGroup):
+                pending += error.exceptions

@@ -1,0 +1,211 @@
+"""A declared handler: the function, with methods that send to its queue."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from functools import cached_property, partial
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Generic,
+    ParamSpec,
+    Protocol,
+    TypeVar,
+    Unpack,
+    overload,
+)
+
+from mqlite.durations import Duration, When
+from mqlite.errors import InvalidArgument
+from mqlite.jobs import Job, OutJob
+from mqlite.model import MessageFields
+from mqlite.receiver.options import ReceiverOptions
+from mqlite.receiver.signatures import returned
+from mqlite.requests import jobs, sending
+from mqlite.requests.jobs import JobOptions, JobRef
+from mqlite.serialization.decoders import decoder
+from mqlite.serialization.encoders import to_json_for
+
+if TYPE_CHECKING:
+    from mqlite.api.operations import AsyncBaseMQ, AsyncSending, BaseMQ, Sending
+
+A = TypeVar("A")
+P = ParamSpec("P")
+R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
+T = TypeVar("T")
+
+
+class SendOptions(MessageFields, total=False):
+    """What `send` takes beside what is sent."""
+
+    at: When | None
+    delay: Duration | None
+    ttl: Duration | None
+
+
+class CallOptions(MessageFields, total=False):
+    """What `call` takes beside what is sent."""
+
+    timeout: Duration
+
+
+class Worker(partial[Any], Generic[T, P, R_co]):
+    """A declared handler: the function as it was, which knows its `queue`, and can be sent to.
+
+    What it is sent travels as JSON. A value that its `type` would reject or change is refused with
+    InvalidArgument. `mq` is any handle, also a transaction or an outbox; with an
+    async one the answer is awaited."""
+
+    queue: str
+    options: ReceiverOptions
+    routed = False
+    """Whether it is a `Router`."""
+    uses_loop = False
+
+    if TYPE_CHECKING:
+
+        def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+
+    @overload
+    def send(self, mq: Sending, value: T, /, **options: Unpack[SendOptions]) -> int: ...
+    @overload
+    def send(
+        self, mq: AsyncSending, value: T, /, **options: Unpack[SendOptions]
+    ) -> Awaitable[int]: ...
+    def send(self, mq: Any, value: T, /, **options: Unpack[SendOptions]) -> Any:
+        """`mq.send` of a value to the queue of this handler, with the same options."""
+        return mq.send(self.queue, json=self._checked(value), **options)
+
+    @overload
+    def send_batch(
+        self, mq: Sending, values: Iterable[T], /, **options: Unpack[SendOptions]
+    ) -> list[int]: ...
+    @overload
+    def send_batch(
+        self, mq: AsyncSending, values: Iterable[T], /, **options: Unpack[SendOptions]
+    ) -> Awaitable[list[int]]: ...
+    def send_batch(self, mq: Any, values: Iterable[T], /, **options: Any) -> Any:
+        """`send` for several values, in one transaction; the options are those of each."""
+        when = {name: options.pop(name) for name in ("at", "delay", "ttl") if name in options}
+        messages = [sending.message(json=self._checked(value), **options) for value in values]
+        return mq.send_batch(self.queue, messages, **when)
+
+    @overload
+    def call(
+        self: Worker[T, P, Coroutine[Any, Any, A]],
+        mq: BaseMQ,
+        value: T,
+        /,
+        **options: Unpack[CallOptions],
+    ) -> A: ...
+    @overload
+    def call(
+        self: Worker[T, P, Coroutine[Any, Any, A]],
+        mq: AsyncBaseMQ,
+        value: T,
+        /,
+        **options: Unpack[CallOptions],
+    ) -> Awaitable[A]: ...
+    @overload
+    def call(self, mq: BaseMQ, value: T, /, **options: Unpack[CallOptions]) -> R_co: ...
+    @overload
+    def call(
+        self, mq: AsyncBaseMQ, value: T, /, **options: Unpack[CallOptions]
+    ) -> Awaitable[R_co]: ...
+    def call(self, mq: Any, value: T, /, **options: Unpack[CallOptions]) -> Any:
+        """`mq.call` with a value: sends it, and waits for what the handler returns, which is decoded
+        to the type that it is declared to return."""
+        return mq.call(self.queue, json=self._checked(value), type=self._answer, **options)
+
+    @overload
+    def enqueue(self, mq: Sending, value: T, /, **options: Unpack[JobOptions]) -> Job: ...
+    @overload
+    def enqueue(
+        self, mq: AsyncSending, value: T, /, **options: Unpack[JobOptions]
+    ) -> Awaitable[Job]: ...
+    def enqueue(self, mq: Any, value: T, /, **options: Unpack[JobOptions]) -> Any:
+        """`mq.enqueue` of a value to the queue of this handler, with the same options."""
+        return mq.enqueue(self.queue, json=self._checked(value), **options)
+
+    def job(self, value: T, /, **options: Unpack[JobOptions]) -> OutJob:
+        """`mqlite.job` of a value for this handler."""
+        return jobs.job(self.queue, json=self._checked(value), **options)
+
+    @overload
+    def wait(
+        self: Worker[T, P, Coroutine[Any, Any, A]],
+        mq: BaseMQ,
+        job: JobRef,
+        /,
+        *,
+        timeout: Duration | None = None,
+    ) -> A: ...
+    @overload
+    def wait(
+        self: Worker[T, P, Coroutine[Any, Any, A]],
+        mq: AsyncBaseMQ,
+        job: JobRef,
+        /,
+        *,
+        timeout: Duration | None = None,
+    ) -> Awaitable[A]: ...
+    @overload
+    def wait(self, mq: BaseMQ, job: JobRef, /, *, timeout: Duration | None = None) -> R_co: ...
+    @overload
+    def wait(
+        self, mq: AsyncBaseMQ, job: JobRef, /, *, timeout: Duration | None = None
+    ) -> Awaitable[R_co]: ...
+    def wait(self, mq: Any, job: JobRef, /, *, timeout: Duration | None = None) -> Any:
+        """`mq.wait_job`, whose result is decoded to the type that the handler is declared to return."""
+        return mq.wait_job(job, timeout=timeout, type=self._answer)
+
+    def _checked(self, value: T) -> Any:
+        return value if self._decode is None else to_json_for(self._decode, value)
+
+    @cached_property
+    def _decode(self) -> Callable[[bytes], Any] | None:
+        kind = self.options.get("type")
+        return None if kind is None else decoder(kind)
+
+    @cached_property
+    def _answer(self) -> Any:
+        """None where that says nothing that JSON can be decoded to, as the answers to a batch."""
+        if "batch" in self.options:
+            return None
+        kind = returned(self.func)
+        if kind is Any:
+            return None
+        try:
+            decoder(kind)
+        except (InvalidArgument, NameError, TypeError):
+            return None
+        return kind
+
+    def __reduce__(self) -> str:
+        """To be pickled by name, as functions are."""
+        name: str = vars(self)["__qualname__"]
+        return name
+
+
+class Declare(Protocol[T]):
+    """The decorator of a handler that is given values of one type first."""
+
+    def __call__(
+        self, handler: Callable[Concatenate[T, P], R], /
+    ) -> Worker[T, Concatenate[T, P], R]: ...
+
+
+class DeclareBatch(Protocol[T]):
+    """The decorator of a handler that is given lists of values of one type first."""
+
+    def __call__(
+        self, handler: Callable[Concatenate[list[T], P], R], /
+    ) -> Worker[T, Concatenate[list[T], P], R]: ...
+
+
+class DeclareAny(Protocol):
+    """The decorator of a handler that is given messages."""
+
+    def __call__(self, handler: Callable[P, R], /) -> Worker[Any, P, R]: ...

@@ -1,0 +1,87 @@
+"""The application's hooks: at the start and end of a process that runs handlers, and around each job."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+
+from mqlite.errors import InvalidArgument
+from mqlite.receiver.attempts import AroundJob
+from mqlite.receiver.outcomes import Handler
+from mqlite.receiver.payloads import is_async
+from mqlite.receiver.reports import log
+from mqlite.receiver.signatures import signature_of
+
+
+class Hooks:
+    """Start hooks run in the order of their declaration, stop hooks in reverse."""
+
+    def __init__(self) -> None:
+        self.around: list[AroundJob] = []
+        self._start: list[Handler] = []
+        self._stop: list[Handler] = []
+
+    def add_start(self, hook: Handler) -> None:
+        self._start.append(_checked(hook, "on_child_start", 0))
+
+    def add_stop(self, hook: Handler) -> None:
+        self._stop.insert(0, _checked(hook, "on_child_stop", 0))
+
+    def add_around(self, hook: Handler) -> None:
+        _checked(hook, "around_job", 1)
+        if is_async(hook) or inspect.isasyncgenfunction(inspect.unwrap(hook)):
+            raise InvalidArgument("around_job takes a plain function, also for async handlers")
+        self.around.append(contextmanager(hook) if inspect.isgeneratorfunction(hook) else hook)
+
+    @property
+    def use_loop(self) -> bool:
+        return any(map(is_async, (*self._start, *self._stop)))
+
+    @contextmanager
+    def started(self) -> Iterator[None]:
+        if self.use_loop:
+            raise InvalidArgument("a hook is a coroutine function; use run_async")
+        for hook in self._start:
+            hook()
+        try:
+            yield
+        finally:
+            for hook in self._stop:
+                with _logged():
+                    hook()
+
+    @asynccontextmanager
+    async def started_async(self) -> AsyncIterator[None]:
+        for hook in self._start:
+            await _call(hook)
+        try:
+            yield
+        finally:
+            for hook in self._stop:
+                with _logged():
+                    await _call(hook)
+
+
+async def _call(hook: Handler) -> None:
+    if inspect.isawaitable(result := hook()):
+        await result
+
+
+@contextmanager
+def _logged() -> Iterator[None]:
+    try:
+        yield
+    except Exception:
+        log.exception("an on_child_stop hook failed")
+
+
+def _checked(hook: Handler, name: str, arguments: int) -> Handler:
+    try:
+        signature_of(hook).bind(*[None] * arguments)
+    except TypeError as error:
+        takes = "the message" if arguments else "no arguments"
+        raise InvalidArgument(f"{name} needs a function that takes {takes}: {error}") from None
+    except ValueError:  # what is not written in Python may have no signature
+        pass
+    return hook

@@ -1,0 +1,265 @@
+"""The registry of handlers, which are declared by the name of their queue and run together."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial, update_wrapper
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Protocol,
+    TypeVar,
+    Unpack,
+    overload,
+)
+
+from mqlite.cron import Cron
+from mqlite.durations import Duration
+from mqlite.errors import InvalidArgument, WrongProcess
+from mqlite.receiver.attempts import QueueHandler
+from mqlite.receiver.frontend.declared import Declare, DeclareAny, DeclareBatch, Worker
+from mqlite.receiver.frontend.lifecycle_hooks import Hooks
+from mqlite.receiver.frontend.receivers import begin_run, check_async, check_sync
+from mqlite.receiver.frontend.shutdown import Begin, run_together, run_together_async
+from mqlite.receiver.lanes import QueueLane
+from mqlite.receiver.options import ReceiverOptions, RunOptions, read_options, read_pool
+from mqlite.receiver.outcomes import H, Handler
+from mqlite.receiver.payloads import annotated_payload, is_async, preparing_for
+from mqlite.receiver.reports import Counts, log
+from mqlite.receiver.routes import Router
+from mqlite.receiver.schedules import PREFIX, CronFunction, cron_handler, establish, module_of
+from mqlite.requests import base
+from mqlite.requests.schedules import schedule_config
+from mqlite.schedules import ScheduleSettings
+
+if TYPE_CHECKING:
+    from mqlite.api.operations import AsyncBaseMQ, BaseMQ
+
+T = TypeVar("T")
+
+
+class Running(Protocol):
+    """The dispatcher that runs the handlers, or the link to it."""
+
+    @property
+    def running(self) -> Mapping[str, int]: ...
+
+    def stop(self) -> None: ...
+
+    def abandon(self) -> None: ...
+
+
+class Workers:
+    """A registry of handlers. Needs no queue to be open, so a module that declares them can be
+    imported anywhere; `mqlite worker module:name` opens one and runs them.
+
+    `max_running` bounds the handlers that run at once in a process, over all queues. Queues then take
+    turns by their `weight`; with `strict_order`, a free slot goes to the first declared queue that has
+    a message. Raises InvalidArgument."""
+
+    def __init__(self, *, max_running: int | None = None, strict_order: bool = False) -> None:
+        self.pool = read_pool(max_running, strict_order)
+        self.hooks = Hooks()
+        self._workers: dict[str, Worker[Any, ..., Any]] = {}
+        self._schedules: list[CronFunction] = []
+        self._lanes: list[QueueLane] = []
+        self._run: Running | None = None
+        self._pid = 0
+
+    @overload
+    def worker(
+        self, queue: str, *, type: type[T], batch: int, **options: Unpack[RunOptions]
+    ) -> DeclareBatch[T]: ...
+
+    @overload
+    def worker(self, queue: str, *, type: type[T], **options: Unpack[RunOptions]) -> Declare[T]: ...
+
+    @overload
+    def worker(self, queue: str, **options: Unpack[ReceiverOptions]) -> DeclareAny: ...
+
+    def worker(self, queue: str, **options: Unpack[ReceiverOptions]) -> Any:
+        """Declare the decorated function the handler of a queue, with the options of
+        `receiver`; it becomes a `Worker`. Raises InvalidArgument, also where the queue has one
+        already."""
+        read_options(queue, options)
+
+        def declare(handler: Handler) -> Worker[Any, ..., Any]:
+            preparing_for(handler, options.get("type"), options.get("batch", 0))
+            if queue in self._workers:
+                raise InvalidArgument(f"queue {queue!r} has a worker already")
+            if options.get("type") is None and (kind := annotated_payload(handler)):
+                text = "the handler of %r gets a message; for its decoded body give type=%s"
+                log.warning(text, queue, kind.__name__)
+            worker: Worker[Any, ..., Any] = Worker(handler)
+            update_wrapper(worker, handler)
+            worker.queue, worker.options = queue, options
+            worker.routed, worker.uses_loop = False, is_async(handler)
+            self._workers[queue] = worker
+            return worker
+
+        return declare
+
+    def route(
+        self, queue: str, router: Router, *, uses_loop: bool, **options: Unpack[RunOptions]
+    ) -> None:
+        """Declare a queue whose messages have different handlers. `uses_loop`: some of those are
+        coroutine functions. Raises InvalidArgument."""
+        worker = self.worker(queue, **options)(router)
+        worker.routed, worker.uses_loop = True, uses_loop
+
+    def on_child_start(self, hook: H) -> H:
+        """Call the decorated function in each process that runs handlers, before its first job. If it
+        raises, the process has failed to start. It may be a coroutine function."""
+        self.hooks.add_start(hook)
+        return hook
+
+    def on_child_stop(self, hook: H) -> H:
+        """Call the decorated function after the last job of a process, unless that is killed. It may be
+        a coroutine function."""
+        self.hooks.add_stop(hook)
+        return hook
+
+    def around_job(self, hook: H) -> H:
+        """Wrap each call of a handler in the decorated function. It gets the message (the list of them
+        for a batch), and either yields once or returns a context manager. What the handler raises is
+        raised at the `yield`; what the hook raises fails the job."""
+        self.hooks.add_around(hook)
+        return hook
+
+    def cron(
+        self,
+        cron: str,
+        *,
+        name: str = "",
+        timeout: Duration | None = None,
+        **settings: Unpack[ScheduleSettings],
+    ) -> Callable[[H], H]:
+        """Run the decorated function at the times of a cron expression, with the settings of
+        `create_schedule`. It gets a message, as every handler does, if it has a parameter for it.
+        `timeout` is that of a handler.
+
+        The schedule is called `name`, by default as the function is. It is created, or changed to
+        what stands here, when the workers start; then each time is handled once, however many
+        processes run them. Its messages wait in a queue of their own, `cron.` and the name. Raises
+        InvalidArgument."""
+        Cron.parse(cron, settings.get("timezone", "UTC"))
+
+        def declare(handler: H) -> H:
+            config = schedule_config(name or getattr(handler, "__name__", ""), cron, settings)
+            queue = PREFIX + config.name
+            if queue in self._workers:
+                raise InvalidArgument(
+                    f"there is already a cron function called {config.name!r}; give one of them"
+                    " another name with cron(..., name=...)"
+                )
+            update_wrapper(self.worker(queue, timeout=timeout)(cron_handler(handler)), handler)
+            self._schedules.append(CronFunction(config, module_of(handler), named=bool(name)))
+            return handler
+
+        return declare
+
+    def __iter__(self) -> Iterator[Worker[Any, ..., Any]]:
+        return iter(self._workers.values())
+
+    def limit(self, queues: Collection[str] = (), **options: Unpack[RunOptions]) -> None:
+        """Run only the handlers of these queues, if any are named and in that order, and all with these options in
+        place of those that are declared. Raises InvalidArgument for a queue without a handler."""
+        if unknown := sorted(set(queues) - self._workers.keys()):
+            known = ", ".join(self._workers)
+            raise InvalidArgument(f"queue {unknown[0]!r} has no worker; those that have: {known}")
+        self._workers = {queue: self._workers[queue] for queue in queues or self._workers}
+        for worker in self:
+            worker.options = {**worker.options, **options}
+
+    def declared(self) -> list[Worker[Any, ..., Any]]:
+        """All of them. Raises InvalidArgument where there are none."""
+        if not self._workers:
+            raise InvalidArgument("there are no workers; declare them with @worker(queue)")
+        return list(self)
+
+    @property
+    def needs_loop(self) -> bool:
+        """Whether one of the handlers is a coroutine function."""
+        return self.hooks.use_loop or any(worker.uses_loop for worker in self)
+
+    @property
+    def counts(self) -> dict[str, Counts]:
+        """What became of the messages so far, by queue."""
+        return {lane.queue: lane.reporter.counts for lane in self._lanes}
+
+    @property
+    def running(self) -> dict[str, int]:
+        """How many handlers are running, by queue."""
+        running = self._run.running if self._run else {}
+        return {lane.queue: running.get(lane.queue, 0) for lane in self._lanes}
+
+    def run(self, mq: BaseMQ, *, handle_signals: bool = True) -> bool:
+        """Run all handlers over a sync queue until they are stopped or one fails; see
+        `Receiver.run`."""
+        check_sync(mq, instead="run_async")
+        return self.run_here(mq, handle_signals=handle_signals)
+
+    async def run_async(self, mq: AsyncBaseMQ, *, handle_signals: bool = False) -> bool:
+        """Run all handlers over an async queue until they are stopped or one fails; see
+        `AsyncReceiver.run`."""
+        check_async(mq, instead="run")
+        return await self.run_here_async(mq, handle_signals=handle_signals)
+
+    def run_here(self, mq: BaseMQ, *, handle_signals: bool, wait_for_queues: bool = False) -> bool:
+        begin = self._begin(mq, wait_for_queues)
+        base.run(mq, self.establish(mq))
+        with self.hooks.started():
+            return run_together([begin], handle_signals=handle_signals)
+
+    async def run_here_async(
+        self, mq: AsyncBaseMQ, *, handle_signals: bool, wait_for_queues: bool = False
+    ) -> bool:
+        begin = self._begin(mq, wait_for_queues)
+        await base.run_async(mq, self.establish(mq))
+        async with self.hooks.started_async():
+            return await run_together_async([begin], handle_signals=handle_signals)
+
+    def establish(self, mq: BaseMQ | AsyncBaseMQ) -> base.Asking[None]:
+        """See to it that there are the schedules that are declared here."""
+        if self._schedules or not mq.remote:  # over a broker that takes a right of its own
+            yield from establish(self._schedules)
+
+    def stop(self) -> None:
+        """Stop what is running; see `Receiver.stop`."""
+        if run := self._running():
+            run.stop()
+
+    def abandon(self) -> None:
+        """`stop`, without waiting for handlers; see `Receiver.abandon`."""
+        if run := self._running():
+            run.abandon()
+
+    def _running(self) -> Running | None:
+        if self._run is not None and os.getpid() != self._pid:
+            raise WrongProcess("these workers were started before a fork")
+        return self._run
+
+    def prepare(self) -> list[QueueHandler]:
+        """The handlers, for a run that begins in this process. Raises InvalidArgument."""
+        works = [
+            QueueHandler(
+                QueueLane(read_options(worker.queue, worker.options), self.pool),
+                worker if worker.args or worker.keywords else worker.func,
+                routed=worker.routed,
+                around=self.hooks.around,
+            )
+            for worker in self.declared()
+        ]
+        self._lanes = [work.lane for work in works]
+        return works
+
+    def attach(self, run: Running) -> None:
+        """`stop`, `abandon` and `running` refer to this from now on."""
+        self._run, self._pid = run, os.getpid()
+
+    def _begin(self, mq: BaseMQ | AsyncBaseMQ, wait_for_queues: bool) -> Begin:
+        works = self.prepare()
+        return partial(
+            begin_run, mq, works, self.pool, self.attach, wait_for_queues=wait_for_queues
+        )

@@ -1,0 +1,304 @@
+"""A child of the supervisor: runs the handlers for the messages that it is sent, and reports each outcome."""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import os
+import socket
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, ParamSpec, TypeVar, cast
+
+from mqlite.api.messages import BaseMessage
+from mqlite.clock import Clock, SystemClock
+from mqlite.receiver.attempts import describe
+from mqlite.receiver.claims import Batch, Claim, ClaimState
+from mqlite.receiver.frontend.shutdown import caught
+from mqlite.receiver.frontend.workers import Workers
+from mqlite.receiver.handlers import LocalExecutor, current_batch
+from mqlite.receiver.outcomes import COMPLETE, Outcome
+from mqlite.receiver.reports import log
+from mqlite.runtime.threads import daemon
+from mqlite.supervisor import processes, protocol
+from mqlite.supervisor.protocol import Declared, Frames, ToChild, ToSupervisor
+from mqlite.supervisor.slots import Slots
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_READ_BYTES: Final = 1 << 18
+_SIGNALS_S: Final = 0.5
+_clock: Final = SystemClock()
+
+
+class Link:
+    """The child's end of the socket. Without the supervisor nobody renews or settles, so the child ends."""
+
+    def __init__(self) -> None:
+        self._socket = socket.socket(fileno=int(os.environ.pop(processes.SOCKET_VARIABLE)))
+        self._socket.set_inheritable(False)
+        self._socket.settimeout(None)
+        self._pid = os.getpid()
+        self._sending = threading.Lock()
+        self.messages = self._read()
+        self.launch = cast(protocol.Launch, next(self.messages))
+        if hasattr(os, "register_at_fork"):  # or a job's fork would hide this process's end
+            os.register_at_fork(after_in_child=self._socket.close)
+
+    @property
+    def forked(self) -> bool:
+        return os.getpid() != self._pid
+
+    def send(self, message: ToSupervisor) -> None:
+        """Written immediately: the next job may crash, or keep the GIL from a thread that would batch."""
+        if self.forked:
+            return
+        data = protocol.frame(message)
+        try:
+            with self._sending:
+                self._socket.sendall(data)
+        except OSError:
+            processes.end_own_group()
+
+    def _read(self) -> Iterator[ToChild]:
+        frames: Frames[ToChild] = Frames(ToChild)
+        with suppress(OSError):
+            while data := self._socket.recv(_READ_BYTES):
+                yield from frames.feed(data)
+        processes.end_own_group()
+
+
+class _Job(Batch):
+    """A batch with its ticket. `threads`: how many the process had when it began."""
+
+    __slots__ = ("futures", "threads", "ticket")
+
+    ticket: int
+    threads: int
+    futures: set[Future[Any]]
+
+
+class _ChildClaim(Claim):
+    """Its lease is the supervisor's, who must know when the handler settles the message itself."""
+
+    child: Child
+    ticket: int
+
+    def __init__(self, message: BaseMessage, clock: Clock) -> None:
+        super().__init__(message, _clock)
+
+    def lost_at(self, now: int) -> bool:
+        if now >= self.deadline and self.state is ClaimState.HELD:
+            self.deadline = self.child.slots.deadline(self.ticket)
+        return super().lost_at(now)
+
+    def hold(self) -> bool:
+        if held := super().hold():
+            self.child.link.send(protocol.SettlingFrame(self.ticket, self.lease[1]))
+        return held
+
+    def become(self, state: ClaimState) -> None:
+        outcome = protocol.decision_of(self.outcome) if state is ClaimState.SETTLED else None
+        self.child.link.send(protocol.SettledFrame(self.lease[1], outcome, self.dead))
+        super().become(state)
+
+
+class _TrackingExecutor(ThreadPoolExecutor):
+    """The loop's default executor. A canceled task cannot stop what it has passed to `to_thread`."""
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        future = super().submit(fn, *args, **kwargs)
+        if isinstance(job := current_batch.get(), _Job):
+            job.futures.add(future)
+            future.add_done_callback(job.futures.discard)
+        return future
+
+
+class Child:
+    """The `AttemptListener` of the executor in this process. `store` goes to the supervisor."""
+
+    def __init__(self, link: Link, workers: Workers, store: Any) -> None:
+        self.link = link
+        self.slots = Slots(link.launch.memory)
+        self.slots.close_name()
+        self._workers = workers
+        self._store = store
+        self._works = {work.lane.queue: work for work in workers.prepare()}
+        self._jobs: dict[int, _Job] = {}
+        self._retired = False
+
+    def serve(self, mq: Any) -> None:
+        """Run plain functions until the supervisor says to exit."""
+        ended = threading.Event()
+        with self._workers.hooks.started(), caught(self._signaled):
+            self._begin(
+                LocalExecutor([*self._works.values()], self._workers.pool, mq, None, _ChildClaim),
+                ended.set,
+            )
+            while not ended.wait(_SIGNALS_S):
+                pass
+
+    async def serve_async(self, mq: Any) -> None:
+        """`serve` with an event loop."""
+        loop, ended = asyncio.get_running_loop(), asyncio.Event()
+        loop.set_default_executor(_TrackingExecutor(thread_name_prefix="asyncio"))
+        async with self._workers.hooks.started_async():
+            with mq.blocking() as calls, caught(self._signaled):
+                local = LocalExecutor(
+                    [*self._works.values()], self._workers.pool, calls, mq, _ChildClaim
+                )
+                self._begin(local, partial(loop.call_soon_threadsafe, ended.set))
+                await ended.wait()
+
+    def _begin(self, local: LocalExecutor, exit_: Callable[[], object]) -> None:
+        self._local = local
+        local.listener = self
+        self._workers.attach(self)
+        queues = [
+            Declared.of(
+                getattr(worker, "__qualname__", "a handler"),
+                self._works[worker.queue].lane.settings,
+                routed=worker.routed,
+            )
+            for worker in self._workers
+        ]
+        self.link.send(protocol.Hello(os.getpid(), queues, self._workers.pool, self._store))
+        daemon(partial(self._listen, exit_), "mqlite supervisor link").start()
+
+    def _listen(self, exit_: Callable[[], object]) -> None:
+        try:
+            for message in self.link.messages:
+                if isinstance(message, protocol.Exit):
+                    exit_()
+                else:
+                    self._obey(message)
+        except BaseException:  # no thread could be started, for one
+            log.exception("cannot take work from the supervisor")
+            os._exit(1)
+
+    def _obey(self, message: ToChild) -> None:
+        match message:
+            case protocol.StartJobs(queue, jobs):
+                self._local.start([self._job(queue, *job) for job in jobs])
+            case protocol.Revoke(tickets):
+                jobs_ = [job for ticket in tickets if (job := self._jobs.get(ticket))]
+                for batch in self._local.take_back(jobs_):
+                    self.settle(batch, [])
+            case protocol.LostFrame(ticket, token, canceled) if job := self._jobs.get(ticket):
+                for claim in job.claims:
+                    if claim.lease[1] == token:
+                        claim.canceled = canceled
+                        claim.lose()
+            case protocol.TimeOut(ticket) if job := self._jobs.get(ticket):
+                job.failure = job.timeout_error()
+                self._local.interrupt(job)
+            case protocol.JudgeFrame(queue, ticket, messages, error):
+                job = self._job(queue, ticket, messages)
+                decided = [protocol.error_of(error)] * len(messages)
+                self._call_back(partial(self._local.end, job, decided))
+            case protocol.Report(queue, error, fields):
+                lane = self._works[queue].lane
+                about = None
+                if fields is not None:
+                    [claim] = self._local.give(lane, [protocol.message_of(fields)])
+                    claim.state, about = ClaimState.LOST, claim.message
+                self._call_back(partial(lane.reporter.hand_on, protocol.error_of(error), about))
+            case protocol.CutOff():
+                self._local.cut_off([*self._jobs.values()])
+
+    def _call_back(self, call: Callable[[], object]) -> None:
+        """The application's callbacks may be slow, and must not hold up the next order."""
+        daemon(call, "mqlite callback").start()
+
+    def _job(self, queue: str, ticket: int, messages: list[protocol.FieldValues]) -> _Job:
+        lane = self._works[queue].lane
+        claims = self._local.give(lane, [*map(protocol.message_of, messages)])
+        for claim in cast("list[_ChildClaim]", claims):
+            claim.child, claim.ticket = self, ticket
+        job = self._jobs[ticket] = _Job(lane, claims, 0)
+        job.ticket, job.threads, job.futures = ticket, 0, set()
+        return job
+
+    def began(self, batch: Batch) -> bool:
+        job, now = cast(_Job, batch), _clock.elapsed()
+        claims = [claim for claim in job.claims if not claim.lost_at(now)]
+        if not claims or self._retired:
+            return False
+        job.threads = threading.active_count()
+        if not self.slots.begin(job.ticket, now, job.timeout_ms, job.once):
+            return False
+        job.began, job.claims = now, claims
+        return True
+
+    def ended(self, batch: Batch) -> bool:
+        if self.link.forked:  # the handler has forked, and returned in the new process too
+            os._exit(0)
+        if batch.failure is not None:
+            for claim in batch.claims:
+                claim.forfeited = False  # so that the timeout is reported
+        return True
+
+    def settle(self, batch: Batch, outcomes: Sequence[tuple[Claim, Outcome]]) -> None:
+        job = cast(_Job, batch)
+        if (cap := self.link.launch.max_memory) and processes.memory_of(os.getpid()) > cap:
+            self._retire("it uses more than --max-memory-per-child")
+        del self._jobs[job.ticket]
+        report = self._report(job, outcomes) if outcomes else protocol.Skipped(job.ticket)
+        for claim, outcome in outcomes:
+            job.lane.reporter.add((claim.outcome if claim.settled else outcome).counted_as)
+        for claim in job.claims:
+            claim.forfeited = job.failure is not None
+            if claim.state is ClaimState.HELD:  # the ticket will be another batch's
+                claim.state = ClaimState.SETTLED
+        self.link.send(report)
+        for claim in job.claims:
+            claim.let_go()
+
+    def _report(self, job: _Job, outcomes: Sequence[tuple[Claim, Outcome]]) -> protocol.DoneFrame:
+        claim, outcome = outcomes[0]
+        interrupted = job.failure is not None or claim.canceled
+        if outcome is COMPLETE and not (job.lane.settings.batch or claim.reply or interrupted):
+            return protocol.DoneFrame(job.ticket)
+        results = [
+            protocol.Result(
+                claim.lease[1],
+                protocol.decision_of(outcome),
+                None if claim.result is None else bytes(claim.result),
+                claim.reply,
+            )
+            for claim, outcome in outcomes
+        ]
+        # Next to other jobs, a new thread may as well be theirs.
+        more_threads = not self._jobs and threading.active_count() > job.threads
+        return protocol.DoneFrame(
+            job.ticket, results, interrupted and bool(job.futures or more_threads)
+        )
+
+    def fail(self, error: BaseException) -> None:
+        self._retire(f"a handler raised {describe(error)}")
+
+    def _retire(self, reason: str) -> None:
+        if not self._retired:
+            self._retired = True
+            self.link.send(protocol.Retire(reason))
+
+    def _signaled(self) -> None:
+        # Not here: the interrupted thread may be sending.
+        _thread.start_new_thread(self._retire, ("it was sent a signal to stop",))
+
+    @property
+    def running(self) -> Counter[str]:
+        return Counter(job.lane.queue for job in [*self._jobs.values()] if job.began is not None)
+
+    def stop(self) -> None:
+        self._retired = True
+        self.link.send(protocol.StopWorker(abandon=False))
+
+    def abandon(self) -> None:
+        self._retired = True
+        self.link.send(protocol.StopWorker(abandon=True))

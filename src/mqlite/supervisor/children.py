@@ -1,0 +1,124 @@
+"""The supervisor's record of one child: its socket, and the batches that it was sent."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from mqlite.receiver.backoff import NEVER
+from mqlite.receiver.claims import Batch, Claim
+from mqlite.supervisor import protocol
+from mqlite.supervisor.processes import Process
+from mqlite.supervisor.protocol import Frames, ToChild, ToSupervisor
+from mqlite.supervisor.slots import Slots
+
+_READ_BYTES: Final = 1 << 18
+
+
+class ChildOptions(NamedTuple):
+    """How children are started: `main` of the module `entry` gets `arguments`. A limit of 0 is none."""
+
+    entry: str
+    arguments: Any
+    max_jobs: int = 0
+    max_memory: int = 0
+
+
+class Assignment:
+    """A batch in a child. With a `verdict` the child only decides what that failure leads to."""
+
+    __slots__ = ("batch", "child", "end_by", "memory", "report", "sent", "ticket", "verdict")
+
+    def __init__(self, batch: Batch, child: ChildHandle, now: int) -> None:
+        self.batch = batch
+        self.child = child
+        self.ticket = child.slots.take(lease_deadline(batch))
+        self.sent = now
+        self.memory = child.memory
+        """What the child used before."""
+        self.verdict: Exception | None = None
+        self.end_by = NEVER
+        """When the grace period ends, once its handler has been asked to stop."""
+        self.report: protocol.DoneFrame | None = None
+        """Held back until the child has ended, because the handler has left work running."""
+
+
+def lease_deadline(batch: Batch) -> int:
+    return max([claim.deadline for claim in batch.claims])
+
+
+class ChildHandle:
+    """Starts a child. One that is `isolated` runs one batch at a time. Raises OSError."""
+
+    def __init__(self, options: ChildOptions, now: int, *, isolated: bool = False) -> None:
+        self.slots = Slots()
+        try:
+            self.process = Process(options.entry, self.slots.name)
+        finally:
+            self.slots.close_name()
+        self.process.socket.setblocking(False)
+        self.isolated = isolated
+        self.started = self.heard = now
+        self.hello: protocol.Hello | None = None
+        self.failure = ""
+        """Why it could not start."""
+        self.assignments: dict[int, Assignment] = {}
+        self.settling: dict[str, Claim] = {}
+        """By token, the messages that handlers are settling themselves."""
+        self.quota = options.max_jobs or NEVER
+        self.has_worked = False
+        self.retired = False
+        """It gets no more work, and exits when it has none."""
+        self.stalled = False
+        """It has let work wait, and has not responded since."""
+        self.exiting = False
+        self.kill_at = NEVER
+        self.killed_for = ""
+        """Why it is killed at `kill_at`."""
+        self.killed = False
+        self.over_memory = False
+        self.memory = self.first_memory = 0
+        self.connected = True
+        self.unsent = bytearray()
+        self._frames: Frames[ToSupervisor] = Frames(ToSupervisor)
+        self.send(protocol.Launch(options.arguments, self.slots.name, options.max_memory))
+
+    @property
+    def available(self) -> bool:
+        return self.hello is not None and self.connected and not (self.retired or self.stalled)
+
+    def running(self) -> list[Assignment]:
+        return [each for each in self.assignments.values() if self.slots.began(each.ticket)]
+
+    def kill_by(self, at: int, reason: str) -> None:
+        self.retired = True
+        if at < self.kill_at:
+            self.kill_at, self.killed_for = at, reason
+
+    def send(self, message: ToChild) -> None:
+        """Never waits: a child in a long C call reads nothing. What is `unsent` needs `flush`."""
+        if self.connected:
+            self.unsent += protocol.frame(message)
+            self.flush()
+
+    def flush(self) -> None:
+        try:
+            while self.unsent:
+                del self.unsent[: self.process.socket.send(self.unsent)]
+        except BlockingIOError:
+            pass
+        except OSError:  # it has ended, which reading finds out
+            self.unsent.clear()
+
+    def read(self) -> Iterator[ToSupervisor]:
+        """The messages that have arrived."""
+        with suppress(BlockingIOError):
+            try:
+                while data := self.process.socket.recv(_READ_BYTES):
+                    yield from self._frames.feed(data)
+            except (ConnectionError, msgspec.DecodeError):  # a job may write to any descriptor
+                pass
+            self.connected = False

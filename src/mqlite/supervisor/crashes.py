@@ -1,0 +1,82 @@
+"""Decides what becomes of the jobs that a child was running when it ended."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from mqlite.errors import MqliteError, WorkerCrashed
+from mqlite.model import MAX_RENEW_BATCH
+from mqlite.receiver.claims import Batch, Claim, ClaimState
+from mqlite.receiver.dispatcher.lease_renewal import Renewer
+from mqlite.requests.receiving import WaitForMessages
+from mqlite.supervisor.children import ChildHandle
+from mqlite.supervisor.processes import describe_exit
+
+if TYPE_CHECKING:
+    from mqlite.api.operations import BaseMQ
+
+
+class Interrupted(NamedTuple):
+    """A batch that did not cause the end of its child, or may not have. If it must not be started again
+    it fails with `error`."""
+
+    batch: Batch
+    error: WorkerCrashed
+
+
+class Findings(NamedTuple):
+    """`suspects`: one of the `interrupted` has caused it."""
+
+    guilty: list[tuple[Batch, Exception]]
+    canceled: list[Batch]
+    interrupted: list[Interrupted]
+    suspects: bool
+
+
+def examine(child: ChildHandle, code: int) -> Findings:
+    running = [each for each in child.running() if each.report is None]
+    cause = f"was killed: {child.killed_for}" if child.killed else describe_exit(code)
+    findings = Findings([], [], [], suspects=child.over_memory or not child.killed)
+    for each in running:
+        batch = each.batch
+        if all(claim.canceled for claim in batch.claims):
+            findings.canceled.append(batch)
+        elif batch.failure is not None:
+            findings.guilty.append((batch, batch.failure))
+        elif findings.suspects and len(running) == 1:
+            findings.guilty.append((batch, WorkerCrashed(f"the job's process {cause}")))
+        else:
+            error = WorkerCrashed(
+                f"the process that ran this job and {len(running) - 1} more {cause}; the job may not"
+                " be the cause, but it has only one attempt"
+            )
+            findings.interrupted.append(Interrupted(batch, error))
+    return findings
+
+
+def single_attempt(mq: BaseMQ, queues: Collection[str]) -> Collection[str]:
+    """Those of these queues that never deliver a message twice. If that cannot be found out, all: then
+    the attempt counts, and the queue decides."""
+    try:
+        return mq.do(WaitForMessages(queues=[*queues])).single_attempt
+    except MqliteError:
+        return queues
+
+
+def still_held(renewer: Renewer, batches: Sequence[Batch]) -> bool:
+    """Find out which leases are gone, as when a handler has settled in its own transaction. Returns
+    whether the queue has responded."""
+    by_queue: dict[str, list[Claim]] = defaultdict(list)
+    for batch in batches:
+        by_queue[batch.lane.queue] += live(batch)
+    return all(
+        renewer.renew(claims[at : at + MAX_RENEW_BATCH])
+        for claims in by_queue.values()
+        for at in range(0, len(claims), MAX_RENEW_BATCH)
+    )
+
+
+def live(batch: Batch) -> list[Claim]:
+    return [claim for claim in batch.claims if claim.state is ClaimState.HELD]

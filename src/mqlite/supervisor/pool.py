@@ -1,0 +1,353 @@
+"""The executor that runs one dispatcher's handlers in child processes: which batch goes to which child.
+
+One child, the main one, gets the work. There are more only for a while: a retired child that finishes its
+jobs next to its replacement, and isolated children for jobs that may end their process.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from mqlite.api.messages import BaseMessage
+from mqlite.receiver.attempts import Judge, describe
+from mqlite.receiver.backoff import NEVER
+from mqlite.receiver.claims import Batch, Claim, ClaimState
+from mqlite.receiver.dispatcher.polling import Source
+from mqlite.receiver.dispatcher.run_loop import Run
+from mqlite.receiver.lanes import QueueLane
+from mqlite.receiver.options import ReceiverSettings
+from mqlite.receiver.outcomes import COMPLETE, RELEASE, Outcome, Reject
+from mqlite.receiver.reports import log
+from mqlite.runtime.threads import daemon
+from mqlite.supervisor import crashes, protocol
+from mqlite.supervisor.children import Assignment, ChildHandle, ChildOptions
+from mqlite.supervisor.crashes import live
+from mqlite.supervisor.monitor import Monitor
+
+if TYPE_CHECKING:
+    from mqlite.api.operations import BaseMQ
+
+_VERDICT_MS: Final = 15_000
+"""So long a failure waits for a child that calls the application's `on_error` and `retry_delay`."""
+_MOST_OFFENDERS: Final = 10_000
+
+Offenders = dict[tuple[str, int], None]
+"""The queues and numbers of messages that have ended a child. They run in isolation from then on."""
+
+
+class ChildPool:
+    """An `Executor`, with its dispatcher `run`. `first` is a child that has said `hello`, if there is one."""
+
+    dies_with_handlers: Final = False
+
+    def __init__(
+        self,
+        mq: BaseMQ,
+        options: ChildOptions,
+        hello: protocol.Hello,
+        first: ChildHandle | None,
+        offenders: Offenders,
+        stop_worker: Callable[[bool], object],
+    ) -> None:
+        self.hello = hello
+        self.stop_worker = stop_worker
+        self.lock = threading.RLock()
+        self.waiting: deque[Batch] = deque()
+        """For the main child."""
+        self.suspects: deque[Batch] = deque()
+        """For an isolated child."""
+        self.verdicts: dict[Batch, tuple[Exception, int]] = {}
+        """Failed attempts that no child has judged yet, and until when one may."""
+        self._mq = mq
+        self._now = mq.clock.elapsed
+        self._offenders = offenders
+        self._most = hello.pool.max_running or NEVER
+        self._assigned: dict[Batch, Assignment] = {}
+        self._judged_by_child = {each.queue for each in hello.queues if each.judges}
+        lanes = [self._lane(each) for each in hello.queues]
+        source = Source(mq, mq.blocking(), mq.clock, mq.remote)
+        self.run = Run(source, lanes, hello.pool, self, wait_for_queues=True)
+        self.monitor = Monitor(self, options, mq.clock, first)
+
+    def begin(self, finished: Callable[[], object]) -> Run:
+        self.monitor.start()
+        self.run.start(finished)
+        return self.run
+
+    def _lane(self, declared: protocol.Declared) -> QueueLane:
+        report = partial(self._report, declared.queue) if declared.reports else None
+        settings = msgspec.structs.replace(ReceiverSettings(**declared.settings), on_error=report)
+        return QueueLane(settings, self.hello.pool)
+
+    def _report(self, queue: str, error: BaseException, message: BaseMessage | None) -> None:
+        """The `on_error` of the supervisor: the application's is in the children."""
+        with self.lock:
+            if (child := self.monitor.main) is not None and child.hello is not None:
+                fields = None if message is None else protocol.fields_of(message)
+                self.monitor.send(
+                    child, protocol.Report(queue, protocol.error_fields(error), fields)
+                )
+                return
+        log.warning("queue %r: %s", queue, describe(error))
+
+    def give(self, lane: QueueLane, messages: Sequence[BaseMessage]) -> list[Claim]:
+        clock = self._mq.clock
+        return [Claim(message, clock) for message in messages]
+
+    def start(self, batches: Sequence[Batch]) -> None:
+        with self.lock:
+            for batch in batches:
+                (self.suspects if self._is_offender(batch) else self.waiting).append(batch)
+            self.assign()
+        if self.suspects:
+            self.monitor.wake()
+
+    def _is_offender(self, batch: Batch) -> bool:
+        offenders = self._offenders
+        return bool(offenders) and any((c.queue, c.lease[0]) in offenders for c in batch.claims)
+
+    def assign(self) -> None:
+        """Under the lock: send what the children can take.
+
+        A single child keeps the limits by itself, so it gets what was prefetched, too."""
+        main = self.monitor.main
+        if main is not None and not main.available:
+            main = None
+        others = [c for c in self.monitor.children if c is not main and c.assignments]
+        if main is not None:
+            self._ask_for_verdicts(main)
+        if not (self.waiting or self.suspects):
+            return
+        if not (others or self.suspects):
+            if main is not None:
+                most = min(len(self.waiting), main.quota, main.slots.room)
+                self._send(main, [self.waiting.popleft() for _ in range(most)])
+            return
+        busy = Counter(batch.lane for batch, each in self._assigned.items() if not each.verdict)
+        for child in self.monitor.children:
+            if child.isolated and child.available and not child.assignments:
+                self._send(child, self._within_limits(self.suspects, busy, 1))
+        if main is not None:
+            busy.update(batch.lane for batch in self.suspects)  # they keep their places
+            self._send(main, self._within_limits(self.waiting, busy, main.quota))
+
+    def _within_limits(
+        self, line: deque[Batch], busy: Counter[QueueLane], most: int
+    ) -> list[Batch]:
+        taken: list[Batch] = []
+        most = min(most, self._most - busy.total())
+        for batch in line:
+            if len(taken) < most and busy[batch.lane] < batch.lane.concurrency:
+                busy[batch.lane] += 1
+                taken.append(batch)
+        for batch in taken:
+            line.remove(batch)
+        return taken
+
+    def _send(self, child: ChildHandle, batches: Sequence[Batch]) -> None:
+        now = self._now()
+        jobs: dict[str, list[tuple[int, list[protocol.FieldValues]]]] = defaultdict(list)
+        for batch in batches:
+            if messages := [protocol.fields_of(claim.message) for claim in live(batch)]:
+                jobs[batch.lane.queue].append((self._assign(batch, child, now).ticket, messages))
+                child.quota -= 1
+            else:
+                self.finish(batch, {})
+        for queue, tickets in jobs.items():
+            self.monitor.send(child, protocol.StartJobs(queue, tickets))
+        if child.quota <= 0:
+            self.monitor.retire(child, "it has reached --max-jobs-per-child", keep_work=True)
+
+    def _assign(self, batch: Batch, child: ChildHandle, now: int) -> Assignment:
+        assignment = self._assigned[batch] = Assignment(batch, child, now)
+        child.assignments[assignment.ticket] = assignment
+        for claim in batch.claims:
+            claim.tell_lost = partial(self._tell_lost, batch, claim)
+        return assignment
+
+    def _tell_lost(self, batch: Batch, claim: Claim) -> None:
+        with self.lock:
+            if (each := self._assigned.get(batch)) is not None:
+                lost = protocol.LostFrame(each.ticket, claim.lease[1], claim.canceled)
+                self.monitor.send(each.child, lost)
+
+    def unassign(self, assignment: Assignment) -> None:
+        del assignment.child.assignments[assignment.ticket]
+        del self._assigned[assignment.batch]
+
+    def note_start(self, assignment: Assignment) -> None:
+        """Tell the dispatcher if its handler has begun."""
+        slots, batch = assignment.child.slots, assignment.batch
+        if batch.began is None and (began := slots.began(assignment.ticket)):
+            batch.timeout_ms = slots.timeout_ms(assignment.ticket)
+            batch.once = slots.once(assignment.ticket)
+            self.run.began_at(batch, began)
+
+    def report_starts(self) -> None:
+        with self.lock:
+            for each in self._assigned.values():
+                self.note_start(each)
+
+    def take_back(self, batches: Sequence[Batch]) -> list[Batch]:
+        wanted = set(batches)
+        with self.lock:
+            taken = self.revoke(each for b in batches if (each := self._assigned.get(b)))
+            for line in (self.waiting, self.suspects):
+                kept = [batch for batch in line if batch not in wanted]
+                taken += [batch for batch in line if batch in wanted]
+                line.clear()
+                line.extend(kept)
+            self.assign()
+        return taken
+
+    def revoke(self, assignments: Iterable[Assignment]) -> list[Batch]:
+        """Under the lock: the batches of those that have not begun, and are no child's any more."""
+        by_child: dict[ChildHandle, list[int]] = defaultdict(list)
+        for each in assignments:
+            if each.verdict is None and not each.child.slots.began(each.ticket):
+                by_child[each.child].append(each.ticket)
+        taken = []
+        for child, tickets in by_child.items():
+            revoked = child.slots.revoke(tickets)
+            for ticket in revoked:
+                taken.append(child.assignments[ticket].batch)
+                self.unassign(child.assignments[ticket])
+            self.monitor.send(child, protocol.Revoke(revoked))
+        return taken
+
+    def put_back(self, batches: Sequence[Batch], *, isolated: bool) -> None:
+        """Under the lock: these have not begun, and go to the next child."""
+        for batch in batches:
+            batch.began = None
+        if self.run.stopping:
+            self.run.hand_back(batches)
+        else:
+            (self.suspects if isolated else self.waiting).extendleft(reversed(batches))
+
+    def time_out(self, batch: Batch) -> None:
+        with self.lock:
+            if (each := self._assigned.get(batch)) is not None and each.verdict is None:
+                batch.failure = batch.timeout_error()
+                each.end_by = min(each.end_by, self._now() + batch.lane.settings.grace_ms)
+                self.monitor.send(each.child, protocol.TimeOut(each.ticket))
+
+    def done(self, assignment: Assignment, report: protocol.DoneFrame) -> None:
+        """Under the lock: a child has reported the end of an attempt."""
+        batch = assignment.batch
+        self.note_start(assignment)
+        self.unassign(assignment)
+        if assignment.verdict is not None:
+            self.verdicts.pop(batch, None)
+        if report.results is None:
+            if self.run.ended(batch):
+                self.run.settle(batch, [(batch.claims[0], COMPLETE)])
+            return
+        claims = {claim.lease[1]: claim for claim in batch.claims}
+        outcomes = {}
+        for result in report.results:
+            claim = claims[result.token]
+            claim.result = None if result.result is None else msgspec.Raw(result.result)
+            claim.reply = result.reply
+            outcomes[claim] = protocol.outcome_of(result.outcome)
+        self.finish(batch, outcomes)
+
+    def finish(self, batch: Batch, outcomes: dict[Claim, Outcome]) -> None:
+        if self.run.ended(batch):
+            self.run.settle(batch, [(c, outcomes.get(c, RELEASE)) for c in batch.claims])
+
+    def child_ended(self, child: ChildHandle, code: int) -> None:
+        """Under the lock: it is dead with all its descendants, and all that it has sent was read."""
+        for claim in child.settling.values():
+            claim.become(ClaimState.HELD)
+        for each in child.assignments.values():
+            self.note_start(each)
+        found = crashes.examine(child, code)
+        unstarted = []
+        for each in [*child.assignments.values()]:
+            if each.report is not None:
+                self._remember(each.batch)
+                self.done(each, each.report)
+                continue
+            self.unassign(each)
+            if each.verdict is None and not child.slots.began(each.ticket):
+                unstarted.append(each.batch)
+        self.put_back(unstarted, isolated=child.isolated)
+        for batch in found.canceled:
+            self.finish(batch, {})
+        for batch, error in found.guilty:
+            self._remember(batch)
+            self._fail(batch, error)
+        if found.interrupted and not self.monitor.killing_all:
+            daemon(partial(self._resume, found), "mqlite crash").start()
+
+    def _remember(self, batch: Batch) -> None:
+        for claim in batch.claims:
+            self._offenders[claim.queue, claim.lease[0]] = None
+        for key in [*self._offenders][:-_MOST_OFFENDERS]:
+            self._offenders.pop(key, None)
+
+    def _resume(self, found: crashes.Findings) -> None:
+        """Rerun suspects in isolation, and release the others. In a thread: it has to ask the queue."""
+        single = crashes.single_attempt(self._mq, {e.batch.lane.queue for e in found.interrupted})
+        again = [b for b, _ in found.interrupted if not (b.once or b.lane.queue in single)]
+        rerun = found.suspects and crashes.still_held(self.run.renewer, again)
+        with self.lock:
+            for each in found.interrupted:
+                if each.batch not in again:
+                    self._fail(each.batch, each.error)
+            if rerun:
+                log.warning("rerunning %d jobs, each in a process of its own", len(again))
+                self.put_back(again, isolated=True)
+            else:
+                self.run.hand_back(again)
+        self.monitor.wake()
+
+    def _fail(self, batch: Batch, error: Exception) -> None:
+        if batch.lane.queue in self._judged_by_child and live(batch):
+            self.verdicts[batch] = error, self._now() + _VERDICT_MS
+        else:
+            self._judge_here(batch, error)
+
+    def _ask_for_verdicts(self, child: ChildHandle) -> None:
+        for batch, (error, _) in self.verdicts.items():
+            if batch not in self._assigned:
+                each = self._assign(batch, child, self._now())
+                each.verdict = error
+                messages = [protocol.fields_of(claim.message) for claim in batch.claims]
+                fields = protocol.error_fields(error)
+                judge = protocol.JudgeFrame(batch.lane.queue, each.ticket, messages, fields)
+                self.monitor.send(child, judge)
+
+    def judge_overdue(self, now: int) -> None:
+        """Under the lock: no child has judged these failures in time."""
+        for batch, (error, until) in [*self.verdicts.items()]:
+            if now >= until:
+                del self.verdicts[batch]
+                if (each := self._assigned.get(batch)) is not None:
+                    self.unassign(each)
+                self._judge_here(batch, error)
+
+    def _judge_here(self, batch: Batch, error: Exception) -> None:
+        claims = live(batch)
+        outcomes = dict(Judge(batch.lane).outcomes(claims, [error] * len(claims)))
+        if batch.once:
+            outcomes = dict.fromkeys(claims, Reject(type(error).__name__, str(error)))
+        self.finish(batch, outcomes)
+
+    def cut_off(self, batches: Collection[Batch]) -> bool:
+        with self.lock:
+            for child in self.monitor.children:
+                self.monitor.send(child, protocol.CutOff())
+        return True
+
+    def kill(self) -> None:
+        self.monitor.kill_busy()
+
+    def stop(self) -> None:
+        self.monitor.stop()

@@ -1,0 +1,175 @@
+"""Starts, measures and kills a child with its descendants, on each platform.
+
+A child leads a process group, or on Windows is in a job object. Where the system can, it ends that group
+when the supervisor dies, even if the child is in a C call. Elsewhere the child does when its socket closes.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from typing import Any, Final
+
+import psutil
+
+SOCKET_VARIABLE: Final = "MQLITE_CHILD_SOCKET"
+_PATH_VARIABLE: Final = "MQLITE_CHILD_PATH"
+_BOOTSTRAP: Final = (
+    f"import os, sys; sys.path[:] = os.environ.pop({_PATH_VARIABLE!r}).split(os.pathsep); "
+    "import {0}; {0}.main()"
+)
+
+
+class Process:
+    """A new interpreter that calls `main` of the module `entry`. It shares no state with this one, as with
+    `spawn`. Raises OSError."""
+
+    def __init__(self, entry: str, memory: int | str) -> None:
+        self.socket, theirs = socket.socketpair()
+        flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
+        command = [sys.executable, *flags, "-c", _BOOTSTRAP.format(entry)]
+        environment = os.environ | {
+            SOCKET_VARIABLE: str(theirs.fileno()),
+            _PATH_VARIABLE: os.pathsep.join(map(str, sys.path)),
+        }
+        try:
+            with theirs:
+                self._popen, self._tether = _spawn(command, environment, theirs, memory)
+        except BaseException:
+            self.socket.close()
+            raise
+        self.pid = self._popen.pid
+        """The interpreter's, once the child has said it: on Windows a launcher may stand before it."""
+
+    def poll(self) -> int | None:
+        """Its exit code, if it has ended."""
+        return self._popen.poll()
+
+    def memory(self) -> int:
+        return memory_of(self.pid)
+
+    def has_descendants_since(self, seconds_ago: float) -> bool:
+        since = time.time() - seconds_ago - 1  # start times are coarse
+        with suppress(psutil.Error):
+            return any(each.create_time() >= since for each in self._descendants())
+        return False
+
+    def _descendants(self) -> list[psutil.Process]:
+        with suppress(psutil.Error):
+            return [*psutil.Process(self.pid).children(recursive=True)]
+        return []
+
+    def kill(self) -> None:
+        """End it and all its descendants, also those that have left its group."""
+        descendants = self._descendants() if self.poll() is None else []
+        self._popen.kill()
+        for each in descendants:
+            with suppress(psutil.Error):
+                each.kill()
+
+    def close(self) -> None:
+        """Wait for its end, and end what is left of its group."""
+        self._popen.wait()
+        self.socket.close()
+        _end_group(self._popen.pid, self._tether)
+
+
+def memory_of(pid: int) -> int:
+    """The resident bytes of a process; 0 if it has ended."""
+    with suppress(psutil.Error):
+        return int(psutil.Process(pid).memory_info().rss)
+    return 0
+
+
+def describe_exit(code: int) -> str:
+    """How a process has ended, such as "was killed by SIGSEGV"."""
+    if code < 0:
+        with suppress(ValueError):
+            name = signal.Signals(-code).name
+            hint = "; the system may have run out of memory" if name == "SIGKILL" else ""
+            return f"was killed by {name} (signal {-code}{hint})"
+        return f"was killed by signal {-code}"
+    return f"exited with code {code:#x}" if code > 0xFFFF else f"exited with code {code}"
+
+
+if sys.platform == "win32":
+    import ctypes
+    from ctypes import wintypes
+
+    _kernel: Final = ctypes.WinDLL("kernel32", use_last_error=True)
+    _kernel.CreateJobObjectW.restype = wintypes.HANDLE
+    _EXTENDED_LIMITS: Final = 9
+    _LIMITS_BYTES: Final = 144 if sys.maxsize > 2**32 else 112
+    _FLAGS_AT: Final = 4
+    _KILL_ON_CLOSE: Final = 0x2000
+    _SUSPENDED: Final = 4
+
+    def _spawn(
+        command: list[str], environment: dict[str, str], theirs: socket.socket, memory: int | str
+    ) -> tuple[subprocess.Popen[bytes], Any]:
+        theirs.set_inheritable(True)
+        # With standard streams named, Popen adds them to the handles that are inherited.
+        streams: list[Any] = [sys.__stdin__, sys.__stdout__, sys.__stderr__]
+        popen = subprocess.Popen(
+            command,
+            env=environment,
+            stdin=streams[0],
+            stdout=streams[1],
+            stderr=streams[2],
+            startupinfo=subprocess.STARTUPINFO(lpAttributeList={"handle_list": [theirs.fileno()]}),
+            creationflags=subprocess.CREATE_NEW_PROCESS_GROUP | _SUSPENDED,
+        )
+        job = wintypes.HANDLE(_kernel.CreateJobObjectW(None, None))
+        limits = (ctypes.c_uint32 * (_LIMITS_BYTES // 4))()
+        limits[_FLAGS_AT] = _KILL_ON_CLOSE
+        _kernel.SetInformationJobObject(job, _EXTENDED_LIMITS, limits, _LIMITS_BYTES)
+        _kernel.AssignProcessToJobObject(job, wintypes.HANDLE(int(popen._handle)))  # type: ignore[attr-defined]
+        psutil.Process(popen.pid).resume()
+        return popen, job
+
+    def _end_group(pid: int, tether: Any) -> None:
+        _kernel.CloseHandle(tether)
+
+    def end_own_group() -> None:
+        os._exit(1)
+
+else:
+    import fcntl
+
+    def _spawn(
+        command: list[str], environment: dict[str, str], theirs: socket.socket, memory: int | str
+    ) -> tuple[subprocess.Popen[bytes], Any]:
+        reading, writing = os.pipe()
+        try:
+            inherited = theirs.fileno(), int(memory), reading
+            popen = subprocess.Popen(
+                command, env=environment, pass_fds=inherited, start_new_session=True
+            )
+            if (set_signal := getattr(fcntl, "F_SETSIG", None)) is not None:
+                with suppress(OSError):  # the group gets SIGKILL when our end of the pipe closes
+                    fcntl.fcntl(reading, fcntl.F_SETOWN, -popen.pid)
+                    fcntl.fcntl(reading, set_signal, signal.SIGKILL)
+                    fcntl.fcntl(reading, fcntl.F_SETFL, os.O_ASYNC)
+        except BaseException:
+            os.close(writing)
+            raise
+        finally:
+            os.close(reading)
+        return popen, writing
+
+    def _end_group(pid: int, tether: Any) -> None:
+        with suppress(OSError):
+            os.killpg(pid, signal.SIGKILL)
+        os.close(tether)
+        with suppress(ChildProcessError):  # as process 1 of a container we inherit its orphans
+            while os.getpid() == 1:
+                os.waitpid(-pid, 0)
+
+    def end_own_group() -> None:
+        """For a child whose supervisor is gone."""
+        os.killpg(0, signal.SIGKILL)

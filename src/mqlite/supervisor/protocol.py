@@ -1,0 +1,260 @@
+"""The messages between a supervisor and a child: MessagePack, each after its length.
+
+The supervisor never imports the application, so only plain data crosses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final, Generic, TypeVar
+
+import msgspec
+
+from mqlite import errors
+from mqlite.api.messages import BaseMessage, Message
+from mqlite.durations import to_ms
+from mqlite.model import OutMessage
+from mqlite.receiver.options import PoolSettings, ReceiverSettings
+from mqlite.receiver.outcomes import Abandon, Complete, Defer, Outcome, Reject, Release, Snooze
+
+T = TypeVar("T")
+
+FieldValues = tuple[Any, ...]
+"""The fields of a message, without its handle."""
+
+
+class _Frame(msgspec.Struct, tag=True, array_like=True, gc=False):
+    pass
+
+
+class Launch(_Frame):
+    """The first message. `arguments` say what to load; `memory` names the shared memory."""
+
+    arguments: Any
+    memory: int | str
+    max_memory: int
+
+
+class StartJobs(_Frame):
+    """Run the handler of this queue for each ticket's messages."""
+
+    queue: str
+    jobs: list[tuple[int, list[FieldValues]]]
+
+
+class JudgeFrame(_Frame):
+    """Decide the outcome of an attempt that ended with another child."""
+
+    queue: str
+    ticket: int
+    messages: list[FieldValues]
+    error: tuple[str, str]
+
+
+class Revoke(_Frame):
+    """These will not begin: report them as `Skipped` now."""
+
+    tickets: list[int]
+
+
+class LostFrame(_Frame):
+    ticket: int
+    token: str
+    canceled: bool
+
+
+class TimeOut(_Frame):
+    ticket: int
+
+
+class Report(_Frame):
+    """For the `on_error` of this queue."""
+
+    queue: str
+    error: tuple[str, str]
+    message: FieldValues | None
+
+
+class CutOff(_Frame):
+    """The shutdown waits no longer: cancel all tasks."""
+
+
+class Exit(_Frame):
+    pass
+
+
+ToChild = Launch | StartJobs | JudgeFrame | Revoke | LostFrame | TimeOut | Report | CutOff | Exit
+
+
+class Declared(msgspec.Struct):
+    """A queue's handler. `settings` are those that are plain data; for the others the supervisor needs a
+    child: to decide about a failure if it `judges`, to report an error if it `reports`."""
+
+    name: str
+    settings: dict[str, Any]
+    judges: bool
+    reports: bool
+
+    @classmethod
+    def of(cls, name: str, settings: ReceiverSettings, *, routed: bool) -> Declared:
+        delay, reports = settings.retry_delay, settings.on_error is not None
+        plain = msgspec.structs.asdict(settings) | {"type": None, "on_error": None}
+        plain["retry_delay"] = 0 if callable(delay) else to_ms(delay, "retry_delay") / 1000
+        return cls(name, plain, routed or reports or callable(delay), reports)
+
+    @property
+    def queue(self) -> str:
+        return str(self.settings["queue"])
+
+
+class Hello(_Frame):
+    """The child is ready. `store` says how to open the application's own queue, if it has one."""
+
+    pid: int
+    queues: list[Declared]
+    pool: PoolSettings
+    store: Any
+
+    def same_work(self, other: Hello) -> bool:
+        return (self.queues, self.pool) == (other.queues, other.pool)
+
+
+class Failed(_Frame):
+    """The child cannot start."""
+
+    reason: str
+
+
+Decision = tuple[str, dict[str, Any]]
+"""An outcome: the name of its class, and its attributes."""
+
+
+class Result(msgspec.Struct, array_like=True):
+    token: str
+    outcome: Decision
+    result: bytes | None
+    reply: OutMessage | None
+
+
+class DoneFrame(_Frame):
+    """An attempt is over. Without `results`, its only message is completed with nothing else to keep.
+    `leftover`: the handler was interrupted, and threads that it may have started still run."""
+
+    ticket: int
+    results: list[Result] | None = None
+    leftover: bool = False
+
+
+class Skipped(_Frame):
+    ticket: int
+
+
+class SettlingFrame(_Frame):
+    """A handler is about to settle its message itself."""
+
+    ticket: int
+    token: str
+
+
+class SettledFrame(_Frame):
+    """It has, or without an `outcome` has failed to."""
+
+    token: str
+    outcome: Decision | None
+    dead: bool
+
+
+class Retire(_Frame):
+    """The child asks to be replaced."""
+
+    reason: str
+
+
+class StopWorker(_Frame):
+    """A handler has called `workers.stop()` or `workers.abandon()`."""
+
+    abandon: bool
+
+
+ToSupervisor = (
+    Hello | Failed | DoneFrame | Skipped | SettlingFrame | SettledFrame | Retire | StopWorker
+)
+
+_HEADER: Final = 4
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+def frame(message: ToChild | ToSupervisor) -> bytes:
+    data = _encode(message)
+    return len(data).to_bytes(_HEADER) + data
+
+
+class Frames(Generic[T]):
+    """Splits a stream of bytes into messages."""
+
+    def __init__(self, kind: Any) -> None:
+        self._decode = msgspec.msgpack.Decoder(kind).decode
+        self._buffer = bytearray()
+
+    def feed(self, data: bytes) -> Iterator[T]:
+        """The messages that are complete now. Raises msgspec.DecodeError."""
+        buffer = self._buffer
+        buffer += data
+        while len(buffer) >= (end := _HEADER + int.from_bytes(buffer[:_HEADER])):
+            body = buffer[_HEADER:end]
+            del buffer[:end]
+            yield self._decode(body)
+
+
+def fields_of(message: BaseMessage) -> FieldValues:
+    return msgspec.structs.astuple(message)[: len(BaseMessage.__struct_fields__)]
+
+
+def message_of(fields: FieldValues) -> Message:
+    return Message(*fields)
+
+
+_OUTCOMES: Final = {
+    kind.__name__: kind for kind in (Complete, Abandon, Snooze, Reject, Defer, Release)
+}
+_ATTRIBUTES: Final = {
+    name: [
+        attribute
+        for base in kind.__mro__
+        for attribute in getattr(base, "__annotations__", {})
+        if attribute not in ("answer", "counted_as")
+    ]
+    for name, kind in _OUTCOMES.items()
+}
+
+
+def decision_of(outcome: Outcome) -> Decision:
+    """An application's subclass crosses as the outcome that it derives from."""
+    name = next(name for name, kind in _OUTCOMES.items() if isinstance(outcome, kind))
+    values = {attribute: getattr(outcome, attribute) for attribute in _ATTRIBUTES[name]}
+    if "delay" in values:
+        values["delay"] = to_ms(values["delay"], "delay") / 1000
+    return name, values
+
+
+def outcome_of(decision: Decision) -> Outcome:
+    kind = _OUTCOMES[decision[0]]
+    outcome = kind.__new__(kind)
+    vars(outcome).update(decision[1])
+    return outcome
+
+
+def error_fields(error: BaseException) -> tuple[str, str]:
+    return type(error).__name__, str(error)
+
+
+def error_of(fields: tuple[str, str]) -> Exception:
+    """One of mqlite's errors or a TimeoutError, as far as its class and text go."""
+    name, text = fields
+    if name == "TimeoutError":
+        return TimeoutError(text)
+    try:
+        error: Exception = getattr(errors, name)(text)
+    except (AttributeError, TypeError):
+        return errors.MqliteError(f"{name}: {text}")
+    return error

@@ -1,0 +1,113 @@
+"""Memory that a supervisor shares with one child, with a slot for each batch that the child was sent.
+
+It works while the child is in a long C call, and after it was killed. A slot's number is the batch's ticket.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import secrets
+import sys
+import tempfile
+import time
+from typing import Final
+
+CAPACITY: Final = 32_768
+
+_BEGAN: Final = 0
+"""When the handler began, on the monotonic clock, which all processes share; 0 before."""
+_TIMEOUT: Final = 1
+_ONCE: Final = 2
+_REVOKED: Final = 3
+_DEADLINE: Final = 4
+_WIDTH: Final = 5
+_SIZE: Final = 8 * _WIDTH * CAPACITY
+_VISIBLE_S: Final = 0.001
+
+
+class Slots:
+    """`name` is what the child opens it by: a file descriptor to inherit, or on Windows a tag."""
+
+    def __init__(self, name: int | str | None = None) -> None:
+        self.name = _create() if name is None else name
+        if sys.platform == "win32":
+            self._memory = mmap.mmap(-1, _SIZE, str(self.name))
+        else:
+            self._memory = mmap.mmap(int(self.name), _SIZE)
+        self._numbers = memoryview(self._memory).cast("q")
+        self._free: list[int] = []
+        self._used = 0
+
+    def close_name(self) -> None:
+        """Nobody will open it any more."""
+        if isinstance(self.name, int):
+            os.close(self.name)
+
+    @property
+    def room(self) -> int:
+        return CAPACITY - self._used + len(self._free)
+
+    def take(self, deadline: int) -> int:
+        """A ticket. It is the child's until that reports on it."""
+        if self._free:
+            ticket = self._free.pop()
+        else:
+            ticket, self._used = self._used, self._used + 1
+        at = ticket * _WIDTH
+        self._numbers[at + _BEGAN] = self._numbers[at + _REVOKED] = 0
+        self._numbers[at + _DEADLINE] = deadline
+        return ticket
+
+    def free(self, ticket: int) -> None:
+        self._free.append(ticket)
+
+    def begin(self, ticket: int, now: int, timeout_ms: int, once: bool) -> bool:
+        """For the child, right before it calls the handler; False if it must not."""
+        numbers, at = self._numbers, ticket * _WIDTH
+        numbers[at + _TIMEOUT], numbers[at + _ONCE] = timeout_ms, once
+        numbers[at + _BEGAN] = now
+        if numbers[at + _REVOKED]:
+            numbers[at + _BEGAN] = 0
+            return False
+        return True
+
+    def revoke(self, tickets: list[int]) -> list[int]:
+        """Those that have not begun, and now never will.
+
+        Each side writes its own number and then reads the other's, so at least one sees both. The pause
+        stands in for a memory barrier, which Python lacks."""
+        for ticket in tickets:
+            self._numbers[ticket * _WIDTH + _REVOKED] = 1
+        if tickets:
+            time.sleep(_VISIBLE_S)
+        return [ticket for ticket in tickets if not self.began(ticket)]
+
+    def began(self, ticket: int) -> int:
+        return self._numbers[ticket * _WIDTH + _BEGAN]
+
+    def timeout_ms(self, ticket: int) -> int:
+        return self._numbers[ticket * _WIDTH + _TIMEOUT]
+
+    def once(self, ticket: int) -> bool:
+        """Whether its route forbids starting it again."""
+        return bool(self._numbers[ticket * _WIDTH + _ONCE])
+
+    def deadline(self, ticket: int) -> int:
+        """Until when the supervisor is sure of the lease."""
+        return self._numbers[ticket * _WIDTH + _DEADLINE]
+
+    def extend(self, ticket: int, deadline: int) -> None:
+        self._numbers[ticket * _WIDTH + _DEADLINE] = deadline
+
+
+def _create() -> int | str:
+    if sys.platform == "win32":
+        return f"mqlite-{secrets.token_hex(16)}"
+    if hasattr(os, "memfd_create"):  # needs no writable directory
+        descriptor: int = os.memfd_create("mqlite")
+    else:
+        with tempfile.TemporaryFile() as file:
+            descriptor = os.dup(file.fileno())
+    os.ftruncate(descriptor, _SIZE)
+    return descriptor

@@ -1,0 +1,114 @@
+"""Starts a worker's first child, which says what there is to do, and runs the dispatchers."""
+
+from __future__ import annotations
+
+import selectors
+import time
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from mqlite.clock import SystemClock
+from mqlite.errors import MqliteError
+from mqlite.receiver.frontend.shutdown import run_together
+from mqlite.receiver.reports import Counts
+from mqlite.supervisor import protocol
+from mqlite.supervisor.children import ChildHandle, ChildOptions
+from mqlite.supervisor.pool import ChildPool, Offenders
+from mqlite.supervisor.processes import describe_exit
+
+if TYPE_CHECKING:
+    from mqlite.api.operations import BaseMQ
+
+_LOOK_S: Final = 0.2
+_EXIT_S: Final = 10
+
+
+class StartFailed(MqliteError):
+    """A child has ended before it was ready."""
+
+
+def start_child(options: ChildOptions) -> ChildHandle:
+    """A child that has said `hello`. Raises StartFailed."""
+    try:
+        child = ChildHandle(options, SystemClock().elapsed())
+    except OSError as error:
+        raise StartFailed(f"cannot start a process: {error}") from None
+    try:
+        _wait_for_hello(child)
+    except BaseException:
+        child.process.kill()
+        child.process.close()
+        raise
+    return child
+
+
+def _wait_for_hello(child: ChildHandle) -> None:
+    with selectors.DefaultSelector() as selector:
+        selector.register(child.process.socket, selectors.EVENT_READ)
+        while True:
+            child.flush()
+            selector.select(_LOOK_S)
+            code = child.process.poll()
+            for message in child.read():
+                if isinstance(message, protocol.Failed):
+                    raise StartFailed(message.reason)
+                if isinstance(message, protocol.Hello):
+                    child.hello = message
+                    return
+            if code is not None:
+                raise StartFailed(f"the worker's process {describe_exit(code)} as it started")
+            if not child.connected:
+                time.sleep(_LOOK_S / 10)
+
+
+def dismiss(child: ChildHandle) -> None:
+    """End a child that no pool has taken over."""
+    child.send(protocol.Exit())
+    until = time.monotonic() + _EXIT_S
+    while child.process.poll() is None and time.monotonic() < until:
+        time.sleep(_LOOK_S / 10)
+    child.process.kill()
+    child.process.close()
+
+
+class Supervisor:
+    """Keeps `processes` children at work. If that is None there is one, and a handler that calls
+    `workers.stop()` stops the worker, not just its process."""
+
+    def __init__(self, options: ChildOptions, processes: int | None) -> None:
+        self._options = options
+        self._processes = processes
+        self._pools: list[ChildPool] = []
+        self._offenders: Offenders = {}
+
+    def run(self, mq: BaseMQ, first: ChildHandle) -> bool:
+        """Until a signal or a permanent error, which it raises; returns whether every handler could
+        finish. After Redeclared it can be run again, with a new child."""
+        assert first.hello is not None
+        pools = [
+            ChildPool(mq, self._options, first.hello, child, self._offenders, self._stop)
+            for child in [first, *[None] * ((self._processes or 1) - 1)]
+        ]
+        self._pools += pools
+        return run_together([pool.begin for pool in pools], handle_signals=True)
+
+    def _stop(self, abandon: bool) -> None:
+        if self._processes is None:
+            run = self._pools[-1].run
+            run.abandon() if abandon else run.stop()
+
+    @property
+    def counts(self) -> dict[str, Counts]:
+        """What became of the messages so far, by queue."""
+        totals: dict[str, Counter[str]] = {}
+        for pool in self._pools:
+            for queue, lane in pool.run.lanes.items():
+                counts = msgspec.structs.asdict(lane.reporter.counts)
+                totals.setdefault(queue, Counter()).update(counts)
+        return {queue: Counts(**total) for queue, total in totals.items()}
+
+    @property
+    def running(self) -> Counter[str]:
+        return sum((pool.run.running for pool in self._pools), Counter())
