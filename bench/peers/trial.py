@@ -15,6 +15,7 @@ from pathlib import Path
 
 import psycopg
 
+import scratch
 from bench import usage
 from bench.broker_process import broker
 from bench.peers import probe
@@ -168,6 +169,7 @@ class Trial:
         )
 
     def _owned(self, process: subprocess.Popen[str]) -> subprocess.Popen[str]:
+        scratch.kill_at_exit(process)
         self._stack.enter_context(process)
         self._stack.callback(usage.kill, [process.pid])
         return process

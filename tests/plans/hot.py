@@ -54,6 +54,7 @@ HOT: Final[dict[str, list[str]]] = {
         "mqlite_jobs_workflow (workflow=? AND rowid<?)",
         "mqlite_jobs_id (job_id=?)",
     ],
+    "job_search.SELECT_LATEST[id]": [_JOB],
     "job_search.SELECT_LATEST[phase]": ["mqlite_jobs_phase (phase=? AND seq<?)"],
     "job_search.SELECT_LATEST[queue]": ["mqlite_jobs_queue (queue_name=? AND seq<?)"],
     "job_search.SELECT_LATEST[number]": ["rowid (rowid>? AND rowid<?)"],
@@ -89,6 +90,8 @@ HOT: Final[dict[str, list[str]]] = {
     "dedup.REMEMBER": [],
     "send.INTO_MESSAGES + OUTSIDE_LINES": [],
     "send.INTO_MESSAGES + IN_LINE": [],
+    "send.INTO_MESSAGES + JOB_OUTSIDE_LINES": [],
+    "send.INTO_MESSAGES + JOB_IN_LINE": [],
     "send.SELECT_CANCELABLE": [ROWID],
     # Publish
     "publishing.SELECT_KNOWN": [
@@ -125,7 +128,7 @@ HOT: Final[dict[str, list[str]]] = {
     "keys.SELECT_PRESENTED": ["key (digest=?)"],
     # Jobs
     "job_enqueueing.INSERT_JOB": [],
-    "job_enqueueing.MARK": [ROWID],
+    "job_enqueueing.HOLD_EXPIRY": [ROWID],
     "job_enqueueing.FOLLOW": [_JOB],
     "job_enqueueing.JOIN_WORKFLOW": ["mqlite_jobs_workflow (workflow=?)"],
     "job_enqueueing.INSERT_DEPENDENCY": [],
@@ -138,7 +141,7 @@ HOT: Final[dict[str, list[str]]] = {
     "job_limits.COUNT_TAKEN": ["mqlite_slots_key (limit_key=?)"],
     "job_limits.SELECT_NEXT": ["mqlite_jobs_limited (limit_key=? AND phase=?)"],
     "job_limits.LET_IN": [ROWID],
-    "job_limits.OPEN": ["mqlite_jobs_phase (phase=? AND seq=?)", ROWID],
+    "job_limits.OPEN": [ROWID],
     "job_limits.INSERT_SLOT": [],
     "job_limits.VACATE": ["mqlite_slots_holder (seq=?)", ROWID],
     "job_limits.HOLD": ["mqlite_slots_holder (seq=?)", ROWID],

@@ -11,7 +11,7 @@ from mqlite.embedded.core import Core
 from mqlite.engine import catalog
 from mqlite.engine.activity import bulk_actions, failure_groups, task_counts, task_history
 from mqlite.engine.admin import inventory
-from mqlite.engine.messages.browse import Wanted
+from mqlite.engine.messages import browse
 from mqlite.engine.names import check_present, no_queue
 from mqlite.engine.steps import Plan, Work
 from mqlite.model import STATES, QueueOverview
@@ -70,7 +70,7 @@ def _count_messages() -> Plan[tuple[inventory.Inventory, int]]:
 
 
 def bulk_step(core: Core, request: BulkStep) -> Plan[BulkProgress]:
-    wanted = Wanted(
+    wanted = browse.Wanted(
         message_id=request.message_id,
         group_id=request.group_id,
         subject=request.task,

@@ -27,7 +27,6 @@ from mqlite.engine.admin import (
 )
 from mqlite.engine.content import Room
 from mqlite.engine.jobs import job_enqueueing, job_search, job_tracking
-from mqlite.engine.jobs.job_search import JobFilter
 from mqlite.engine.messages import (
     batching,
     browse,
@@ -41,7 +40,6 @@ from mqlite.engine.messages import (
     settle_batch,
 )
 from mqlite.engine.schedules import runs, schedules as engine_schedules
-from mqlite.engine.schedules.schedules import Which
 from mqlite.engine.state import delayed, failure_history, stored_values
 from mqlite.engine.steps import Operation, Plan, Work
 from mqlite.errors import InvalidArgument
@@ -76,7 +74,6 @@ _PRODUCING: Final = frozenset(
     (
         sending.Send,
         publishing.Publish,
-        jobs.Enqueue,
         queues.CreateQueue,
         values.SetValue,
         values.AppendItem,
@@ -134,6 +131,10 @@ def dispatch(
     """Run a request and pass its result to `deliver`. A receive is undone if that is interrupted.
     Raises the operation's errors, Unavailable, Closed, InTransaction and WrongProcess."""
     kind, store = type(request), core.store
+    if type(request) is sending.Send:
+        return deliver(core.send(request))
+    if type(request) is jobs.Enqueue:
+        return deliver(store.run(job_enqueueing.enqueue(request.jobs, core.max_message_bytes)))
     if isinstance(request, receiving.Receive):
         return core.receiving.receive(request, context.waits, deliver)
     if isinstance(request, WatchRequest):
@@ -173,6 +174,8 @@ async def dispatch_async(
         return await store.run_async(operation(request))
     elif isinstance(request, Outgoing):
         return await core.send_async(request)
+    elif type(request) is jobs.Enqueue:
+        return await store.run_async(job_enqueueing.enqueue(request.jobs, core.max_message_bytes))
     elif isinstance(request, WatchRequest):
         return await watch_async(store, request, context.waits)
     else:
@@ -250,8 +253,8 @@ def _create_queue(request: queues.CreateQueue) -> Operation[Any]:
     return engine_queues.create_queue(request.name, kind, settings.named(request.config))
 
 
-def _which(request: schedules.OfSchedule[Any]) -> Which:
-    return Which(request.queue, request.name)
+def _which(request: schedules.OfSchedule[Any]) -> engine_schedules.Which:
+    return engine_schedules.Which(request.queue, request.name)
 
 
 def _page_schedules(request: schedules.PageSchedules) -> Operation[Any]:
@@ -286,10 +289,14 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
     settling.ReleaseBatch: lambda r: settle_batch.release_batch(r.queue, _leases(r)),
     settling.RenewBatch: lambda r: renew.renew_batch(r.queue, _leases(r)),
     jobs.ListJobs: lambda r: job_search.list_jobs(
-        JobFilter(queue=r.queue, state=r.state, workflow=r.workflow), r.before_seq, r.limit
+        job_search.JobFilter(queue=r.queue, state=r.state, workflow=r.workflow),
+        r.before_seq,
+        r.limit,
     ),
     jobs.FindJobs: lambda r: job_search.find_jobs(
-        JobFilter(queue=r.queue, state=r.state, workflow=r.workflow, task=r.task, error=r.error),
+        job_search.JobFilter(
+            queue=r.queue, state=r.state, workflow=r.workflow, task=r.task, error=r.error
+        ),
         r.before_seq,
         r.limit,
     ),
@@ -440,7 +447,6 @@ def _write_value(request: values.SetValue | values.AppendItem, max_bytes: int) -
 
 
 _STEPS: Final[dict[type[Request[Any]], Callable[[Core, Any], Operation[Any] | Work]]] = {
-    jobs.Enqueue: lambda core, r: job_enqueueing.enqueue(r.jobs, core.max_message_bytes),
     values.SetValue: lambda core, r: _write_value(r, core.max_message_bytes),
     values.AppendItem: lambda core, r: _write_value(r, core.max_message_bytes),
     schedules.CreateSchedule: lambda core, r: engine_schedules.create(

@@ -6,7 +6,7 @@ import _thread
 import os
 from collections.abc import Callable, Generator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import TYPE_CHECKING, Any, Final, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
 import msgspec
 
@@ -21,8 +21,7 @@ from mqlite.embedded.transaction import (
     transaction,
     transaction_async,
 )
-from mqlite.engine.messages.receive import ClaimedMessages
-from mqlite.engine.messages.renew import Renewals
+from mqlite.engine.messages import receive
 from mqlite.errors import MqliteError
 from mqlite.model import Received
 from mqlite.queue import MQ, AsyncMQ
@@ -37,8 +36,6 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 T = TypeVar("T")
-
-_LEASED: Final = (ClaimedMessages, Renewals)
 
 
 class Upkeep:
@@ -88,11 +85,11 @@ class _Handle:
 
     def _with_deadlines(self, result: Any) -> Any:
         """The engine's result, with lease deadlines on the monotonic clock."""
-        if not isinstance(result, _LEASED):
+        if not hasattr(result, "recheck"):  # only claims and renewals have leases
             return result
         clock = self.opened.clock
         ahead = clock.elapsed() - clock.now()
-        if isinstance(result, ClaimedMessages):
+        if isinstance(result, receive.ClaimedMessages):
             return Received(result, [_deadline(each.locked_until_ms, ahead) for each in result])
         return [
             msgspec.structs.replace(each, lease_deadline=_deadline(each.locked_until_ms, ahead))

@@ -10,7 +10,6 @@ from typing import Final
 from mqlite import __version__
 from mqlite.embedded.stats_history import Past
 from mqlite.engine.admin import inventory
-from mqlite.engine.admin.inventory import Inventory, QueueCounts
 from mqlite.engine.messages import browse
 from mqlite.errors import Closed, InTransaction, WrongProcess
 from mqlite.model import STATES, StoreStatus
@@ -56,7 +55,7 @@ class Observer:
             return status
         return self._store.status(*counts)
 
-    def observe(self, recent: Callable[[], Inventory] | None = None) -> Observation:
+    def observe(self, recent: Callable[[], inventory.Inventory] | None = None) -> Observation:
         """Everything, as of now, or with the `recent` counts. A database that cannot be read makes the collection
         unavailable, and leaves the counters. Raises Closed, InTransaction, WrongProcess."""
         store, recorder = self._store, self._store.recorder
@@ -97,10 +96,10 @@ class Observer:
             return self._past.since(since_ms, queue)
 
     def _collect(
-        self, recent: Callable[[], Inventory] | None = None
-    ) -> tuple[Inventory | None, CollectionStatus]:
+        self, recent: Callable[[], inventory.Inventory] | None = None
+    ) -> tuple[inventory.Inventory | None, CollectionStatus]:
         started = perf_counter()
-        found: Inventory | None = None
+        found: inventory.Inventory | None = None
         code = ""
         effects = self._store.recorder.effects
         self._store.recorder.merge_others()
@@ -140,7 +139,7 @@ class Observer:
         )
 
 
-def _gauges(queue: QueueCounts, now: int) -> QueueGauges:
+def _gauges(queue: inventory.QueueCounts, now: int) -> QueueGauges:
     states = {state: getattr(queue, state) for state in STATES}
     age_ms = 0 if queue.oldest_at is None else max(now - queue.oldest_at, 0)
     return QueueGauges(

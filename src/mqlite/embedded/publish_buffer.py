@@ -17,9 +17,7 @@ from weakref import WeakSet
 import msgspec
 
 from mqlite.engine.catalog import Topic, existing_topic, no_topic
-from mqlite.engine.messages import publishing
-from mqlite.engine.messages.delivery_status import get_message
-from mqlite.engine.messages.publishing import Answers, accept
+from mqlite.engine.messages import delivery_status, publishing
 from mqlite.engine.messages.routing import Routes
 from mqlite.engine.messages.send import weight
 from mqlite.engine.steps import Operation, Steps
@@ -137,7 +135,7 @@ class BackgroundPublisher:
         `Store.admit`."""
         store = self._store
         store.admit()
-        answers = accept(topic, messages, self._max_message_bytes, store.clock.now())
+        answers = publishing.accept(topic, messages, self._max_message_bytes, store.clock.now())
         most, size = self._most, weight(messages)
         inline = forks.in_master()
         with self._lock:
@@ -236,13 +234,15 @@ class BackgroundPublisher:
             for message in each.messages:
                 if not message.idempotency_key:
                     with suppress(NotFound):
-                        self._store.run(get_message(each.topic.name, message.message_id))
+                        self._store.run(
+                            delivery_status.get_message(each.topic.name, message.message_id)
+                        )
                         return True
         return False
 
-    def _operation(self, batch: Sequence[Admitted]) -> Operation[Sequence[Answers]]:
-        def start() -> Steps[Sequence[Answers]]:
-            answers: list[Answers] = []
+    def _operation(self, batch: Sequence[Admitted]) -> Operation[Sequence[publishing.Answers]]:
+        def start() -> Steps[Sequence[publishing.Answers]]:
+            answers: list[publishing.Answers] = []
             for _, same in groupby(batch, _alike):
                 first, *others = same
                 name = first.topic.name
@@ -265,7 +265,7 @@ class BackgroundPublisher:
 
         return Operation("publish", start, size=sum(each.size for each in batch))
 
-    def _report(self, batch: Sequence[Admitted], answers: Sequence[Answers]) -> None:
+    def _report(self, batch: Sequence[Admitted], answers: Sequence[publishing.Answers]) -> None:
         self._leave(batch)
         for refused in answers:
             for index in refused.conflicts:

@@ -8,11 +8,10 @@ import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from mqlite.engine.content import Room
 from mqlite.engine.messages import batching, receive
-from mqlite.engine.messages.receive import ClaimedMessages, Taker
 from mqlite.engine.sizes import size_of
 from mqlite.engine.steps import Operation
 from mqlite.model import MAX_BATCH, MAX_WAIT_MS
@@ -22,6 +21,9 @@ from mqlite.runtime.lazy_imports import asyncio
 from mqlite.stores.futures import Waiter
 from mqlite.stores.store import Store
 from mqlite.stores.waiters import Place
+
+if TYPE_CHECKING:
+    from mqlite.engine.messages.receive import ClaimedMessages, Taker
 
 T = TypeVar("T")
 

@@ -11,8 +11,7 @@ from typing import Any, Final, TypeAlias
 
 from mqlite.clock import Clock
 from mqlite.engine.catalog import Queue, Topic
-from mqlite.engine.messages import send
-from mqlite.engine.messages.publishing import due_at, publish
+from mqlite.engine.messages import publishing, send
 from mqlite.engine.messages.routing import Routes, route, route_quickly
 from mqlite.engine.steps import Operation
 from mqlite.errors import OutcomeUnknown, Unavailable
@@ -75,7 +74,12 @@ class Sender:
     ) -> tuple[Topic, Sequence[OutMessage], int, list[int]]:
         now = self._clock.now()
         if isinstance(request, Publish):
-            return topic, request.messages, now, [due_at(each, now) for each in request.messages]
+            return (
+                topic,
+                request.messages,
+                now,
+                [publishing.due_at(each, now) for each in request.messages],
+            )
         due = request.scheduled_enqueue_time_ms or now
         return topic, request.messages, now, [due] * len(request.messages)
 
@@ -90,7 +94,7 @@ class Sender:
         """Send or publish these messages, as the request says; what the routes do not know any
         more is worked out anew. For `together` see `publish`."""
         if isinstance(request, Publish):
-            return publish(
+            return publishing.publish(
                 request.topic,
                 messages,
                 max_bytes=self.max_message_bytes,

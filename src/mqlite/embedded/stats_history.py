@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping
 from itertools import islice
 from typing import Any, Final
 
-from mqlite.engine.admin.inventory import Inventory, QueueCounts
+from mqlite.engine.admin import inventory
 from mqlite.observation.schema import Samples
 
 INTERVAL_MS: Final = 60_000
@@ -58,7 +58,11 @@ class Past:
         return now // INTERVAL_MS > last // INTERVAL_MS or now < last - INTERVAL_MS
 
     def add(
-        self, now: int, found: Inventory | None, events: Mapping[int, Events], writes: Writes
+        self,
+        now: int,
+        found: inventory.Inventory | None,
+        events: Mapping[int, Events],
+        writes: Writes,
     ) -> None:
         """Remember what queues hold, None where nobody knows, and what was counted so far: events
         by the id of their queue, 0 for those that are gone."""
@@ -101,7 +105,7 @@ class _Series:
     def add(
         self,
         now: int,
-        queues: Collection[QueueCounts] | None,
+        queues: Collection[inventory.QueueCounts] | None,
         events: Collection[Events],
         write_us: int = _UNKNOWN,
         late: bool = False,

@@ -3,3 +3,10 @@
 The modules at this level are shared. Each subpackage imports only those before it: `state`,
 `messages`, `jobs`, `schedules`, `admin`, `maintenance`. `doctor` checks the rules of all of them.
 """
+
+from typing import TYPE_CHECKING
+
+from mqlite.runtime.lazy_imports import defer
+
+if not TYPE_CHECKING:
+    __getattr__ = defer(__name__, "doctor", "filters")

@@ -3,38 +3,18 @@
 from __future__ import annotations
 
 import re
-from functools import lru_cache
 from typing import Final, Literal, get_args
 from uuid import UUID, uuid5
-
-from mqlite.engine.random_pool import Randoms
 
 IdentityKind = Literal["message", "subscription", "failure", "schedule", "run"]
 
 _KINDS: Final[tuple[IdentityKind, ...]] = get_args(IdentityKind)
 """The place of each is part of the ids that clients hold: new ones come last."""
-_VARIANTS: Final = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
 _UUID: Final = re.compile("[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _OURS: Final = int.from_bytes(b"mqlite")
 _VERSION_8: Final = 0x8 << 12
 _VARIANT: Final = 0b10 << 62
 _NUMBER: Final = (1 << 62) - 1
-
-
-def new_message_id(now: int) -> str:
-    """A UUID of version 7: ids that are made later sort later, to the millisecond."""
-    return _time(now) + _after_time()
-
-
-_after_time: Final = Randoms(
-    20, lambda part: f"-7{part[:3]}-{_VARIANTS[part[3]]}{part[4:7]}-{part[7:19]}"
-)
-
-
-@lru_cache(maxsize=16)
-def _time(now: int) -> str:
-    digits = f"{now:012x}"
-    return f"{digits[:8]}-{digits[8:12]}"
 
 
 def message_id_of(topic_uuid: str, key: str) -> str:

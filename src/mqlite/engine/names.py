@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from hashlib import sha256
 from typing import Final
 
 from mqlite.errors import InvalidArgument, NotFound
 from mqlite.model import MAX_NAME_BYTES
+from mqlite.runtime.lazy_imports import hashlib
 
 INDEXED: Final = 255
 """The longest id, in characters, that is looked up as it is."""
@@ -15,7 +15,7 @@ INDEXED: Final = 255
 def key_of(id_: str) -> str:
     """By what an id that a caller makes up is looked up: itself, or its digest where it is long. An
     index of PostgreSQL takes 2,700 bytes."""
-    return id_ if len(id_) <= INDEXED else f"sha256:{sha256(id_.encode()).hexdigest()}"
+    return id_ if len(id_) <= INDEXED else f"sha256:{hashlib.sha256(id_.encode()).hexdigest()}"
 
 
 def stored_keys(id_: str) -> tuple[str, ...]:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from mqlite.errors import Canceled, Closed, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.observation.schema import ErrorDetail
 from mqlite.observation.vocabulary import Category, ErrorCode, StorageOutcome
+from mqlite.runtime.lazy_imports import hashlib
 
 _OUTCOMES: Final[dict[ErrorCode, StorageOutcome]] = {
     "application": "rejected",

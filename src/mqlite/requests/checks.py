@@ -235,6 +235,8 @@ def result(value: Any) -> msgspec.Raw | None:
         level = [msgspec.json.decode(encoded)]
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise InvalidArgument(f"result cannot be read back: {error}") from None
+    if len(encoded) < 2 * MAX_RESULT_DEPTH:  # each level takes two brackets
+        return msgspec.Raw(encoded)
     for _ in range(MAX_RESULT_DEPTH):
         nested = [each for each in level if isinstance(each, dict | list)]
         level = [v for each in nested for v in (each.values() if isinstance(each, dict) else each)]

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import datetime
-from typing import Any, Unpack
-from uuid import uuid4
+from time import time_ns
+from typing import Any, Final, Unpack
 
 import msgspec
 
 from mqlite.durations import MAX_MS, Duration, When, to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument, JobFailed, MessageTooLarge
 from mqlite.jobs import DEFAULT_LISTED, MAX_LIMIT, MAX_LISTED, Job, JobPage, JobState, Limit, OutJob
-from mqlite.model import MAX_ITEMS, MAX_WAIT_MS, Body, Int64, MessageFields, SendFields
+from mqlite.model import MAX_ITEMS, MAX_WAIT_MS, Body, Int64, MessageFields, OutMessage, SendFields
 from mqlite.requests import checks
 from mqlite.requests.base import Asking, Request, WatchRequest
+from mqlite.runtime.uuids import new_uuid
 from mqlite.serialization.decoders import decoder, misfit
 
 JobRef = Job | OutJob | str
@@ -39,6 +40,10 @@ class JobOptions(MessageFields, total=False):
 
 class JobFields(JobOptions, SendFields, total=False):
     """`JobOptions`, and `json` in place of a body."""
+
+
+_OPTIONS: Final = frozenset(JobFields.__annotations__.keys() - SendFields.__annotations__.keys())
+_NO_MESSAGE: Final = OutMessage()
 
 
 class Enqueue(Request[list[Job]]):
@@ -123,26 +128,35 @@ def job(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> OutJob:
     """A job for `enqueue_batch` or `chain`, with the fields of `enqueue`. Its `id` is assigned now,
     so enqueueing it twice creates one job."""
     checks.check_known(fields, JobFields, "field")
+    made = OutJob(queue=checks.text(queue, "queue"), message=_NO_MESSAGE)
+    if not _OPTIONS.isdisjoint(fields):
+        _take_options(made, fields)
+    made.id = made.id or new_uuid(time_ns() // 1_000_000)
+    made.message = checks.out_message(body, fields)
+    return made
+
+
+def _take_options(made: OutJob, fields: JobFields) -> None:
+    """Check the job's own fields, and move them from `fields` to the job."""
     when = checks.visible(fields.pop("at", None), fields.pop("delay", None))
+    if isinstance(when, datetime):
+        made.scheduled_at_ms = to_epoch_ms(when, "at", 0)
+    elif when is not None:
+        made.delay_ms = to_ms(when, "at")
     after, limit = fields.pop("after", ()), fields.pop("limit", None)
-    if not isinstance(limit, Limit | None):
+    if limit is not None and not isinstance(limit, Limit):
         raise InvalidArgument(f"limit must be made by mqlite.limit, got {type(limit).__name__}")
-    before = [after] if isinstance(after, JobRef) else checks.collection(after, "after")
-    return OutJob(
-        id=checks.text(fields.pop("id", ""), "id") or str(uuid4()),
-        queue=checks.text(queue, "queue"),
-        scheduled_at_ms=to_epoch_ms(when, "at", 0) if isinstance(when, datetime) else 0,
-        delay_ms=0 if isinstance(when, datetime | None) else to_ms(when, "at"),
-        ttl_ms=checks.positive_ms(fields.pop("ttl", None), "ttl"),
-        retain_ms=checks.positive_ms(fields.pop("retain", None), "retain"),
-        unique=checks.text(fields.pop("unique", ""), "unique"),
-        debounce_ms=checks.positive_ms(fields.pop("debounce", None), "debounce"),
-        limit=limit,
-        after=[id_of(each, "after") for each in before],
-        if_failed=checks.flag(fields.pop("if_failed", False), "if_failed"),
-        expire_running=checks.flag(fields.pop("expire_running", True), "expire_running"),
-        message=checks.out_message(body, fields),
-    )
+    if after != ():
+        before = [after] if isinstance(after, JobRef) else checks.collection(after, "after")
+        made.after = [id_of(each, "after") for each in before]
+    made.limit = limit
+    made.id = checks.text(fields.pop("id", ""), "id")
+    made.ttl_ms = checks.positive_ms(fields.pop("ttl", None), "ttl")
+    made.retain_ms = checks.positive_ms(fields.pop("retain", None), "retain")
+    made.unique = checks.text(fields.pop("unique", ""), "unique")
+    made.debounce_ms = checks.positive_ms(fields.pop("debounce", None), "debounce")
+    made.if_failed = checks.flag(fields.pop("if_failed", False), "if_failed")
+    made.expire_running = checks.flag(fields.pop("expire_running", True), "expire_running")
 
 
 def chain(*steps: OutJob | Iterable[OutJob], on_failure: OutJob | None = None) -> list[OutJob]:

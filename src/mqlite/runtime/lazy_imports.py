@@ -1,27 +1,73 @@
-"""Lazy imports of standard modules that are slow to load and that many programs never use."""
+"""Defers the import of modules that a program which only sends never uses.
+
+A deferred module is imported at its first attribute access, as with the lazy imports of PEP 810.
+"""
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Callable
 from importlib import import_module
-from types import ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
+
+_listed: Final[list[str]] = []
+"""Our own modules that may be deferred."""
+
+
+class _Deferred:
+    """Stands in for a module, and replaces itself in the globals of whoever uses it."""
+
+    __slots__ = ("__name",)
+
+    def __init__(self, name: str) -> None:
+        object.__setattr__(self, "_Deferred__name", name)
+
+    def __getattr__(self, attribute: str) -> Any:
+        module = import_module(self.__name)
+        user = sys._getframe(1).f_globals
+        user.update({name: module for name, value in user.copy().items() if value is self})
+        return getattr(module, attribute)
+
+    def __setattr__(self, attribute: str, value: object) -> None:
+        setattr(import_module(self.__name), attribute, value)
+
+    def __delattr__(self, attribute: str) -> None:
+        delattr(import_module(self.__name), attribute)
+
+
+def defer(package: str, *modules: str) -> Callable[[str], Any]:
+    """A `__getattr__` for a package, by which `from package import module` is deferred for these.
+    `from package.module import name` still imports at once."""
+    _listed.extend(f"{package}.{module}" for module in modules)
+
+    def module_of(name: str) -> Any:
+        if name not in modules:
+            raise AttributeError(f"module {package!r} has no attribute {name!r}")
+        return _Deferred(f"{package}.{name}")
+
+    return module_of
+
+
+def import_deferred() -> None:
+    """Call this before starting a background thread: a fork while that thread imports would leave
+    the child with half a module."""
+    for name in _listed:  # it grows meanwhile
+        import_module(name)
+
 
 if TYPE_CHECKING:
     import asyncio as asyncio
     import calendar as calendar
+    import hashlib as hashlib
+    import random as random
     import secrets as secrets
     import shutil as shutil
     import zoneinfo as zoneinfo
 else:
-
-    class _Deferred(ModuleType):
-        def __getattr__(self, name: str) -> Any:
-            module = import_module(self.__name__)
-            vars(self).update(vars(module))
-            return getattr(module, name)
-
     asyncio = _Deferred("asyncio")
     calendar = _Deferred("calendar")
+    hashlib = _Deferred("hashlib")
+    random = _Deferred("random")
     secrets = _Deferred("secrets")
     shutil = _Deferred("shutil")
     zoneinfo = _Deferred("zoneinfo")

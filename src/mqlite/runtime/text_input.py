@@ -36,7 +36,8 @@ def unwrapped(text: str) -> str:
 def is_placeholder(text: str) -> bool:
     """Whether a setting refers to a variable that no shell or template engine has expanded, such
     as `$TOKEN`, `${TOKEN:?}`, `$(TOKEN)`, `%TOKEN%` or `{{ token }}`."""
-    return re.search(_PLACEHOLDER, text) is not None
+    suspect = any(mark in text for mark in "${%")  # the pattern is slow to compile
+    return suspect and re.search(_PLACEHOLDER, text) is not None
 
 
 def without_bom(data: bytes) -> bytes:

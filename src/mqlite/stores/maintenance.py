@@ -13,6 +13,7 @@ from mqlite.engine.steps import Operation, Pass
 from mqlite.errors import Canceled
 from mqlite.observation.maintenance import MaintenanceMeter
 from mqlite.runtime.interrupts import InterruptibleEvent
+from mqlite.runtime.lazy_imports import import_deferred
 from mqlite.runtime.threads import daemon
 from mqlite.stores.deadlines import NEVER, UNKNOWN, Deadlines
 from mqlite.stores.plan_driver import Stop, drive
@@ -62,6 +63,7 @@ class Maintenance:
 
     def start(self) -> None:
         """Run the passes in a thread of their own from here on."""
+        import_deferred()
         self.enable()
         self._deadlines.on_sooner = self._stop.event.set
         self._thread = daemon(self._loop, "mqlite-maintenance")

@@ -1,1 +1,16 @@
 """What operators ask for: workers, attempts, failure groups, task statistics and bulk actions."""
+
+from typing import TYPE_CHECKING
+
+from mqlite.runtime.lazy_imports import defer
+
+if not TYPE_CHECKING:
+    __getattr__ = defer(
+        __name__,
+        "bulk_actions",
+        "failure_groups",
+        "task_counts",
+        "task_history",
+        "timeline",
+        "workers",
+    )

@@ -5,16 +5,15 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import groupby
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from msgspec.structs import astuple, replace
 
 from mqlite.engine import content
 from mqlite.engine.catalog import Queue, existing_queue
-from mqlite.engine.ids import new_message_id
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.messages import send
 from mqlite.engine.names import check_name, check_range
@@ -43,11 +42,14 @@ from mqlite.jobs import (
     Limit,
     OutJob,
 )
+from mqlite.runtime.uuids import new_uuid
 
 _LONGEST_MS: Final = 2**60
 """Small enough that a sum of several times and durations fits into 64 bits."""
 _SUBJECT_CHARS: Final = 255
 _TIMES: Final = [name for name in OutJob.__struct_fields__ if name.endswith("_ms")]
+_times_of: Final = attrgetter(*_TIMES)
+_id_of: Final = attrgetter("id")
 
 INSERT_JOB: Final = Sql.write("""
     INSERT INTO mqlite_jobs (
@@ -55,14 +57,11 @@ INSERT_JOB: Final = Sql.write("""
         rate, per_ms, workflow, step, waiting_for, followed, enqueued_at, retain_ms)
     VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 """)
-MARK: Final = Sql.write("""
-    UPDATE mqlite_messages
-       SET job_id = (SELECT j.job_id FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq),
-           sort_at = visible_at, expires_at = expires_at * ?
-     WHERE seq IN (SELECT value FROM json_each(?))
+HOLD_EXPIRY: Final = Sql.write("""
+    UPDATE mqlite_messages SET expires_at = 0
+     WHERE seq IN (SELECT value FROM json_each(?)) AND expires_at > 0
 """)
-"""Jobs are claimed in the order in which they became ready, or one that has waited for a slot would
-pass all that came since. The life of one that waits for others begins when they are done."""
+"""The life of a job that waits for others begins when they are done."""
 SET_RULES: Final = Sql.write(
     "UPDATE mqlite_jobs SET if_failed = ?, expire_running = ? WHERE seq = ?"
 )
@@ -71,7 +70,8 @@ FOLLOW: Final = Sql.write("""
     RETURNING job_id, phase, workflow, step
 """)
 JOIN_WORKFLOW: Final = Sql.write("""
-    UPDATE mqlite_jobs SET workflow = ? WHERE workflow IN (SELECT value FROM json_each(?)) RETURNING 1
+    UPDATE mqlite_jobs SET workflow = ?
+     WHERE workflow IN (SELECT value FROM json_each(?)) AND followed + step > 0 RETURNING 1
 """)
 INSERT_DEPENDENCY: Final = Sql.write("""
     INSERT INTO mqlite_dependencies (job_id, place, after_id) VALUES (?, ?, ?)
@@ -141,13 +141,16 @@ def _is_plain(job: OutJob) -> bool:
 
 def _enqueue(wanted: Sequence[OutJob], max_bytes: int) -> Steps[list[Job]]:
     check_jobs(wanted, max_bytes)
-    if all(job.id for job in wanted):
-        yield REPEATABLE
     now: int = yield NOW
-    wanted = [job if job.id else replace(job, id=new_message_id(now)) for job in wanted]
+    if all(map(_id_of, wanted)):
+        yield REPEATABLE
+    else:
+        wanted = [job if job.id else replace(job, id=new_uuid(now)) for job in wanted]
     if (yield UNLOCKED):
-        with suppress(NotFound, GroupRequired):  # a job of this id may exist, which is the answer
+        try:
             return [(yield from _append(wanted[0], now))]
+        except (NotFound, GroupRequired):  # a job of this id may exist, which is the answer
+            pass
     known = yield from job_tracking.find([job.id for job in wanted])
     stand_ins: dict[str, str] = {}
     new: list[OutJob] = []
@@ -194,7 +197,6 @@ def _insert(new: Sequence[OutJob], now: int) -> Steps[None]:
     positions = yield from _positions(new, seqs, earlier)
     followed = {id_ for job in new for id_ in job.after}
     rows = []
-    by_readiness: dict[bool, list[int]] = defaultdict(list)
     held: list[int] = []
     for seq, job in zip(seqs, new, strict=True):
         position = positions[job.id]
@@ -207,11 +209,13 @@ def _insert(new: Sequence[OutJob], now: int) -> Steps[None]:
                 *(now, job.retain_ms or DEFAULT_RETAIN_MS),
             )
         )
-        by_readiness[not position.waiting_for].append(seq)
         if (position.waiting_for or job.limit) and _shape(job, now).visible_at == now:
             held.append(seq)
     yield Many(INSERT_JOB, rows)
-    yield Many(MARK, [(int(ready), json.dumps(some)) for ready, some in by_readiness.items()])
+    if waiting := [
+        seq for seq, job in zip(seqs, new, strict=True) if positions[job.id].waiting_for
+    ]:
+        yield Many(HOLD_EXPIRY, [(json.dumps(waiting),)])
     if followed:
         yield Many(INSERT_DEPENDENCY, [(j.id, *each) for j in new for each in enumerate(j.after)])
     special = [
@@ -250,7 +254,9 @@ def _insert_messages(new: Sequence[OutJob], now: int) -> Steps[tuple[dict[str, Q
                 "run one job at a time"
             )
         contents = yield from content.place(messages)
-        seqs += yield from send.insert(queue, messages, contents, shape)
+        seqs += yield from send.insert(
+            queue, messages, contents, shape, job_ids=[j.id for j in alike]
+        )
     return queues, seqs
 
 
@@ -325,7 +331,7 @@ def check_jobs(wanted: Sequence[OutJob], max_bytes: int) -> None:
     """Raises InvalidArgument, MessageTooLarge."""
     if len(wanted) > MAX_ENQUEUE:
         raise MessageTooLarge(f"{len(wanted)} jobs in one request, the limit is {MAX_ENQUEUE}")
-    if (number := sum(len(job.after) for job in wanted)) > MAX_DEPENDENCIES:
+    if (number := sum([len(job.after) for job in wanted])) > MAX_DEPENDENCIES:
         raise MessageTooLarge(
             f"after names {number} jobs in one request, the limit is {MAX_DEPENDENCIES}; put a"
             " single job between two large groups"
@@ -344,13 +350,15 @@ def check_jobs(wanted: Sequence[OutJob], max_bytes: int) -> None:
 
 
 def _check(job: OutJob) -> None:
-    for field in ("id", "unique"):
-        if name := getattr(job, field):
-            check_name(name, field)
+    if job.id:
+        check_name(job.id, "id")
+    if job.unique:
+        check_name(job.unique, "unique")
     for id_ in job.after:
         check_name(id_, "after")
-    for field in _TIMES:
-        check_range(field, getattr(job, field), 0, _LONGEST_MS)
+    if any(times := _times_of(job)):
+        for field, value in zip(_TIMES, times, strict=True):
+            check_range(field, value, 0, _LONGEST_MS)
     if job.scheduled_at_ms and job.delay_ms:
         raise InvalidArgument("delay_ms cannot be combined with scheduled_at_ms")
     if job.debounce_ms and (job.scheduled_at_ms or job.delay_ms or job.after):

@@ -37,8 +37,10 @@ SELECT_LATEST: Final = {
         f"SELECT seq FROM mqlite_jobs WHERE {found} AND seq < ? ORDER BY seq DESC LIMIT ?"
     )
     for by, found in {
-        "workflow": "workflow = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)",
-        "phase": "phase = ?",
+        "workflow": "followed + step > 0"
+        " AND workflow = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)",
+        "id": "job_id = ?",
+        "phase": "phase = ? AND phase <> 'open'",
         "queue": "queue_name = ?",
         "number": "seq > ?",
     }.items()
@@ -105,11 +107,13 @@ def _search(wanted: JobFilter, before: int, limit: int, most: int) -> Steps[JobP
 def _candidates(wanted: JobFilter, before: int, size: int, *, narrow: bool) -> Steps[list[int]]:
     """The next `size` sequence numbers, descending; fewer at the end. Only with `narrow` does it read
     the message indexes, which take a statement for each queue."""
-    phase = "open" if wanted.state in _OPEN else wanted.state
+    phase = "" if wanted.state in _OPEN else wanted.state
     keys = {"workflow": wanted.workflow, "phase": phase, "queue": wanted.queue}
     sources: list[tuple[Statement, ...]] = [
         (Statement(SELECT_LATEST[by], (key, before, size)),) for by, key in keys.items() if key
     ] or [(Statement(SELECT_LATEST["number"], (0, before, size)),)]
+    if wanted.workflow:  # a job on its own is not in the index of workflows
+        sources[0] += (Statement(SELECT_LATEST["id"], (wanted.workflow, before, size)),)
     if wanted.state == "running":
         sources.insert(0, (Statement(SELECT_LOCKED, (before, size)),))
     elif narrow and wanted.state in _OPEN:

@@ -1,1 +1,8 @@
 """Background passes that expire, retain and clean up."""
+
+from typing import TYPE_CHECKING
+
+from mqlite.runtime.lazy_imports import defer
+
+if not TYPE_CHECKING:
+    __getattr__ = defer(__name__, "janitor", "retention", "sweeps")

@@ -8,7 +8,7 @@ the writer.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Any, Final
 
 from mqlite.engine.activity import task_history, workers
 from mqlite.engine.maintenance import janitor, retention
@@ -53,7 +53,7 @@ def passes(bounds: Bounds, retain_runs_ms: int) -> Sequence[Pass]:
         Pass(
             "ttl", 10 * SECOND_MS, lambda: _exhaust(ttl_expiry.expire, ttl_expiry.CHUNK), EXPIRY_DUE
         ),
-        Pass("schedules", 10 * SECOND_MS, runs.run_due, RUN_DUE),
+        Pass("schedules", 10 * SECOND_MS, _run_schedules, RUN_DUE),
         Pass(
             "limits",
             10 * SECOND_MS,
@@ -66,13 +66,22 @@ def passes(bounds: Bounds, retain_runs_ms: int) -> Sequence[Pass]:
         Pass("finished", 60 * SECOND_MS, _forget_finished),
         Pass("runs", 60 * SECOND_MS, lambda: runs.tidy(retain_runs_ms)),
         Pass("deleted", 60 * SECOND_MS, lambda: _exhaust(janitor.clear_deleted_queue, 1)),
-        Pass("payloads", 3600 * SECOND_MS, janitor.drop_orphans),
+        Pass("payloads", 3600 * SECOND_MS, _drop_orphans),
     )
 
 
 def recover(holder: str = "") -> Plan[None]:
     """Reclaim the leases of a process that has ended; without a `holder`, of all processes."""
     return _exhaust(lambda: lease_expiry.recover(holder), lease_expiry.CHUNK)
+
+
+def _run_schedules() -> Plan[Any]:
+    """A function of its own, as is the next: naming it in `passes` would import its module."""
+    return runs.run_due()
+
+
+def _drop_orphans() -> Plan[Any]:
+    return janitor.drop_orphans()
 
 
 def _forget_requests() -> Plan[None]:

@@ -1,1 +1,22 @@
 """Operations on messages: send, publish, receive, settle, renew, browse and redrive."""
+
+from typing import TYPE_CHECKING
+
+from mqlite.runtime.lazy_imports import defer
+
+if not TYPE_CHECKING:
+    __getattr__ = defer(
+        __name__,
+        "batching",
+        "browse",
+        "deadletters",
+        "deliveries",
+        "delivery_status",
+        "publishing",
+        "receive",
+        "receive_attempts",
+        "renew",
+        "restoring",
+        "settle",
+        "settle_batch",
+    )

@@ -20,7 +20,7 @@ from mqlite.durations import MAX_MS
 from mqlite.engine import content
 from mqlite.engine.catalog import Queue, Topic, existing_topic, kept
 from mqlite.engine.content import Content, encode_properties
-from mqlite.engine.ids import message_id_of, new_message_id
+from mqlite.engine.ids import message_id_of
 from mqlite.engine.messages import send
 from mqlite.engine.messages.routing import Routes, route
 from mqlite.engine.sizes import check_fan_out, check_text
@@ -29,6 +29,7 @@ from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import NOW, Event, Insert, Operation, QueueById, Row, Statement, Steps
 from mqlite.errors import DedupConflict, InvalidArgument, NoSubscription
 from mqlite.model import TRACE_PROPERTIES, MessageData, OutMessage, Publication, Published
+from mqlite.runtime.uuids import new_uuid
 
 _PAYLOAD_OF: Final = f"""
       FROM {{table}} AS d CROSS JOIN mqlite_payloads AS p ON p.id = d.payload_id
@@ -125,7 +126,7 @@ def accept(
             check_text(message.idempotency_key, "idempotency_key")
         if not message.message_id:
             key = message.idempotency_key
-            message.message_id = message_id_of(topic.uuid, key) if key else new_message_id(now)
+            message.message_id = message_id_of(topic.uuid, key) if key else new_uuid(now)
         due = now if _terms(message) == _NO_TERMS else due_at(message, now)
         accepted.append(Published(message.message_id, due, duplicate))
     return accepted

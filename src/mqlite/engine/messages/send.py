@@ -63,10 +63,12 @@ ROW_BYTES: Final = 512
 PLACED: Final = "queue_id, state, sort_at, visible_at, enqueued_at, ttl_ms, expires_at"
 """The columns that say where and when a new message waits."""
 INTO_MESSAGES: Final = Sql.write(
-    f"INSERT INTO mqlite_messages ({PLACED}, {columns.SENT}, line, head) VALUES "
+    f"INSERT INTO mqlite_messages ({PLACED}, {columns.SENT}, line, head, job_id) VALUES "
 )
-OUTSIDE_LINES: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, NULL, 1)"
-IN_LINE: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, ?, ?)"
+OUTSIDE_LINES: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, NULL, 1, '')"
+IN_LINE: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, ?, ?, '')"
+JOB_OUTSIDE_LINES: Final = OUTSIDE_LINES.removesuffix("'')") + "?)"
+JOB_IN_LINE: Final = IN_LINE.removesuffix("'')") + "?)"
 SELECT_CANCELABLE: Final = Sql.for_update(f"""
     SELECT {REF} FROM mqlite_messages
      WHERE seq = ? AND queue_id = ? AND state = 'scheduled' AND delivery_count = 0
@@ -278,12 +280,13 @@ def insert(
     shape: Shape,
     *,
     last: bool = False,
+    job_ids: Sequence[str] = (),
 ) -> Steps[list[int]]:
     """Write messages into one queue, as the operation's `last` step if nothing else comes;
     answers their sequence numbers."""
     if not messages:
         return []
-    common = _placed(queue, shape, queue.sort_at(shape.visible_at))
+    common = _placed(queue, shape, of_job=bool(job_ids))
     rows: list[Row] = []
     in_lines = queue.strict
     for index, message in enumerate(messages):
@@ -299,7 +302,11 @@ def insert(
             row + place for row, place in zip(rows, zip(places, heads, strict=True), strict=True)
         ]
     yield from _effects(queue, len(rows), ready, shape, common[-1])
-    insert = Insert(INTO_MESSAGES, IN_LINE if in_lines else OUTSIDE_LINES, rows)
+    values = IN_LINE if in_lines else OUTSIDE_LINES
+    if job_ids:
+        values = JOB_IN_LINE if in_lines else JOB_OUTSIDE_LINES
+        rows = [(*row, id_) for row, id_ in zip(rows, job_ids, strict=True)]
+    insert = Insert(INTO_MESSAGES, values, rows)
     keys: list[int] = yield Last(insert) if last else insert
     return keys
 
@@ -309,7 +316,7 @@ def append(
 ) -> Steps[int]:
     """`insert` for one message of an operation that is `UNLOCKED`. A `job` is given by its id, its
     subject and how long it is retained."""
-    placed = _placed(queue, shape, shape.visible_at if job else queue.sort_at(shape.visible_at))
+    placed = _placed(queue, shape, of_job=bool(job))
     properties = content.encode_properties(message.properties)
     row = placed + columns.sent(message, (None, properties, message.body))
     apart = len(message.body) + len(properties) > content.INLINE_BYTES
@@ -318,8 +325,10 @@ def append(
     return seq
 
 
-def _placed(queue: Queue, shape: Shape, sort_at: int) -> Row:
-    """The values of `PLACED`."""
+def _placed(queue: Queue, shape: Shape, *, of_job: bool) -> Row:
+    """The values of `PLACED`. Jobs are claimed in the order in which they became ready, or one that
+    has waited for a slot would pass all that came since."""
+    sort_at = shape.visible_at if of_job else queue.sort_at(shape.visible_at)
     later = shape.visible_at > shape.now  # what is published may be for a time that is past
     state = "scheduled" if later else "active"
     return (queue.id, state, sort_at, shape.visible_at, shape.now, *_expiry(queue, shape))

@@ -62,7 +62,7 @@ def complete(
     now: int = yield NOW
     request = receipts.digest(queue.id, seq, token, "completed")
     retained = queue.config.retain_completed_ms
-    if retained or not (yield Counted(COMPLETE, (seq, queue.id, token, now))):
+    if retained or result or not (yield Counted(COMPLETE, (seq, queue.id, token, now))):
         rows: list[Row] = yield Statement(SELECT_HELD, (seq, queue.id, token, now))
         if not rows:
             if not receipts.is_completed(
@@ -71,10 +71,9 @@ def complete(
                 raise lock_lost(seq)
             return
         ref = fifo.ref(rows[0])
-        if result:
-            yield from job_state.keep_results([(result, ref)])
+        short = (yield from job_state.keep_results([(result, ref)])) if result else None
         yield from removal.finish(
-            queue, [ref], "completed", reports={seq: report} if report else None
+            queue, [ref], "completed", reports={seq: report} if report else None, results=short
         )
     yield Event("completed", queue.id)
     yield receipts.receipt(seq, request, now)

@@ -40,9 +40,8 @@ COMPLETE: Final = Sql.write(
     postgres=f"""
     WITH gone AS (
         DELETE FROM mqlite_messages
-         USING (SELECT key, value FROM jsonb_each($1::text::jsonb)
-                 WHERE jsonb_typeof(value) = 'string') AS lease
-         WHERE seq = key::bigint AND lock_token = value #>> '{{}}' AND queue_id = $2
+         WHERE seq = ANY (ARRAY(SELECT jsonb_object_keys($1::text::jsonb)::bigint))
+           AND lock_token = (SELECT $1::text::jsonb) ->> seq::text AND queue_id = $2
            AND state || '' = 'locked' AND {live("$3")} AND {SIMPLE}
         RETURNING seq, convert_to(queue_id || ' ' || lock_token, 'UTF8') AS digest),
     noted AS (
@@ -91,7 +90,8 @@ def complete_batch(
     for at in range(0, len(wanted), CHUNK):
         chunk = wanted[at : at + CHUNK]
         simple = 0
-        if not queue.config.retain_completed_ms and queue.config.ordering_mode == "standard":
+        plain = not queue.config.retain_completed_ms and queue.config.ordering_mode == "standard"
+        if plain and not (results and all(map(results.get, chunk))):  # only jobs have results
             # Of several tokens for one message the last is asked for here, and the others below.
             asked = (json.dumps(dict(chunk)), queue.id, now)
             simple = yield Recorded(COMPLETE, RECORD, asked)
@@ -131,10 +131,12 @@ def _finish_held(
     found = yield Statement(SELECT_HELD, (asked, queue.id, now))
     held = {(row[1], row[0]): MessageRef(*row[1:]) for row in found}
     held = {lease: held[lease] for lease in leases if lease in held}
-    if given := [(results[lease], ref) for lease, ref in held.items() if results.get(lease)]:
-        yield from job_state.keep_results(given)
+    given = [(results[lease], ref) for lease, ref in held.items() if results.get(lease)]
+    short = yield from job_state.keep_results(given)
     if held:
-        yield from removal.finish(queue, [*held.values()], "completed", reports=reports)
+        yield from removal.finish(
+            queue, [*held.values()], "completed", reports=reports, results=short
+        )
     return [*held]
 
 

@@ -6,10 +6,11 @@ it was applied to.
 
 from __future__ import annotations
 
-import hashlib
 import re
+import sys
 from collections.abc import Sequence
 from functools import cache
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -38,7 +39,16 @@ class Migration(NamedTuple):
     @property
     def checksum(self) -> str:
         """Of the text with its line ends made equal, so that a checkout changes nothing."""
-        return hashlib.sha256(self.script.encode()).hexdigest()
+        return digest(self.script)
+
+
+def digest(text: str) -> str:
+    """SHA-256, where possible without `hashlib`: loading OpenSSL would slow down every opening."""
+    try:
+        module = import_module("_sha2" if sys.version_info >= (3, 12) else "_sha256")
+    except ImportError:
+        module = import_module("hashlib")
+    return str(module.sha256(text.encode()).hexdigest())
 
 
 @cache

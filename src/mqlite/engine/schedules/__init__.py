@@ -1,1 +1,8 @@
 """Cron schedules and their runs."""
+
+from typing import TYPE_CHECKING
+
+from mqlite.runtime.lazy_imports import defer
+
+if not TYPE_CHECKING:
+    __getattr__ = defer(__name__, "runs", "schedules")

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from hashlib import sha256
 from typing import Final
 
 import msgspec
@@ -20,6 +19,7 @@ from mqlite.engine.state.fifo import listed
 from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import Event, Many, Row, Statement, Steps
 from mqlite.model import OutMessage
+from mqlite.runtime.lazy_imports import hashlib
 
 SELECT_KNOWN: Final = Sql.advisory(
     """
@@ -94,7 +94,7 @@ def screen(
 
 def _identify(message: OutMessage) -> tuple[str, bytes]:
     """The key of a message, and its body's digest."""
-    digest = sha256(message.body)
+    digest = hashlib.sha256(message.body)
     return key_of(message.message_id) or digest.hexdigest(), digest.digest()
 
 

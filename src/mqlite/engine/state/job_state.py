@@ -38,6 +38,8 @@ from mqlite.model import MAX_WAIT_MS
 CHUNK: Final = 500
 _DEEP: Final = 16
 """A cancellation follows this many steps one by one; beyond, it is cheaper to read the workflow."""
+_SHORT_RESULT_BYTES: Final = 256
+"""Such results are written by `END`, as one JSON text that SQLite searches for every row."""
 _KEPT_ON_MS: Final = 3600 * 1000
 
 Ending = Literal["completed", "failed", "canceled"]
@@ -87,7 +89,8 @@ END: Final = Sql.write(
     UPDATE mqlite_jobs
        SET phase = ?, error = ?, finished_at = ?, forget_at = ? + retain_ms, unique_key = '',
            waiting_for = 0, attempts = coalesce({_OF_MESSAGE.format("delivery_count")}, attempts),
-           lease_until = ? * coalesce({_OF_MESSAGE.format("locked_until")}, 0),
+           lease_until = CASE WHEN ? = 1 THEN coalesce({_OF_MESSAGE.format("locked_until")}, 0) ELSE 0 END,
+           result = coalesce(CAST(json_extract(?, '$."' || seq || '"') AS BLOB), result),
            last_attempt = json_extract(?, '$."' || seq || '"')
      WHERE {_THESE} AND forget_at = 0
     RETURNING seq, job_id, queue_name, limit_key, followed, lease_until
@@ -110,7 +113,7 @@ SELECT_WAITS_OF_WORKFLOW: Final = Sql.no_lock("""
     SELECT d.after_id, d.job_id FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
      WHERE j.workflow = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)
-       AND j.waiting_for > 0 AND j.if_failed = 0
+       AND j.followed + j.step > 0 AND j.waiting_for > 0 AND j.if_failed = 0
 """)
 SELECT_MESSAGES: Final = Sql.for_update(
     f"SELECT queue_id, {REF} FROM mqlite_messages WHERE {_THESE} ORDER BY seq", in_order=True
@@ -200,9 +203,10 @@ def reopen(queue: Queue, seqs: Mapping[str, int]) -> Steps[None]:
         yield from _count_down([*seqs], _FAILURE_HANDLERS, -1)
 
 
-def keep_results(results: Sequence[tuple[bytes, MessageRef]]) -> Steps[None]:
-    """Store the results of messages that are being completed, for those that are jobs. Raises
-    Unavailable where they take more space than the messages free, and only the reserve is left."""
+def keep_results(results: Sequence[tuple[bytes, MessageRef]]) -> Steps[dict[int, str]]:
+    """Store the results of jobs whose messages are being completed. Returns the short ones instead,
+    for `end`, which saves an update. Raises Unavailable if they take more space than the messages
+    free, and only the reserve is left."""
     rows = [(result, ref.seq) for result, ref in results if ref.job_id]
     growth = sum(len(result) - SMALL_BYTES for result, _ in rows)
     if growth > 0 and not (yield HasSpace(growth)):
@@ -212,7 +216,11 @@ def keep_results(results: Sequence[tuple[bytes, MessageRef]]) -> Steps[None]:
                 "the disk is full; there is no space for a result that is larger than its message",
                 reason="disk_full",
             )
-    yield Many(KEEP_RESULT, rows)
+    # PostgreSQL parses only ASCII JSON in every encoding.
+    short = {seq: r.decode() for r, seq in rows if len(r) <= _SHORT_RESULT_BYTES and r.isascii()}
+    if len(short) < len(rows):
+        yield Many(KEEP_RESULT, [row for row in rows if row[1] not in short])
+    return short
 
 
 def end(
@@ -220,10 +228,11 @@ def end(
     ending: Ending,
     error: str,
     reports: Mapping[int, AttemptReport] | None = None,
+    results: Mapping[int, str] | None = None,
 ) -> Steps[RefsByQueue]:
     """Record how jobs have ended, unless they have before, and start or cancel what comes after
     them. Answers the messages of what was canceled, by queue: they are to be removed."""
-    ended = yield from _record(seqs, ending, error, reports)
+    ended = yield from _record(seqs, ending, error, reports, results)
     followed = [job.job_id for job in ended if job.followed]
     if ending == "completed":
         canceled = yield from _unblock(followed, _BOTH_KINDS)
@@ -292,12 +301,13 @@ def _record(
     ending: Ending,
     error: str,
     reports: Mapping[int, AttemptReport] | None = None,
+    results: Mapping[int, str] | None = None,
 ) -> Steps[list[_Ended]]:
     now: int = yield NOW
     interrupts = int(ending == "canceled")
     timings = {seq: failure_history.timing(report) for seq, report in (reports or {}).items()}
-    last = msgspec.json.encode(timings).decode()
-    rows = yield Statement(END, (ending, error, now, now, interrupts, last, json.dumps(seqs)))
+    kept = [msgspec.json.encode(each).decode() for each in (results or {}, timings)]
+    rows = yield Statement(END, (ending, error, now, now, interrupts, *kept, json.dumps(seqs)))
     ended = [_Ended(*row) for row in sorted(rows)]
     for job in ended:
         yield end_of(job.job_id)

@@ -10,7 +10,6 @@ from typing import Final, Literal
 
 from mqlite.durations import MAX_MS
 from mqlite.engine.catalog import Queue
-from mqlite.engine.random_pool import Randoms
 from mqlite.engine.state import failure_history, fifo, job_state, removal, retries
 from mqlite.engine.state.worker_leases import held_by_worker, live
 from mqlite.engine.statements import Sql
@@ -32,6 +31,7 @@ from mqlite.engine.steps import (
 )
 from mqlite.errors import InvalidArgument
 from mqlite.model import Lease
+from mqlite.runtime.random_pool import Randoms
 
 CHUNK: Final = 500
 _RECHECK_MS: Final = 100

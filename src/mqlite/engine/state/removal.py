@@ -57,10 +57,12 @@ def end_jobs(
     ending: job_state.Ending,
     error: str = "",
     reports: Mapping[int, AttemptReport] | None = None,
+    results: Mapping[int, str] | None = None,
 ) -> Steps[None]:
     """End the jobs of messages that leave, and remove the messages of those that this cancels."""
     if seqs := [ref.seq for ref in refs if ref.job_id]:
-        canceled = yield from job_state.end(seqs, ending, failure_history.shortened(error), reports)
+        error = failure_history.shortened(error)
+        canceled = yield from job_state.end(seqs, ending, error, reports, results)
         yield from remove_canceled(canceled)
 
 
@@ -113,12 +115,13 @@ def finish(
     *,
     keys_only: bool = False,
     reports: Mapping[int, AttemptReport] | None = None,
+    results: Mapping[int, str] | None = None,
 ) -> Steps[None]:
     """Remove messages that are done with. What is retained of them is kept apart, with the
     `reason`, where nothing of the live queue looks. For `keys_only` see `finished.retain`. Jobs
-    keep the `reports` of their last attempts, given by sequence number."""
+    keep the `results` and the `reports` of their last attempts, given by sequence number."""
     unkept = yield from finished.retain(queue, refs, outcome, reason, keys_only=keys_only)
-    yield from end_jobs(refs, outcome, reason, reports)
+    yield from end_jobs(refs, outcome, reason, reports, results)
     yield delete(refs)
     yield from forget(unkept)
     yield from fifo.leave(queue.id, [ref.line for ref in refs])

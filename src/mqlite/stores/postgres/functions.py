@@ -54,6 +54,7 @@ _STORED_AS: Final = {
     "body": "CASE WHEN payload IS NULL THEN body ELSE '' END",
     "line": "place",
     "head": "first",
+    "job_id": "''",
     "priority": "coalesce(priority, 0)",
     **{
         name: f"coalesce({name}, '')"

@@ -47,20 +47,27 @@ _NUMBERS: Final = (
 _TEXTS: Final = r"\b((?:\w+\.)?\w+) IN \(SELECT value FROM json_each\(\?\)\)"
 _BY_KEY: Final = re.compile(r"WHERE\s+(\w+\.)?seq (= \?|= json_extract|IN \(SELECT value)")
 _STATE: Final = re.compile(r"AND ((?:\w+\.)?(?:state|phase)) = '")
-_LEASES: Final = """(
-    SELECT value FROM jsonb_array_elements(?::text::jsonb) AS value
-     WHERE jsonb_array_length(value) = 2) AS lease"""
-"""The condition is always true. It lowers the row estimate, so that the planner seeks each message
-instead of scanning them all."""
+_LEASES: Final = (
+    r"FROM json_each\(\$(\d)\) AS lease\s+WHERE m\.seq = json_extract\(lease\.value, '\$\[0\]'\)"
+    r"\s+AND m\.lock_token = json_extract\(lease\.value, '\$\[1\]'\)",
+    r"""WHERE m.seq = ANY (ARRAY(SELECT (jsonb_array_elements($\1::text::jsonb) ->> 0)::bigint))
+       AND ((m.seq, m.lock_token) IN (
+            SELECT (value ->> 0)::bigint, value ->> 1 FROM jsonb_array_elements($\1::text::jsonb))) IS TRUE""",
+)
+_MESSAGE_OF_JOB: Final = (
+    r"LEFT JOIN mqlite_messages AS m ON m\.seq = j\.seq(?! AND)",
+    "LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true",
+)
+"""Neither leaves a join to the planner. Under an old snapshot the table has few live rows among many
+dead ones, and reading its whole index looks as cheap as one lookup."""
 _WHOLE_CHARACTERS: Final = r"""CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(\1) > \2
     THEN regexp_replace(\g<0>, E'[\\\\xc0-\\\\xff][\\\\x80-\\\\xbf]*$', '') ELSE \g<0> END"""
 """A SQL_ASCII database counts bytes, and would cut a character in two."""
 _FORMS: Final = (
     (r"\bsubstr\((\w+\.(?:error|subject|dead_letter_description)), 1, (\d+)\)", _WHOLE_CHARACTERS),
     (r"json_extract\(\?, '\$\.\"' \|\| seq \|\| '\"'\)", "((SELECT ?::text::jsonb) ->> seq::text)"),
-    (r"\bjson_each\(\?\) AS lease", _LEASES),
-    (r"json_extract\((\w+\.value), '\$\[0\]'\)", r"(\1 ->> 0)::bigint"),
-    (r"json_extract\((\w+\.value), '\$\[1\]'\)", r"(\1 ->> 1)"),
+    (r"\bCAST\((\(\(SELECT .*? seq::text\)) AS BLOB\)", r"convert_to(\1, 'UTF8')"),
+    _MESSAGE_OF_JOB,
     (_NUMBERS, r"\1 = ANY (ARRAY(SELECT jsonb_array_elements_text(?::text::jsonb)::bigint))"),
     (  # these are UUIDs, and asked to be as long
         r"\bmessage_id IN \(SELECT value FROM json_each\(\?\)\)",
@@ -88,9 +95,8 @@ def statement(sql: str) -> str:
         sql = _STATE.sub(r"AND \1 || '' = '", sql)
     for found, meant in _FORMS:
         sql = re.sub(found, meant, sql)
-    sql = _SAME_LINE.sub(
-        r"(hashtextextended(\1, 0) = hashtextextended(\2, 0) AND \1 = \2)", numbered(sql)
-    )
+    sql = re.sub(*_LEASES, numbered(sql))
+    sql = _SAME_LINE.sub(r"(hashtextextended(\1, 0) = hashtextextended(\2, 0) AND \1 = \2)", sql)
     return _SAME_ID.sub(r"(left(\1, 100) = left(\2, 100) AND \1 = \2)", sql)
 
 

@@ -6,6 +6,7 @@ import logging
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from math import inf
 from time import monotonic
 from typing import Final
 
@@ -26,6 +27,9 @@ SOON_S: Final = 0.0005
 NEAR_S: Final = 0.005
 FAR_S: Final = 0.05
 """Between two looks while no outbox has announced a commit."""
+_RESTING: Final = 6
+"""That pause is so many times longer once nothing has been written for `_QUIET_S`."""
+_QUIET_S: Final = 1.0
 EXPECTED_S: Final = 1.0
 """For so long after its announcement an outbox's commit is looked for more often."""
 FALLBACK_S: Final = 1.0
@@ -62,6 +66,8 @@ class Watch:
         self._collected = 0
         """The value of `foreign.seen` when outbox effects were last collected."""
         self._expected_at = self._fallback_at = self._holders_at = float("-inf")
+        self._written, self._written_at = 0, monotonic()
+        self._resting = False
         self._stopped = False
         self._thread: threading.Thread | None = None
 
@@ -139,11 +145,21 @@ class Watch:
                 if monotonic() >= looked + self._pause() and not self._stopped:
                     self._membership.report_running()
                     looked = monotonic()
+                    self._committer.check_files_at = inf
                     self.look(_TURN_S, thorough=False)
+                    self._rest_if_quiet(looked)
             except MqliteError as error:
                 self._logger.debug("could not check for other processes' commits: %s", error)
             except Exception:
                 self._logger.exception("could not check for other processes' commits")
+
+    def _rest_if_quiet(self, now: float) -> None:
+        """While this thread rests, an operation checks the files itself."""
+        if self._written != self._committer.written or not self._listener.hears:
+            self._written, self._written_at = self._committer.written, now
+        self._resting = now - self._written_at >= _QUIET_S
+        if self._resting:
+            self._committer.check_files_at = now + FAR_S
 
     def _relay(self) -> None:
         rung = self._listener.take_rung()
@@ -162,4 +178,6 @@ class Watch:
         """An eighth of the time since an outbox announced a commit: its receiver then waits little
         longer than the transaction took."""
         since = monotonic() - self._expected_at
-        return max(SOON_S, min(since / 8, NEAR_S)) if since < EXPECTED_S else FAR_S
+        if since < EXPECTED_S:
+            return max(SOON_S, min(since / 8, NEAR_S))
+        return FAR_S * _RESTING if self._resting else FAR_S

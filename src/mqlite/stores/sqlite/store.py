@@ -20,6 +20,7 @@ from mqlite.observation.schema import Pool
 from mqlite.observation.storage import Measured, MeasuredWaiter
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import InterruptibleEvent, undisturbed
+from mqlite.runtime.lazy_imports import import_deferred
 from mqlite.stores.futures import MAX_PENDING, MAX_PENDING_BYTES, Backlog, Waiter
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.plan_driver import Stop, drive
@@ -42,8 +43,8 @@ from mqlite.stores.sqlite.name_cache import FileNames
 from mqlite.stores.sqlite.process_watcher import Watch
 from mqlite.stores.sqlite.processes.membership import Membership
 from mqlite.stores.sqlite.reader import Reader
+from mqlite.stores.sqlite.transactions import joined
 from mqlite.stores.sqlite.transactions.explicit import SqliteTransaction, Transactions
-from mqlite.stores.sqlite.transactions.joined import AsyncSqliteJoined, SqliteJoined, join
 from mqlite.stores.sqlite.write.committer import WouldWait
 from mqlite.stores.sqlite.write.group_commit import GroupCommitter
 from mqlite.stores.sqlite.write.writer import Writer
@@ -307,6 +308,7 @@ class SqliteStore(Store):
         self._membership.broker |= broker
         if not self._started:
             self.admit()
+            import_deferred()
             undisturbed(self._start)
 
     def _start(self) -> None:
@@ -367,12 +369,12 @@ class SqliteStore(Store):
         self.admit()
         self._watch.look()
 
-    def join(self, connection: Any) -> SqliteJoined | AsyncSqliteJoined:
+    def join(self, connection: Any) -> joined.SqliteJoined | joined.AsyncSqliteJoined:
         path = self.location.path
         if path is None:
             raise InvalidArgument("a queue in memory cannot be joined; use mq.transaction()")
         self._admit_joined()
-        return join(
+        return joined.join(
             connection,
             self.clock,
             partial(same_file, path=path),

@@ -1,1 +1,8 @@
 """Tools for operators: backup, copy, import, integrity check and health probes."""
+
+from typing import TYPE_CHECKING
+
+from mqlite.runtime.lazy_imports import defer
+
+if not TYPE_CHECKING:
+    __getattr__ = defer(__name__, "health", "integrity_check")

@@ -170,11 +170,20 @@ class Reserve:
     def _disk(self) -> tuple[int, int]:
         """The size of the disk and what is free of it; endless where nobody knows."""
         try:
-            disk = shutil.disk_usage(self._file.parent) if self._file else None
+            total, free = _usage(self._file.parent) if self._file else (0, 0)
         except OSError as error:
             pass_over(error)
-            disk = None
-        return (disk.total, disk.free) if disk and disk.total else (sys.maxsize, sys.maxsize)
+            total = free = 0
+        return (total, free) if total else (sys.maxsize, sys.maxsize)
+
+
+def _usage(folder: Path) -> tuple[int, int]:
+    """The total and the free bytes. `shutil` is slow to import; macOS needs it for large disks."""
+    if sys.platform == "linux":
+        disk = os.statvfs(folder)
+        return disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize
+    total, _, free = shutil.disk_usage(folder)
+    return total, free
 
 
 def _largest_file() -> int:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import logging
 import sqlite3
+from collections.abc import Mapping
 from functools import cache
 from typing import Final
 
 from mqlite.clock import Clock
-from mqlite.engine.migrations import SCHEMA_VERSION, Migration, migrations
+from mqlite.engine.migrations import SCHEMA_VERSION, Migration, digest, migrations
 from mqlite.errors import DatabaseLocked
 from mqlite.stores.sqlite.connection import patiently
 from mqlite.stores.sqlite.failures import refuse
@@ -33,6 +34,8 @@ INSERT_VERSION: Final = (
     "INSERT INTO mqlite_meta (key, value) VALUES ('schema_version', ?) "
     "ON CONFLICT (key) DO UPDATE SET value = excluded.value"
 )
+SELECT_DIGEST: Final = "SELECT value FROM mqlite_meta WHERE key = 'schema_digest'"
+_INSERT_DIGEST: Final = "INSERT OR REPLACE INTO mqlite_meta VALUES ('schema_digest', ?)"
 _SELECT_SCHEMA: Final = "SELECT name, sql FROM sqlite_master WHERE name LIKE 'mqlite\\_%' ESCAPE '\\' AND sql IS NOT NULL"
 
 
@@ -81,6 +84,7 @@ def migrate(connection: sqlite3.Connection, now: int) -> tuple[Migration, ...]:
             INSERT_APPLIED, [(each.version, each.name, each.checksum, now) for each in missing]
         )
         connection.execute(INSERT_VERSION, (SCHEMA_VERSION,))
+        connection.execute(_INSERT_DIGEST, (digest_of(schema(connection), len(migrations())),))
         connection.execute("COMMIT")
     except BaseException:
         if connection.in_transaction:
@@ -92,6 +96,11 @@ def migrate(connection: sqlite3.Connection, now: int) -> tuple[Migration, ...]:
 def schema(connection: sqlite3.Connection) -> dict[str, str]:
     """Our tables and indexes in a database, by name."""
     return dict(connection.execute(_SELECT_SCHEMA))
+
+
+def digest_of(found: Mapping[str, str], applied: int) -> str:
+    """Recorded with each upgrade. While it matches, opening need not build the `expected_schema`."""
+    return digest(repr((applied, sorted(found.items()))))
 
 
 @cache

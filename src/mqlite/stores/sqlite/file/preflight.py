@@ -133,7 +133,10 @@ def _check_ledger(connection: sqlite3.Connection, path: Path) -> None:
             "from a backup"
         )
     _check_version(connection, path)
-    _check_schema(migration_ledger.schema(connection), len(found), path)
+    present = migration_ledger.schema(connection)
+    recorded = _rows(connection, migration_ledger.SELECT_DIGEST)
+    if recorded != [(migration_ledger.digest_of(present, len(found)),)]:
+        _check_schema(present, len(found), path)
 
 
 def _check_schema(present: Mapping[str, str], applied: int, path: Path) -> None:

@@ -8,7 +8,6 @@ tokens. A mark in a slot that is not locked therefore proves that its holder has
 from __future__ import annotations
 
 import os
-import random
 import sys
 import time
 from collections.abc import Iterator
@@ -19,6 +18,7 @@ from time import monotonic
 from typing import Final
 
 from mqlite.errors import DatabaseLocked
+from mqlite.runtime.lazy_imports import random
 from mqlite.stores.sqlite.companion_files import Companion, companion_of, remove
 from mqlite.stores.sqlite.processes import board
 from mqlite.stores.sqlite.processes.board import STATE, Board

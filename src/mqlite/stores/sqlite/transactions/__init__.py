@@ -1,1 +1,8 @@
 """Transactions that callers hold open, on the queue's connection or their own."""
+
+from typing import TYPE_CHECKING
+
+from mqlite.runtime.lazy_imports import defer
+
+if not TYPE_CHECKING:
+    __getattr__ = defer(__name__, "joined")

@@ -7,6 +7,7 @@ import sqlite3
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from math import inf
 from time import monotonic
 from typing import Any, Final, TypeVar
 
@@ -78,6 +79,8 @@ class Committer:
         it anew, and waits for the disk as no other does under `synchronous=NORMAL`."""
         self.flushing = False
         """Whether somebody has the log written to the disk: a commit might wait for that."""
+        self.check_files_at = inf
+        """From when on (monotonic) the last check of the files is too old for an operation."""
         self._changes = self._written = 0
         self.on_retry: Callable[[], None] = lambda: None
         """Called when something that could not be done at once is tried again."""
@@ -357,6 +360,9 @@ class Committer:
             self.settle()
         self._names_version = self._names.version
         self._open = True
+        if self.check_files_at != inf and monotonic() >= self.check_files_at:
+            self.check_files_at = monotonic() + SLICE_S
+            self._presence.look()
         if self._presence.lost:
             self._presence.check()
 
