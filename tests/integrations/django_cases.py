@@ -18,6 +18,7 @@ from django.utils import timezone
 
 import mqlite
 from mqlite import testing
+from mqlite.integrations.django import task_options
 from mqlite.integrations.django.backend import MqliteBackend
 from mqlite.integrations.django.compat import base, exceptions, signals, task_backends
 
@@ -59,6 +60,19 @@ def misbehave(how: str) -> Any:
 def be_canceled(context: Any) -> None:
     with task_backends["default"].open() as mq:
         mq.cancel_job(context.task_result.id, "never mind")
+
+
+@base.task(takes_context=True)
+@task_options(retries=2, retry_on=KeyError, backoff="1h", unique="{kind}", limit=1)
+def picky(context: Any, kind: str) -> None:
+    seen.append((mqlite.current_task().attempt, mqlite.current_task().max_attempts))
+    raise {"key": KeyError, "os": OSError}[kind]
+
+
+@task_options(cron="0 3 29 2 *", retries=0)
+@base.task(priority=5)
+def leap_day() -> str:
+    return "leapt"
 
 
 def classes(result: Any) -> list[type]:
@@ -224,10 +238,45 @@ class Cases(SimpleTestCase):
         assert self.told == ["READY", "RUNNING"]
 
     def test_only_tasks_are_called(self) -> None:
+        self.configure(UNKNOWN_WAIT=0)
         for path in ("os.abort", "no.such", ""):
             self.mq.enqueue("default", subject=path)
         self.mq.enqueue("default", "no JSON", subject=note.module_path)
         assert testing.work(self.mq)["default"].rejected == 4
+
+    def test_an_unknown_task_waits_uncounted(self) -> None:
+        job = self.mq.enqueue("default", subject=f"{__name__}.added_later")
+        assert testing.work(self.mq)["default"].released == 1
+        assert (self.mq.get_job(job).state, self.mq.get_job(job).attempts) == ("scheduled", 0)
+
+    def test_a_task_has_options_of_its_own(self) -> None:
+        result = picky.enqueue("key")
+        assert picky.enqueue(kind="key").id == result.id
+        for _ in range(2):
+            assert self.worked(result).status == "READY"
+            self.mq.deliver_now("default", [self.mq.get_job(result.id).seq_number])
+        assert classes(self.worked(result)) == [KeyError] * 3
+        assert seen == [(1, 3), (2, 3), (3, 3)]
+        assert classes(self.worked(picky.enqueue("os"))) == [OSError]
+        assert "Traceback" not in self.mq.get_job(result.id).error
+
+    def test_a_task_without_retries_does_not_outlive_its_worker(self) -> None:
+        result = leap_day.enqueue()
+        self.mq.receive("default")[0].abandon()
+        assert self.worked(result).status == "FAILED"
+
+    def test_a_periodic_task_keeps_its_result(self) -> None:
+        testing.work(self.mq)
+        run = self.mq.run_schedule(leap_day.module_path)
+        testing.work(self.mq)
+        result = leap_day.get_result(run.message_id)
+        assert (result.return_value, result.task.priority) == ("leapt", 5)
+
+    def test_a_task_that_an_earlier_version_left_waiting_still_runs(self) -> None:
+        job = self.mq.enqueue("default", json={"args": ["old"]}, subject=note.module_path)
+        self.mq.receive("default")[0].abandon(error="builtins.KeyError: Traceback\n")
+        done = self.worked(note.get_result(job.id))
+        assert (done.return_value, classes(done), seen) == (1, [KeyError], ["old"])
 
     def test_a_schedule_runs_a_task(self) -> None:
         self.mq.create_schedule(

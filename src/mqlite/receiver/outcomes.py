@@ -50,7 +50,7 @@ class Abandon(Outcome):
 
     counted_as = "abandoned"
     delay: Duration = 0  # here too for a subclass that does not call `__init__`
-    error = ""
+    error: str = ""
 
     def __init__(self, delay: Duration = 0, error: str = "") -> None:
         super().__init__(delay, error)
@@ -80,8 +80,8 @@ class Reject(Outcome):
     """Dead-letter the message; the reason defaults to AppRequested."""
 
     counted_as = "rejected"
-    reason = ""
-    description = ""
+    reason: str = ""
+    description: str = ""
 
     def __init__(self, reason: str = "", description: str = "") -> None:
         super().__init__(reason, description)

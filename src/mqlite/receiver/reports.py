@@ -98,7 +98,8 @@ class Reporter:
         self.log(logging.WARNING, "dead-lettered %s: %s", self._named(message), why)
 
     def _named(self, message: BaseMessage) -> str:
-        job = f" (job {message.job_id})" if message.job_id else ""
+        task = f", {message.subject[:255]!r}" if message.subject else ""
+        job = f" (job {message.job_id}{task})" if message.job_id else ""
         return f"message {message.seq_number} of {self._queue!r}{job}"
 
     def add(self, name: str, number: int = 1) -> None:

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from importlib import import_module
 from types import MappingProxyType
-from typing import Any, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from mqlite.api.messages import BaseMessage
 from mqlite.durations import Duration
@@ -14,12 +14,16 @@ from mqlite.engine.names import check_name
 from mqlite.errors import InvalidArgument, PermissionDenied
 from mqlite.jobs import Job, OutJob
 from mqlite.model import MAX_PRIORITY
-from mqlite.queue import MQ
+from mqlite.queue import MQ, AsyncMQ
+from mqlite.receiver.frontend.lifecycle_hooks import Hooks
+from mqlite.receiver.options import MAX_CONCURRENCY, RunOptions, read_options
+from mqlite.receiver.outcomes import H
 from mqlite.receiver.payloads import is_async
 from mqlite.receiver.reports import log
 from mqlite.receiver.routes import Route
 from mqlite.requests import checks, jobs
 from mqlite.requests.base import Asking
+from mqlite.runtime.lazy_imports import asyncio
 from mqlite.tasks import periodic
 from mqlite.tasks.arguments import UnknownParameter
 from mqlite.tasks.connection import AppConnection, AppLocation, create_queues
@@ -28,6 +32,9 @@ from mqlite.tasks.names import default_name
 from mqlite.tasks.options import DEFAULT_QUEUE, AppOptions, TaskBehavior, TaskOptions
 from mqlite.tasks.rules import TaskRules
 from mqlite.tasks.task import PreparedJob, Task, TaskJob
+
+if TYPE_CHECKING:
+    from mqlite.receiver.frontend.workers import Workers
 
 P = ParamSpec("P")
 V = TypeVar("V")
@@ -51,7 +58,9 @@ class App:
     `token`), an open sync handle, or a function that opens one. By default it is MQLITE_ENDPOINT,
     else MQLITE_DB, else `mq.db`. Nothing is opened before the first use.
 
-    - `queues`: queues to run in addition to those that tasks name.
+    - `concurrency`: how many tasks each worker process runs at once.
+    - `queues`: queues to run in addition to those that tasks name; as a mapping, with their weights.
+      With `strict_order`, workers empty them in this order instead of taking turns.
     - `include`: modules with further tasks, which workers import.
     - `unknown_wait`: how long a job waits for a worker that knows its task.
     - `schema`: the broker's PostgreSQL schema, for enqueueing in a transaction.
@@ -64,7 +73,9 @@ class App:
         location: AppLocation = None,
         *,
         token: str = "",
-        queues: Iterable[str] = (),
+        concurrency: int = 1,
+        queues: Iterable[str] | Mapping[str, int] = (),
+        strict_order: bool = False,
         include: Iterable[str] = (),
         unknown_wait: Duration = DEFAULT_UNKNOWN_WAIT,
         schema: str = "public",
@@ -79,6 +90,13 @@ class App:
         self._queues = dict.fromkeys(_name(q, "queue") for q in checks.collection(queues, "queues"))
         self._tasks: dict[str, Task[..., Any, Any]] = {}
         self._routes: dict[str, Route] = {}
+        self._concurrency = checks.integer(concurrency, "concurrency", 1, MAX_CONCURRENCY)
+        self._strict_order = checks.flag(strict_order, "strict_order")
+        self._weights: dict[str, int] = {**queues} if isinstance(queues, Mapping) else {}
+        for queue, weight in self._weights.items():
+            read_options(queue, {"weight": weight})
+        self._hooks = Hooks()
+        self._running: Workers | None = None
 
     @overload
     def task(
@@ -160,6 +178,41 @@ class App:
         """The handle of a job of any task."""
         return TaskJob(self, checks.text(id, "id"))
 
+    def on_child_start(self, hook: H) -> H:
+        """Call the decorated function in each worker process, before its first job."""
+        self._hooks.add_start(hook)
+        return hook
+
+    def on_child_stop(self, hook: H) -> H:
+        """Call the decorated function after the last job of a worker process, unless it is killed."""
+        self._hooks.add_stop(hook)
+        return hook
+
+    def around_job(self, hook: H) -> H:
+        """Wrap each attempt in the decorated function; see `Workers.around_job`. The `subject` of the
+        message that it gets is the task's name."""
+        self._hooks.add_around(hook)
+        return hook
+
+    def run(self, *, handle_signals: bool = True) -> bool:
+        """Run the tasks in this process until `stop`, SIGINT or SIGTERM; see `Workers.run`. Unlike
+        `mqlite worker`, it cannot end a sync task that hangs."""
+        workers = self._running = self._workers()
+        if workers.needs_loop:
+            return asyncio.run(self.arun(handle_signals=handle_signals))
+        return workers.run(self.mq, handle_signals=handle_signals)
+
+    async def arun(self, *, handle_signals: bool = False) -> bool:
+        """`run` on the caller's event loop, until `stop` or until its task is cancelled."""
+        workers = self._running = self._workers()
+        mq = await self._connection.async_handle()
+        return await workers.run_async(mq, handle_signals=handle_signals)
+
+    def stop(self) -> None:
+        """Make `run` or `arun` return once the running tasks have finished."""
+        if self._running is not None:
+            self._running.stop()
+
     def prepare(self) -> None:
         """Create the tables, queues and schedules now. Workers do this when they start."""
         self._import_tasks()
@@ -196,7 +249,6 @@ class App:
         )
 
         def call(message: Any) -> Any:
-            self._connection.adopt(message.mq)
             try:
                 args, kwargs = task._arguments.decode(message.body)
             except UnknownParameter as error:
@@ -209,6 +261,35 @@ class App:
         self._tasks[name] = task
         self._queues[queue] = None
         return task
+
+    def _workers(self) -> Workers:
+        from mqlite.tasks.workers import TaskWorkers  # a program that only enqueues needs none
+
+        self._import_tasks()
+        workers = TaskWorkers(
+            self._start, max_running=self._concurrency, strict_order=self._strict_order
+        )
+        workers.hooks = self._hooks
+        uses_loop = any(is_async(route.handler) for route in self._routes.values())
+        # If the whole worker is killed, a prefetched job loses an attempt without having started.
+        prefetch = all(route.repeatable for route in self._routes.values())
+        for queue in self.queues:
+            options: RunOptions = {"concurrency": self._concurrency}
+            if queue in self._weights:
+                options["weight"] = self._weights[queue]
+            if not prefetch:
+                options["prefetch"] = 0
+            workers.route(queue, self._route, uses_loop=uses_loop, **options)
+        return workers
+
+    def _worker_setup(self) -> tuple[Workers, Callable[[], MQ] | None]:
+        """For `mqlite worker`. Without a location, its flags and environment choose one."""
+        connection = self._connection
+        return self._workers(), None if connection.location is None else connection.open
+
+    def _start(self, mq: MQ | AsyncMQ) -> Asking[None]:
+        self._connection.adopt(mq)
+        return self._establish()
 
     def _route(self, message: BaseMessage) -> Route:
         name = message.subject

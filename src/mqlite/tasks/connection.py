@@ -71,8 +71,8 @@ class AppConnection:
         return self._mq
 
     def adopt(self, handle: MQ | AsyncMQ) -> None:
-        """Without a location of its own, use the one that the worker's flags have chosen."""
-        if self.location is None and self._mq is None:
+        """In a worker, share its handle, which its flags may have chosen."""
+        if self._mq is None:
             self._mq = handle.blocking()
 
     def open(self) -> MQ:
@@ -108,7 +108,7 @@ class AppConnection:
         return run(self.mq, asked)
 
     async def run_async(self, asked: Asked[T]) -> T:
-        return await run_async(await self._async_handle(), asked)
+        return await run_async(await self.async_handle(), asked)
 
     def wait(self, job_id: str, timeout: Duration | None) -> Job:
         """The job when it is finished, or after the timeout."""
@@ -133,17 +133,17 @@ class AppConnection:
         self, wanted: list[OutJob], queue_names: Collection[str], on: Any
     ) -> list[Job]:
         if on is None:
-            target: Any = await self._async_handle()
+            target: Any = await self.async_handle()
         elif _is_awaited(on):
             if self._mq is None and on_postgres(on):
-                await self._async_handle()
+                await self.async_handle()
             target = self._joined(on)
         else:
             return self.enqueue(wanted, queue_names, on)  # the connection belongs to this thread
         try:
             return await run_async(target, jobs.Enqueue(jobs=wanted))
         except NotFound:
-            creator = await self._async_handle() if on_postgres(on) else target
+            creator = await self.async_handle() if on_postgres(on) else target
             await run_async(creator, create_queues(queue_names))
         return await run_async(target, jobs.Enqueue(jobs=wanted))
 
@@ -172,7 +172,7 @@ class AppConnection:
             return self.location
         return os.environ.get("MQLITE_DB") or "file:./mq.db"
 
-    async def _async_handle(self) -> AsyncMQ:
+    async def async_handle(self) -> AsyncMQ:
         mq = self._mq or await asyncio.to_thread(lambda: self.mq)
         key = asyncio.get_running_loop() if mq.remote else None
         if key not in self._async:

@@ -67,6 +67,7 @@ def route_of(
         timeout_ms=rules.timeout_ms,
         repeatable=retry.most_starts > 1,
         failed=failed or retry.failed,
+        max_attempts=retry.attempts,
     )
 
 

@@ -19,6 +19,7 @@ DEFAULT_RETRIES: Final = 9
 DEFAULT_BACKOFF: Final = "2s"
 """Doubled each time, nine retries span 17 minutes, and 12 with the least jitter."""
 DEFAULT_MAX_BACKOFF_MS: Final = 3_600_000
+NO_ATTEMPTS_LEFT: Final = "no attempts are left"
 _JITTER: Final = 0.25
 _random: Final = random.SystemRandom()
 """Tasks may seed the shared generator, and forked processes would share its state."""
@@ -71,12 +72,14 @@ class RetryPolicy:
         if attempt_of(message) > self.most_starts:
             raise Reject(
                 "MaxDeliveryCountExceeded",
-                "no attempts are left; the worker of the last one was lost, or retries was lowered",
+                f"{NO_ATTEMPTS_LEFT}; the worker of the last one was lost, or retries was lowered",
             )
 
-    def failed(self, message: BaseMessage, error: BaseException) -> Abandon | Reject:
-        """The outcome of an attempt that raised, timed out or crashed."""
-        attempt, crashed = attempt_of(message), isinstance(error, WorkerCrashed)
+    def failed(
+        self, message: BaseMessage, error: BaseException, *, lost: bool = False
+    ) -> Abandon | Reject:
+        """The outcome of an attempt that raised, timed out or crashed. `lost` counts it as a crash."""
+        attempt, crashed = attempt_of(message), lost or isinstance(error, WorkerCrashed)
         kind, text = describe(error)
         if attempt < (self.most_starts if crashed else self.attempts) and (
             crashed or self._retries(error)

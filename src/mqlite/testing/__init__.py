@@ -8,26 +8,23 @@ from __future__ import annotations
 import os
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
-from typing import Literal, Unpack
+from typing import Unpack
 
 from mqlite.clock import ManualClock, SystemClock
 from mqlite.durations import Duration, to_ms
 from mqlite.embedded import AsyncEmbedded, Embedded, open as open_queue
-from mqlite.errors import InvalidArgument, LockLost
-from mqlite.model import MAX_BATCH
-from mqlite.queue import MQ, AsyncMQ
+from mqlite.errors import InvalidArgument
 from mqlite.receiver.attempts import QueueHandler
-from mqlite.receiver.claims import AsyncDelivery, Batch, Claim, ClaimState
 from mqlite.receiver.frontend.receivers import check_async, check_sync
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.lanes import QueueLane
 from mqlite.receiver.options import PoolSettings, ReceiverOptions, read_options
-from mqlite.receiver.outcomes import Decided, Handler, Outcome, settle
-from mqlite.receiver.replies import failure_of, send_replies
+from mqlite.receiver.outcomes import Handler
 from mqlite.receiver.reports import Counts
 from mqlite.requests.base import run, run_async
 from mqlite.tasks.app import App
 from mqlite.testing import apps
+from mqlite.testing.inline import Inline
 
 __all__ = [
     "ManualClock",
@@ -102,7 +99,7 @@ def drain(mq: Embedded, queue: str, handler: Handler, **options: Unpack[Receiver
     Without a retry delay, a failing message is handled again until it is dead-lettered.
     """
     check_sync(mq, instead="drain_async")
-    inline = _Inline(mq, _plain(_work(queue, handler, options)))
+    inline = Inline(mq, _plain(_work(queue, handler, options)))
     while inline.run():
         pass
     return inline.counts
@@ -114,7 +111,7 @@ async def drain_async(
     """`drain` for coroutine functions, and plain ones."""
     check_async(mq, instead="drain")
     with mq.blocking() as calls:
-        inline = _Inline(calls, _work(queue, handler, options), mq)
+        inline = Inline(calls, _work(queue, handler, options), mq)
         while await inline.run_async():
             pass
     return inline.counts
@@ -132,7 +129,7 @@ def work(mq: Embedded | App, workers: Workers | None = None) -> dict[str, Counts
     workers = workers or mq.workers
     works = workers.prepare()
     run(mq, workers.establish(mq))
-    inlines = [_Inline(mq, _plain(each)) for each in works]
+    inlines = [Inline(mq, _plain(each)) for each in works]
     while any(inline.run() for inline in inlines):
         pass
     return {inline.queue: inline.counts for inline in inlines}
@@ -147,13 +144,13 @@ async def work_async(mq: AsyncEmbedded | App, workers: Workers | None = None) ->
     works = workers.prepare()
     await run_async(mq, workers.establish(mq))
     with mq.blocking() as calls:
-        inlines = [_Inline(calls, each, mq) for each in works]
+        inlines = [Inline(calls, each, mq) for each in works]
         while await _one_of(inlines):
             pass
     return {inline.queue: inline.counts for inline in inlines}
 
 
-async def _one_of(inlines: list[_Inline]) -> bool:
+async def _one_of(inlines: list[Inline]) -> bool:
     for inline in inlines:
         if await inline.run_async():
             return True
@@ -168,68 +165,3 @@ def _plain(work: QueueHandler) -> QueueHandler:
     if work.is_async:
         raise InvalidArgument("handler is a coroutine function; use the _async helper")
     return work
-
-
-class _Inline:
-    """Hands the due messages of one queue to a handler. Settles them as a receiver would."""
-
-    def __init__(self, calls: MQ, work: QueueHandler, async_mq: AsyncMQ | None = None) -> None:
-        self.queue = work.lane.queue
-        self._calls = calls
-        self._work = work
-        self._async_mq = async_mq
-        self._reporter = work.lane.reporter
-
-    @property
-    def counts(self) -> Counts:
-        return self._reporter.counts
-
-    def run(self) -> bool:
-        """Handle the next message, or batch; whether there was one."""
-        batch = self._next()
-        return bool(batch.claims) and self._end(batch, self._work.call(batch))
-
-    async def run_async(self) -> bool:
-        """`run`, awaiting the handler where it has to be."""
-        batch = self._next()
-        if batch.claims and isinstance(batch.claims[0].message, AsyncDelivery):
-            return self._end(batch, await self._work.call_async(batch, lambda error: error))
-        return bool(batch.claims) and self._end(batch, self._work.call(batch))
-
-    def _next(self) -> Batch:
-        lane = self._work.lane
-        most = min(lane.settings.batch or 1, MAX_BATCH)
-        messages = self._calls.receive(self.queue, max_messages=most)
-        return Batch(lane, self._work.give(messages, self._calls, self._async_mq), 0)
-
-    def _end(self, batch: Batch, decided: list[Decided]) -> Literal[True]:
-        """Settle them. What makes a run end comes out of it here, too."""
-        for claim, outcome in self._work.outcomes(batch, decided):
-            self._settle(claim, outcome)
-        for each in decided:
-            if not isinstance(each, Exception):
-                raise each
-        return True
-
-    def _settle(self, claim: Claim, outcome: Outcome) -> None:
-        send_replies(self._calls, [claim])
-        if claim.settled:
-            self._settled(claim, claim.outcome, dead=claim.dead)
-            return
-        try:
-            if not claim.hold():
-                raise LockLost(f"the lease on {claim} expired")
-            dead = settle(self._calls, claim.queue, claim.lease, outcome, claim.result)
-        except LockLost as error:
-            self._reporter.add("lost")
-            self._reporter.tell_of_message("lease lost", error, claim.message)
-        else:
-            claim.become(ClaimState.SETTLED)
-            self._settled(claim, outcome, dead=dead)
-
-    def _settled(self, claim: Claim, outcome: Outcome, *, dead: bool) -> None:
-        self._reporter.add(outcome.counted_as)
-        if dead:
-            self._reporter.dead_lettered(claim.message, outcome.why)
-            claim.reply = failure_of(claim.message, outcome.why)
-            send_replies(self._calls, [claim])

@@ -2,25 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections import Counter, defaultdict
 from collections.abc import Generator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Final
 
 from mqlite.clock import ManualClock
 from mqlite.durations import MAX_MS, Duration, to_ms
 from mqlite.embedded import AsyncEmbedded, Embedded
-from mqlite.errors import InvalidArgument, LockLost
+from mqlite.errors import InvalidArgument
 from mqlite.jobs import MAX_LISTED, Job
-from mqlite.receiver.claims import AsyncDelivery, Claim, Delivery, give
-from mqlite.receiver.outcomes import Complete, Decided, Outcome, Reject, settle
-from mqlite.receiver.payloads import is_async, preparing_for
-from mqlite.receiver.reports import Counts, log
-from mqlite.receiver.routes import Route
-from mqlite.requests import checks
+from mqlite.receiver.reports import Counts
 from mqlite.tasks.app import App
 from mqlite.tasks.connection import AppConnection, create_queues
+from mqlite.testing.inline import Inline
 
 _RATE_STEP_MS: Final = 1000
 _RATE_STEPS: Final = 100_000
@@ -52,27 +46,16 @@ class InlineConnection(AppConnection):
         self._app = app
 
     def work(self) -> dict[str, Counts]:
-        counts: dict[str, Counter[str]] = defaultdict(Counter)
-        for claim, route in self._due():
-            if not is_async(route.handler):
-                decided = _call(claim, route)
-            elif asyncio._get_running_loop() is None:
-                decided = asyncio.run(_call_async(claim, route))
-            else:
-                self.embedded.release(claim.queue, *claim.lease)
-                raise InvalidArgument("an event loop is running; await work_async or aresult")
-            counts[claim.queue][self._settle(claim, route, decided)] += 1
-        return {queue: Counts(**counts[queue]) for queue in self._app.queues}
+        queues = self._queues()
+        while any(queue.run() for queue in queues):
+            pass
+        return {queue.queue: queue.counts for queue in queues}
 
     async def work_async(self) -> dict[str, Counts]:
-        counts: dict[str, Counter[str]] = defaultdict(Counter)
-        for claim, route in self._due():
-            if is_async(route.handler):
-                decided = await _call_async(claim, route)
-            else:  # as in a worker, it may start an event loop of its own
-                decided = await asyncio.to_thread(_call, claim, route)
-            counts[claim.queue][self._settle(claim, route, decided)] += 1
-        return {queue: Counts(**counts[queue]) for queue in self._app.queues}
+        queues = self._queues()
+        while any([await queue.run_async(in_thread=True) for queue in queues]):
+            pass
+        return {queue.queue: queue.counts for queue in queues}
 
     def wait(self, job_id: str, timeout: Duration | None) -> Job:
         for _ in self._waiting(job_id, timeout):
@@ -103,52 +86,8 @@ class InlineConnection(AppConnection):
             clock.set(max(min(times), now))
             mq.maintain()
 
-    def _due(self) -> Generator[tuple[Claim, Route]]:
-        mq, idle = self.embedded, False
-        self.run(create_queues(self._app.queues))
-        while not idle:
-            idle = True
-            for queue in [*self._app.queues]:
-                for message in mq.receive(queue, max_messages=1):
-                    idle, route = False, self._app._route(message)
-                    if is_async(route.handler):
-                        yield give(AsyncDelivery, AsyncEmbedded(mq.opened), [message])[0], route
-                    else:
-                        yield give(Delivery, mq, [message])[0], route
-
-    def _settle(self, claim: Claim, route: Route, decided: Decided) -> str:
-        """Returns what it counts as."""
-        if not isinstance(decided, Exception):
-            raise decided  # such as pytest's failures, and Ctrl-C
-        result = None
-        if isinstance(decided, Complete):
-            try:
-                result = checks.result(decided.answer)
-            except Exception as error:
-                decided = Reject("InvalidResult", str(error))
-        elif not isinstance(decided, Outcome):
-            log.warning("task %s failed", claim.message.subject, exc_info=decided)
-            assert route.failed is not None
-            decided = route.failed(claim.message, decided)
-        if claim.settled:
-            return claim.outcome.counted_as
-        with suppress(LockLost):
-            settle(self.embedded, claim.queue, claim.lease, decided, result)
-            return decided.counted_as
-        return "lost"
-
-
-def _call(claim: Claim, route: Route) -> Decided:
-    given, decide = preparing_for(route.handler)([claim.message])
-    try:
-        return decide(route.handler(*given))[0]
-    except BaseException as error:
-        return decide(error)[0]
-
-
-async def _call_async(claim: Claim, route: Route) -> Decided:
-    given, decide = preparing_for(route.handler)([claim.message])
-    try:
-        return decide(await route.handler(*given))[0]
-    except BaseException as error:
-        return decide(error)[0]
+    def _queues(self) -> list[Inline]:
+        mq, workers = self.embedded, self._app._workers()
+        self.run(create_queues(self._app.queues))  # tasks may have been declared since the start
+        handlers = workers.prepare() if self._app.queues else []
+        return [Inline(mq, handler, AsyncEmbedded(mq.opened)) for handler in handlers]

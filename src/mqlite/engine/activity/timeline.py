@@ -89,10 +89,10 @@ def attempts(job_id: str, queue_name: str, seq: int) -> Steps[list[JobAttempt]]:
     )
     if not (jobs or messages):
         raise NotFound(f"queue {queue_name!r} has no message {seq}")
-    line, failures, rejected_at = _Timeline(queue), 0, None
+    line, failures, reported = _Timeline(queue), 0, None
     for rejected, deliveries, failures, at, timing, *texts in failed:
         outcome: AttemptOutcome = "rejected" if rejected else "failed"
-        rejected_at = at if rejected else None
+        reported = texts[0] if rejected else None
         before = failures if rejected else failures - 1
         each = line.add(outcome, deliveries, before, at, failure_history.reported(timing))
         each.error, each.error_type, each.location, each.traceback = texts
@@ -109,9 +109,10 @@ def attempts(job_id: str, queue_name: str, seq: int) -> Steps[list[JobAttempt]]:
             )
         elif state == "completed":
             line.add("completed", deliveries, failures, at, AttemptReport())
-        elif reason not in _NO_REJECTION and at != rejected_at:  # rejected without a report
-            last = line.add("rejected", deliveries, failures, at, AttemptReport())
-            last.error = f"{reason}: {description}" if description else reason
+        elif reason not in _NO_REJECTION:
+            error = f"{reason}: {description}" if description else reason
+            if failure_history.shortened(error) != reported:  # rejected without a report
+                line.add("rejected", deliveries, failures, at, AttemptReport()).error = error
     return line.attempts
 
 

@@ -2,39 +2,39 @@
 
 from __future__ import annotations
 
-import json
-import os
-import socket
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import partial
+from importlib import import_module
 from typing import Annotated, Any, Final, cast
 
 import msgspec
 from django.apps import apps
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
-from django.db import close_old_connections, reset_queries
 from django.utils import timezone
+from django.utils.module_loading import module_has_submodule
 
 import mqlite
-from mqlite.integrations.django import database, results
-from mqlite.integrations.django.compat import (
-    BaseTaskBackend,
-    base,
-    exceptions,
-    normalize_json,
-    signals,
-)
-from mqlite.integrations.django.results import TaskAttempt, TaskCall, TaskRecord
-from mqlite.jobs import JobState
+from mqlite.api.messages import BaseMessage
+from mqlite.integrations.django import database, execution, options, results
+from mqlite.integrations.django.compat import BaseTaskBackend, base, exceptions, signals
+from mqlite.integrations.django.results import TaskCall, TaskRecord
 from mqlite.receiver.options import ReceiverOptions, read_options
-from mqlite.requests.checks import positive_ms, result as encode_result
+from mqlite.receiver.routes import Route
+from mqlite.requests.base import Asking
+from mqlite.requests.checks import positive_ms
 from mqlite.requests.queues import create_queue
 from mqlite.runtime.safe_logging import get_logger
+from mqlite.tasks import periodic
+from mqlite.tasks.execution import DEFAULT_UNKNOWN_WAIT, QUEUE_SETTINGS, UnknownTasks, route_of
+from mqlite.tasks.retries import MAX_ATTEMPTS
+from mqlite.tasks.rules import TaskRules
 
 _APP: Final = "mqlite.integrations.django"
 _SPARE_DELIVERIES: Final = 2
-"""A task outlives so many workers that die, even if it has one attempt."""
+"""A task without `retries` of its own outlives this many lost workers."""
 _log: Final = get_logger("mqlite.receiver")
 
 
@@ -43,8 +43,9 @@ class BackendOptions(msgspec.Struct, rename="upper", forbid_unknown_fields=True)
 
     database: str = "default"
     schema: str = "public"
-    attempts: Annotated[int, msgspec.Meta(ge=1)] = 1
+    attempts: Annotated[int, msgspec.Meta(ge=1, le=MAX_ATTEMPTS)] = 1
     retain: Any = "1d"
+    unknown_wait: Any = DEFAULT_UNKNOWN_WAIT
     queue: dict[str, Any] = {}
     worker: dict[str, Any] = {}
 
@@ -59,6 +60,8 @@ class MqliteBackend(BaseTaskBackend):
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
+        self._rules: dict[Any, TaskRules] = {}
+        self._routes: dict[str, Route] = {}
         where = f"TASKS[{alias!r}]"
         try:
             self.config = msgspec.convert(self.options, BackendOptions)
@@ -67,6 +70,7 @@ class MqliteBackend(BaseTaskBackend):
             raise ImproperlyConfigured(f"OPTIONS of {where}: {error}; known are {known}") from None
         try:
             positive_ms(self.config.retain, "RETAIN")
+            self._unknown = UnknownTasks(self.config.unknown_wait, "UNKNOWN_WAIT")
             create_queue(alias, **self.config.queue)  # only makes the request, which checks them
             read_options(alias, cast(ReceiverOptions, self.config.worker))
         except mqlite.InvalidArgument as error:
@@ -86,20 +90,18 @@ class MqliteBackend(BaseTaskBackend):
         self.validate_task(task)
         results.find_task(task.module_path)  # as the worker will
         due = task.run_after
-        call = TaskCall(_as_json(args), _as_json(kwargs), int(task.priority), due)
+        call = TaskCall(results.as_json(args), results.as_json(kwargs), int(task.priority), due)
+        at = timezone.make_aware(due) if due and timezone.is_naive(due) else due
+        template = self._rules_of(task).template(
+            {"queue": task.queue_name, "priority": call.priority, "at": at}
+        )
+        wanted = template.fill(msgspec.json.encode(call), call.args, call.kwargs)
         with (
             database.advising_migrate(mqlite.NotFound, mqlite.SchemaMismatch),
             database.in_transaction(self.config.database) as connection,
         ):
             outbox: mqlite.Outbox = mqlite.outbox(connection, schema=self.config.schema)
-            job = outbox.enqueue(
-                task.queue_name,
-                json=call,
-                subject=task.module_path,
-                priority=call.priority,
-                at=timezone.make_aware(due) if due and timezone.is_naive(due) else due,
-                retain=self.config.retain,
-            )
+            [job] = outbox.enqueue_batch([wanted])
         result = results.task_result(self.alias, job, TaskRecord(call))
         signals.task_enqueued.send(type(self), task_result=result)
         return result
@@ -115,95 +117,88 @@ class MqliteBackend(BaseTaskBackend):
     def open(self) -> mqlite.Embedded:
         """The queue, to be closed by the caller, with a worker declared for each of QUEUES. Creates
         or updates the tables and queues, so call it outside of transactions."""
+        from mqlite.tasks.workers import TaskWorkers
+
         config = self.config
-        settings: Any = {
-            "max_delivery_count": config.attempts + _SPARE_DELIVERIES,
-            "claim_order": "due_time",
-        }
-        options: Any = {"prefetch": 0}  # short and long tasks share a queue
+        settings: Any = QUEUE_SETTINGS | config.queue
+        run_options: Any = {"prefetch": 0} | config.worker  # short and long tasks share a queue
         with database.advising_commit(config.database), ExitStack() as on_failure:
             mq = mqlite.open(database.location(config.database, config.schema))
             on_failure.callback(mq.close)
+            mq.workers = TaskWorkers(self._establish)
             for queue in sorted(self.queues):
-                mq.create_queue(queue, **settings | config.queue)
-                mq.worker(queue, **options | config.worker)(self.run_task)
+                mq.create_queue(queue, **settings)
+                mq.workers.route(queue, self._route, uses_loop=False, **run_options)
             on_failure.pop_all()
         return mq
 
-    def run_task(self, message: mqlite.Delivery) -> None:
-        """The handler of all queues. Connections are looked after as around a request."""
-        reset_queries()
-        close_old_connections()
-        try:
-            _Execution(self, message).run()
-        finally:
-            close_old_connections()
+    def run_task(self, message: mqlite.Delivery) -> Any:
+        """A handler that runs the task which a message names."""
+        return self._route(message).handler(message)
+
+    def _rules_of(self, task: base.Task[..., Any]) -> TaskRules:
+        if task.func not in self._rules:
+            config, own = self.config, options.options_of(task.func)
+            merged: Any = {"retries": config.attempts - 1, "retain": config.retain, **own}
+            if "retries" not in own or "retry_initial_delay" in config.queue:
+                merged.setdefault("backoff", 0)  # the queue's retry policy decides
+            most = config.queue.get("max_delivery_count", config.attempts + _SPARE_DELIVERIES)
+            self._rules[task.func] = TaskRules(
+                task.module_path,
+                options.as_enqueued(task.func, task.takes_context),
+                merged,
+                spare_crashes=0 if "retries" in own else most - config.attempts,
+            )
+        return self._rules[task.func]
+
+    def _route(self, message: BaseMessage) -> Route:
+        path = message.subject
+        if path not in self._routes:
+            try:
+                rules = self._rules_of(results.find_task(path))
+            except results.NotATask as error:
+                return Route(partial(_reject, str(error)))
+            except Exception as error:  # importing runs the project's code
+                return self._unknown.route(f"cannot import task {path[:255]!r}: {error}")
+            retry = rules.retry
+            self._routes[path] = route_of(
+                rules,
+                partial(execution.run_task, self, retry),
+                decode=lambda job: msgspec.convert(job.result, TaskRecord).return_value,
+                # The task's own exceptions never get there, only timeouts and crashes.
+                failed=partial(retry.failed, lost=retry.most_starts > retry.attempts),
+            )
+        return self._routes[path]
+
+    def _establish(self, _: object) -> Asking[None]:
+        _import_task_modules()
+        tasks = [results.find_task(path) for path in [*options.periodic_paths]]
+        schedules = {
+            (task.queue_name, task.module_path): self._rules_of(task).schedule(
+                int(task.priority), msgspec.json.encode(TaskCall(priority=int(task.priority)))
+            )
+            for task in tasks
+            if task.backend == self.alias
+        }
+        yield from periodic.establish(schedules, self.queues, self._has_loaded)
+
+    def _has_loaded(self, path: str) -> bool:
+        module, _, name = path.rpartition(".")
+        task = getattr(sys.modules.get(module), name, None)
+        return isinstance(task, base.Task) and task.backend == self.alias
 
 
-class _Execution:
-    """One attempt. It settles the message itself, so that `task_finished` tells what is committed."""
-
-    def __init__(self, backend: MqliteBackend, message: mqlite.Delivery) -> None:
-        self._backend = backend
-        self._message = message
-        attempt = TaskAttempt(f"{socket.gethostname()}:{os.getpid()}", message.mq.clock.now())
-        self._job = mqlite.Job(
-            id=message.job_id or str(message.seq_number),  # what a schedule sends is no job
-            queue=message.queue,
-            seq_number=message.seq_number,
-            state="running",
-            subject=message.subject,
-            attempts=message.delivery_count,
-            enqueued_at_ms=message.enqueued_at_ms,
-            note=msgspec.json.encode(attempt).decode(),
-        )
-        self._record = TaskRecord()
-
-    def run(self) -> None:
-        result = self._start()
-        context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
-        try:
-            returned = result.task.call(*context, *result.args, **result.kwargs)
-            self._record.return_value = _as_json(returned)
-            kept = encode_result(self._record.fitted())
-        except BaseException as error:  # a task that calls sys.exit ends no worker
-            raise self._fail(error) from error
-        self._message.complete(result=kept)
-        self._finish("completed")
-
-    def _start(self) -> base.TaskResult[Any]:
-        message = self._message
-        if message.delivery_count > 1:
-            failures = message.mq.failures(message.queue, message.seq_number)
-            self._record.errors = [failure.error for failure in reversed(failures)]
-        try:
-            self._record.call = results.call_of(message)
-            result = results.task_result(self._backend.alias, self._job, self._record)
-        except Exception as error:
-            raise mqlite.Reject(*results.describe(error)) from error
-        message.report_progress(0, self._job.note)
-        signals.task_started.send_robust(type(self._backend), task_result=result)
-        return result
-
-    def _fail(self, error: BaseException) -> Exception:
-        """Answers the outcome. Called while the exception is handled: Django's log looks for it."""
-        path, trace = results.describe(error)
-        text = f"{path}: {trace}"
-        gave_up = isinstance(error, mqlite.Reject)
-        if not gave_up and self._job.attempts < self._backend.config.attempts:
-            _log.warning("%s has failed, and is retried", self._job.subject, exc_info=error)
-            return mqlite.Abandon(error=text)
-        self._message.reject(path, trace)
-        self._record.errors.append(text)
-        self._finish("failed")
-        return mqlite.Reject(path)
-
-    def _finish(self, state: JobState) -> None:
-        self._job.state, self._job.finished_at_ms = state, self._message.mq.clock.now()
-        result = results.task_result(self._backend.alias, self._job, self._record)
-        signals.task_finished.send_robust(type(self._backend), task_result=result)
+def _reject(problem: str, _: object) -> mqlite.Reject:
+    return mqlite.Reject("UnknownTask", problem)
 
 
-def _as_json(value: Any) -> Any:
-    """As it will be read back. NaN is refused: it would become None."""
-    return json.loads(json.dumps(normalize_json(value), allow_nan=False))
+def _import_task_modules() -> None:
+    """Periodic tasks are found in the `tasks` module of each installed app."""
+    for app in apps.get_app_configs():
+        if module_has_submodule(app.module, "tasks"):
+            try:
+                import_module(f"{app.name}.tasks")
+            except Exception:
+                _log.exception(
+                    "cannot import %s.tasks; its periodic tasks are not set up", app.name
+                )

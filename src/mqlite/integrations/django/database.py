@@ -10,21 +10,21 @@ from urllib.parse import quote, urlencode
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, transaction
 
+from mqlite.activity import JobAttempt
 from mqlite.clock import SystemClock
+from mqlite.engine.activity import timeline
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.messages import browse
 from mqlite.engine.names import check_name
-from mqlite.engine.state import failure_history
 from mqlite.engine.steps import Steps, operation
 from mqlite.errors import InvalidArgument, MqliteError, NotFound, SchemaMismatch, Unavailable
-from mqlite.integers import MAX_INT64
 from mqlite.jobs import Job
 from mqlite.model import MessageData
 from mqlite.stores import factory
 from mqlite.stores.store import AsyncJoinedTransaction
 
-StoredJob = tuple[Job, MessageData | None, list[str]]
-"""A job; and while it has a message, that and the errors of attempts that were abandoned."""
+StoredJob = tuple[Job, MessageData | None, list[JobAttempt]]
+"""A job, its message while it has one, and its attempts if one may have failed."""
 
 
 def is_supported(connection: Any) -> bool:
@@ -104,11 +104,12 @@ def read_job(alias: str, schema: str, job_id: str) -> StoredJob:
 @operation(reads=True)
 def _read_job(job_id: str) -> Steps[StoredJob]:
     job = yield from job_tracking.get_job(job_id).start()
+    eventful = job.attempts > 1 or job.error
+    attempts = (yield from timeline.attempts(job_id, "", 0).start()) if eventful else []
     if job.state in ("completed", "canceled"):
-        return job, None, []
-    failures = yield from failure_history.read(job.seq_number, MAX_INT64, failure_history.KEPT)
+        return job, None, attempts
     for message in (yield from browse.look(job.queue, browse.Wanted(), job.seq_number, 1).start()):
         if message.job_id == job_id:
-            return job, message, [failure.error for failure in reversed(failures)]
+            return job, message, attempts
     # Its dead letter was purged; or, on PostgreSQL, it has ended since the first statement.
-    return (yield from job_tracking.get_job(job_id).start()), None, []
+    return (yield from job_tracking.get_job(job_id).start()), None, attempts

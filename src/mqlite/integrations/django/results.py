@@ -1,14 +1,14 @@
 """How a job holds what Django wants to know of a task.
 
 Its subject is the task's path, its body a `TaskCall`, its note the latest `TaskAttempt`, and its
-result a `TaskRecord`, since the message and its failures go when it is completed.
+result a `TaskRecord`, since the message is deleted when the job is completed.
 """
 
 from __future__ import annotations
 
+import json
 import re
 from datetime import datetime
-from traceback import format_exception
 from typing import Any, Final
 
 import msgspec
@@ -16,15 +16,16 @@ from django.conf import settings
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
+from mqlite.activity import JobAttempt
 from mqlite.durations import from_epoch_ms
-from mqlite.engine.state.removal import MAX_DELIVERIES
+from mqlite.engine.state.removal import TTL_EXPIRED
 from mqlite.errors import JobFailed
-from mqlite.integrations.django.compat import base
+from mqlite.integrations.django.compat import base, normalize_json
 from mqlite.jobs import MAX_RESULT_BYTES, Job
-from mqlite.model import MAX_ERROR_BYTES, MessageData
+from mqlite.model import MessageData
+from mqlite.tasks.retries import NO_ATTEMPTS_LEFT
 
 _ERROR: Final = re.compile(r"(\w+\.[\w.<>]+): (.*)", re.DOTALL)
-_TRACEBACK_BYTES: Final = MAX_ERROR_BYTES - 1024
 _UNKNOWN_WORKER: Final = "unknown"
 
 
@@ -41,16 +42,27 @@ class TaskAttempt(msgspec.Struct):
 
 
 class TaskRecord(msgspec.Struct, omit_defaults=True):
+    """Only earlier versions stored `errors`; now they are read from the job's attempts."""
+
     call: TaskCall = msgspec.field(default_factory=TaskCall)
     errors: list[str] = []
     return_value: Any = None
 
     def fitted(self) -> TaskRecord:
-        """Without old errors, and then without the arguments, where they would fail the job."""
-        for record in (self, msgspec.structs.replace(self, errors=[])):
-            if len(msgspec.json.encode(record)) <= MAX_RESULT_BYTES:
-                return record
+        """What is stored: without the arguments where they would fail the job."""
+        record = TaskRecord(self.call, return_value=self.return_value)
+        if len(msgspec.json.encode(record)) <= MAX_RESULT_BYTES:
+            return record
         return TaskRecord(return_value=self.return_value)
+
+
+class NotATask(ImportError):
+    """A path names something that no release could run."""
+
+
+def as_json(value: Any) -> Any:
+    """As it will be read back. NaN is refused: it would become None."""
+    return json.loads(json.dumps(normalize_json(value), allow_nan=False))
 
 
 def call_of(message: MessageData) -> TaskCall:
@@ -58,30 +70,43 @@ def call_of(message: MessageData) -> TaskCall:
     return msgspec.json.decode(message.body or b"{}", type=TaskCall)
 
 
-def record_of(job: Job, message: MessageData | None, errors: list[str]) -> TaskRecord:
+def record_of(job: Job, message: MessageData | None, attempts: list[JobAttempt]) -> TaskRecord:
     """Raises msgspec.DecodeError."""
+    errors = errors_of(attempts)
     if job.state == "completed":
-        return msgspec.convert(job.result, TaskRecord)
+        record = msgspec.convert(job.result, TaskRecord)
+        record.errors = record.errors or errors
+        return record
     if job.state == "canceled":
         errors = [str(JobFailed(job))]
-    elif job.finished and not (message and message.dead_letter_reason == MAX_DELIVERIES):
-        errors = [*errors, job.error]  # a rejection or an expiry, which is not among the failures
+    elif job.finished and (not errors or job.error == TTL_EXPIRED):
+        errors.append(job.error)
     return TaskRecord(call_of(message) if message else TaskCall(), errors)
+
+
+def errors_of(attempts: list[JobAttempt]) -> list[str]:
+    """One text for each failed attempt since the last redrive. Refusing a task without attempts left
+    is no attempt."""
+    first = max((place for place, each in enumerate(attempts) if each.number == 1), default=0)
+    return [
+        error_text(each.error_type, each.traceback or each.error) if each.error_type else each.error
+        for each in attempts[first:]
+        if each.outcome in ("failed", "rejected") and NO_ATTEMPTS_LEFT not in each.error
+    ]
+
+
+def error_text(kind: str, traceback: str) -> str:
+    return f"{kind if '.' in kind else f'builtins.{kind}'}: {traceback}"
 
 
 def find_task(path: str) -> base.Task[..., Any]:
     """Raises ImportError, also for what is no task: a message must not call just any function."""
+    if not all(part.isidentifier() for part in path.split(".")) or "." not in path:
+        raise NotATask(f"{path[:255]!r} is not the path of a task")
     found = import_string(path)
     if not isinstance(found, base.Task):
-        raise ImportError(f"{path} is not declared with @task")
+        raise NotATask(f"{path} is not declared with @task")
     return found
-
-
-def describe(error: BaseException) -> tuple[str, str]:
-    """The path of its class and its traceback; of a long one the end, which says the most."""
-    trace = "".join(format_exception(error)).encode(errors="replace")[-_TRACEBACK_BYTES:]
-    path = f"{type(error).__module__}.{type(error).__qualname__}"
-    return path, trace.decode(errors="ignore").replace("\0", "\ufffd")
 
 
 def task_result(backend: str, job: Job, record: TaskRecord) -> base.TaskResult[Any]:

@@ -1,0 +1,124 @@
+"""One attempt of a Django task, with Django's signals."""
+
+from __future__ import annotations
+
+import os
+import socket
+from traceback import extract_tb, format_exception
+from typing import Any, Final
+
+import msgspec
+from django.db import close_old_connections, reset_queries
+
+import mqlite
+from mqlite.activity import MAX_TRACEBACK_BYTES, AttemptReport
+from mqlite.integrations.django import results
+from mqlite.integrations.django.compat import base, signals
+from mqlite.integrations.django.results import TaskAttempt, TaskRecord
+from mqlite.jobs import JobState
+from mqlite.receiver.outcomes import InvalidPayload
+from mqlite.requests.checks import result as encode_result
+from mqlite.runtime.safe_logging import get_logger
+from mqlite.tasks.retries import RetryPolicy, attempt_of, describe
+
+_log: Final = get_logger("mqlite.receiver")
+
+
+def run_task(backend: Any, retry: RetryPolicy, message: mqlite.Delivery) -> None:
+    """Database connections are closed as around a request."""
+    reset_queries()
+    close_old_connections()
+    try:
+        _Execution(backend, retry, message).run()
+    finally:
+        close_old_connections()
+
+
+class _Execution:
+    """It settles the message itself, so that `task_finished` reports what is committed."""
+
+    def __init__(self, backend: Any, retry: RetryPolicy, message: mqlite.Delivery) -> None:
+        self._backend = backend
+        self._retry = retry
+        self._message = message
+        self._attempt = TaskAttempt(f"{socket.gethostname()}:{os.getpid()}", message.mq.clock.now())
+        self._job = mqlite.Job(
+            id=message.job_id or str(message.seq_number),  # a plain schedule sends no job
+            queue=message.queue,
+            seq_number=message.seq_number,
+            state="running",
+            subject=message.subject,
+            attempts=message.delivery_count,
+            enqueued_at_ms=message.enqueued_at_ms,
+            note=msgspec.json.encode(self._attempt).decode(),
+        )
+        self._record = TaskRecord()
+
+    def run(self) -> None:
+        result = self._start()
+        context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
+        try:
+            returned = result.task.call(*context, *result.args, **result.kwargs)
+            self._record.return_value = results.as_json(returned)
+            kept = encode_result(self._record.fitted())
+        except mqlite.Snooze:
+            raise
+        except BaseException as error:  # a task that calls sys.exit must not end the worker
+            raise self._fail(error) from error
+        self._message.complete(result=kept, attempt=self._report())
+        self._finish("completed")
+
+    def _start(self) -> base.TaskResult[Any]:
+        message = self._message
+        if message.delivery_count > 1:
+            earlier = message.mq.attempts(queue=message.queue, seq_number=message.seq_number)
+            self._record.errors = results.errors_of(earlier)
+        try:
+            self._record.call = results.call_of(message)
+            result = results.task_result(self._backend.alias, self._job, self._record)
+        except Exception as error:
+            raise InvalidPayload(": ".join(describe(error))) from error
+        message.report_progress(0, self._job.note)
+        signals.task_started.send_robust(type(self._backend), task_result=result)
+        return result
+
+    def _fail(self, error: BaseException) -> mqlite.Outcome:
+        """Called while the exception is handled, because Django's log looks for it."""
+        message, report = self._message, self._report(error)
+        outcome: mqlite.Abandon | mqlite.Reject
+        if isinstance(error, mqlite.Reject):
+            outcome = mqlite.Reject(error.reason, error.description)
+        elif isinstance(error, mqlite.Abandon):
+            outcome = self._retry.requested(message, error)
+        else:
+            outcome = self._retry.failed(message, error)
+        if isinstance(outcome, mqlite.Abandon):
+            _log.warning("%s failed, and is retried", message.subject, exc_info=error)
+            message.abandon(outcome.delay, error=outcome.error, attempt=report)
+            return outcome
+        message.reject(outcome.reason, outcome.description, attempt=report)
+        self._record.errors.append(results.error_text(report.error_type, report.traceback))
+        self._finish("failed")
+        return outcome
+
+    def _report(self, error: BaseException | None = None) -> AttemptReport:
+        message, started = self._message, self._attempt.started_at_ms
+        report = AttemptReport(
+            worker=self._attempt.worker,
+            waited_ms=max(started - max(message.visible_at_ms, message.enqueued_at_ms), 0),
+            ran_ms=max(message.mq.clock.now() - started, 0),
+            number=attempt_of(message),
+            max_attempts=max(self._retry.attempts, attempt_of(message)),
+        )
+        if error is not None:
+            last = extract_tb(error.__traceback__)[-1]
+            trace = "".join(format_exception(error)).encode(errors="replace")
+            report.error_type = describe(error)[0]
+            report.location = f"{os.path.basename(last.filename)}:{last.lineno} in {last.name}"
+            report.traceback = trace[-MAX_TRACEBACK_BYTES:].decode(errors="ignore")
+        return report
+
+    def _finish(self, state: JobState) -> None:
+        self._job.state, self._job.finished_at_ms = state, self._message.mq.clock.now()
+        result = results.task_result(self._backend.alias, self._job, self._record)
+        signals.task_finished.send_robust(type(self._backend), task_result=result)

@@ -1,0 +1,48 @@
+"""Options for one of Django's tasks, which Django's own decorator cannot take."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, TypeVar, Unpack
+
+from mqlite.receiver.signatures import parameters
+from mqlite.requests import checks
+from mqlite.tasks.options import TaskBehavior
+from mqlite.tasks.rules import TaskRules
+
+T = TypeVar("T")
+
+_ATTRIBUTE: Final = "_mqlite_options"
+periodic_paths: Final[dict[str, None]] = {}
+"""The paths of the periodic tasks that have been imported."""
+
+
+def task_options(**options: Unpack[TaskBehavior]) -> Callable[[T], T]:
+    """A decorator, above or below `@task`, with the options of `App.task` except `name`, `queue` and
+    `priority`. Raises InvalidArgument."""
+    checks.check_known(options, TaskBehavior, "option")
+
+    def decorate(decorated: T) -> T:
+        function: Any = (
+            decorated if inspect.isfunction(decorated) else getattr(decorated, "func", decorated)
+        )
+        path = f"{function.__module__}.{function.__qualname__}"
+        takes_context = [each.name for each in parameters(function)][:1] == ["context"]
+        if TaskRules(path, as_enqueued(function, takes_context), options).cron:
+            periodic_paths[path] = None
+        setattr(function, _ATTRIBUTE, options)
+        return decorated
+
+    return decorate
+
+
+def options_of(function: Callable[..., Any]) -> TaskBehavior:
+    options: TaskBehavior = getattr(function, _ATTRIBUTE, TaskBehavior())
+    return options
+
+
+def as_enqueued(function: Callable[..., Any], takes_context: bool) -> Callable[..., Any]:
+    """The function with the parameters that callers of `enqueue` fill."""
+    return partial(function, None) if takes_context else function
