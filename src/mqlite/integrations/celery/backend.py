@@ -1,0 +1,255 @@
+"""The result backend: results are stored values, and a caller waits for them to change."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator
+from hashlib import sha256
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from celery import states
+from celery.backends.base import KeyValueStoreBackend
+from celery.exceptions import TimeoutError as ResultTimeout
+from kombu.exceptions import EncodeError
+from kombu.utils.encoding import bytes_to_str
+from vine import promise
+
+from mqlite.errors import MessageTooLarge, MqliteError
+from mqlite.integrations.celery import chords, settings
+from mqlite.integrations.celery.database import (
+    SharedDatabase,
+    in_app_transaction,
+    is_transient,
+    logger,
+    shared_database,
+)
+from mqlite.model import MAX_NAME_BYTES, MAX_WAIT_MS
+from mqlite.values import MAX_KEYS
+
+if TYPE_CHECKING:
+    from mqlite.embedded import Outbox
+    from mqlite.queue import MQ
+
+T = TypeVar("T")
+ResultMeta = dict[str, Any]
+
+_WATCHED: Final = 100
+"""A wait for many results watches the first so many, and reads the others every `_TICK_S`."""
+_TICK_S: Final = 1.0
+
+
+class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
+    """Raises ImproperlyConfigured for a wrong URL or option."""
+
+    supports_autoexpire = True
+    supports_native_join = True
+    supports_result_compression = True
+    supports_failure_expires = True
+
+    def __init__(self, url: str | None = None, **kwargs: Any) -> None:
+        super().__init__(url=url, expires_type=float, **kwargs)
+        conf = self.app.conf
+        self._address = settings.parse_url(url)
+        self.options = dict(conf.result_backend_transport_options or {})
+        settings.check_backend_options(self._address, self.options)
+        broker = str(conf.broker_write_url)
+        self._is_broker = (
+            broker.startswith("mqlite") and settings.parse_url(broker) == self._address
+        )
+        if self._is_broker:
+            self.options = {**conf.broker_transport_options, **self.options}
+        self.retry_policy: dict[str, Any] = self.retry_policy | self.options.get("retry_policy", {})
+        self._chords = chords.ChordCounter(self)
+
+    def __reduce__(self, args: Any = (), kwargs: Any = None) -> Any:
+        return super().__reduce__(args, dict(kwargs or {}, expires=self.expires, url=self.url))
+
+    def as_uri(self, include_password: bool = False) -> str:
+        url = self.url if self.url.startswith("mqlite") else f"mqlite+{self.url}"
+        return str(url) if include_password else settings.masked(url)
+
+    def exception_safe_to_retry(self, exc: BaseException) -> bool:
+        return is_transient(exc)
+
+    # Keys and values
+
+    @property
+    def _database(self) -> SharedDatabase:
+        return shared_database(self._address, self.options)
+
+    def retrying(self, call: Callable[[MQ | Outbox], T]) -> T:
+        """Call it with the handle, again after transient errors as the retry policy says."""
+        if self._is_broker and in_app_transaction():
+            return call(self._database.sender())
+        policy, retries = self.retry_policy, 0
+        while True:
+            try:
+                return call(self._database.mq)
+            except MqliteError as error:
+                most = policy["max_retries"]
+                if not is_transient(error) or (most is not None and retries >= most):
+                    raise
+                logger.warning("the result backend is unavailable; retrying: %s", error)
+            pause = policy["interval_start"] + policy["interval_step"] * retries
+            time.sleep(min(pause, policy["interval_max"]))
+            retries += 1
+
+    def _get_key_for(self, prefix: Any, id: Any, key: str = "") -> str:
+        text = f"{bytes_to_str(prefix)}{bytes_to_str(id)}{key}"
+        if text.isprintable() and len(text.encode()) <= MAX_NAME_BYTES:
+            return text
+        return f"celery-{sha256(text.encode(errors='backslashreplace')).hexdigest()}"
+
+    def ttl(self, setting: str = "result_expires") -> float | None:
+        """The seconds of this expiry setting, which defaults to `result_expires`; None for never."""
+        value = None if setting == "result_expires" else self.app.conf.get(setting)
+        seconds = self.expires if value is None else self.prepare_expires(value, float)
+        return max(seconds, 0.001) if seconds and seconds > 0 else None
+
+    def get(self, key: str) -> bytes | None:
+        return self.mget([key])[0]
+
+    def mget(self, keys: list[str]) -> list[bytes | None]:
+        found = self.retrying(
+            lambda mq: {k: v for part in _chunks(keys) for k, v in mq.get_values(part).items()}
+        )
+        return [found[key].data if key in found else None for key in keys]
+
+    def set(self, key: str, value: str | bytes) -> None:
+        self._set_with_state(key, value, states.SUCCESS)
+
+    def _set_with_state(self, key: str, value: str | bytes, state: str) -> None:
+        ttl = self.ttl("result_failure_expires") if state == states.FAILURE else self.ttl()
+        try:
+            self.retrying(lambda mq: mq.set_value(key, value, ttl=ttl))
+        except MessageTooLarge as error:
+            raise chords.too_large(error) from None
+
+    def delete(self, key: str) -> None:
+        self.retrying(lambda mq: mq.delete_values([key]))
+
+    def _store_result(
+        self, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any
+    ) -> Any:
+        try:
+            return super()._store_result(task_id, result, state, *args, **kwargs)
+        except EncodeError as error:
+            if state not in states.EXCEPTION_STATES:
+                raise  # Celery then stores the task as failed
+            return super()._store_result(task_id, self.prepare_exception(error), state)
+
+    # Waiting
+
+    def wait_for_pending(
+        self,
+        result: Any,
+        timeout: float | None = None,
+        on_message: Callable[[ResultMeta], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        callback: Any = None,
+        propagate: bool = True,
+        **_: Any,
+    ) -> Any:
+        self._ensure_not_eager()
+        for _id, meta in self.get_many([result.id], timeout, 0, True, on_message, on_interval):
+            result._maybe_set_cache(meta)
+        if on_interval is not None:
+            on_interval()  # as on Redis, a failed parent's own error goes before a ChordError
+        return result.maybe_throw(propagate=propagate, callback=callback)
+
+    def wait_for(
+        self, task_id: str, timeout: float | None = None, *_: Any, **options: Any
+    ) -> ResultMeta:
+        return next(self.get_many([task_id], timeout, on_interval=options.get("on_interval")))[1]
+
+    def iter_native(self, result: Any, **options: Any) -> Iterator[tuple[str, Any]]:
+        self._ensure_not_eager()
+        waiting: dict[str, list[Any]] = {}
+        for child in result.results:
+            if not hasattr(child, "_cache"):
+                yield child.id, child.results
+            elif child._cache:
+                yield child.id, child._cache
+            else:
+                waiting.setdefault(child.id, []).append(child)
+        for task_id, meta in self.get_many(waiting, **options):
+            for child in waiting[task_id]:
+                yield task_id, child._maybe_set_cache(dict(meta))
+
+    def get_many(
+        self,
+        task_ids: Iterable[str],
+        timeout: float | None = None,
+        interval: float = 0,
+        no_ack: bool = True,
+        on_message: Callable[[ResultMeta], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        max_iterations: int | None = None,
+        READY_STATES: Collection[str] = states.READY_STATES,
+    ) -> Iterator[tuple[str, ResultMeta]]:
+        """Each result once it is ready. `on_message` gets every state that this caller sees."""
+        pending = {self.get_key_for_task(task_id): task_id for task_id in task_ids}
+        known: dict[str, int] = {}
+        deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
+        read_all_at, rounds = 0.0, 0
+        while pending:
+            now, wait = time.monotonic(), 0.0
+            if now >= read_all_at:
+                keys, read_all_at = [*pending], now + _TICK_S
+            else:
+                keys = [*islice(pending, _WATCHED)]
+                ticks = len(pending) > _WATCHED or _does_something(on_interval)
+                wait = min(max(deadline - now, 0), _TICK_S if ticks else MAX_WAIT_MS / 1000)
+            for key, value in self._changed(keys, known, wait).items():
+                known[key] = value.version
+                meta = self.decode_result(value.data)
+                if on_message is not None:
+                    on_message(meta)
+                if meta["status"] in READY_STATES:
+                    yield pending.pop(key), meta
+            rounds += 1
+            if not pending or rounds == max_iterations:
+                return
+            if on_interval is not None:
+                on_interval()
+            if time.monotonic() >= deadline:
+                raise ResultTimeout("The operation timed out.")
+
+    def _changed(self, keys: list[str], known: dict[str, int], wait: float) -> dict[str, Any]:
+        """Nothing while the database is away: the caller waits on, until its timeout."""
+        found: dict[str, Any] = {}
+        try:
+            for part in _chunks(keys):
+                found |= self._database.mq.get_values(part, known=known, wait=wait)
+        except MqliteError as error:
+            if not is_transient(error):
+                raise
+            logger.warning("the result backend is unavailable; retrying: %s", error)
+            time.sleep(min(wait, _TICK_S))
+        return found
+
+    # Chords
+
+    def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
+        self._chords.begin(*header_result_args)
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        self._chords.set_size(group_id, chord_size)
+
+    def add_to_chord(self, group_id: str, result: Any) -> None:
+        self._chords.add_member(group_id)
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        self._chords.finish_part(request, state, result)
+
+
+def _chunks(keys: list[str]) -> Iterator[list[str]]:
+    return (keys[start : start + MAX_KEYS] for start in range(0, len(keys), MAX_KEYS))
+
+
+def _does_something(on_interval: Any) -> bool:
+    """`AsyncResult.get` passes an empty promise if it has no callback."""
+    if isinstance(on_interval, promise):
+        return bool(on_interval.fun or any(on_interval.listeners))
+    return on_interval is not None

@@ -1,0 +1,373 @@
+"""A kombu channel: declares queues and bindings, publishes, consumes and settles."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from uuid import uuid4
+
+from amqp.protocol import queue_declare_ok_t
+from celery.exceptions import ImproperlyConfigured
+from kombu.exceptions import ChannelError
+from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
+
+from mqlite.api.messages import Message
+from mqlite.errors import MessageTooLarge, MqliteError, NotFound, PermissionDenied
+from mqlite.integrations.celery import envelope, hooks
+from mqlite.integrations.celery.database import in_app_transaction, logger
+from mqlite.integrations.celery.fetcher import Fetcher, PrefetchWindow
+from mqlite.integrations.celery.leases import LeaseKeeper, Verdict
+from mqlite.integrations.celery.queues import QueueAdmin, QueueDeclaration
+from mqlite.integrations.celery.routing import EXCHANGE_TYPES, ExchangeBinding, RoutingTable
+from mqlite.model import MAX_BATCH, ReceiveMode
+
+if TYPE_CHECKING:
+    from mqlite.integrations.celery.transport import KombuTransport
+
+_tags: Final = count(1)
+
+
+class _Consumer(NamedTuple):
+    queue: QueueDeclaration
+    callback: Callable[[Any], object]
+    no_ack: bool
+
+
+class KombuChannel(StdChannel):  # type: ignore[misc]
+    """The methods are those that kombu calls on an AMQP channel."""
+
+    def __init__(self, transport: KombuTransport) -> None:
+        self.connection: KombuTransport | None = transport
+        self.channel_id = next(_tags)
+        self._transport = transport
+        self._consumers: dict[str, _Consumer] = {}
+        self._consumer_of: dict[str, _Consumer] = {}
+        self._window = PrefetchWindow()
+        self._fetcher: Fetcher | None = None
+        self._failure: Exception | None = None
+        self._declared_in_transaction = False
+        self._pid = os.getpid()
+
+    @property
+    def _admin(self) -> QueueAdmin:
+        return self._transport.database.service(QueueAdmin)
+
+    @property
+    def _routing(self) -> RoutingTable:
+        return self._transport.database.service(RoutingTable)
+
+    @property
+    def _leases(self) -> LeaseKeeper:
+        return self._transport.database.service(LeaseKeeper)
+
+    # Exchanges and queues
+
+    def exchange_declare(self, exchange: str = "", type: str = "direct", **_: Any) -> None:
+        if (type or "direct") not in EXCHANGE_TYPES:
+            raise ImproperlyConfigured(
+                f"exchange {exchange!r}: mqlite does not support the type {type!r};"
+                " use direct, topic or fanout"
+            )
+        self._transport.exchange_types[exchange] = type or "direct"
+
+    def exchange_delete(self, exchange: str, **_: Any) -> None:
+        self._routing.remove(lambda binding: binding.exchange == exchange)
+
+    def exchange_bind(self, *_: Any, **__: Any) -> None:
+        raise ImproperlyConfigured("mqlite does not support bindings between exchanges")
+
+    exchange_unbind = exchange_bind
+
+    def prepare_queue_arguments(self, arguments: Any, **options: Any) -> Any:
+        return to_rabbitmq_queue_arguments(arguments, **options)
+
+    def queue_declare(
+        self,
+        queue: str = "",
+        passive: bool = False,
+        exclusive: bool = False,
+        auto_delete: bool = False,
+        arguments: Mapping[str, Any] | None = None,
+        **_: Any,
+    ) -> Any:
+        queue = queue or f"amq.gen-{uuid4()}"
+        if passive:
+            return queue_declare_ok_t(queue, self._backlog(queue), 0)
+        name, lease_ms = queue, self._transport.options.lease_ms
+        if auto_delete and queue.endswith(".pidbox"):
+            # Workers of the same node name each get every command, and none from before their start.
+            name, exclusive = f"{queue}.{self._transport.database.process_id}", True
+        declared = QueueDeclaration.of(
+            name, lease_ms, arguments or {}, exclusive=exclusive, auto_delete=auto_delete
+        )
+        declared.bindings = self._declared(queue).bindings
+        self._transport.declarations[queue] = declared
+        if declared.expiring:
+            self._admin.mark(declared)
+        backlog = 0
+        if in_app_transaction():  # the send creates it, on the caller's connection
+            self._declared_in_transaction = True
+        else:
+            with suppress(PermissionDenied):  # a token may be for sending only
+                backlog = self._admin.ensure(declared)
+        return queue_declare_ok_t(queue, backlog, 0)
+
+    def _declared(self, queue: str) -> QueueDeclaration:
+        found = self._transport.declarations.get(queue)
+        return found or QueueDeclaration.of(queue, self._transport.options.lease_ms, {})
+
+    def _backlog(self, queue: str) -> int:
+        try:
+            return self._transport.database.mq.stats(self._declared(queue).name).active
+        except NotFound:
+            text = f"NOT_FOUND - no queue {queue!r}"
+            raise ChannelError(text, (50, 10), "Channel.queue_declare", "404") from None
+
+    def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+        binding = self._binding(queue, exchange, routing_key)
+        declared = self._declared(queue)
+        declared.bindings.add(binding)
+        if declared.auto_delete and binding.exchange_type == "fanout":
+            self._admin.mark(declared)  # without a consumer it would collect broadcasts for ever
+        self._routing.add([binding])
+
+    def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+        unwanted = self._binding(queue, exchange, routing_key)
+        self._declared(queue).bindings.discard(unwanted)
+        self._routing.remove(lambda binding: binding == unwanted)
+
+    def _binding(self, queue: str, exchange: str, routing_key: str | None) -> ExchangeBinding:
+        kind = self._transport.exchange_types.get(exchange) or next(
+            (each.exchange_type for each in self._routing.bindings() if each.exchange == exchange),
+            "direct",
+        )
+        return ExchangeBinding(exchange, kind, routing_key or "", self._declared(queue).name)
+
+    def queue_purge(self, queue: str, **_: Any) -> int:
+        return self._admin.purge(self._declared(queue).name)
+
+    def queue_delete(self, queue: str, if_empty: bool = False, **_: Any) -> None:
+        if not (if_empty and self._backlog(queue)):
+            self._admin.delete(self._declared(queue).name)
+            self._transport.declarations.pop(queue, None)
+
+    # Publishing
+
+    def prepare_message(
+        self,
+        body: Any,
+        priority: int | None = None,
+        content_type: str | None = None,
+        content_encoding: str | None = None,
+        headers: dict[str, Any] | None = None,
+        properties: dict[str, Any] | None = None,
+    ) -> dict[str, Any]:
+        return {
+            "body": body,
+            "content-type": content_type,
+            "content-encoding": content_encoding,
+            "headers": headers or {},
+            "properties": {"priority": priority or 0, **(properties or {})},
+        }
+
+    def basic_publish(
+        self, message: dict[str, Any], exchange: str = "", routing_key: str = "", **_: Any
+    ) -> None:
+        message["properties"]["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
+        if self._declared_in_transaction:  # which may roll back, so kombu must declare again
+            self._declared_in_transaction = False
+            self._transport.client.declared_entities.clear()
+        low_first = self._transport.options.low_priority_first
+        arguments = envelope.send_arguments(message, low_priority_first=low_first)
+        task = arguments["subject"]
+        queues = (
+            self._routing.queues_for(exchange, routing_key or "") if exchange else {routing_key}
+        )
+        if task and not queues:
+            logger.warning(
+                "task %r was dropped: no queue is bound to exchange %r with routing key %r",
+                *(task, exchange, routing_key),
+            )
+        for queue in queues:
+            try:
+                self._send(queue, arguments, routed=bool(exchange))
+            except MessageTooLarge as error:
+                what = f"task {task!r}" if task else f"the message to {queue!r}"
+                raise MessageTooLarge(f"{what} is too large: {error}") from None
+
+    def _send(self, queue: str, arguments: dict[str, Any], *, routed: bool) -> None:
+        sender = self._transport.database.sender()
+        try:
+            sender.send(queue, **arguments)
+        except NotFound:
+            # A reply or an event is dropped if its temporary queue has gone.
+            declared = self._transport.declarations.get(queue)
+            lasting = arguments["subject"] or (declared and not declared.temporary)
+            if lasting and not (routed and queue in self._routing.temporary_queues()):
+                self._admin.create(self._declared(queue))
+                sender.send(queue, **arguments)
+
+    # Consuming
+
+    def basic_qos(
+        self, prefetch_size: int = 0, prefetch_count: int = 0, *_: Any, **__: Any
+    ) -> None:
+        self._window.limit = prefetch_count or 0
+        self._window.changed.set()
+        self._transport.doorbell.ring()
+
+    def basic_consume(
+        self,
+        queue: str,
+        no_ack: bool,
+        callback: Callable[[Any], object],
+        consumer_tag: str,
+        **_: Any,
+    ) -> str:
+        declared = self._declared(queue)
+        if declared.temporary:
+            self._admin.keep(declared)
+        elif self._transport.options.lease_ms:
+            self._admin.set_lease(declared)
+        self._consumers[consumer_tag] = _Consumer(declared, callback, bool(no_ack))
+        self._consumers_changed()
+        return consumer_tag
+
+    def basic_cancel(self, consumer_tag: str, **_: Any) -> None:
+        consumer = self._consumers.pop(consumer_tag, None)
+        if consumer is None or self._pid != os.getpid():
+            return
+        self._consumers_changed()
+        queue = consumer.queue
+        undelivered = self._window.take_back(len(self._window.undelivered))
+        self._leases.settle_now("release", undelivered)
+        if queue.temporary:
+            self._admin.let_go(queue)
+        if queue.exclusive:
+            with suppress(MqliteError):  # then it is deleted when its mark expires
+                self._admin.delete(queue.name)
+
+    def after_reply_message_received(self, queue: str) -> None:
+        if not self._declared(queue).exclusive:
+            self.queue_delete(queue)
+        self._transport.declarations.pop(queue, None)
+
+    def _consumers_changed(self) -> None:
+        if self._fetcher is not None:
+            self._fetcher.stop()
+            self._fetcher = None
+        self._consumer_of = {each.queue.name: each for each in self._consumers.values()}
+        self._transport.doorbell.ring()  # the next drain starts one fetcher for all changes
+
+    def start_fetching(self) -> None:
+        if self._fetcher is None and self._consumer_of:
+            self._fetcher = Fetcher(
+                self._transport.database,
+                [each.queue for each in self._consumer_of.values()],
+                self._window,
+                self._fetched,
+                self._failed,
+                strict_order=self._transport.options.strict_queue_order,
+            )
+
+    def _fetched(self, messages: list[Message]) -> None:
+        """In the fetcher's thread."""
+        self._leases.hold(messages)
+        if messages[0].queue in self._consumer_of:
+            self._window.undelivered.extend(messages)
+            self._transport.doorbell.ring()
+        else:
+            self._leases.settle_now("release", messages)
+
+    def _failed(self, error: Exception) -> None:
+        self._failure = error
+        self._transport.doorbell.ring()
+
+    def deliver_next(self) -> bool:
+        """Pass a message to its consumer, if there is one. Raises what has ended the fetcher."""
+        if (failure := self._failure) is not None:
+            self._failure = self._fetcher = None
+            raise failure
+        window = self._window
+        if not window.can_deliver:
+            return False
+        try:
+            message = window.undelivered.popleft()
+        except IndexError:  # the fetcher has just taken it back
+            return False
+        consumer, tag = self._consumer_of.get(message.queue), next(_tags)
+        if consumer is None:
+            self._leases.settle_soon("release", [message])
+            return self.deliver_next()
+        window.unsettled[tag] = message
+        if consumer.no_ack:
+            self._settle("complete", [tag], now=False)
+        elif not 0 < window.limit <= MAX_BATCH:
+            window.notify()
+        consumer.callback(envelope.to_kombu(message, self, tag))
+        return True
+
+    def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
+        mode: ReceiveMode = "receive_and_delete" if no_ack else "peek_lock"
+        with suppress(NotFound):
+            for message in self._transport.database.mq.receive(
+                self._declared(queue).name, mode=mode
+            ):
+                tag = next(_tags)
+                if not no_ack:
+                    self._leases.hold([message])
+                    self._window.unsettled[tag] = message
+                return envelope.to_kombu(message, self, tag)
+        return None
+
+    def message_to_python(self, message: Any) -> Any:
+        return message
+
+    # Settling
+
+    def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
+        tags = (
+            [tag for tag in self._delivered() if tag <= delivery_tag]
+            if multiple
+            else [delivery_tag]
+        )
+        # Without an event loop, a task that starts next may keep the background thread from running.
+        self._settle("complete", tags, now=not self._transport.has_event_loop)
+
+    def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
+        verdict: Verdict = "requeue" if requeue else "reject"
+        self._settle(verdict, [delivery_tag], now=not self._transport.has_event_loop)
+
+    def basic_recover(self, requeue: bool = False) -> None:
+        self._settle("requeue", self._delivered(), now=True)
+
+    def _delivered(self) -> list[int]:
+        return [*self._window.unsettled.copy()]
+
+    def _settle(self, verdict: Verdict, tags: list[int], *, now: bool) -> None:
+        window = self._window
+        messages = [message for tag in tags if (message := window.unsettled.pop(tag, None))]
+        window.settled += len(messages)
+        window.notify()
+        if window.undelivered:
+            self._transport.doorbell.ring()
+        (self._leases.settle_now if now else self._leases.settle_soon)(verdict, messages)
+
+    def close(self) -> None:
+        if self.connection is None:
+            return
+        self.connection = None
+        self._transport.channels.remove(self)
+        if self._pid != os.getpid():
+            return
+        for consumer_tag in list(self._consumers):
+            self.basic_cancel(consumer_tag)
+        # Tasks go on when Celery reconnects, and acknowledge their messages on this channel.
+        running = hooks.running_tasks(self)
+        unsettled = self._window.unsettled.copy()
+        for tag in running.keys() & unsettled.keys():
+            self._leases.hold_while(unsettled[tag], running[tag])
+        self._settle("release", [tag for tag in unsettled if tag not in running], now=True)

@@ -1,0 +1,117 @@
+"""Counts the finished parts of a chord, and sends its callback after the last one.
+
+A chord is one key: its value is the number of parts, and its list has their results. A part that
+runs twice is appended once, so the callback neither comes early nor is lost with a worker.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+from uuid import uuid4
+
+from celery import states
+from celery.canvas import maybe_signature
+from celery.exceptions import ChordError
+from celery.result import GroupResult, allow_join_result
+from celery.utils.functional import _regen
+from kombu.exceptions import EncodeError
+
+from mqlite.errors import MessageTooLarge
+from mqlite.integrations.celery.database import logger
+
+if TYPE_CHECKING:
+    from mqlite.integrations.celery.backend import ResultBackend
+
+
+def too_large(error: MessageTooLarge) -> Exception:
+    """Celery marks a task as failed if storing its result raises an EncodeError."""
+    failure: Exception = EncodeError(f"the result is too large for the mqlite backend: {error}")
+    return failure
+
+
+class ChordCounter:
+    def __init__(self, backend: ResultBackend) -> None:
+        self._backend = backend
+
+    def _keys(self, group_id: str) -> tuple[str, str]:
+        """Of the parts, and of the members that were added later."""
+        key_for = self._backend.get_key_for_chord
+        return key_for(group_id), key_for(group_id, ".added")
+
+    @property
+    def _ttl(self) -> float | None:
+        return self._backend.ttl("result_chord_expires")
+
+    def begin(self, group_id: str, results: Any, *rest: Any) -> None:
+        """A header with nested groups is saved, because the callback gets its structure."""
+        lazy = isinstance(results, _regen)
+        if not lazy and any(isinstance(result, GroupResult) for result in results):
+            header = self._backend.app.GroupResult(group_id, results, *rest)
+            key = self._backend.get_key_for_group(group_id)
+            data = self._backend.encode({"result": header.as_tuple()})
+            self._backend.retrying(lambda mq: mq.set_value(key, data, ttl=self._ttl))
+
+    def set_size(self, group_id: str, size: int) -> None:
+        key = self._keys(group_id)[0]
+        self._backend.retrying(lambda mq: mq.set_value(key, str(size), ttl=self._ttl))
+
+    def add_member(self, group_id: str) -> None:
+        key, member = self._keys(group_id)[1], str(uuid4())
+        self._backend.retrying(lambda mq: mq.append_item(key, b"", id=member, ttl=self._ttl))
+
+    def finish_part(self, request: Any, state: str, result: Any) -> None:
+        if not request.group or not request.id:
+            return
+        backend = self._backend
+        parts, added = keys = self._keys(request.group)
+        position = self._append(parts, request, state, result)
+        found = backend.retrying(lambda mq: mq.get_values(keys))
+        if parts not in found or not found[parts].data:
+            return  # the header is still being sent, or the chord is over
+        if position == int(found[parts].data) + (found[added].item_count if added in found else 0):
+            self._send_callback(request.group, maybe_signature(request.chord, app=backend.app))
+            backend.retrying(lambda mq: mq.delete_values(keys))
+
+    def _append(self, key: str, request: Any, state: str, result: Any) -> int:
+        backend, index = self._backend, request.group_index
+        data = backend.encode([index, request.id, state, backend.encode_result(result, state)])
+        # With the index, because a header may hold the same frozen signature twice.
+        part = backend.get_key_for_task(request.id, f".{index}")
+        try:
+            return backend.retrying(lambda mq: mq.append_item(key, data, id=part, ttl=self._ttl))
+        except MessageTooLarge as error:
+            if state not in states.EXCEPTION_STATES:
+                raise too_large(error) from None
+            return self._append(key, request, state, too_large(error))
+
+    def _send_callback(self, group_id: str, callback: Any) -> None:
+        stage = "Join"
+        try:
+            results = self._results(group_id)
+            stage = "Callback"
+            callback.delay(results)
+        except Exception as error:
+            logger.exception("Chord %r raised: %r", group_id, error)
+            known = isinstance(error, ChordError)
+            failure = error if known else ChordError(f"{stage} error: {error!r}")
+            self._backend.chord_error_from_stack(callback, failure)
+
+    def _results(self, group_id: str) -> Any:
+        """Raises ChordError if a part has failed."""
+        backend = self._backend
+        if (header := backend.restore_group(group_id, cache=False)) is not None:
+            with allow_join_result():
+                return header.get(timeout=backend.app.conf.result_chord_join_timeout)
+        key = self._keys(group_id)[0]
+        parts = [backend.decode(item) for item in backend.retrying(lambda mq: mq.list_items(key))]
+        if backend.options.get("result_chord_ordered", True):
+            parts.sort(key=lambda part: float("inf") if part[0] is None else part[0])
+        return [self._value(*part[1:]) for part in parts]
+
+    def _value(self, task_id: str, state: str, value: Any) -> Any:
+        if state in states.EXCEPTION_STATES:
+            value = self._backend.exception_to_python(value)
+        if state in states.PROPAGATE_STATES:
+            cause = value if isinstance(value, BaseException) else None
+            raise ChordError(f"Dependency {task_id} raised {value!r}") from cause
+        return value

@@ -1,0 +1,124 @@
+"""The handle that all Celery connections of a process share, and the application's transaction."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import secrets
+import threading
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast
+
+import mqlite
+from mqlite.errors import Closed, InvalidArgument, OutcomeUnknown, Unavailable
+from mqlite.integrations.celery.settings import DatabaseAddress, handle_options
+from mqlite.model import MAX_MESSAGE_BYTES
+from mqlite.runtime import forks
+
+if TYPE_CHECKING:
+    from mqlite.embedded import Outbox
+    from mqlite.queue import MQ
+
+logger: Final = logging.getLogger("mqlite.celery")
+TRANSIENT_ERRORS: Final = (Unavailable, OutcomeUnknown)
+
+_connection: Final[ContextVar[Any]] = ContextVar("mqlite_celery_connection", default=None)
+_databases: Final[dict[object, SharedDatabase]] = {}
+
+
+class _Service(Protocol):
+    def close(self) -> None: ...
+
+
+S = TypeVar("S", bound=_Service)
+
+
+@contextmanager
+def transaction(connection: Any) -> Generator[None]:
+    """Send the tasks of this block in the transaction that `connection` has open on the broker's
+    database: they exist if it commits. It takes the sync connections that `mqlite.outbox` takes."""
+    if connection is None or hasattr(connection, "__aenter__"):
+        raise InvalidArgument("connection must be a sync database connection or session")
+    token = _connection.set(connection)
+    try:
+        yield
+    finally:
+        _connection.reset(token)
+
+
+def in_app_transaction() -> bool:
+    return _connection.get() is not None
+
+
+def is_transient(error: BaseException) -> bool:
+    return isinstance(error, TRANSIENT_ERRORS) and not isinstance(error, Closed)
+
+
+class SharedDatabase:
+    """One database or broker, opened at its first use and closed when the process exits."""
+
+    def __init__(self, address: DatabaseAddress, options: Mapping[str, Any]) -> None:
+        self.address = address
+        self.process_id = secrets.token_hex(4)
+        self._options = options
+        self._mq: MQ | None = None
+        self._opening = threading.Lock()
+        self._services: dict[Callable[..., Any], Any] = {}
+
+    @property
+    def mq(self) -> MQ:
+        if self._mq is None:
+            with self._opening:
+                self._mq = self._mq or self._open()
+        return self._mq
+
+    def _open(self) -> MQ:
+        if self.address.kind == "http":
+            return mqlite.connect(self.address.location, token=self.address.token, **self._options)
+        return mqlite.open(self.address.location, **self._options)
+
+    def sender(self) -> MQ | Outbox:
+        """The application's transaction inside a `transaction` block; otherwise the handle."""
+        connection = _connection.get()
+        if connection is None:
+            return self.mq
+        if self.address.kind == "http":
+            raise InvalidArgument("a transaction needs a mqlite+sqlite or mqlite+postgresql broker")
+        if isinstance(self._mq, mqlite.Embedded):
+            return cast("Outbox", self._mq.join(connection))
+        # Opening a file now would wait for the caller's own write lock.
+        limit = self._options.get("max_message_bytes", MAX_MESSAGE_BYTES)
+        outbox = mqlite.outbox(connection, schema=self.address.schema, max_message_bytes=limit)
+        return cast("Outbox", outbox)
+
+    def service(self, kind: Callable[[SharedDatabase], S]) -> S:
+        """The one instance of a class for this database. Its `close` runs before the handle's."""
+        found: S = self._services.get(kind) or self._services.setdefault(kind, kind(self))
+        return found
+
+    def close(self) -> None:
+        for service in self._services.values():
+            service.close()
+        if self._mq is not None:
+            self._mq.close()
+
+
+def shared_database(address: DatabaseAddress, given: Mapping[str, Any]) -> SharedDatabase:
+    forks.check()
+    options = handle_options(address, given)
+    key = (address, *sorted(options.items()))
+    return _databases.get(key) or _databases.setdefault(key, SharedDatabase(address, options))
+
+
+@atexit.register
+def close_databases() -> None:
+    forks.check()
+    while _databases:
+        _databases.popitem()[1].close()
+
+
+# A child must not renew, settle or delete what its parent holds.
+forks.on_fork(_databases.clear)
+forks.before_patch(close_databases)

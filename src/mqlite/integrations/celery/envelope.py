@@ -1,0 +1,65 @@
+"""Converts between kombu's messages and mqlite's."""
+
+from __future__ import annotations
+
+import math
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from kombu.message import Message as KombuMessage
+from kombu.utils import json
+
+from mqlite.model import MAX_PRIORITY, MessageData
+
+_ENVELOPE: Final = "kombu"
+"""The property that holds the encoding, headers and properties of the kombu message."""
+
+
+def send_arguments(message: dict[str, Any], *, low_priority_first: bool) -> dict[str, Any]:
+    """What `mq.send` takes for a message that `prepare_message` made."""
+    headers, properties = message["headers"], message["properties"]
+    priority = max(-MAX_PRIORITY, min(int(properties["priority"]), MAX_PRIORITY))
+    arguments = {
+        "body": message["body"],
+        "content_type": message["content-type"] or "",
+        "subject": str(headers.get("task") or ""),
+        # Not `message_id`: a retry has the same task id, and a dedup window would drop it.
+        "correlation_id": str(properties.get("correlation_id") or ""),
+        "priority": -priority if low_priority_first else priority,
+        "properties": {_ENVELOPE: json.dumps([message["content-encoding"], headers, properties])},
+    }
+    if "task" in headers:
+        # No time to live: the worker must see an expired task, to mark it as revoked.
+        if headers.get("eta") and (delay_ms := _until(headers["eta"])) > 0:
+            arguments["delay"] = f"{delay_ms}ms"
+    elif properties.get("expiration") is not None:
+        arguments["ttl"] = f"{max(int(properties['expiration']), 1)}ms"
+    return arguments
+
+
+def _until(eta: Any) -> int:
+    """Milliseconds; 0 for a time that only the worker can interpret."""
+    try:
+        return math.ceil((datetime.fromisoformat(eta) - datetime.now(UTC)).total_seconds() * 1000)
+    except (TypeError, ValueError):
+        return 0
+
+
+def to_kombu(stored: MessageData, channel: Any, delivery_tag: int) -> Any:
+    """A message that kombu did not send gets its properties as headers."""
+    try:
+        encoding, headers, properties = json.loads(stored.properties[_ENVELOPE])
+        delivery_info = properties["delivery_info"]
+        delivery_info["redelivered"] = stored.delivery_count > 1
+    except (KeyError, TypeError, ValueError):
+        encoding, headers, properties, delivery_info = "utf-8", dict(stored.properties), {}, {}
+    return KombuMessage(
+        body=stored.body,
+        channel=channel,
+        delivery_tag=delivery_tag,
+        content_type=stored.content_type or None,
+        content_encoding=encoding,
+        headers=headers,
+        properties=properties,
+        delivery_info=delivery_info,
+    )

@@ -1,0 +1,166 @@
+"""Receives messages for the consumers of one channel, in a thread."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from time import monotonic
+from typing import Final
+
+from mqlite.api.messages import Message
+from mqlite.errors import Closed, NotFound
+from mqlite.integrations.celery.database import SharedDatabase, is_transient, logger
+from mqlite.integrations.celery.leases import LeaseKeeper
+from mqlite.integrations.celery.queues import QueueAdmin, QueueDeclaration
+from mqlite.model import MAX_BATCH, MAX_WAIT_MS
+from mqlite.runtime.threads import daemon
+
+_WAIT_S: Final = MAX_WAIT_MS / 1000
+_BATCH_WINDOW_S: Final = 0.002
+_SAMPLE_S: Final = 0.05
+_BUSY: Final = 10
+"""From so many settlements in a sample on, a channel claims ahead."""
+_MOST_AHEAD: Final = 128
+_RETRY_S: Final = (0.1, 2.0)
+_JOIN_S: Final = 2.0
+
+
+class PrefetchWindow:
+    """The messages that a channel holds. At most `limit` are delivered and unsettled; 0 is no limit.
+
+    One claim of many messages costs little more than a claim of one. So while tasks are short, the
+    channel also claims `ahead` what it will need in the next 50 ms."""
+
+    def __init__(self) -> None:
+        self.limit = self.ahead = self.settled = 0
+        self.undelivered: deque[Message] = deque()
+        self.unsettled: dict[int, Message] = {}
+        """The delivered messages, by delivery tag."""
+        self.changed = threading.Event()
+        self.exhausted = False
+        self._sample = (monotonic(), 0)
+
+    @property
+    def can_deliver(self) -> bool:
+        return bool(self.undelivered) and not 0 < self.limit <= len(self.unsettled)
+
+    @property
+    def free(self) -> int:
+        """How many more to claim; negative if it holds too many."""
+        room = min(self.limit - len(self.unsettled), MAX_BATCH) if self.limit else MAX_BATCH
+        return max(room, 0) + self.ahead - len(self.undelivered)
+
+    @property
+    def batch(self) -> int:
+        """So many are worth a short wait."""
+        return (min(self.limit or MAX_BATCH, MAX_BATCH) + self.ahead) // 2
+
+    def notify(self) -> None:
+        if not self.changed.is_set() and (self.exhausted or self.free >= self.batch):
+            self.changed.set()
+
+    def measure(self) -> None:
+        now, (began, settled) = monotonic(), self._sample
+        if now - began >= _SAMPLE_S:
+            pace = int((self.settled - settled) * _SAMPLE_S / (now - began))
+            busy = 0 < self.limit < pace and pace >= _BUSY
+            self.ahead, self._sample = min(pace, _MOST_AHEAD) * busy, (now, self.settled)
+
+    def take_back(self, count: int) -> list[Message]:
+        """The undelivered messages that were claimed last."""
+        taken = []
+        with suppress(IndexError):
+            for _ in range(count):
+                taken.append(self.undelivered.pop())
+        return taken
+
+
+class Fetcher:
+    """It is replaced when the channel's queues change. While the database is away it retries, so
+    Celery keeps its connection, and running tasks keep their leases."""
+
+    def __init__(
+        self,
+        database: SharedDatabase,
+        queues: Sequence[QueueDeclaration],
+        window: PrefetchWindow,
+        deliver: Callable[[list[Message]], None],
+        fail: Callable[[Exception], None],
+        *,
+        strict_order: bool,
+    ) -> None:
+        self._mq = database.mq.blocking()
+        self._admin = database.service(QueueAdmin)
+        self._leases = database.service(LeaseKeeper)
+        self._queues = {queue.name: queue for queue in queues}
+        self._window = window
+        self._deliver = deliver
+        self._fail = fail
+        self._strict_order = strict_order
+        self._turns: deque[str] = deque()
+        self._stopped = threading.Event()
+        self._thread = daemon(self._run, "mqlite celery fetcher")
+        self._thread.start()
+
+    def stop(self) -> None:
+        self._stopped.set()
+        self._window.changed.set()
+        self._mq.close()  # ends the long poll
+        if self._thread is not threading.current_thread():
+            self._thread.join(_JOIN_S)
+
+    def _run(self) -> None:
+        pause, missing = 0.0, False
+        while count := self._wait_for_capacity():
+            try:
+                for queue in self._queues.values() if missing else ():
+                    self._admin.restore(queue)
+                missing = False
+                if messages := self._receive(count):
+                    self._deliver(messages)
+                pause = 0.0
+            except NotFound:
+                missing = True
+                self._stopped.wait(_RETRY_S[0])
+            except Exception as error:
+                if self._stopped.is_set() or isinstance(error, Closed):  # the process exits
+                    return
+                if not is_transient(error):
+                    self._fail(error)
+                    return
+                if not pause:
+                    logger.warning("cannot receive messages; retrying: %s", error)
+                pause = min(max(pause * 2, _RETRY_S[0]), _RETRY_S[1])
+                self._stopped.wait(pause)
+
+    def _wait_for_capacity(self) -> int:
+        """How many messages to claim; 0 once it is stopped."""
+        window, waited = self._window, False
+        while True:
+            window.changed.clear()
+            window.measure()
+            window.exhausted = True  # first, so that no settlement goes unnoticed
+            free = window.free
+            window.exhausted = free <= 0 and not window.ahead
+            if self._stopped.is_set():
+                return 0
+            if free > 0 and (waited or free >= window.batch):
+                return min(free, MAX_BATCH)
+            if free < 0 and not window.ahead:  # the tasks have become slow
+                self._leases.settle_soon("release", window.take_back(-free))
+            waited = free > 0
+            idle = _BATCH_WINDOW_S if waited else None
+            window.changed.wait(_SAMPLE_S if window.ahead else idle)
+
+    def _receive(self, count: int) -> list[Message]:
+        wait = _SAMPLE_S if self._window.ahead else _WAIT_S
+        if len(self._queues) == 1:
+            [name] = self._queues
+            return self._mq.receive(name, max_messages=count, wait=wait)
+        if self._strict_order or not self._turns:
+            self._turns = deque(self._mq.wait_for_messages(self._queues, wait=wait))
+        if not self._turns or self._stopped.is_set():
+            return []
+        return self._mq.receive(self._turns.popleft(), max_messages=count)

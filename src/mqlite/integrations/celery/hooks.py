@@ -1,0 +1,80 @@
+"""Adapts the parts of Celery that have no extension point for a transport."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from mqlite.integrations.celery import settings
+
+_SCHEDULED_SHOWN: Final = 500
+_SCHEDULED_BYTES: Final = 512 * 1024
+"""The reply to `inspect scheduled` must fit in a message."""
+
+
+def prepare_worker(**_: Any) -> None:
+    """Celery enables mingle and gossip for the transports that it lists."""
+    from celery.worker.consumer import Gossip, Mingle
+    from celery.worker.control import Panel
+
+    if "mqlite" not in Mingle.compatible_transports:
+        Mingle.compatible_transports.add("mqlite")
+        Gossip.compatible_transports.add("mqlite")
+        in_memory = Panel.data["scheduled"]
+
+        def scheduled(state: Any, **arguments: Any) -> list[Any]:
+            return [*in_memory(state, **arguments), *_scheduled_in_database(state.consumer)]
+
+        Panel.data["scheduled"] = Panel.data["dump_schedule"] = scheduled
+
+
+def _scheduled_in_database(consumer: Any) -> Iterator[dict[str, Any]]:
+    from celery.worker.request import Request
+
+    from mqlite.integrations.celery.envelope import to_kombu
+
+    transport = consumer.connection.transport
+    if transport.driver_type != "mqlite" or consumer.task_consumer is None:
+        return
+    size = 0
+    for queue in consumer.task_consumer.queues:
+        mq = transport.database.mq
+        for stored in mq.peek(queue.name, state="scheduled", max_messages=_SCHEDULED_SHOWN):
+            size += len(stored.body) + sum(map(len, stored.properties.values()))
+            if size > _SCHEDULED_BYTES:
+                return
+            message = to_kombu(stored, None, 0)
+            message.accept = consumer.task_consumer.accept
+            with suppress(Exception):  # the worker reports an invalid task when it is due
+                request = Request(message, app=consumer.app, hostname=consumer.hostname)
+                # 6 is the priority of a task in Celery's timer.
+                yield {"eta": request.eta.isoformat(), "priority": 6, "request": request.info()}
+
+
+def running_tasks(channel: Any) -> dict[int, Callable[[], bool]]:
+    """For the channel's tasks that this worker runs now, by delivery tag: whether it still does."""
+    active = getattr(sys.modules.get("celery.worker.state"), "active_requests", ())
+    return {
+        request.message.delivery_tag: partial(active.__contains__, request)
+        for request in list(active)
+        if request.message.channel is channel
+    }
+
+
+def hide_tokens_in_reports() -> None:
+    """`celery report` and `inspect conf` mask a backend URL's password, but not a token in the
+    user's place."""
+    from celery.app import utils
+
+    for name in ("maybe_sanitize_url", "sanitize_url"):
+        if hasattr(utils, name):
+            setattr(utils, name, partial(_sanitized, getattr(utils, name)))
+
+
+def _sanitized(sanitize: Callable[..., Any], url: Any, *arguments: Any, **options: Any) -> Any:
+    if isinstance(url, str) and url.startswith("mqlite"):
+        return settings.masked(url, *arguments, **options)
+    return sanitize(url, *arguments, **options)

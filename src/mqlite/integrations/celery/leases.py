@@ -1,0 +1,203 @@
+"""Renews the leases of the messages that a process holds, and settles them in batches."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from mqlite.api.messages import Message
+from mqlite.errors import LockLost, MqliteError, NotFound
+from mqlite.integrations.celery.database import SharedDatabase, is_transient, logger
+from mqlite.model import MAX_RENEW_BATCH, Lease
+from mqlite.runtime.threads import daemon
+
+Verdict = Literal["complete", "release", "requeue", "reject"]
+
+_BATCH_WINDOW_S: Final = 0.02
+"""After a batch of settlements, the next one gathers for so long."""
+_TOGETHER_S: Final = 0.2
+"""Renewals that are due this soon join the batch."""
+_RETRY_S: Final = 0.25
+_CLOSE_S: Final = 5.0
+_NEVER: Final = float("inf")
+
+
+@dataclass(slots=True)
+class _HeldMessage:
+    message: Message
+    renew_at: float
+    still_needed: Callable[[], bool] | None = None
+
+
+class LeaseKeeper:
+    """One thread for all channels. It outlives them, and retries while the database is away."""
+
+    def __init__(self, database: SharedDatabase) -> None:
+        self._database = database
+        self._held: dict[Lease, _HeldMessage] = {}
+        self._settlements: deque[tuple[Verdict, Message]] = deque()
+        self._flushing = threading.RLock()
+        self._planning = threading.Lock()
+        self._wake = threading.Event()
+        self._renew_at = _NEVER
+        self._closed = False
+        self._thread: threading.Thread | None = None
+
+    def hold(self, messages: list[Message]) -> None:
+        """Renew these leases until the messages are settled."""
+        renew_at = self._renewal_time(min(message.lease_deadline for message in messages))
+        for message in messages:
+            self._held[message.lease] = _HeldMessage(message, renew_at)
+        with self._planning:
+            if self._thread is None:
+                self._thread = daemon(self._run, "mqlite celery leases")
+                self._thread.start()
+            if renew_at < self._renew_at:
+                self._renew_at = renew_at
+                self._wake.set()
+
+    def hold_while(self, message: Message, still_needed: Callable[[], bool]) -> None:
+        """Let the lease run out once it is no longer needed: the message may never be settled."""
+        if held := self._held.get(message.lease):
+            held.still_needed = still_needed
+
+    def settle_soon(self, verdict: Verdict, messages: Iterable[Message]) -> None:
+        self._settlements.extend((verdict, message) for message in messages)
+        if not self._wake.is_set():
+            self._wake.set()
+
+    def settle_now(self, verdict: Verdict, messages: Iterable[Message]) -> None:
+        """Also what waits to be settled. After a transient error the thread takes over."""
+        self._settlements.extend((verdict, message) for message in messages)
+        if self._settlements or self._held:
+            with suppress(MqliteError):
+                self._flush()
+        if self._settlements:
+            self._wake.set()
+
+    def close(self) -> None:
+        self._closed = True
+        self._wake.set()
+        if self._thread is not None:
+            self._thread.join(_CLOSE_S)
+        self.settle_now("release", ())
+        if not self._settlements:
+            self.settle_now("release", [held.message for held in list(self._held.values())])
+
+    def _run(self) -> None:
+        failing = False
+        while not self._closed:
+            self._wake.clear()
+            settling = bool(self._settlements)
+            try:
+                self._flush()
+                self._renew()
+            except Exception as error:
+                if not failing:
+                    logger.warning("cannot settle or renew messages; retrying: %s", error)
+                failing = True
+                time.sleep(_RETRY_S)
+                continue
+            failing = False
+            if settling:
+                time.sleep(_BATCH_WINDOW_S)
+            if not self._closed:
+                self._wake.wait(min(self._renew_at - self._now(), 60))
+
+    def _flush(self) -> None:
+        """Raises a transient error, and keeps what it has not settled."""
+        with self._flushing:
+            batches: dict[tuple[Verdict, str], list[Message]] = defaultdict(list)
+            for _ in range(len(self._settlements)):
+                verdict, message = self._settlements.popleft()
+                batches[verdict, message.queue].append(message)
+            try:
+                for (verdict, queue), messages in list(batches.items()):
+                    self._settle(verdict, queue, messages)
+                    for message in batches.pop((verdict, queue)):
+                        self._held.pop(message.lease, None)
+            finally:
+                for (verdict, _), messages in batches.items():
+                    self._settlements.extend((verdict, message) for message in messages)
+
+    def _settle(self, verdict: Verdict, queue: str, messages: list[Message]) -> None:
+        mq = self._database.mq
+        try:
+            if verdict == "release":
+                mq.release_batch(queue, messages)
+            elif verdict == "complete":
+                results = mq.complete_batch(queue, messages)
+                for message, result in zip(messages, results, strict=True):
+                    if not result.ok:
+                        _report_lost(message)
+            else:
+                for message in messages:
+                    self._return(verdict, message)
+        except NotFound:
+            pass  # a temporary queue, deleted with its messages
+        except MqliteError as error:
+            if is_transient(error):
+                raise
+            logger.error("cannot %s messages of queue %r: %s", verdict, queue, error)
+
+    def _return(self, verdict: Verdict, message: Message) -> None:
+        mq = self._database.mq
+        try:
+            if verdict == "requeue":
+                mq.abandon(message.queue, *message.lease, snooze=True)
+            else:
+                mq.reject(message.queue, *message.lease, "Rejected", "the worker rejected it")
+        except LockLost:
+            _report_lost(message)
+
+    def _renew(self) -> None:
+        now = self._now()
+        if now < self._renew_at:
+            return
+        due: dict[str, list[_HeldMessage]] = defaultdict(list)
+        for key, held in self._held.copy().items():
+            if held.renew_at > now + _TOGETHER_S:
+                continue
+            if held.still_needed is None or held.still_needed():
+                due[held.message.queue].append(held)
+            else:
+                self._held.pop(key, None)
+        for queue, all_due in due.items():
+            for start in range(0, len(all_due), MAX_RENEW_BATCH):
+                self._renew_batch(queue, all_due[start : start + MAX_RENEW_BATCH])
+        with self._planning:
+            times = [held.renew_at for held in self._held.copy().values()]
+            self._renew_at = min(times, default=_NEVER)
+
+    def _renew_batch(self, queue: str, batch: list[_HeldMessage]) -> None:
+        try:
+            results = self._database.mq.renew_batch(queue, [held.message for held in batch])
+            deadlines = [result.lease_deadline if result.ok else None for result in results]
+        except NotFound:
+            deadlines = [None] * len(batch)
+        for held, deadline in zip(batch, deadlines, strict=True):
+            if deadline is None:  # settling it reports the loss
+                self._held.pop(held.message.lease, None)
+            else:
+                held.renew_at = self._renewal_time(deadline)
+
+    def _renewal_time(self, deadline: float) -> float:
+        now = self._now()
+        return now + max((deadline - now) / 4, 0.01)
+
+    def _now(self) -> float:
+        return self._database.mq.clock.elapsed() / 1000
+
+
+def _report_lost(message: Message) -> None:
+    if message.subject:
+        logger.warning(
+            "the lease on task %r (%r) was lost; it may run again",
+            message.subject,
+            message.correlation_id,
+        )

@@ -1,0 +1,202 @@
+"""Creates, purges and deletes queues, and removes the temporary queues of dead processes."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from hashlib import sha256
+from typing import Any, Final
+
+from celery.exceptions import ImproperlyConfigured
+from msgspec.structs import asdict
+
+from mqlite.errors import NotFound, QueueChanged
+from mqlite.integrations.celery.database import SharedDatabase, logger
+from mqlite.integrations.celery.routing import ExchangeBinding, RoutingTable
+from mqlite.model import MAX_BATCH, MAX_PEEK, QueueConfig, QueueSettings
+from mqlite.requests.base import run
+from mqlite.requests.queues import CreateQueue, create_queue
+from mqlite.requests.settings import ConfigFields
+from mqlite.runtime.threads import daemon
+from mqlite.values import MAX_KEYS
+
+_ARGUMENTS: Final = ("x-expires", "x-message-ttl", "x-max-priority", "x-queue-type", "x-queue-mode")
+"""The last three need nothing here."""
+_IN_USE: Final = "kombu/in-use/"
+
+
+@dataclass(eq=False)
+class QueueDeclaration:
+    """What a connection has declared about a queue, so that it can be created again.
+
+    An `expiring` queue is temporary from its declaration on, an `auto_delete` one from its first
+    consumer on. An `exclusive` one is deleted when its consumer stops."""
+
+    name: str
+    lease_ms: int
+    ttl_ms: int = 0
+    expires_ms: int = 0
+    exclusive: bool = False
+    auto_delete: bool = False
+    bindings: set[ExchangeBinding] = field(default_factory=set)
+
+    @classmethod
+    def of(
+        cls, name: str, lease_ms: int | None, arguments: Mapping[str, Any], **flags: bool
+    ) -> QueueDeclaration:
+        """Raises ImproperlyConfigured."""
+        if unknown := sorted(arguments.keys() - _ARGUMENTS):
+            raise ImproperlyConfigured(
+                f"queue {name!r}: mqlite does not support the argument {unknown[0]!r};"
+                f" it accepts {', '.join(_ARGUMENTS)}"
+            )
+        ttl = arguments.get("x-message-ttl")
+        return cls(
+            name,
+            lease_ms or QueueConfig().lock_duration_ms,
+            ttl_ms=0 if ttl is None else max(int(ttl), 1),
+            expires_ms=int(arguments.get("x-expires") or 0),
+            exclusive=flags.get("exclusive", False),
+            auto_delete=flags.get("auto_delete", False),
+        )
+
+    @property
+    def expiring(self) -> bool:
+        return self.exclusive or self.expires_ms > 0
+
+    @property
+    def temporary(self) -> bool:
+        return self.expiring or self.auto_delete
+
+
+class QueueAdmin:
+    """A temporary queue lasts while a stored value marks it as in use. Its consumers refresh the
+    mark in one thread, which also deletes the queues that have lost theirs."""
+
+    def __init__(self, database: SharedDatabase) -> None:
+        self._database = database
+        self._routing = database.service(RoutingTable)
+        self._in_use: list[QueueDeclaration] = []
+        self._closed = threading.Event()
+        self._starting = threading.Lock()
+        self._thread: threading.Thread | None = None
+
+    def create(self, queue: QueueDeclaration) -> None:
+        # Failures, not deliveries: a task may requeue itself any number of times.
+        settings = QueueSettings(lock_duration=f"{queue.lease_ms}ms", max_counts="failures")
+        if queue.ttl_ms:
+            settings["default_ttl"] = f"{queue.ttl_ms}ms"
+        settings["dead_letter_on_expire"] = not queue.temporary
+        run(self._database.sender(), create_queue(queue.name, **settings))
+
+    def ensure(self, queue: QueueDeclaration) -> int:
+        """Create it if it is missing, and leave its settings otherwise; returns its backlog."""
+        try:
+            return self._database.mq.stats(queue.name).active
+        except NotFound:
+            self.create(queue)
+            return 0
+
+    def restore(self, queue: QueueDeclaration) -> None:
+        """Create a queue again that was deleted under its consumer, with its bindings."""
+        if queue.temporary:
+            self.mark(queue)
+        self.ensure(queue)
+        self._routing.add(queue.bindings)
+
+    def set_lease(self, queue: QueueDeclaration) -> None:
+        mq = self._database.mq
+        for found in mq.list_queues():
+            if found.name == queue.name and found.config.lock_duration_ms != queue.lease_ms:
+                config = asdict(found.config) | {"lock_duration_ms": queue.lease_ms}
+                mq.do(CreateQueue(name=queue.name, config=ConfigFields(kind=found.kind, **config)))
+
+    def purge(self, name: str) -> int:
+        """Delete the messages that wait, also for their time; returns how many."""
+        mq, count = self._database.mq, 0
+        with suppress(NotFound):
+            backlog = mq.stats(name).active
+            while count < backlog and (
+                taken := mq.receive(name, max_messages=MAX_BATCH, mode="receive_and_delete")
+            ):
+                count += len(taken)
+            start = 0
+            while True:
+                page = mq.peek(
+                    name, state="scheduled", from_seq=start, max_messages=MAX_PEEK, body_bytes=1
+                )
+                for message in page:
+                    with suppress(NotFound):  # it has become due
+                        mq.cancel(name, message.seq_number)
+                        count += 1
+                if not (start := page.next_from_seq):
+                    break
+        return count
+
+    def delete(self, name: str) -> None:
+        # The queue goes first: if this process dies now, another still finds it listed.
+        with suppress(NotFound, QueueChanged):
+            self._database.mq.delete_queue(name, discard_messages=True)
+        self._routing.remove(lambda binding: binding.queue == name, temporary=name)
+
+    def mark(self, queue: QueueDeclaration) -> None:
+        """List the queue as temporary, and keep it for another while."""
+        ttl_ms = max(queue.expires_ms, queue.lease_ms)
+        self._database.sender().set_value(_mark_key(queue.name), b"", ttl=f"{ttl_ms}ms")
+        self._routing.add(queue.bindings, [queue.name])
+
+    def keep(self, queue: QueueDeclaration) -> None:
+        """Refresh the queue's mark until `let_go`."""
+        if not queue.expiring:
+            self.mark(queue)
+        self._in_use.append(queue)
+        with self._starting:
+            if self._thread is None:
+                self._thread = daemon(lambda: self._run(queue.lease_ms), "mqlite celery queues")
+                self._thread.start()
+
+    def let_go(self, queue: QueueDeclaration) -> None:
+        self._in_use.remove(queue)
+
+    def close(self) -> None:
+        self._closed.set()
+        if self._thread is not None:
+            self._thread.join(1)
+
+    def _run(self, lease_ms: int) -> None:
+        healthy_rounds = 0
+        while not self._closed.wait(min([lease_ms, *(q.lease_ms for q in self._in_use)]) / 4000):
+            try:
+                for queue in self._in_use.copy():
+                    self.mark(queue)
+                healthy_rounds += 1
+                # After an outage, the other processes need a round to refresh their marks.
+                if self._in_use and healthy_rounds > 2:
+                    self._delete_unmarked()
+            except Exception as error:
+                if healthy_rounds and not self._closed.is_set():
+                    logger.warning("cannot refresh temporary queues; retrying: %s", error)
+                healthy_rounds = 0
+
+    def _delete_unmarked(self) -> None:
+        names = sorted(self._routing.temporary_queues())
+        for start in range(0, len(names), MAX_KEYS):
+            keys = {_mark_key(name): name for name in names[start : start + MAX_KEYS]}
+            for key in keys.keys() - self._database.mq.get_values(keys).keys():
+                if not self._holds_own_tasks(keys[key]):
+                    self.delete(keys[key])
+
+    def _holds_own_tasks(self, name: str) -> bool:
+        """Tasks that were sent to one worker wait for its return. Broadcast tasks do not."""
+        for binding in self._routing.bindings():
+            if binding.queue == name and binding.exchange_type == "fanout":
+                return False
+        with suppress(NotFound):
+            return any(message.subject for message in self._database.mq.peek(name, body_bytes=1))
+        return False
+
+
+def _mark_key(name: str) -> str:
+    return _IN_USE + sha256(name.encode()).hexdigest()[:32]

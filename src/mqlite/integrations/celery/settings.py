@@ -1,0 +1,175 @@
+"""Reads the URL and the transport options of a broker or result backend."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+from urllib.parse import parse_qs, unquote
+
+from celery.exceptions import ImproperlyConfigured
+
+from mqlite.durations import to_ms
+from mqlite.errors import InvalidArgument
+from mqlite.runtime.text_input import unwrapped
+from mqlite.transport.endpoint import parse_endpoint
+
+_EXAMPLES: Final = (
+    "mqlite+sqlite:///jobs.db, mqlite+postgresql://user:password@host/database"
+    " or mqlite+https://token@host"
+)
+_POSTGRES: Final = re.compile(r"postgres(ql)?(\+\w+)?")
+_SECRET_PARAMETER: Final = re.compile(r"([?&][^=&]*(?:pass|token|secret|%)[^=&]*=).*", re.I | re.S)
+_HANDLE_OPTIONS: Final = {
+    "sqlite": ("max_message_bytes", "synchronous"),
+    "postgresql": ("max_message_bytes", "synchronous"),
+    "http": ("ssl_context",),
+}
+_BROKER_OPTIONS: Final = ("lease", "priority_order", "queue_order_strategy")
+_BACKEND_OPTIONS: Final = ("global_keyprefix", "result_chord_ordered", "retry_policy")
+_KOMBU_OPTIONS: Final = frozenset(
+    [
+        "max_retries",
+        "interval_start",
+        "interval_step",
+        "interval_max",
+        "connect_retries_timeout",
+        "errback",
+        "callback",
+        "on_revive",
+        "retry_errors",
+        "confirm_publish",
+    ]
+)
+"""kombu reads these itself, and copies a producer's retry policy among the options."""
+_ADVICE: Final = {
+    "visibility_timeout": "leases are renewed while a task runs, so remove it",
+    "priority_steps": "all priorities are distinct; see priority_order",
+    "polling_interval": "nothing polls, so remove it",
+}
+
+
+@dataclass(frozen=True)
+class DatabaseAddress:
+    """Where the queues are. `location` is what `mqlite.open` or `mqlite.connect` takes."""
+
+    kind: str
+    location: str = field(repr=False)
+    token: str = field(default="", repr=False)
+
+    @property
+    def schema(self) -> str:
+        query = self.location.partition("?")[2] if self.kind == "postgresql" else ""
+        return parse_qs(query).get("schema", ["public"])[-1]
+
+
+@dataclass(frozen=True)
+class TransportOptions:
+    """`lease_ms` is None if queues keep the lease they have."""
+
+    lease_ms: int | None
+    low_priority_first: bool
+    strict_queue_order: bool
+
+
+def parse_url(url: str | None) -> DatabaseAddress:
+    """Raises ImproperlyConfigured, which repeats no secret."""
+    scheme, separator, rest = unwrapped(url or "").removeprefix("mqlite+").partition("://")
+    scheme = scheme.lower()
+    if separator and scheme == "sqlite":
+        return _file(rest)
+    if separator and _POSTGRES.fullmatch(scheme):
+        return DatabaseAddress("postgresql", f"{scheme}://{rest}")
+    if separator and scheme in ("http", "https", "mqlite", "mqlites"):
+        return _broker(scheme, rest)
+    advice = "; reach libSQL through `mqlite serve`" if scheme == "libsql" else ""
+    shown = f" {scheme!r}" if separator and scheme.isalnum() else ""
+    raise ImproperlyConfigured(f"unsupported mqlite URL{shown}: expected {_EXAMPLES}{advice}")
+
+
+def _file(rest: str) -> DatabaseAddress:
+    path = unquote(rest[1:])
+    if not rest.startswith("/") or path in ("", ":memory:"):
+        raise ImproperlyConfigured(
+            "the mqlite URL must name a file that workers can share:"
+            " mqlite+sqlite:///relative/jobs.db or mqlite+sqlite:////absolute/jobs.db"
+        )
+    if "?" in rest:
+        raise ImproperlyConfigured("a mqlite+sqlite URL takes no query; use the transport options")
+    return DatabaseAddress("sqlite", os.path.abspath(os.path.expanduser(path)))
+
+
+def _broker(scheme: str, rest: str) -> DatabaseAddress:
+    credentials, _, host = rest.rpartition("@")
+    user, _, password = credentials.partition(":")
+    try:
+        endpoint = parse_endpoint(f"{scheme}://{host}")
+    except InvalidArgument as error:
+        raise ImproperlyConfigured(f"invalid mqlite URL: {error}") from None
+    return DatabaseAddress("http", endpoint.base_url, unquote(password or user))
+
+
+def masked(url: str, mask: str = "**") -> str:
+    """The URL without passwords and tokens, even if they hold unescaped delimiters."""
+    scheme, separator, rest = url.partition("://")
+    if not separator:
+        return mask
+    if scheme.lower().endswith("sqlite") and rest.startswith("/"):
+        return url
+    credentials, at, host = rest.rpartition("@")
+    if "?" in credentials:
+        return f"{scheme}://{mask}"
+    if at:
+        user, colon, _ = credentials.partition(":")
+        if "postgres" not in scheme.lower():
+            credentials = at = ""
+        elif colon:
+            credentials = f"{user}:{mask}"
+    host = _SECRET_PARAMETER.sub(lambda found: found[1] + mask, host)
+    return f"{scheme}://{credentials}{at}{host}"
+
+
+def handle_options(address: DatabaseAddress, given: Mapping[str, Any]) -> dict[str, Any]:
+    """The options that `mqlite.open` or `mqlite.connect` takes."""
+    return {name: given[name] for name in _HANDLE_OPTIONS[address.kind] if name in given}
+
+
+def broker_options(address: DatabaseAddress, given: Mapping[str, Any]) -> TransportOptions:
+    """Raises ImproperlyConfigured."""
+    known = (*_BROKER_OPTIONS, *_HANDLE_OPTIONS[address.kind])
+    _check_names("broker_transport_options", given.keys() - _KOMBU_OPTIONS, known)
+    try:
+        lease_ms = to_ms(given["lease"], "lease") if "lease" in given else None
+    except InvalidArgument as error:
+        raise ImproperlyConfigured(f"broker_transport_options: {error}") from None
+    if lease_ms is not None and lease_ms < 1000:
+        raise ImproperlyConfigured("broker_transport_options: lease must be at least 1 second")
+    return TransportOptions(
+        lease_ms,
+        _is_second_choice(given, "priority_order", "high_first", "low_first"),
+        _is_second_choice(given, "queue_order_strategy", "round_robin", "priority"),
+    )
+
+
+def check_backend_options(address: DatabaseAddress, given: Mapping[str, Any]) -> None:
+    """Raises ImproperlyConfigured."""
+    known = (*_BACKEND_OPTIONS, *_HANDLE_OPTIONS[address.kind])
+    _check_names("result_backend_transport_options", given.keys(), known)
+
+
+def _check_names(setting: str, names: Collection[str], known: Collection[str]) -> None:
+    for name in sorted(map(str, names)):
+        if name not in known:
+            advice = _ADVICE.get(name, f"with this URL it supports {', '.join(sorted(known))}")
+            raise ImproperlyConfigured(f"{setting}: mqlite does not support {name!r}; {advice}")
+
+
+def _is_second_choice(given: Mapping[str, Any], name: str, default: str, other: str) -> bool:
+    value = given.get(name, default)
+    if value not in (default, other):
+        raise ImproperlyConfigured(
+            f"broker_transport_options: {name} must be {default!r} or {other!r}, got {value!r}"
+        )
+    return bool(value == other)

@@ -1,0 +1,195 @@
+"""The kombu transport: a connection, whose channels pass their messages to the consumer's thread."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from contextlib import suppress
+from time import monotonic
+from typing import Any, Final
+
+from celery.exceptions import ImproperlyConfigured
+from kombu.exceptions import ChannelError
+from kombu.transport import base
+
+import mqlite
+from mqlite.integrations.celery import settings
+from mqlite.integrations.celery.channel import KombuChannel
+from mqlite.integrations.celery.database import (
+    TRANSIENT_ERRORS,
+    SharedDatabase,
+    in_app_transaction,
+    shared_database,
+)
+from mqlite.integrations.celery.queues import QueueDeclaration
+from mqlite.integrations.celery.routing import EXCHANGE_TYPES, RoutingTable
+from mqlite.runtime import forks
+
+_TURN_S: Final = 0.005
+"""For so long deliveries may occupy the event loop: the solo pool runs its tasks in them."""
+
+
+class Doorbell:
+    """Wakes the consumer's thread or event loop."""
+
+    def __init__(self) -> None:
+        self._rung = threading.Event()
+        self._sockets: tuple[socket.socket, socket.socket] | None = None
+
+    def ring(self) -> None:
+        if self._rung.is_set():
+            return
+        self._rung.set()
+        if (sockets := self._sockets) is not None:
+            with suppress(OSError):  # it is full, or closed
+                sockets[1].send(b"!")
+
+    def clear(self) -> None:
+        """Look for work after this."""
+        if self._sockets is not None:
+            with suppress(OSError):
+                self._sockets[0].recv(4096)
+        self._rung.clear()
+
+    def wait(self, timeout: float | None) -> None:
+        self._rung.wait(timeout)
+
+    def readable(self) -> socket.socket:
+        """For an event loop: a socket that is readable after a `ring`."""
+        if self._sockets is None:
+            sockets = socket.socketpair()
+            for each in sockets:
+                each.setblocking(False)
+            self._sockets = sockets
+        return self._sockets[0]
+
+    def close(self) -> None:
+        sockets, self._sockets = self._sockets or (), None
+        for each in sockets:
+            each.close()
+
+
+class KombuTransport(base.Transport):  # type: ignore[misc]
+    """Raises ImproperlyConfigured for a wrong URL or option."""
+
+    driver_type = driver_name = "mqlite"
+    can_parse_url = True
+    connection_errors = recoverable_connection_errors = TRANSIENT_ERRORS
+    channel_errors = (ChannelError,)
+    implements = base.Transport.implements.extend(asynchronous=True, exchange_type=EXCHANGE_TYPES)
+
+    def __init__(self, client: Any, **_: Any) -> None:
+        super().__init__(client)
+        self._url = _take_url(client)
+        self._address = settings.parse_url(self._url)
+        self._given = client.transport_options
+        self.options = settings.broker_options(self._address, self._given)
+        self.doorbell = Doorbell()
+        self.channels: list[KombuChannel] = []
+        self.declarations: dict[str, QueueDeclaration] = {}
+        self.exchange_types: dict[str, str] = {}
+        self._database: SharedDatabase | None = None
+        self._pid = self._turn = 0
+        self._loop: Any = None
+
+    @property
+    def database(self) -> SharedDatabase:
+        if self._database is None or self._pid != forks.check():
+            self._database, self._pid = shared_database(self._address, self._given), forks.check()
+        return self._database
+
+    @property
+    def has_event_loop(self) -> bool:
+        return self._loop is not None
+
+    def driver_version(self) -> str:
+        return mqlite.__version__
+
+    def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
+        url = self._url if self._url.startswith("mqlite") else f"mqlite+{self._url}"
+        return url if include_password else settings.masked(url, mask)
+
+    def establish_connection(self) -> KombuTransport:
+        if not in_app_transaction():
+            self.database.service(RoutingTable).bindings()  # fails if nothing is reachable
+        return self
+
+    def close_connection(self, connection: Any) -> None:
+        for channel in self.channels.copy():
+            channel.close()
+        if self._pid == forks.check():  # a child shares its parent's poller
+            self.unregister_from_event_loop(connection, self._loop)
+        self.doorbell.close()
+
+    def create_channel(self, connection: Any) -> KombuChannel:
+        self.channels.append(channel := KombuChannel(self))
+        return channel
+
+    def close_channel(self, channel: KombuChannel) -> None:
+        channel.close()
+
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        """Deliver one message. Raises TimeoutError."""
+        deadline = None if timeout is None else monotonic() + timeout
+        while True:
+            self._prepare()
+            if self._deliver_next():
+                if self.has_event_loop:
+                    self.doorbell.ring()  # the loop delivers the rest
+                return
+            left = None if deadline is None else deadline - monotonic()
+            if left is not None and left <= 0:
+                raise TimeoutError
+            self.doorbell.wait(left)
+
+    def register_with_event_loop(self, connection: Any, loop: Any) -> None:
+        self._loop = loop
+        loop.add_reader(self.doorbell.readable(), self._on_readable)
+        self.doorbell.clear()
+        self.doorbell.ring()
+
+    def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:
+        if self._loop is not None:
+            self._loop.remove(self.doorbell.readable())
+            self._loop = None
+
+    def _on_readable(self) -> None:
+        self._prepare()
+        until, drained = monotonic() + _TURN_S, False
+        try:
+            while not drained and monotonic() < until:
+                drained = not self._deliver_next()
+        finally:
+            if not drained:
+                self.doorbell.ring()
+
+    def _deliver_next(self) -> bool:
+        """Channels take turns."""
+        channels = self.channels.copy()
+        for _ in channels:
+            self._turn += 1
+            if channels[self._turn % len(channels)].deliver_next():
+                return True
+        return False
+
+    def _prepare(self) -> None:
+        self.doorbell.clear()
+        for channel in self.channels:
+            channel.start_fetching()
+
+
+def _take_url(client: Any) -> str:
+    """The connection's URL. If it has a secret it moves to `password`, the only field that Celery
+    leaves out of `inspect stats`; clones of the connection find it there."""
+    if client.alt and len(client.alt) > 1:
+        raise ImproperlyConfigured("mqlite takes one broker URL; write a ';' in it as %3B")
+    if client.password and "://" in str(client.password):
+        return str(client.password)
+    if client.userid or client.password or client.ssl:
+        raise ImproperlyConfigured(
+            "mqlite does not support broker_user, broker_password or broker_use_ssl; use the URL"
+        )
+    url = str(client.hostname or "")
+    if (shown := settings.masked(url)) != url:
+        client.hostname, client.password = shown, url
+    return url
