@@ -91,6 +91,21 @@ def test_what_was_claimed_ahead_returns_when_tasks_become_slow(make_site):
         until(lambda: (site.mq.stats("q").locked, site.mq.stats("q").active) == (4, 496))
 
 
+def test_a_command_is_handled_before_a_task_that_was_sent_after_it(make_site):
+    site, order = make_site(), []
+    with site.app.connection() as connection:
+        tasks = connection.Consumer([Queue("celery")], on_message=lambda _: order.append("task"))
+        tasks.consume()
+        node = site.app.control.mailbox.Node("one@test", channel=connection.channel())
+        node.listen(callback=lambda *_: order.append("command"))
+        for _ in range(10):
+            site.app.control.revoke("id")
+            site.task("add").delay(1, 2)
+            for _ in range(2):
+                connection.drain_events(timeout=PATIENCE_S)
+    assert order == ["command", "task"] * 10
+
+
 def test_a_task_can_be_requeued_without_limit(make_site):
     site = make_site()
     site.task("add").delay(1, 2)

@@ -17,6 +17,7 @@ from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
 from mqlite.api.messages import Message
 from mqlite.errors import MessageTooLarge, MqliteError, NotFound, PermissionDenied
 from mqlite.integrations.celery import envelope, hooks
+from mqlite.integrations.celery.commands import CommandOrder
 from mqlite.integrations.celery.database import in_app_transaction, logger
 from mqlite.integrations.celery.fetcher import Fetcher, PrefetchWindow
 from mqlite.integrations.celery.leases import LeaseKeeper, Verdict
@@ -47,6 +48,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         self._consumer_of: dict[str, _Consumer] = {}
         self._window = PrefetchWindow()
         self._fetcher: Fetcher | None = None
+        self._command_queue: str | None = None
         self._failure: Exception | None = None
         self._declared_in_transaction = False
         self._pid = os.getpid()
@@ -62,6 +64,14 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
     @property
     def _leases(self) -> LeaseKeeper:
         return self._transport.database.service(LeaseKeeper)
+
+    @property
+    def _commands(self) -> CommandOrder:
+        return self._transport.database.service(CommandOrder)
+
+    @property
+    def takes_commands(self) -> bool:
+        return self._command_queue is not None
 
     # Exchanges and queues
 
@@ -232,6 +242,9 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             self._admin.keep(declared)
         elif self._transport.options.lease_ms:
             self._admin.set_lease(declared)
+        if queue.endswith(".pidbox") and ".reply." not in queue:
+            self._command_queue = declared.name
+            self._commands.handled(declared.name, 0)
         self._consumers[consumer_tag] = _Consumer(declared, callback, bool(no_ack))
         self._consumers_changed()
         return consumer_tag
@@ -244,6 +257,9 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         queue = consumer.queue
         undelivered = self._window.take_back(len(self._window.undelivered))
         self._leases.settle_now("release", undelivered)
+        if queue.name == self._command_queue:
+            self._command_queue = None
+            self._commands.forget(queue.name)
         if queue.temporary:
             self._admin.let_go(queue)
         if queue.exclusive:
@@ -276,6 +292,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
     def _fetched(self, messages: list[Message]) -> None:
         """In the fetcher's thread."""
         self._leases.hold(messages)
+        if messages[0].subject and not self._window.ahead:  # a busy worker saves the read
+            self._commands.wait_for_commands()
         if messages[0].queue in self._consumer_of:
             self._window.undelivered.extend(messages)
             self._transport.doorbell.ring()
@@ -308,6 +326,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         elif not 0 < window.limit <= MAX_BATCH:
             window.notify()
         consumer.callback(envelope.to_kombu(message, self, tag))
+        if message.queue == self._command_queue:
+            self._commands.handled(message.queue, message.seq_number)
         return True
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:

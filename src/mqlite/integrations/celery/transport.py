@@ -164,8 +164,11 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
                 self.doorbell.ring()
 
     def _deliver_next(self) -> bool:
-        """Channels take turns."""
+        """Remote-control commands go first; the other channels take turns."""
         channels = self.channels.copy()
+        for channel in channels:
+            if channel.takes_commands and channel.deliver_next():
+                return True
         for _ in channels:
             self._turn += 1
             if channels[self._turn % len(channels)].deliver_next():

@@ -1,0 +1,47 @@
+"""Lets a remote-control command take effect before a task that was sent after it."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from typing import Final
+
+from mqlite.errors import MqliteError
+from mqlite.integrations.celery.database import SharedDatabase
+
+_WAIT_S: Final = 1.0
+
+
+class CommandOrder:
+    """Commands and tasks come from different queues, so a task could overtake its own `revoke`."""
+
+    def __init__(self, database: SharedDatabase) -> None:
+        self._database = database
+        self._handled: dict[str, int] = {}
+        """For each command queue that this process consumes: the last message it has handled."""
+        self._progress = threading.Condition()
+
+    def handled(self, queue: str, seq_number: int) -> None:
+        with self._progress:
+            self._handled[queue] = seq_number
+            self._progress.notify_all()
+
+    def forget(self, queue: str) -> None:
+        with self._progress:
+            self._handled.pop(queue, None)
+            self._progress.notify_all()
+
+    def wait_for_commands(self) -> None:
+        """Wait briefly until the commands that have been sent so far are handled."""
+        for queue in self._handled.copy():
+            with suppress(MqliteError):
+                mq = self._database.mq
+                for last in mq.peek(queue, newest_first=True, max_messages=1, body_bytes=1):
+                    self._wait_for(queue, last.seq_number)
+
+    def _wait_for(self, queue: str, number: int) -> None:
+        with self._progress:
+            self._progress.wait_for(lambda: self._handled.get(queue, number) >= number, _WAIT_S)
+
+    def close(self) -> None:
+        """It holds nothing."""
