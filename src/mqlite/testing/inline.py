@@ -1,0 +1,92 @@
+"""Runs handlers on the test's own thread, one message at a time."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Literal
+
+from mqlite.errors import InvalidArgument, LockLost
+from mqlite.model import MAX_BATCH
+from mqlite.queue import MQ, AsyncMQ
+from mqlite.receiver.attempts import QueueHandler
+from mqlite.receiver.claims import AsyncDelivery, Batch, Claim, ClaimState
+from mqlite.receiver.outcomes import Decided, Outcome, settle
+from mqlite.receiver.replies import failure_of, send_replies
+from mqlite.receiver.reports import Counts
+
+
+class Inline:
+    """Hands the due messages of one queue to a handler. Settles them as a receiver would."""
+
+    def __init__(self, calls: MQ, work: QueueHandler, async_mq: AsyncMQ | None = None) -> None:
+        self.queue = work.lane.queue
+        self._calls = calls
+        self._work = work
+        self._async_mq = async_mq
+        self._reporter = work.lane.reporter
+
+    @property
+    def counts(self) -> Counts:
+        return self._reporter.counts
+
+    def run(self) -> bool:
+        """Handle the next message, or batch; whether there was one."""
+        batch = self._next()
+        if not _is_awaited(batch):
+            return bool(batch.claims) and self._end(batch, self._work.call(batch))
+        if asyncio._get_running_loop() is not None:
+            self._calls.release(self.queue, *batch.claims[0].lease)
+            raise InvalidArgument("an event loop is running; await work_async or aresult")
+        return self._end(batch, asyncio.run(self._work.call_async(batch, lambda error: error)))
+
+    async def run_async(self, *, in_thread: bool = False) -> bool:
+        """`run`, awaiting the handler where it has to be. `in_thread` is for plain functions that may
+        start an event loop of their own."""
+        batch = self._next()
+        if _is_awaited(batch):
+            return self._end(batch, await self._work.call_async(batch, lambda error: error))
+        if batch.claims and in_thread:
+            return self._end(batch, await asyncio.to_thread(self._work.call, batch))
+        return bool(batch.claims) and self._end(batch, self._work.call(batch))
+
+    def _next(self) -> Batch:
+        lane = self._work.lane
+        most = min(lane.settings.batch or 1, MAX_BATCH)
+        messages = self._calls.receive(self.queue, max_messages=most)
+        return Batch(lane, self._work.give(messages, self._calls, self._async_mq), 0)
+
+    def _end(self, batch: Batch, decided: list[Decided]) -> Literal[True]:
+        """Settle them. What makes a run end comes out of it here, too."""
+        for claim, outcome in self._work.outcomes(batch, decided):
+            self._settle(claim, outcome)
+        for each in decided:
+            if not isinstance(each, Exception):
+                raise each
+        return True
+
+    def _settle(self, claim: Claim, outcome: Outcome) -> None:
+        send_replies(self._calls, [claim])
+        if claim.settled:
+            self._settled(claim, claim.outcome, dead=claim.dead)
+            return
+        try:
+            if not claim.hold():
+                raise LockLost(f"the lease on {claim} expired")
+            dead = settle(self._calls, claim.queue, claim.lease, outcome, claim.result)
+        except LockLost as error:
+            self._reporter.add("lost")
+            self._reporter.tell_of_message("lease lost", error, claim.message)
+        else:
+            claim.become(ClaimState.SETTLED)
+            self._settled(claim, outcome, dead=dead)
+
+    def _settled(self, claim: Claim, outcome: Outcome, *, dead: bool) -> None:
+        self._reporter.add(outcome.counted_as)
+        if dead:
+            self._reporter.dead_lettered(claim.message, outcome.why)
+            claim.reply = failure_of(claim.message, outcome.why)
+            send_replies(self._calls, [claim])
+
+
+def _is_awaited(batch: Batch) -> bool:
+    return bool(batch.claims) and isinstance(batch.claims[0].message, AsyncDelivery)
