@@ -118,3 +118,12 @@ def test_an_unknown_task_fails_after_a_bounded_time():
         with pytest.raises(mqlite.JobFailed, match=r"UnknownTask: task 'os\.abort'") as caught:
             app.get_job(job.id).result()
         assert caught.value.job.finished_at_ms - job.enqueued_at_ms == 300_000
+
+
+def test_a_queue_that_allows_fewer_attempts_than_its_task_is_reported(app, caplog):
+    app.mq.create_queue("default")
+    app.task(name="patient", retries=20)(lambda: None)
+    app.task(name="usual")(lambda: None)
+    app.prepare()
+    [warning] = caplog.messages
+    assert "patient has 21 attempts, but queue 'default' allows only 10" in warning

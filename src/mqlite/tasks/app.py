@@ -23,6 +23,7 @@ from mqlite.receiver.reports import log
 from mqlite.receiver.routes import Route
 from mqlite.requests import checks, jobs
 from mqlite.requests.base import Asking
+from mqlite.requests.queues import list_queues
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.tasks import periodic
 from mqlite.tasks.arguments import UnknownParameter
@@ -306,8 +307,22 @@ class App:
         for module in self._include:
             import_module(module)
 
+    def _check_ceilings(self) -> Asking[None]:
+        """A queue that was created by hand may end retries before the task does."""
+        try:
+            most = {each.name: each.config.max_delivery_count for each in (yield list_queues())}
+        except PermissionDenied:
+            return
+        for task in self._tasks.values():
+            if (attempts := task._rules.retry.attempts) > most.get(task.queue, attempts):
+                log.warning(
+                    "task %s has %d attempts, but queue %r allows only %d; raise its max_delivery_count",
+                    *(task.name, attempts, task.queue, most[task.queue]),
+                )
+
     def _establish(self) -> Asking[None]:
         yield from create_queues(self.queues)
+        yield from self._check_ceilings()
         schedules = {
             (task.queue, task.name): task._rules.schedule(task.priority)
             for task in self._tasks.values()
