@@ -69,6 +69,8 @@ class Receiving:
     def __init__(self, store: Store) -> None:
         self.store = store
         self._clock = store.clock
+        self._drained: dict[str, int] = {}
+        """The name and id of the queue that the last long poll left empty."""
 
     def _claim(
         self,
@@ -108,8 +110,13 @@ class Receiving:
         operation = self._claim(request, taker=claim.note)
         try:
             end = self._end(min(request.wait_time_ms, MAX_WAIT_MS))
-            claimed = self.store.run(operation, abandoned=claim.give_back)
-            while end and self._left(claimed, end) > 0 and not waits.ended:
+            drained = self._drained.pop(request.queue, 0) if end else 0
+            if drained:  # a claim before taking a place among the waiters would find nothing
+                claimed = receive.ClaimedMessages(queue_id=drained)
+            else:
+                claimed = self.store.run(operation, abandoned=claim.give_back)
+            while drained or (end and self._left(claimed, end) > 0 and not waits.ended):
+                drained = 0
                 claim.place = place = Place(self.store.waiters, self._clock, claimed.queue_id)
                 self.store.waiters.enter(place)
                 waits.add(place.event)
@@ -121,6 +128,8 @@ class Receiving:
                     claimed = self.store.run(operation, abandoned=claim.give_back)
                 waits.discard(place.event)
                 self.store.waiters.leave(place)
+                if not claimed.more:
+                    self._drained = {request.queue: claimed.queue_id}
             return hand(with_due_times(request, claimed))
         except BaseException:
             if claim.place is not None or claim.claimed:

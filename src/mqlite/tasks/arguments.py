@@ -54,10 +54,20 @@ class Arguments:
         by_kind = {each.kind: each.name for each in self._parameters.values()}
         self._var_args = by_kind.get(inspect.Parameter.VAR_POSITIONAL)
         self._var_kwargs = by_kind.get(inspect.Parameter.VAR_KEYWORD)
+        ordinary = by_kind.keys() <= {inspect.Parameter.POSITIONAL_OR_KEYWORD}
+        self._names = [*self._parameters] if ordinary else None
+        """Where these are given in order, `Signature.bind` is not needed, which is slow."""
 
     def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
         """Stores arguments by name where Python allows, so that parameters can be added anywhere.
         Raises TypeError as the call would, and InvalidArgument for a value that would not arrive."""
+        if (
+            (names := self._names) is not None
+            and names[len(args) :] == [*kwargs]
+            and len(args) <= len(names)
+        ):
+            values = zip(names, (*args, *kwargs.values()), strict=True)
+            return msgspec.json.encode(TaskBody(kwargs={n: self._encoded(n, v) for n, v in values}))
         try:
             given = self._signature.bind(*args, **kwargs).arguments
         except TypeError as error:
@@ -84,6 +94,8 @@ class Arguments:
             body = _read_body(without_bom(data) or b"{}")
         except _UNREADABLE as error:
             raise InvalidPayload(misfit(error)) from None
+        if not body.args and [*body.kwargs] == self._names:
+            return tuple(map(self._decoded, body.kwargs, body.kwargs.values())), {}
         if not self._var_kwargs and (unknown := body.kwargs.keys() - self._parameters.keys()):
             raise UnknownParameter(f"task {self._task!r} has no parameter {min(unknown)[:100]!r}")
         try:
