@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
-from uuid import uuid4
+from time import time_ns
+from mqlite.runtime.uuids import new_uuid
 
 from msgspec.structs import replace
 
@@ -34,7 +35,7 @@ class JobTemplate(NamedTuple):
     def fill(self, body: bytes, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OutJob:
         job = replace(self.job, message=replace(self.job.message, body=body))
         if not self.has_id:
-            job.id = str(uuid4())
+            job.id = new_uuid(time_ns() // 1_000_000)
         if not self.has_unique:
             job.unique = self.keys.unique(args, kwargs, always=job.debounce_ms > 0)
         if not self.has_limit:

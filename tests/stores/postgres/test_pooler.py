@@ -27,8 +27,8 @@ def test_everything_works_and_receivers_elsewhere_wake_up(caplog: pytest.LogCapt
             for message in messages:
                 message.complete()
         assert sorted(received, key=int) == [str(number) for number in range(20)]
-        eventually(lambda: caplog.text.count("notifications do not arrive") == 2)
         waiting = start(lambda: there.receive("q", wait="20s"))
+        eventually(lambda: "notifications do not arrive" in caplog.text)
         eventually(lambda: there.core.store.waiters.queues())
         here.send("q", "late", group_id="1")
         assert [message.text for message in waiting.result()] == ["late"]

@@ -26,6 +26,11 @@ def listening(monkeypatch):
     return pids
 
 
+def begin_to_listen(receiver):
+    with receiver.core.store.waiters.join(0):
+        pass
+
+
 def listener(url, listening):
     """Waits until the receiver listens, and returns that server process."""
 
@@ -76,6 +81,8 @@ def test_every_kind_of_send_wakes_a_receiver(schema, listening):
     ):
         receiver.create_queue("q")
         receiver.create_queue("other")
+        assert not listening
+        begin_to_listen(receiver)
         listener(url, listening)
         assert_wakes(receiver, outbox)
         assert_wakes(receiver, lambda: connection.execute(f"SELECT {schema}.mqlite_send('q', 'x')"))
@@ -90,6 +97,7 @@ def test_notifications_resume_after_connections_are_cut(listening, caplog):
         mqlite.open(f"{url}&application_name=sender") as sender,
     ):
         receiver.create_queue("q")
+        begin_to_listen(receiver)
         for _ in range(2):
             before = listener(url, listening)
             assert_wakes(receiver, lambda: sender.send("q", "x"))
@@ -112,6 +120,7 @@ def test_an_idle_session_timeout_loses_no_notification(listening):
         mqlite.open(f"{impatient}&application_name=sender") as sender,
     ):
         receiver.create_queue("q")
+        begin_to_listen(receiver)
         before = listener(url, listening)
         assert_wakes(receiver, lambda: sender.send("q", "x"))
         speakers = f"SELECT 1 {SESSIONS} AND query LIKE '%pg_notify%'"

@@ -105,7 +105,7 @@ class PostgresStore(RemoteStore):
         """Held by the one caller who runs a send on its own thread."""
         self._line = Line(self._run, self.location.connections, _SETTLING)
         self._wakeups = Wakeups(
-            self.location.schema, self._connect, self._server_clock, self.waiters, self._logger
+            self.location.schema, self._connect, self._set_clock, self.waiters, self._logger
         )
 
     def _start_threads(self) -> None:
@@ -118,6 +118,14 @@ class PostgresStore(RemoteStore):
             self._server_clock.ask(connection)
         self.names.forget()
         return connection
+
+    def _set_clock(self, connection: Connection | None) -> None:
+        """Ask the server for the time, by default on a pooled connection if one comes free."""
+        if connection is not None:
+            self._server_clock.ask(connection)
+            return
+        with suppress(psycopg.Error, Unavailable):
+            self.pool_of_work.run(self._server_clock.ask, 1)
 
     def _run_in_turn(
         self, operation: Operation[T], deadline: float, abandoned: Callable[[T], object] | None

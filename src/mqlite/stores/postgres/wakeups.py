@@ -19,7 +19,7 @@ import psycopg
 from mqlite.engine.steps import Effect, Gone, HeldBack, Signal
 from mqlite.runtime.interrupts import InterruptibleEvent, Log
 from mqlite.runtime.threads import daemon
-from mqlite.stores.postgres.clock import ASK_EVERY_S, DatabaseClock
+from mqlite.stores.postgres.clock import ASK_EVERY_S
 from mqlite.stores.postgres.connections import Connection, is_direct
 from mqlite.stores.postgres.runner import qualified
 from mqlite.stores.waiters import Waiters
@@ -65,7 +65,8 @@ def payload_of(words: Iterable[str]) -> str:
 
 
 class Wakeups:
-    """Tells other processes, and listens to them, on two connections of its own.
+    """Tells other processes, and listens to them, on two connections of its own. It starts to listen
+    when somebody first waits, so a process that only sends is not woken by every notification.
 
     What is told is the id of a queue: one of its receivers is to look, or all of them for a
     negative one. A pooler that gives each transaction another session accepts LISTEN, and then
@@ -76,14 +77,16 @@ class Wakeups:
         self,
         schema: str,
         connect: Callable[[float], Connection],
-        clock: DatabaseClock,
+        set_clock: Callable[[Connection | None], None],
         waiters: Waiters,
         logger: logging.Logger | Log,
     ) -> None:
         self._connect = connect
-        self._clock = clock
+        self._set_clock = set_clock
         self._waiters = waiters
+        self._awaited = InterruptibleEvent()
         waiters.elsewhere = self._tell_ready
+        waiters.on_wait = lambda _: self._awaited.set()
         self._logger = logger
         self._select_ready = qualified(schema, SELECT_READY)
         self._channel = channel_of(schema)
@@ -97,8 +100,8 @@ class Wakeups:
         self._something = InterruptibleEvent()
         self._stopped = threading.Event()
         self._threads = [
-            daemon(partial(self._keep, work), "mqlite-wakeups")
-            for work in (self._speak, self._listen)
+            daemon(partial(self._keep, self._speak), "mqlite-wakeups"),
+            daemon(self._listen_once_awaited, "mqlite-wakeups"),
         ]
 
     def start(self) -> None:
@@ -108,6 +111,7 @@ class Wakeups:
     def stop(self) -> None:
         self._stopped.set()
         self._something.set()
+        self._awaited.set()
         for thread in self._threads:
             if thread.ident is not None:
                 thread.join(_LOOK_S)
@@ -127,6 +131,12 @@ class Wakeups:
         self._words.add(word)
         if not self._something.is_set():
             self._something.set()
+
+    def _listen_once_awaited(self) -> None:
+        while not self._awaited.wait(ASK_EVERY_S):
+            self._set_clock(None)
+        if not self._stopped.is_set():
+            self._keep(self._listen)
 
     def _keep(self, work: Callable[[Connection], None]) -> None:
         """Run `work` until it returns, on a new connection whenever one is lost. A connection that
@@ -179,6 +189,7 @@ class Wakeups:
         else:
             self._go_deaf(connection)
         asked = monotonic()
+        self._woke_all = asked - _LOOK_S  # a signal may have come before the LISTEN
         while not self._stopped.is_set():
             self._look(connection)
             self._working.add(self._listen)
@@ -190,7 +201,7 @@ class Wakeups:
                 self._stopped.wait(_LOOK_DEAF_S)
             if monotonic() - asked >= ASK_EVERY_S:
                 asked = monotonic()
-                self._clock.ask(connection)
+                self._set_clock(connection)
 
     def _probe(self, connection: Connection) -> bool:
         """Whether a notification arrives. It is sent on a new connection: the speaker's may be dead."""
@@ -204,10 +215,10 @@ class Wakeups:
     def _hear(self, connection: Connection, timeout: float) -> bool:
         """Wake who is told of within so many seconds; whether a word of this process was heard."""
         for heard in connection.notifies(timeout=timeout, stop_after=1):
-            words = heard.payload.split(",")
-            for word in words:
-                with suppress(ValueError):
-                    self._wake(abs(int(word)), everybody=word.startswith("-"))
+            words = set(heard.payload.split(","))
+            for id_ in self._waiters.queues():
+                if (everybody := f"-{id_}" in words) or str(id_) in words:
+                    self._wake(id_, everybody=everybody)
             if self._own in words:
                 return True
         return False
