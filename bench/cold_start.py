@@ -1,6 +1,6 @@
 """How long a new process takes to send one message, beside one that does nothing.
 
-    python -m bench.cold_start [--rounds 21]
+    python -m bench.cold_start [--rounds 21] [--revision d760b04]
 
 The file (WAL, NORMAL) and its queue exist, and bytecode is cached, as after an installation.
 """
@@ -19,8 +19,9 @@ from pathlib import Path
 import mqlite
 from bench.broker_process import broker
 from bench.harness import Result, print_table
+from bench.revisions import ROOT, source_of
 
-LIBRARIES = "import hashlib, json, logging, msgspec, pathlib, sqlite3"
+LIBRARIES = "import json, logging, msgspec, pathlib, sqlite3"
 SEND = "import mqlite\nwith mqlite.{} as mq: mq.send('q', 'x')"
 
 
@@ -80,7 +81,26 @@ def measure(rounds: int = 21) -> list[Result]:
     ]
 
 
+def compare(revision: str, rounds: int) -> list[Result]:
+    """The checkout and another revision in turns, each with a file of its own."""
+    with tempfile.TemporaryDirectory() as folder, source_of(revision) as theirs:
+        commands = {"nothing": ["-c", "pass"], "libraries": ["-c", LIBRARIES]}
+        for name, source in (("theirs", theirs), ("ours", ROOT / "src")):
+            start = f"import sys; sys.path.insert(0, {str(source)!r})\n"
+            create = f"{start}import mqlite; mqlite.open('{name}.db').create_queue('q')"
+            subprocess.run([sys.executable, "-c", create], cwd=folder, check=True)
+            commands[name] = ["-c", start + SEND.format(f"open('{name}.db')")]
+        took = milliseconds(commands, folder, rounds)
+    ours, before, floor = (took[name] - took["nothing"] for name in ("ours", "theirs", "libraries"))
+    value = f"{ours / before:.2f} ({ours:.0f} / {before:.0f} ms; the libraries take {floor:.0f})"
+    name = f"import, open, send and exit / {revision}"
+    return [Result(name, value, "at most 0.5", ours <= before / 2)]
+
+
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=21)
-    print_table(measure(parser.parse_args().rounds))
+    parser.add_argument("--revision", help="compare a program's start with this one instead")
+    options = parser.parse_args()
+    revision, rounds = options.revision, options.rounds
+    print_table(compare(revision, rounds) if revision else measure(rounds))

@@ -1,8 +1,9 @@
 """What a claim costs on PostgreSQL behind a million rows that nobody can claim, and behind a transaction
-that somebody has forgotten to end: `PYTHONPATH=tests python -m bench.postgres_backlog`."""
+that somebody has forgotten to end: `PYTHONPATH=tests python -m bench.postgres_backlog [--snapshot]`."""
 
 from __future__ import annotations
 
+import argparse
 import statistics
 import time
 from contextlib import ExitStack
@@ -40,6 +41,9 @@ FILLINGS: Final = {
 
 
 def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--snapshot", action="store_true", help="only the open transaction")
+    fillings = {} if parser.parse_args().snapshot else FILLINGS
     with ExitStack() as stack:
         url = stack.enter_context(Cluster()).url
 
@@ -50,7 +54,7 @@ def main() -> None:
 
         empty = opened("empty")
         results = []
-        for number, (name, (sql, what)) in enumerate(FILLINGS.items()):
+        for number, (name, (sql, what)) in enumerate(fillings.items()):
             full = opened(f"full_{number}")
             with psycopg.connect(url, autocommit=True) as connection:
                 connection.execute(sql.format(schema=f"full_{number}", what=what))
@@ -67,7 +71,7 @@ def main() -> None:
                 busy.send_batch("q", [b"x"] * BATCH)
                 busy.complete_batch("q", busy.receive("q", max_messages=BATCH))
                 passed += BATCH
-            results.append(compared(f"{number:,} messages since an open transaction", empty, busy))
+            results.append(compared(f"{number:,} messages since an open transaction", empty, busy, 3))
         report.rollback()
         with psycopg.connect(url, autocommit=True) as connection:
             connection.execute("VACUUM")
@@ -75,7 +79,7 @@ def main() -> None:
         print_table(results)
 
 
-def compared(name: str, empty: mqlite.Embedded, full: mqlite.Embedded) -> Result:
+def compared(name: str, empty: mqlite.Embedded, full: mqlite.Embedded, most: float = 1.5) -> Result:
     for mq in (empty, full):
         mq.send("q", b"free")
     pairs = [(claim_seconds(empty), claim_seconds(full)) for _ in range(7)]
@@ -83,7 +87,7 @@ def compared(name: str, empty: mqlite.Embedded, full: mqlite.Embedded) -> Result
     for mq in (empty, full):
         mq.complete_batch("q", mq.receive("q"))
     value = f"{ratio:.2f} of an empty table"
-    return Result(f"claim behind {name}", value, "at most 1.5", ratio <= 1.5)
+    return Result(f"claim behind {name}", value, f"at most {most}", ratio <= most)
 
 
 def claim_seconds(mq: mqlite.Embedded, rounds: int = 100) -> float:

@@ -137,7 +137,7 @@ class Trial:
             self._pids.append(process.pid)
             return url
         if store == "postgres":
-            cluster = self._stack.enter_context(Cluster())
+            cluster = self._stack.enter_context(Cluster(max_connections=600))
             self._pids.append(cluster.pid)
             self._monitor = self._stack.enter_context(psycopg.connect(cluster.url, autocommit=True))
             return cluster.url

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
 from time import time_ns
-from mqlite.runtime.uuids import new_uuid
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -15,6 +14,7 @@ from mqlite.errors import InvalidArgument
 from mqlite.jobs import OutJob
 from mqlite.receiver.signatures import signature_of
 from mqlite.requests import checks, jobs
+from mqlite.runtime.uuids import new_uuid
 from mqlite.schedules import RunJob, ScheduleConfig
 from mqlite.tasks.keys import TaskKeys
 from mqlite.tasks.options import TaskBehavior
