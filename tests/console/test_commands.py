@@ -79,8 +79,9 @@ STEPS: list[tuple[str, dict[str, Any]]] = [
     ),
     ("AdminService/PauseSchedule", {"queue": "events", "name": "nightly"}),
     ("QueueService/CancelJob", {"id": "-a job", "reason": "it's late"}),
+    ("AdminService/BulkStep", {"action": "cancel", "task": "--orders", "states": ["active"]}),
     (
-        "QueueService/ListJobs",
+        "QueueService/FindJobs",
         {"queue": "q", "state": "canceled", "workflow": "-a job", "before_seq": 9, "limit": 50},
     ),
 ]

@@ -13,7 +13,7 @@ from guarding.reports import look
 from guarding.secret import credentials, learn
 
 _ANNOUNCED: Final = re.compile(
-    r"^  export MQLITE_ENDPOINT=\S+ MQLITE_TOKEN=mqk_[0-9a-f]{64}$", re.MULTILINE
+    r"^(?:  export MQLITE_ENDPOINT=\S+ MQLITE_TOKEN=|token:   )mqk_[0-9a-f]{64}$", re.MULTILINE
 )
 
 _CREATED: Final = re.compile(r'(\{"key":\{[^{}]*\},"token":")mqk_[0-9a-f]{64}("\}\n?)')

@@ -1,0 +1,59 @@
+"""Tasks and workers in `/metrics`."""
+
+from __future__ import annotations
+
+from prometheus_client.parser import text_string_to_metric_families
+
+import mqlite
+from broker.support import Api
+from mqlite.activity import BOUNDS_MS, TaskSample, TimeHistogram, WorkerReport
+from mqlite.broker.serve import serving
+from mqlite.requests.activity import Heartbeat
+
+FAMILIES = {
+    "mqlite_task_jobs": {"queue", "task", "state"},
+    "mqlite_task_attempts_total": {"queue", "task", "outcome"},
+    "mqlite_task_waiting_seconds": {"queue", "task"},
+    "mqlite_task_running_seconds": {"queue", "task"},
+    "mqlite_workers": {"state"},
+}
+
+
+def scrape(mq: mqlite.Embedded) -> dict[tuple[str, ...], float]:
+    with serving(mq, tokens=["secret"], metrics=True) as url:
+        text = Api(url, "secret").request("GET", "/metrics").raw.decode()
+    found = {}
+    for family in text_string_to_metric_families(text):
+        for sample in family.samples:
+            if labels := FAMILIES.get(sample.name) or FAMILIES.get(family.name):
+                assert sample.labels.keys() - {"le"} == labels
+                found[sample.name, *sample.labels.values()] = sample.value
+    return found
+
+
+def test_figures_survive_a_restart(reopen):
+    mq = reopen()
+    mq.create_queue("q")
+    mq.enqueue("q", subject='a "b"')
+    mq.send("q", "x", subject="for ada@example.org")
+    times = TimeHistogram({BOUNDS_MS.index(100): 2, BOUNDS_MS.index(120): 1}, 300)
+    sample = TaskSample(queue="q", task='a "b"', succeeded=2, failed=1, running=times)
+    mq.do(Heartbeat(worker=WorkerReport(id="w"), batch=1, samples=[sample]))
+    found, task = scrape(reopen()), ("q", 'a "b"')
+    assert found["mqlite_task_jobs", *task, "queued"] == 1
+    assert found["mqlite_task_attempts_total", *task, "failed"] == 1
+    assert [found["mqlite_task_running_seconds_bucket", *task, le] for le in ("0.1", "0.25")] == [
+        2,
+        3,
+    ]
+    assert found["mqlite_task_running_seconds_sum", *task] == 0.3
+    assert found["mqlite_workers", "running"] == 1
+    assert "ada" not in str(found)
+
+
+def test_labels_are_bounded(reopen):
+    mq = reopen()
+    mq.create_queue("q")
+    mq.enqueue_batch([mqlite.job("q", subject=f"order {n}") for n in range(500)])
+    queued = {key[1:3]: n for key, n in scrape(mq).items() if key[-1] == "queued"}
+    assert (len(queued), sum(queued.values())) == (101, 500)

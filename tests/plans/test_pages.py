@@ -1,0 +1,126 @@
+"""What the console asks for takes as many steps with ten times the jobs."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+import mqlite
+from mqlite.embedded import recent_counts
+from mqlite.engine.jobs import job_search
+from mqlite.engine.messages import browse
+from mqlite.requests import reports
+from mqlite.stores.sqlite.runner import SqliteRunner
+from patience import eventually
+
+SIZES = (2_500, 25_000)
+PAGES: dict[str, Callable[[mqlite.Embedded], Any]] = {
+    **{
+        f"{state} jobs of {queue or 'all'}": lambda mq, s=state, q=queue: mq.find_jobs(q, state=s)
+        for state in mqlite.jobs.JOB_STATES
+        for queue in ("", "rare")
+    },
+    "all running jobs": lambda mq: mq.list_jobs(state="running"),
+    "all scheduled jobs": lambda mq: mq.list_jobs(state="scheduled"),
+    "jobs of a task": lambda mq: mq.find_jobs(task="rare"),
+    "messages with an error": lambda mq: mq.peek("q", error="rare"),
+    "attempts": lambda mq: mq.attempts("running"),
+    "workers": lambda mq: mq.list_workers(),
+    "tasks": lambda mq: mq.task_stats(),
+    "failures": lambda mq: mq.failure_groups(),
+    "queues": lambda mq: mq.do(reports.ListRecentStats()),
+    "broker": lambda mq: mq.do(reports.ObserveRecent()),
+}
+
+
+def filled(path, size: int) -> mqlite.Embedded:
+    """A few rare jobs, behind as many completed, failed and queued ones as `size` says."""
+    with mqlite.open(path, clock=mqlite.ManualClock()) as mq:
+        for queue in ("q", "rare"):
+            mq.create_queue(queue)
+        mq.enqueue("rare", id="running", subject="rare")
+        mq.receive("rare")
+        mq.enqueue("rare", delay="1h")
+        mq.enqueue_batch([mqlite.job("q") for _ in range(3)])
+        done, dead = mq.receive("q", max_messages=2)
+        done.complete()
+        dead.reject()
+    with closing(sqlite3.connect(path)) as connection, connection:
+        for table in ("mqlite_jobs", "mqlite_messages"):
+            names = [each[1] for each in connection.execute(f"PRAGMA table_info({table})")]
+            new = {"seq": "seq + 3 * n", "workflow": "seq + 3 * n", "job_id": "job_id || n"}
+            connection.execute(f"""
+                INSERT INTO {table}
+                WITH RECURSIVE copies (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM copies WHERE n < {size})
+                SELECT {", ".join(new.get(name, name) for name in names)}
+                  FROM copies, (SELECT * FROM {table} WHERE seq BETWEEN 3 AND 5)
+            """)
+    return mqlite.open(path, clock=mqlite.ManualClock())
+
+
+@pytest.fixture(scope="module")
+def queues(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[mqlite.Embedded]]:
+    folder = tmp_path_factory.mktemp("pages")
+    with filled(folder / "a", SIZES[0]) as small, filled(folder / "b", SIZES[1]) as large:
+        yield [small, large]
+
+
+@pytest.fixture(autouse=True)
+def smaller_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(recent_counts, "LARGE", 1000)
+    monkeypatch.setattr(job_search, "MOST_EXAMINED", 1000)
+    monkeypatch.setattr(browse, "MOST_EXAMINED", 1000)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", PAGES)
+def test_a_page_costs_the_same(page: str, queues, monkeypatch: pytest.MonkeyPatch):
+    steps = []
+    run = SqliteRunner.run
+
+    def count() -> None:
+        steps[-1] += 1
+
+    def counted(runner: SqliteRunner, *arguments: Any) -> Any:
+        connection = runner.execute.__self__.connection
+        connection.set_progress_handler(count, 10)
+        try:
+            return run(runner, *arguments)
+        finally:
+            connection.set_progress_handler(None, 0)
+
+    for mq in queues:
+        PAGES[page](mq)  # the first request counts everything
+        steps.append(0)
+        with monkeypatch.context() as patched:
+            patched.setattr(SqliteRunner, "run", counted)
+            PAGES[page](mq)
+    assert steps[1] <= 1.2 * steps[0] + 5
+    assert steps[0] > 0 or page != "all running jobs"
+
+
+def test_a_kept_count_is_refreshed_and_expires(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(recent_counts, "LARGE", 1)
+    clock = mqlite.ManualClock()
+    with mqlite.open(":memory:", clock=clock) as mq:
+
+        def queued(**options: bool) -> int:
+            return sum(each.counts["queued"] for each in mq.task_stats(**options))
+
+        mq.create_queue("q")
+        mq.send_batch("q", ["x"] * 2)
+        assert queued() == 2
+        mq.send("q", "x")
+        assert (queued(), queued(fresh=True)) == (2, 3)
+        mq.send("q", "x")
+        clock.advance(5000)
+        eventually(lambda: queued() == 4)
+        mq.send("q", "x")
+        clock.advance(61_000)
+        assert queued() == 5
+        mq.delete_matching(queue="q")
+        assert queued() == 0
