@@ -140,6 +140,7 @@ class MQ(BaseMQ, Handle):
         - `retry_delay`: before the next delivery after a handler has failed, a duration or
           a function of the message; by default the queue's retry policy decides.
         - `drain_timeout`: how long handlers may take to finish when it stops, 30 s.
+        - `tracebacks`: whether a failed attempt is stored with its traceback; by default it is.
         - `grace`, `weight`: for `mqlite worker` and `Workers`, see there.
         - `wait`: of one long poll, 20 s.
         - `on_error`: called with each failure, and the message or None, one at a time;

@@ -95,9 +95,9 @@ def test_the_console_runs_beside_an_application(store: str, database: Path):
             mq.send_batch("q", ["dead", "held"])
             dead, held = mq.receive("q", max_messages=2)
             dead.reject()
-            with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as console:
+            with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as console:
                 try:
-                    url, token = (console.stdout.readline().split()[1] for _ in range(2))
+                    _, url, token = (console.stderr.readline().split()[1] for _ in range(3))
                     url = url.removesuffix("/ui/")
                     assert Api(url, None).request("GET", "/ui/").status == 200
                     with mqlite.connect(url) as nobody, pytest.raises(mqlite.Unauthenticated):

@@ -14,7 +14,7 @@ def test_a_schedule_is_tried_made_and_run(tab: Tab, mq: Embedded) -> None:
     tab.fill("Name", "nightly")
     tab.fill("Queue or topic", "reports")
     tab.fill("Cron expression", "0 25 * * *")
-    tab.see("'25' is no hour")
+    tab.see("'25' is not a valid hour")
     tab.fill("Cron expression", "30 3 * * *")
     tab.fill("Time zone", "Asia/Tokyo")
     tab.see(", 03:30")

@@ -129,6 +129,9 @@ class Proxy:
             while request := _message(client):
                 broker.sendall(request)
                 answer = _message(broker)
+                if b"/Heartbeat " in request[:100]:  # comes at any time, and would take the fault
+                    client.sendall(answer)
+                    continue
                 cut, self.cut = self.cut, None
                 hold, self.hold = self.hold, None
                 if hold is not None:

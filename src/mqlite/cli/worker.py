@@ -55,6 +55,7 @@ _log: Final = logging.getLogger(__name__)
 @option("--drain-timeout", metavar="duration", help="for running jobs to finish at a shutdown")
 @option("--max-jobs-per-child", type=Integer(1, 2**53), help="replace a process after so many")
 @option("--max-memory-per-child", metavar="size", help="replace a larger process; such as 500MB")
+@flag("--no-tracebacks", help="do not store tracebacks (or MQLITE_TRACEBACKS=off)")
 @flag("--in-process", help="run handlers in this process, unsupervised, as for a debugger")
 @option("--log-level", type=OneOf(*LEVELS), default="info", help=", ".join(LEVELS))
 @flag("--reload", help="restart when a Python file changes; needs the reload extra")
@@ -102,6 +103,7 @@ def _arguments(session: Session, app: str, flags: dict[str, Any]) -> WorkerArgum
         endpoint=session.target.endpoint,
         token=session.target.token,
         argv=sys.argv,
+        tracebacks=not flags["no_tracebacks"],
     )
 
 

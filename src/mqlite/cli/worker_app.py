@@ -43,6 +43,7 @@ class WorkerArguments(msgspec.Struct):
     endpoint: str
     token: str
     argv: list[str]
+    tracebacks: bool = True
 
 
 class Application(NamedTuple):
@@ -73,6 +74,8 @@ def load(arguments: WorkerArguments) -> Application:
     if not list(workers):
         raise CommandError(f"{arguments.app} declares no workers")
     changed: RunOptions = {"concurrency": concurrency} if concurrency else {}
+    if not arguments.tracebacks:
+        changed["tracebacks"] = False
     workers.limit(arguments.queues, **changed | cast(RunOptions, arguments.timeouts))
     workers.pool = read_pool(
         max_running or workers.pool.max_running or None,

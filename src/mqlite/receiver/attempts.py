@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from traceback import format_exception_only
 from typing import Any
@@ -26,6 +26,7 @@ from mqlite.receiver.payloads import is_async, preparing_for
 from mqlite.receiver.replies import reply_of
 from mqlite.receiver.reports import HANDLER_FAILED, log
 from mqlite.receiver.routes import Route, Router
+from mqlite.receiver.tracebacks import raised
 from mqlite.requests import checks
 
 AroundJob = Callable[[Any], AbstractContextManager[object]]
@@ -111,7 +112,10 @@ class QueueHandler:
             return decide(replace(error))
 
     def _begin(self, batch: Batch) -> tuple[Handler, list[BaseMessage]]:
-        messages = [claim.message for claim in batch.claims]
+        messages = []
+        for claim in batch.claims:
+            claim.batch = batch
+            messages.append(claim.message)
         if log.isEnabledFor(logging.INFO):
             for message in messages:
                 self.lane.reporter.began(message)
@@ -142,13 +146,20 @@ class Judge:
     def __init__(self, lane: QueueLane) -> None:
         self._retry_delay = lane.settings.retry_delay
         self._reporter = lane.reporter
+        self._stores_tracebacks = lane.settings.tracebacks
         self._keeps_tracebacks = lane.settings.on_error is not None
 
     def outcomes(
-        self, claims: Iterable[Claim], decided: Sequence[Decided]
+        self, claims: Sequence[Claim], decided: Sequence[Decided]
     ) -> list[tuple[Claim, Outcome]]:
         """What becomes of each message. A failure of all is reported once."""
         before = [None, *decided]
+        found = None
+        for claim, each, last in zip(claims, decided, before, strict=False):
+            if not isinstance(each, Complete):
+                if each is not last:
+                    found = raised(each, with_traceback=self._stores_tracebacks)
+                claim.raised = found
         outcomes = [
             (claim, self._outcome(claim, each, told=each is last))
             for claim, each, last in zip(claims, decided, before, strict=False)

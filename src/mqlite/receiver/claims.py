@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Generator, Iterable
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
@@ -12,8 +12,9 @@ import msgspec
 
 from mqlite.api.messages import AsyncMessage, BaseMessage, Message
 from mqlite.clock import Clock
-from mqlite.errors import LockLost, Unavailable
+from mqlite.errors import LockLost, Unavailable, Unsupported
 from mqlite.model import OutMessage, RenewResult
+from mqlite.receiver.attempt_reports import with_report
 from mqlite.receiver.outcomes import COMPLETE, Complete, Outcome, Reject, outcome_of
 from mqlite.requests import settling
 from mqlite.requests.base import AsyncDoer, Doer, Request
@@ -22,8 +23,10 @@ from mqlite.requests.settling import Renew, RenewBatch, Settlement
 
 if TYPE_CHECKING:
     import mqlite  # `Delivery.mq` has the public type of a handle, for programs
+    from mqlite.activity import AttemptReport
     from mqlite.receiver.lanes import QueueLane
     from mqlite.receiver.routes import Route
+    from mqlite.receiver.tracebacks import Raised
 
 T = TypeVar("T")
 
@@ -66,6 +69,10 @@ class Claim:
     reply: OutMessage | None = None
     result: msgspec.Raw | None = None
     route: Route | None = None
+    batch: Batch | None = None
+    """Set when its handler is called."""
+    raised: Raised | None = None
+    attempt: AttemptReport | None = None
     blocked: Blocked | None = None
     retries = 0
     retry_at = 0
@@ -152,7 +159,7 @@ class Claim:
         """Nothing is left to do. Message and claim refer to each other: without this the body
         would stay until the cycle collector comes by."""
         self.message = _NOTHING
-        self.tell_lost = self.blocked = None
+        self.tell_lost = self.blocked = self.batch = None
 
     @contextmanager
     def settling(self, outcome: Outcome) -> Generator[None]:
@@ -196,16 +203,29 @@ class Batch:
     """What one call of a handler is for: a single message, unless it takes several. It waits for a
     handler since `claimed`, and is with one since `began`."""
 
-    __slots__ = ("began", "claimed", "claims", "failure", "lane", "once", "timeout_ms")
+    __slots__ = (
+        "began",
+        "claimed",
+        "claims",
+        "ended",
+        "failure",
+        "lane",
+        "max_attempts",
+        "once",
+        "timeout_ms",
+    )
 
     def __init__(self, lane: QueueLane, claims: list[Claim], claimed: int) -> None:
         self.lane = lane
         self.claims = claims
         self.claimed = claimed
         self.began: int | None = None
+        self.ended = 0
+        """When its handler returned, if that was in another process."""
         route = claims[0].route if claims else None
         self.timeout_ms = (route and route.timeout_ms) or lane.settings.timeout_ms
         self.once = route is not None and not route.repeatable
+        self.max_attempts = route.max_attempts if route else 0
         self.failure: Exception | None = None
         """What the attempt ends with, whatever its handler returns."""
 
@@ -282,6 +302,15 @@ class _Guarded:
         self._mq = mq
 
     def do(self, request: Request[T], /) -> T:
+        claim = self._claim
+        if (
+            reported := with_report(request, claim.batch, claim.message, claim.now())
+        ) is not request:
+            with suppress(Unsupported):  # an older broker keeps no reports
+                return cast(T, self._do(reported))
+        return self._do(request)
+
+    def _do(self, request: Request[T]) -> T:
         with _guarding(self._claim, request) as heard:
             return heard(self._mq.do(request))
         return cast(T, None)
@@ -296,6 +325,15 @@ class _AsyncGuarded:
         self._mq = mq
 
     async def do(self, request: Request[T], /) -> T:
+        claim = self._claim
+        if (
+            reported := with_report(request, claim.batch, claim.message, claim.now())
+        ) is not request:
+            with suppress(Unsupported):
+                return cast(T, await self._do(reported))
+        return await self._do(request)
+
+    async def _do(self, request: Request[T]) -> T:
         with _guarding(self._claim, request) as heard:
             return heard(await self._mq.do(request))
         return cast(T, None)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 from mqlite.api.messages import BaseMessage
@@ -50,6 +50,9 @@ class Executor(Protocol):
 
     def cut_off(self, batches: Sequence[Batch]) -> bool:
         """Ask running handlers to end, at a shutdown; returns whether they can be asked."""
+
+    def children(self) -> Mapping[int, Sequence[Batch]]:
+        """The batches of each child process, by its id."""
 
     def kill(self) -> None:
         """End the handlers that still run, if that is possible."""

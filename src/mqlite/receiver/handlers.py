@@ -176,6 +176,9 @@ class LocalExecutor:
             self._tasks.cancel(batch)
         return any(isinstance(claim.message, AsyncDelivery) for b in batches for claim in b.claims)
 
+    def children(self) -> dict[int, list[Batch]]:
+        return {}
+
     def kill(self) -> None:
         """A thread cannot be ended."""
 

@@ -5,11 +5,20 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from mqlite.receiver.options import PoolSettings, ReceiverSettings
 from mqlite.receiver.reports import Reporter
 
 if TYPE_CHECKING:
     from mqlite.receiver.claims import Batch
+
+
+class WorkerStamp(msgspec.Struct, array_like=True):
+    """Who reports attempts. Adding `epoch_ms` to a time of `Clock.elapsed` gives the store's time."""
+
+    id: str = ""
+    epoch_ms: int = 0
 
 
 class QueueLane:
@@ -22,6 +31,7 @@ class QueueLane:
         self.settings = settings
         self.reporter = reporter or Reporter(settings.queue, settings.on_error)
         self.concurrency = min(settings.concurrency, pool.max_running or settings.concurrency)
+        self.worker = WorkerStamp()
         self.taken = 0
         """Slots that are reserved for a claim, or hold a batch."""
         self.unsettled = 0

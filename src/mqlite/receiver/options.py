@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from typing import Any, Final, TypedDict
 
@@ -14,7 +15,10 @@ from mqlite.model import MAX_BATCH
 from mqlite.receiver.payloads import is_async
 from mqlite.receiver.reports import OnError
 from mqlite.requests import checks
+from mqlite.runtime.text_input import unwrapped
 
+_ON: Final = ("on", "true", "1", "yes")
+_OFF: Final = ("off", "false", "0", "no")
 MAX_CONCURRENCY: Final = 1000
 LARGEST_BATCH: Final = 10_000
 MAX_PREFETCH: Final = 2 * MAX_BATCH
@@ -40,6 +44,7 @@ class RunOptions(TypedDict, total=False):
     drain_timeout: Duration
     grace: Duration
     weight: int
+    tracebacks: bool
     on_error: OnError | None
 
 
@@ -66,6 +71,7 @@ class ReceiverSettings(msgspec.Struct, frozen=True, kw_only=True):
     drain_ms: int
     grace_ms: int
     weight: int
+    tracebacks: bool
     on_error: OnError | None
 
 
@@ -81,6 +87,14 @@ def read_pool(max_running: int | None, strict_order: bool) -> PoolSettings:
     if max_running is not None:
         checks.integer(max_running, "max_running", 1, MAX_CONCURRENCY)
     return PoolSettings(max_running or 0, checks.flag(strict_order, "strict_order"))
+
+
+def _tracebacks_on() -> bool:
+    """A typo in MQLITE_TRACEBACKS must not store what somebody meant to keep out."""
+    value = unwrapped(os.environ.get("MQLITE_TRACEBACKS", "")).lower()
+    if value not in ("", *_ON, *_OFF):
+        raise InvalidArgument(f"MQLITE_TRACEBACKS must be on or off, got {value!r}")
+    return value not in _OFF
 
 
 def read_options(queue: str, options: ReceiverOptions) -> ReceiverSettings:
@@ -119,5 +133,6 @@ def read_options(queue: str, options: ReceiverOptions) -> ReceiverSettings:
         drain_ms=to_ms(options.get("drain_timeout", DEFAULT_DRAIN), "drain_timeout"),
         grace_ms=to_ms(options.get("grace", DEFAULT_GRACE), "grace"),
         weight=checks.integer(options.get("weight", 1), "weight", 1, MAX_WEIGHT),
+        tracebacks=checks.flag(options.get("tracebacks", True), "tracebacks") and _tracebacks_on(),
         on_error=on_error,
     )

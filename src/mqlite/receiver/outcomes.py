@@ -13,6 +13,7 @@ from mqlite.requests import checks, settling
 from mqlite.requests.settling import Settlement
 
 if TYPE_CHECKING:
+    from mqlite.activity import AttemptReport
     from mqlite.api.operations import BaseMQ
 
 
@@ -165,24 +166,31 @@ def outcome_of(request: Settlement[Any]) -> Outcome:
             return COMPLETE
 
 
-def settle(mq: BaseMQ, queue: str, lease: Lease, outcome: Outcome, result: Any) -> bool:
+def settle(
+    mq: BaseMQ,
+    queue: str,
+    lease: Lease,
+    outcome: Outcome,
+    result: Any,
+    attempt: AttemptReport | None = None,
+) -> bool:
     """Settle one message; answers whether it is a dead letter now. Raises what the operation
     raises."""
     held = queue, *lease
     match outcome:
         case Abandon(delay=delay, error=error):
-            return mq.abandon(*held, delay=delay, error=error)
+            return mq.abandon(*held, delay=delay, error=error, attempt=attempt)
         case Snooze(delay=delay):
             return _snooze(mq, held, delay)
         case Reject(reason=reason, description=description):
-            mq.reject(*held, reason=reason, description=description)
+            mq.reject(*held, reason=reason, description=description, attempt=attempt)
             return True
         case Defer():
             mq.defer(*held)
         case Release(delay=delay):
             return _release(mq, held, delay)
         case _:
-            mq.complete(*held, result=result)
+            mq.complete(*held, result=result, attempt=attempt)
     return False
 
 

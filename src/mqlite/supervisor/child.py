@@ -183,7 +183,8 @@ class Child:
 
     def _obey(self, message: ToChild) -> None:
         match message:
-            case protocol.StartJobs(queue, jobs):
+            case protocol.StartJobs(queue, jobs, worker):
+                self._works[queue].lane.worker = worker
                 self._local.start([self._job(queue, *job) for job in jobs])
             case protocol.Revoke(tickets):
                 jobs_ = [job for ticket in tickets if (job := self._jobs.get(ticket))]
@@ -230,7 +231,7 @@ class Child:
         if not claims or self._retired:
             return False
         job.threads = threading.active_count()
-        if not self.slots.begin(job.ticket, now, job.timeout_ms, job.once):
+        if not self.slots.begin(job.ticket, now, job.timeout_ms, job.once, job.max_attempts):
             return False
         job.began, job.claims = now, claims
         return True
@@ -238,6 +239,7 @@ class Child:
     def ended(self, batch: Batch) -> bool:
         if self.link.forked:  # the handler has forked, and returned in the new process too
             os._exit(0)
+        batch.ended = _clock.elapsed()
         if batch.failure is not None:
             for claim in batch.claims:
                 claim.forfeited = False  # so that the timeout is reported
@@ -263,20 +265,21 @@ class Child:
         claim, outcome = outcomes[0]
         interrupted = job.failure is not None or claim.canceled
         if outcome is COMPLETE and not (job.lane.settings.batch or claim.reply or interrupted):
-            return protocol.DoneFrame(job.ticket)
+            return protocol.DoneFrame(job.ticket, job.ended)
         results = [
             protocol.Result(
                 claim.lease[1],
                 protocol.decision_of(outcome),
                 None if claim.result is None else bytes(claim.result),
                 claim.reply,
+                claim.raised,
             )
             for claim, outcome in outcomes
         ]
         # Next to other jobs, a new thread may as well be theirs.
         more_threads = not self._jobs and threading.active_count() > job.threads
         return protocol.DoneFrame(
-            job.ticket, results, interrupted and bool(job.futures or more_threads)
+            job.ticket, job.ended, results, interrupted and bool(job.futures or more_threads)
         )
 
     def fail(self, error: BaseException) -> None:

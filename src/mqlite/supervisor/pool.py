@@ -18,6 +18,7 @@ from mqlite.api.messages import BaseMessage
 from mqlite.receiver.attempts import Judge, describe
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.claims import Batch, Claim, ClaimState
+from mqlite.receiver.dispatcher.heartbeats import Heartbeats
 from mqlite.receiver.dispatcher.polling import Source
 from mqlite.receiver.dispatcher.run_loop import Run
 from mqlite.receiver.lanes import QueueLane
@@ -54,6 +55,7 @@ class ChildPool:
         first: ChildHandle | None,
         offenders: Offenders,
         stop_worker: Callable[[bool], object],
+        heartbeats: Heartbeats,
     ) -> None:
         self.hello = hello
         self.stop_worker = stop_worker
@@ -72,7 +74,7 @@ class ChildPool:
         self._judged_by_child = {each.queue for each in hello.queues if each.judges}
         lanes = [self._lane(each) for each in hello.queues]
         source = Source(mq, mq.blocking(), mq.clock, mq.remote)
-        self.run = Run(source, lanes, hello.pool, self, wait_for_queues=True)
+        self.run = Run(source, lanes, hello.pool, self, wait_for_queues=True, heartbeats=heartbeats)
         self.monitor = Monitor(self, options, mq.clock, first)
 
     def begin(self, finished: Callable[[], object]) -> Run:
@@ -160,7 +162,9 @@ class ChildPool:
             else:
                 self.finish(batch, {})
         for queue, tickets in jobs.items():
-            self.monitor.send(child, protocol.StartJobs(queue, tickets))
+            self.monitor.send(
+                child, protocol.StartJobs(queue, tickets, self.run.lanes[queue].worker)
+            )
         if child.quota <= 0:
             self.monitor.retire(child, "it has reached --max-jobs-per-child", keep_work=True)
 
@@ -187,6 +191,7 @@ class ChildPool:
         if batch.began is None and (began := slots.began(assignment.ticket)):
             batch.timeout_ms = slots.timeout_ms(assignment.ticket)
             batch.once = slots.once(assignment.ticket)
+            batch.max_attempts = slots.max_attempts(assignment.ticket)
             self.run.began_at(batch, began)
 
     def report_starts(self) -> None:
@@ -244,6 +249,8 @@ class ChildPool:
         self.unassign(assignment)
         if assignment.verdict is not None:
             self.verdicts.pop(batch, None)
+        else:
+            batch.ended = report.ended
         if report.results is None:
             if self.run.ended(batch):
                 self.run.settle(batch, [(batch.claims[0], COMPLETE)])
@@ -253,7 +260,7 @@ class ChildPool:
         for result in report.results:
             claim = claims[result.token]
             claim.result = None if result.result is None else msgspec.Raw(result.result)
-            claim.reply = result.reply
+            claim.reply, claim.raised = result.reply, result.raised
             outcomes[claim] = protocol.outcome_of(result.outcome)
         self.finish(batch, outcomes)
 
@@ -309,6 +316,7 @@ class ChildPool:
         self.monitor.wake()
 
     def _fail(self, batch: Batch, error: Exception) -> None:
+        batch.ended = self._now()
         if batch.lane.queue in self._judged_by_child and live(batch):
             self.verdicts[batch] = error, self._now() + _VERDICT_MS
         else:
@@ -345,6 +353,13 @@ class ChildPool:
             for child in self.monitor.children:
                 self.monitor.send(child, protocol.CutOff())
         return True
+
+    def children(self) -> dict[int, list[Batch]]:
+        with self.lock:
+            return {
+                child.process.pid: [each.batch for each in child.running()]
+                for child in self.monitor.children
+            }
 
     def kill(self) -> None:
         self.monitor.kill_busy()

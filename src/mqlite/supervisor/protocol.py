@@ -14,8 +14,10 @@ from mqlite import errors
 from mqlite.api.messages import BaseMessage, Message
 from mqlite.durations import to_ms
 from mqlite.model import OutMessage
+from mqlite.receiver.lanes import WorkerStamp
 from mqlite.receiver.options import PoolSettings, ReceiverSettings
 from mqlite.receiver.outcomes import Abandon, Complete, Defer, Outcome, Reject, Release, Snooze
+from mqlite.receiver.tracebacks import Raised
 
 T = TypeVar("T")
 
@@ -40,6 +42,7 @@ class StartJobs(_Frame):
 
     queue: str
     jobs: list[tuple[int, list[FieldValues]]]
+    worker: WorkerStamp
 
 
 class JudgeFrame(_Frame):
@@ -134,13 +137,15 @@ class Result(msgspec.Struct, array_like=True):
     outcome: Decision
     result: bytes | None
     reply: OutMessage | None
+    raised: Raised | None
 
 
 class DoneFrame(_Frame):
-    """An attempt is over. Without `results`, its only message is completed with nothing else to keep.
+    """An attempt is over, since `ended`. Without `results`, its only message is completed with nothing else to keep.
     `leftover`: the handler was interrupted, and threads that it may have started still run."""
 
     ticket: int
+    ended: int
     results: list[Result] | None = None
     leftover: bool = False
 

@@ -21,7 +21,8 @@ _TIMEOUT: Final = 1
 _ONCE: Final = 2
 _REVOKED: Final = 3
 _DEADLINE: Final = 4
-_WIDTH: Final = 5
+_MAX_ATTEMPTS: Final = 5
+_WIDTH: Final = 6
 _SIZE: Final = 8 * _WIDTH * CAPACITY
 _VISIBLE_S: Final = 0.001
 
@@ -62,10 +63,11 @@ class Slots:
     def free(self, ticket: int) -> None:
         self._free.append(ticket)
 
-    def begin(self, ticket: int, now: int, timeout_ms: int, once: bool) -> bool:
+    def begin(self, ticket: int, now: int, timeout_ms: int, once: bool, max_attempts: int) -> bool:
         """For the child, right before it calls the handler; False if it must not."""
         numbers, at = self._numbers, ticket * _WIDTH
         numbers[at + _TIMEOUT], numbers[at + _ONCE] = timeout_ms, once
+        numbers[at + _MAX_ATTEMPTS] = min(max_attempts, 2**53)
         numbers[at + _BEGAN] = now
         if numbers[at + _REVOKED]:
             numbers[at + _BEGAN] = 0
@@ -92,6 +94,9 @@ class Slots:
     def once(self, ticket: int) -> bool:
         """Whether its route forbids starting it again."""
         return bool(self._numbers[ticket * _WIDTH + _ONCE])
+
+    def max_attempts(self, ticket: int) -> int:
+        return self._numbers[ticket * _WIDTH + _MAX_ATTEMPTS]
 
     def deadline(self, ticket: int) -> int:
         """Until when the supervisor is sure of the lease."""

@@ -11,6 +11,7 @@ import msgspec
 
 from mqlite.clock import SystemClock
 from mqlite.errors import MqliteError
+from mqlite.receiver.dispatcher.heartbeats import Heartbeats
 from mqlite.receiver.frontend.shutdown import run_together
 from mqlite.receiver.reports import Counts
 from mqlite.supervisor import protocol
@@ -87,8 +88,11 @@ class Supervisor:
         """Until a signal or a permanent error, which it raises; returns whether every handler could
         finish. After Redeclared it can be run again, with a new child."""
         assert first.hello is not None
+        heartbeats = Heartbeats(mq)
         pools = [
-            ChildPool(mq, self._options, first.hello, child, self._offenders, self._stop)
+            ChildPool(
+                mq, self._options, first.hello, child, self._offenders, self._stop, heartbeats
+            )
             for child in [first, *[None] * ((self._processes or 1) - 1)]
         ]
         self._pools += pools

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 from typing import Literal
 
+from mqlite.activity import AttemptReport
 from mqlite.errors import InvalidArgument, LockLost
 from mqlite.model import MAX_BATCH
 from mqlite.queue import MQ, AsyncMQ
+from mqlite.receiver.attempt_reports import report_of
 from mqlite.receiver.attempts import QueueHandler
 from mqlite.receiver.claims import AsyncDelivery, Batch, Claim, ClaimState
 from mqlite.receiver.outcomes import Decided, Outcome, settle
@@ -58,13 +60,13 @@ class Inline:
     def _end(self, batch: Batch, decided: list[Decided]) -> Literal[True]:
         """Settle them. What makes a run end comes out of it here, too."""
         for claim, outcome in self._work.outcomes(batch, decided):
-            self._settle(claim, outcome)
+            self._settle(claim, outcome, report_of(batch, claim.message, 0, claim.raised))
         for each in decided:
             if not isinstance(each, Exception):
                 raise each
         return True
 
-    def _settle(self, claim: Claim, outcome: Outcome) -> None:
+    def _settle(self, claim: Claim, outcome: Outcome, report: AttemptReport) -> None:
         send_replies(self._calls, [claim])
         if claim.settled:
             self._settled(claim, claim.outcome, dead=claim.dead)
@@ -72,7 +74,7 @@ class Inline:
         try:
             if not claim.hold():
                 raise LockLost(f"the lease on {claim} expired")
-            dead = settle(self._calls, claim.queue, claim.lease, outcome, claim.result)
+            dead = settle(self._calls, claim.queue, claim.lease, outcome, claim.result, report)
         except LockLost as error:
             self._reporter.add("lost")
             self._reporter.tell_of_message("lease lost", error, claim.message)

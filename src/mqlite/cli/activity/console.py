@@ -45,9 +45,8 @@ def console(database: str | None, addr: str | None, no_browser: bool | None) -> 
 
         def ready(url: str) -> None:
             streams.note(f"console for {mq.opened.location}; Ctrl-C stops it")
-            streams.write(f"console: {url}/ui/\ntoken:   {token}\n")
-            streams.flush()
-            if sys.stdout.isatty() and not no_browser:
+            streams.note(f"console: {url}/ui/\ntoken:   {token}")
+            if sys.stderr.isatty() and not no_browser:
                 # The token stays out of the URL: other users can read a browser's command line.
                 daemon(partial(webbrowser.open, f"{url}/ui/"), "mqlite-browser").start()
 

@@ -48,7 +48,7 @@ def cause(row: Row) -> Cause | None:
     dead = state == "dead_lettered"
     if not (dead or failures):
         return None
-    if not dead or reason == MAX_DELIVERIES or (rejected and at == dead_at):
+    if not dead or reason == MAX_DELIVERIES or (rejected and at == dead_at and error_type):
         error = error or description or ""
         error_type = error_type or _type_in(error) or reason or ""
         return Cause(

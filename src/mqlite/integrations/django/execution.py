@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 import socket
-from traceback import extract_tb, format_exception
+from traceback import format_exception
 from typing import Any, Final
 
 import msgspec
 from django.db import close_old_connections, reset_queries
 
 import mqlite
-from mqlite.activity import MAX_TRACEBACK_BYTES, AttemptReport
 from mqlite.integrations.django import results
 from mqlite.integrations.django.compat import base, signals
 from mqlite.integrations.django.results import TaskAttempt, TaskRecord
@@ -19,7 +18,7 @@ from mqlite.jobs import JobState
 from mqlite.receiver.outcomes import InvalidPayload
 from mqlite.requests.checks import result as encode_result
 from mqlite.runtime.safe_logging import get_logger
-from mqlite.tasks.retries import RetryPolicy, attempt_of, describe
+from mqlite.tasks.retries import RetryPolicy, describe
 
 _log: Final = get_logger("mqlite.receiver")
 
@@ -65,7 +64,7 @@ class _Execution:
             raise
         except BaseException as error:  # a task that calls sys.exit must not end the worker
             raise self._fail(error) from error
-        self._message.complete(result=kept, attempt=self._report())
+        self._message.complete(result=kept)
         self._finish("completed")
 
     def _start(self) -> base.TaskResult[Any]:
@@ -83,8 +82,9 @@ class _Execution:
         return result
 
     def _fail(self, error: BaseException) -> mqlite.Outcome:
-        """Called while the exception is handled, because Django's log looks for it."""
-        message, report = self._message, self._report(error)
+        """Called while the exception is handled, because the settlement's report and Django's log look
+        for it."""
+        message = self._message
         outcome: mqlite.Abandon | mqlite.Reject
         if isinstance(error, mqlite.Reject):
             outcome = mqlite.Reject(error.reason, error.description)
@@ -94,29 +94,14 @@ class _Execution:
             outcome = self._retry.failed(message, error)
         if isinstance(outcome, mqlite.Abandon):
             _log.warning("%s failed, and is retried", message.subject, exc_info=error)
-            message.abandon(outcome.delay, error=outcome.error, attempt=report)
+            message.abandon(outcome.delay, error=outcome.error)
             return outcome
-        message.reject(outcome.reason, outcome.description, attempt=report)
-        self._record.errors.append(results.error_text(report.error_type, report.traceback))
+        message.reject(outcome.reason, outcome.description)
+        self._record.errors.append(
+            results.error_text(describe(error)[0], "".join(format_exception(error)))
+        )
         self._finish("failed")
         return outcome
-
-    def _report(self, error: BaseException | None = None) -> AttemptReport:
-        message, started = self._message, self._attempt.started_at_ms
-        report = AttemptReport(
-            worker=self._attempt.worker,
-            waited_ms=max(started - max(message.visible_at_ms, message.enqueued_at_ms), 0),
-            ran_ms=max(message.mq.clock.now() - started, 0),
-            number=attempt_of(message),
-            max_attempts=max(self._retry.attempts, attempt_of(message)),
-        )
-        if error is not None:
-            last = extract_tb(error.__traceback__)[-1]
-            trace = "".join(format_exception(error)).encode(errors="replace")
-            report.error_type = describe(error)[0]
-            report.location = f"{os.path.basename(last.filename)}:{last.lineno} in {last.name}"
-            report.traceback = trace[-MAX_TRACEBACK_BYTES:].decode(errors="ignore")
-        return report
 
     def _finish(self, state: JobState) -> None:
         self._job.state, self._job.finished_at_ms = state, self._message.mq.clock.now()

@@ -138,6 +138,7 @@ class Poller:
             receive_attempt_id=attempt,
         )
         if not self._old_broker:
+            request.report_due = True
             request.worker = lane.settings.auto_renew
             request.max_last_deliveries = last if last < most else None
         try:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -13,6 +14,7 @@ from mqlite.receiver.backoff import wait_until
 from mqlite.receiver.claims import Batch, Claim
 from mqlite.receiver.dispatcher.cancellations import Cancellations
 from mqlite.receiver.dispatcher.claiming import Claimer
+from mqlite.receiver.dispatcher.heartbeats import Heartbeats
 from mqlite.receiver.dispatcher.inflight import InFlight
 from mqlite.receiver.dispatcher.lease_renewal import IN_VAIN_MS, HandlerWatch, LeaseWatch, Renewer
 from mqlite.receiver.dispatcher.polling import Source
@@ -44,10 +46,13 @@ class Run:
         executor: Executor,
         *,
         wait_for_queues: bool = False,
+        heartbeats: Heartbeats | None = None,
     ) -> None:
         self.error: BaseException | None = None
         self.clean = True
         self.lanes = {lane.queue: lane for lane in lanes}
+        slots = sum(lane.concurrency for lane in lanes)
+        self.capacity = min(slots, pool.max_running or slots)
         self._executor = executor
         self._wait_for_queues = wait_for_queues
         self._clock = clock = source.clock
@@ -75,6 +80,8 @@ class Run:
         self._cancellations = Cancellations(source.calls, self.lanes, inflight.held)
         self._skipped = SkippedRuns(source.calls, inflight.held)
         self._settler = Settler(source.calls, self.lanes, inflight, clock, self.fail)
+        self._heartbeats = heartbeats or Heartbeats(source.calls)
+        self._heartbeats.add(self)
 
     def start(self, finished: Callable[[], object]) -> None:
         """Begin; `finished` is called when all is done, on a thread of the run's."""
@@ -82,6 +89,7 @@ class Run:
         for part in (self._settler, self._watch, self._handlers, self.renewer):
             part.start()
         self._claimer.thread.start()
+        self._heartbeats.start()
         daemon(self._conduct, "mqlite receiver").start()
 
     def stop(self) -> None:
@@ -111,6 +119,10 @@ class Run:
         """How many handlers are running, by queue."""
         self._executor.report_starts()
         return Counter(b.lane.queue for b in self._inflight.batches() if b.began is not None)
+
+    def processes(self) -> Mapping[int, Sequence[Batch]]:
+        """The batches of each process that runs handlers, by its id."""
+        return self._executor.children() or {os.getpid(): self._inflight.batches()}
 
     def fail(self, error: BaseException) -> None:
         """Stop because of this; the first one is what the run ends with."""
@@ -151,8 +163,11 @@ class Run:
         """Have the messages settled that their handlers have not settled themselves."""
         left = []
         for claim, outcome in outcomes:
+            if claim.settled:
+                self._heartbeats.record(batch, claim)
             if claim.hold():
                 claim.outcome = outcome
+                self._heartbeats.record(batch, claim)
                 left.append(claim)
             elif claim.settled and claim.reply is not None:
                 left.append(claim)  # for the reply; to complete it once more does nothing
@@ -233,6 +248,7 @@ class Run:
             self._cancellations.stop(HARD_STOP_MS / 1000)
             self._executor.stop()
             self._give_up()
+            self._heartbeats.leave(self, HARD_STOP_MS / 1000)
             self._finished()
 
     def _drain(self) -> None:

@@ -138,7 +138,13 @@ class Settler:
     def _complete(self, claims: Sequence[Claim]) -> list[SettleResult]:
         leases, results = [each.lease for each in claims], [each.result for each in claims]
         queue = claims[0].queue
-        return self._mq.complete_batch(queue, leases, results=results if any(results) else ())
+        attempts = [each.attempt for each in claims]
+        return self._mq.complete_batch(
+            queue,
+            leases,
+            results=results if any(results) else (),
+            attempts=attempts if any(attempts) else (),
+        )
 
     def _release(self, claims: Sequence[Claim]) -> list[SettleResult]:
         return self._mq.release_batch(claims[0].queue, [claim.lease for claim in claims])
@@ -165,11 +171,14 @@ class Settler:
     def _settle_one(self, claim: Claim) -> None:
         try:
             dead = claim.dead or settle(
-                self._mq, claim.queue, claim.lease, claim.outcome, claim.result
+                self._mq, claim.queue, claim.lease, claim.outcome, claim.result, claim.attempt
             )
         except LockLost as error:
             self._lost(claim, error)
         except Exception as error:
+            if isinstance(error, Unsupported) and claim.attempt is not None:
+                claim.attempt = None  # an older broker keeps no reports
+                return self._settle_one(claim)
             self._not_settled([claim], error)
         else:
             if dead:

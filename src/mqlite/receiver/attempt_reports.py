@@ -1,0 +1,57 @@
+"""Builds the report that goes with the settlement of an attempt."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from mqlite.activity import AttemptReport
+from mqlite.api.messages import BaseMessage
+from mqlite.receiver.tracebacks import Raised, raised
+from mqlite.requests import settling
+from mqlite.requests.base import Request
+
+if TYPE_CHECKING:
+    from mqlite.receiver.claims import Batch
+
+
+def waited_ms(batch: Batch, message: BaseMessage) -> int | None:
+    """From when the message was due until its handler began; None if either is unknown."""
+    if batch.began is None or not (due := message.visible_at_ms):
+        return None
+    return max(batch.began + batch.lane.worker.epoch_ms - due, 0)
+
+
+def report_of(
+    batch: Batch, message: BaseMessage, ended: int, cause: Raised | None
+) -> AttemptReport:
+    """`ended` is a time of `Clock.elapsed`."""
+    report = AttemptReport(
+        worker=batch.lane.worker.id,
+        waited_ms=waited_ms(batch, message),
+        ran_ms=None if batch.began is None else max(ended - batch.began, 0),
+        number=batch.max_attempts and message.failure_count + 1,
+        max_attempts=batch.max_attempts,
+    )
+    if cause is not None:
+        report.error_type, report.location, report.traceback = cause
+    return report
+
+
+def with_report(
+    request: Request[Any], batch: Batch | None, message: BaseMessage, now: int
+) -> Request[Any]:
+    """A handler's own settlement, with a report if it has none. A failure gets the traceback of the
+    exception that is being handled."""
+    kinds = settling.Complete, settling.Abandon, settling.Reject
+    if batch is None or not isinstance(request, kinds) or request.attempt or request.snooze:
+        return request
+    cause = None
+    if isinstance(request, settling.Complete):
+        if not message.job_id:
+            return request
+    elif (error := sys.exception()) is not None:
+        cause = raised(error, with_traceback=batch.lane.settings.tracebacks)
+    return msgspec.structs.replace(request, attempt=report_of(batch, message, now, cause))
