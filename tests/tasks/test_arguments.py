@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import json
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -37,6 +38,12 @@ class Scan(Page):
 @dataclass
 class Cat:
     lives: int
+
+
+@dataclass
+class Upload:
+    path: Path
+    data: bytes
 
 
 class User(pydantic.BaseModel):
@@ -81,6 +88,11 @@ def echo(app, kind):
         (Page | Cat, PAGE),
         (UUID | str, "a name"),
         (int, 2**70),
+        (Upload, Upload(Path("a"), b"\x00\xff")),
+        (Path | str, "https://example.com/"),
+        (User | None, USER),
+        (Iterable[Page], [PAGE]),
+        (object, [1]),
         (UNANNOTATED, {"a": [1, 2.5, None, True, "é"]}),
     ],
 )

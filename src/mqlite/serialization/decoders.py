@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable
-from functools import cache
+from collections.abc import Callable, Iterable, Sequence
+from functools import cache, partial
 from pathlib import PurePath
-from typing import Any, Final
+from types import GenericAlias, UnionType
+from typing import Any, Final, Union, get_args, get_origin
 
 import msgspec
 
 from mqlite.errors import InvalidArgument
 
+_UNIONS: Final = (Union, UnionType)
 _LONGEST: Final = 500
 _QUOTING: Final = re.compile(
     r"(Invalid (?:enum )?value|Input tag) .*?( - at `[^`]*`| found using '\w+' does.*)?", re.DOTALL
@@ -59,6 +61,44 @@ def decoder(kind: Any) -> Callable[[bytes], Any]:
     if custom and all(_is_model(each) or _is_path(each) for each in custom):
         return msgspec.json.Decoder(kind, dec_hook=_decode_custom).decode
     raise InvalidArgument(f"type cannot be decoded from JSON: {problem}")
+
+
+def annotation_decoder(kind: Any) -> Callable[[bytes], Any]:
+    """`decoder` for a parameter's annotation. It uses pydantic only for pydantic's own types, so that
+    processes agree whether or not they have imported it. Of a union whose members look alike in
+    JSON, the first that fits is taken. Raises InvalidArgument."""
+    origin, members = get_origin(kind), get_args(kind)
+    if kind is object:
+        kind = Any
+    elif Iterable in (kind, origin):
+        kind = GenericAlias(list, members or Any)
+    try:
+        custom = _custom_classes(kind)
+    except InvalidArgument:
+        if origin not in _UNIONS:
+            raise
+        custom = None
+    if custom and all(_is_path(each) or _is_base_model(each) for each in custom):
+        return msgspec.json.Decoder(kind, dec_hook=_decode_custom).decode
+    if custom != [] and origin in _UNIONS and not any(map(_is_model, members)):
+        # Any text would fit a path, and be normalized by it.
+        ordered = sorted(members, key=_is_path)
+        return partial(_first_fit, [*map(annotation_decoder, ordered)])
+    return decoder(kind)
+
+
+def _first_fit(decoders: Sequence[Callable[[bytes], Any]], data: bytes) -> Any:
+    errors = []
+    for decode in decoders:
+        try:
+            return decode(data)
+        except (msgspec.DecodeError, ValueError) as error:
+            errors.append(error)
+    raise errors[0]
+
+
+def _is_base_model(kind: Any) -> bool:
+    return _is_model(kind) and hasattr(kind, "model_validate_json")
 
 
 def _validator(kind: Any) -> Callable[[bytes], Any]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
 from types import UnionType
 from typing import Any, Final, NamedTuple, Union, get_args, get_origin
@@ -15,11 +15,14 @@ from mqlite.errors import InvalidArgument
 from mqlite.receiver.outcomes import InvalidPayload
 from mqlite.receiver.signatures import resolved, returned, signature_of
 from mqlite.runtime.text_input import without_bom
-from mqlite.serialization.decoders import decoder, misfit
+from mqlite.serialization.decoders import annotation_decoder, misfit
 from mqlite.serialization.encoders import to_json_for
 
 Decode = Callable[[bytes], Any]
 
+_UNANNOTATED: Final = (
+    "; without an annotation that resolves at run time, only plain JSON is accepted"
+)
 _UNREADABLE: Final = (msgspec.DecodeError, ValueError, RecursionError)
 
 
@@ -40,6 +43,7 @@ class UnknownParameter(Exception):
 class _ParameterCodec(NamedTuple):
     decode: Decode
     exact: bool
+    annotated: bool
 
 
 class Arguments:
@@ -116,7 +120,7 @@ class Arguments:
     def _result_decoder(self) -> Decode | None:
         kind = returned(self._function)
         try:
-            return None if kind is Any else _decoder(kind)
+            return None if kind is Any else annotation_decoder(kind)
         except (InvalidArgument, NameError, TypeError):
             return None
 
@@ -134,11 +138,14 @@ class Arguments:
     def _encoded(self, name: str, value: Any, key: str = "") -> msgspec.Raw:
         if value is None and self._parameters[name].default is None:
             return msgspec.Raw(b"null")
-        decode, exact = self._codec(name)
+        decode, exact, annotated = self._codec(name)
         try:
             return to_json_for(decode, value, exact=exact)
         except InvalidArgument as error:
-            raise InvalidArgument(f"argument {key or name!r} of {self._task}: {error}") from None
+            hint = "" if annotated else _UNANNOTATED
+            raise InvalidArgument(
+                f"argument {key or name!r} of {self._task}: {error}{hint}"
+            ) from None
 
     def _decoded(self, name: str, raw: msgspec.Raw) -> Any:
         data = bytes(raw)
@@ -154,7 +161,7 @@ class Arguments:
         if name not in self._codecs:
             kind = resolved(self._function, self._parameters[name].annotation, extras=True)
             try:
-                decode = _decoder(kind)
+                decode = annotation_decoder(kind)
             except (InvalidArgument, NameError, TypeError) as error:
                 raise InvalidArgument(
                     f"parameter {name!r} of {self._task}: {error}; for a database row, pass its id"
@@ -162,25 +169,5 @@ class Arguments:
             # With `str | Path`, the task has said that it also takes a path as text.
             members = get_args(kind) if get_origin(kind) in (Union, UnionType) else ()
             takes_text = str in members and Path in members
-            self._codecs[name] = _ParameterCodec(decode, exact=not takes_text)
+            self._codecs[name] = _ParameterCodec(decode, not takes_text, kind is not Any)
         return self._codecs[name]
-
-
-def _decoder(kind: Any) -> Decode:
-    """Also for a union whose members look alike in JSON: the first that fits is taken."""
-    try:
-        return decoder(kind)
-    except InvalidArgument:
-        if get_origin(kind) not in (Union, UnionType):
-            raise
-    return partial(_first_fit, [decoder(each) for each in get_args(kind)])
-
-
-def _first_fit(decoders: Sequence[Decode], data: bytes) -> Any:
-    errors = []
-    for decode in decoders:
-        try:
-            return decode(data)
-        except _UNREADABLE as error:
-            errors.append(error)
-    raise errors[0]
