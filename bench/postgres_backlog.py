@@ -71,7 +71,9 @@ def main() -> None:
                 busy.send_batch("q", [b"x"] * BATCH)
                 busy.complete_batch("q", busy.receive("q", max_messages=BATCH))
                 passed += BATCH
-            results.append(compared(f"{number:,} messages since an open transaction", empty, busy, 3))
+            results.append(
+                compared(f"{number:,} messages since an open transaction", empty, busy, 3)
+            )
         report.rollback()
         with psycopg.connect(url, autocommit=True) as connection:
             connection.execute("VACUUM")

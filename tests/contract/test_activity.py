@@ -125,6 +125,18 @@ def test_a_rejection_is_an_attempt_with_or_without_a_report(mq: MQ):
     assert 16_000 < len(two.traceback.encode()) <= 16 * 1024
 
 
+def test_a_bad_report_settles_nothing(mq: MQ):
+    mq.create_queue("q")
+    mq.enqueue("q")
+    [message] = mq.receive("q")
+    for bad in ("text", AttemptReport(ran_ms=-1), AttemptReport(traceback="\ud800")):
+        with pytest.raises(InvalidArgument, match="AttemptReport"):
+            message.abandon(attempt=bad)
+        with pytest.raises(InvalidArgument, match="AttemptReport"):
+            mq.complete_batch("q", [message], attempts=[bad])
+    message.complete()
+
+
 def test_attempts_needs_one_existing_job_or_message(mq: MQ):
     mq.create_queue("q")
     for call in (lambda: mq.attempts(), lambda: mq.attempts("a", queue="q")):

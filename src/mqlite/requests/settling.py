@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, TypeVar
 
+import msgspec
+
 from mqlite.activity import AttemptReport
 from mqlite.durations import Duration, to_ms
 from mqlite.errors import InvalidArgument, LockLost, Unsupported
@@ -13,6 +15,8 @@ from mqlite.requests import checks
 from mqlite.requests.base import Asking, Fields, Request
 
 T = TypeVar("T")
+
+_report_decoder = msgspec.msgpack.Decoder(list[AttemptReport | None])
 
 
 class Settlement(Request[T]):
@@ -181,7 +185,7 @@ def complete_batch(
     """Complete messages in one transaction; returns a result for each, in order. `results` and
     `attempts` are those of their jobs, as in `complete`: one for each, or none."""
     kept = [*map(checks.result, checks.collection(results, "results"))]
-    reports = [*map(_report, checks.collection(attempts, "attempts"))]
+    reports = _reports(checks.collection(attempts, "attempts"))
     return CompleteBatch(queue=queue, messages=_items(leases), results=kept, attempts=reports)
 
 
@@ -210,9 +214,15 @@ def renew_batch(queue: str, leases: Iterable[Lease | Leased]) -> Request[list[Re
 
 
 def _report(attempt: AttemptReport | None) -> AttemptReport | None:
-    if attempt is not None and not isinstance(attempt, AttemptReport):
-        raise InvalidArgument(f"attempt must be an AttemptReport, got {type(attempt).__name__}")
-    return attempt
+    """Validated as a broker would, since a struct's constructor checks nothing."""
+    return None if attempt is None else _reports([attempt])[0]
+
+
+def _reports(attempts: list[AttemptReport | None]) -> list[AttemptReport | None]:
+    try:
+        return _report_decoder.decode(msgspec.msgpack.encode(attempts)) if attempts else []
+    except (TypeError, ValueError, OverflowError, msgspec.ValidationError) as error:
+        raise InvalidArgument(f"attempt must be a valid AttemptReport: {error}") from None
 
 
 def _items(leases: Iterable[Lease | Leased]) -> list[LeaseItem]:
