@@ -18,8 +18,10 @@ import pytest
 import mqlite
 import postgres
 from forking import forks
+from mqlite.activity import TaskSample, WorkerReport
 from mqlite.clock import ManualClock
 from mqlite.errors import DatabaseLocked, InvalidArgument, MqliteError, SchemaMismatch
+from mqlite.requests.activity import Heartbeat
 from mqlite.stores import factory
 from mqlite.stores.factory import examine
 from mqlite.stores.postgres import copying as servers
@@ -58,6 +60,8 @@ def fill(database: str | Path, clock: ManualClock) -> list[mqlite.Message]:
     """Something in every table, messages in every state and kind of line; answers two that are locked
     and one that is done."""
     with mqlite.open(database, clock=clock) as mq:
+        samples = [TaskSample(queue="plain", task="é", succeeded=1)]
+        mq.do(Heartbeat(worker=WorkerReport(id="w", host="é"), batch=1, samples=samples))
         mq.set_value("key", b"\x00value", ttl="1d")
         mq.append_item("list", "item")
         mq.create_queue("jobs")
