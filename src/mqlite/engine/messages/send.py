@@ -113,7 +113,7 @@ def send(
     """
     steps = partial(_send, target, messages, at, ttl_ms, max_bytes, routes)
     size = weight(messages)
-    optimistic = routes is None and fits_one_statement(messages, size)
+    optimistic = routes is None and (len(messages) == 1 or fits_one_statement(messages, size))
     return Operation("send", steps, size=size, optimistic=optimistic)
 
 
@@ -331,7 +331,8 @@ def _placed(queue: Queue, shape: Shape, *, of_job: bool) -> Row:
     sort_at = shape.visible_at if of_job else queue.sort_at(shape.visible_at)
     later = shape.visible_at > shape.now  # what is published may be for a time that is past
     state = "scheduled" if later else "active"
-    return (queue.id, state, sort_at, shape.visible_at, shape.now, *_expiry(queue, shape))
+    ttl, expires_at = _expiry(queue, shape) if shape.ttl_ms or queue.config.default_ttl_ms else (0, 0)
+    return (queue.id, state, sort_at, shape.visible_at, shape.now, ttl, expires_at)
 
 
 def _effects(queue: Queue, number: int, ready: int, shape: Shape, expires_at: int) -> list[Effect]:

@@ -184,6 +184,10 @@ class Committer:
         self.publish()
         return result
 
+    def expect_messages(self, queue_id: int) -> None:
+        """Let the next claim on this queue take the lock without reading first. For any thread."""
+        self._names.stocked.add(queue_id)
+
     def _is_stocked(self, claim: Operation[Any]) -> bool:
         """Whether this process has seen messages waiting, so that a read need not show them."""
         queue = self._names.known(claim.claims_from)
