@@ -27,7 +27,8 @@ def gathered(store: Any) -> int:
 
 def merging(store: Any) -> bool:
     """Whether such operations wait, or are under way."""
-    busy: bool = store._line.busy
+    caller = getattr(store, "_caller", None)
+    busy: bool = store._line.busy or (caller is not None and caller.locked())
     return busy
 
 

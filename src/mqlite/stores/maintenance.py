@@ -22,6 +22,8 @@ PassRunner = Callable[[Operation[Any]], Any]
 
 _MIN_GAP_S: Final = 0.005
 """Between two runs of a pass: one that leaves due work behind must not spin."""
+_EARLY: Final = 0.95
+"""A pass may run after this part of its period, so that those of one period share a wake-up."""
 _CALLER_S: Final = 1.0
 _LONG_S: Final = 0.05
 _DEFERRED_MS: Final = 100
@@ -117,7 +119,7 @@ class Maintenance:
         every_ms = each.every_ms * (
             _DEFERRED_CADENCE if defers and each.every_ms > _URGENT_MS else 1
         )
-        if since >= every_ms / 1000 or each.name in self._asked:
+        if since >= every_ms * _EARLY / 1000 or each.name in self._asked:
             return 0
         cadence = int(every_ms - since * 1000) + 1
         earliest = UNKNOWN if each.due is None else self._deadlines.earliest(each.due)

@@ -331,7 +331,9 @@ def _placed(queue: Queue, shape: Shape, *, of_job: bool) -> Row:
     sort_at = shape.visible_at if of_job else queue.sort_at(shape.visible_at)
     later = shape.visible_at > shape.now  # what is published may be for a time that is past
     state = "scheduled" if later else "active"
-    ttl, expires_at = _expiry(queue, shape) if shape.ttl_ms or queue.config.default_ttl_ms else (0, 0)
+    ttl, expires_at = (
+        _expiry(queue, shape) if shape.ttl_ms or queue.config.default_ttl_ms else (0, 0)
+    )
     return (queue.id, state, sort_at, shape.visible_at, shape.now, ttl, expires_at)
 
 

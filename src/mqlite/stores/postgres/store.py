@@ -18,6 +18,7 @@ from mqlite.clock import Clock
 from mqlite.engine.steps import Effect, Operation, Pass
 from mqlite.errors import Unavailable
 from mqlite.observation.schema import Pool
+from mqlite.runtime import forks
 from mqlite.runtime.interrupts import taken
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.postgres import failures, joined, schema, settings
@@ -102,7 +103,8 @@ class PostgresStore(RemoteStore):
         self._runners: dict[Connection, PostgresRunner] = {}
         self._floors = QueueFloors()
         self._caller = threading.Lock()
-        """Held by the one caller who runs a send on its own thread."""
+        """Held by the one caller who runs an operation on its own thread."""
+        self._caller_exposed = False
         self._line = Line(self._run, self.location.connections, _SETTLING)
         self._wakeups = Wakeups(
             self.location.schema, self._connect, self._set_clock, self.waiters, self._logger
@@ -130,11 +132,14 @@ class PostgresStore(RemoteStore):
     def _run_in_turn(
         self, operation: Operation[T], deadline: float, abandoned: Callable[[T], object] | None
     ) -> T:
-        """A send that finds the store idle has nothing to be merged with, and saves two thread
-        switches by running here. Interrupted, it may or may not be committed."""
-        if operation.optimistic and operation.size and not self._line.busy:
+        """An operation that finds the store idle saves two thread switches by running here. Where a
+        signal handler or gevent may interrupt it, only a send does: that leaves nothing to undo."""
+        exposed = threading.current_thread() is threading.main_thread() or forks.patched()
+        sends = operation.optimistic and operation.size
+        if (sends or not (exposed or operation.merge)) and not self._line.busy:
             (free,) = map(self._caller.acquire, (False,))
             if free:
+                self._caller_exposed = exposed
                 try:
                     return self._run(operation, deadline, False)
                 except Contended:
@@ -281,7 +286,7 @@ class PostgresStore(RemoteStore):
 
     def _drain(self, timeout: float) -> None:
         self._line.finish(timeout)
-        if taken(self._caller, min(timeout, _CALLER_S)):
+        if taken(self._caller, min(timeout, _CALLER_S) if self._caller_exposed else timeout):
             self._caller.release()
 
     def _release(self) -> None:

@@ -27,8 +27,8 @@ SOON_S: Final = 0.0005
 NEAR_S: Final = 0.005
 FAR_S: Final = 0.05
 """Between two looks while no outbox has announced a commit."""
-_RESTING: Final = 6
-"""That pause is so many times longer once nothing has been written for `_QUIET_S`."""
+_RESTING: Final = 8
+"""That pause is so many times longer once no more than a heartbeat has been written for `_QUIET_S`."""
 _QUIET_S: Final = 1.0
 EXPECTED_S: Final = 1.0
 """For so long after its announcement an outbox's commit is looked for more often."""
@@ -155,8 +155,9 @@ class Watch:
 
     def _rest_if_quiet(self, now: float) -> None:
         """While this thread rests, an operation checks the files itself."""
-        if self._written != self._committer.written or not self._listener.hears:
-            self._written, self._written_at = self._committer.written, now
+        before, self._written = self._written, self._committer.written
+        if self._written - before > self._resting or not self._listener.hears:
+            self._written_at = now
         self._resting = now - self._written_at >= _QUIET_S
         if self._resting:
             self._committer.check_files_at = now + FAR_S
