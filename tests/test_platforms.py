@@ -77,6 +77,26 @@ def test_an_outbox_send_does_not_keep_companion_files_from_being_removed(tmp_pat
     assert not (tmp_path / "mq.db-state").exists()
 
 
+@pytest.mark.slow
+def test_a_supervised_child_runs_a_job(tmp_path):
+    (tmp_path / "tasks.py").write_text("""
+import os, mqlite
+workers = mqlite.Workers()
+@workers.worker("q")
+def handle(message):
+    workers.stop()
+    return os.getpid()
+""")
+    with mqlite.open(tmp_path / "mq.db") as mq:
+        mq.create_queue("q")
+        job = mq.enqueue("q", "x")
+        # Under --reload, multiprocessing has closed standard input.
+        program = "import os, sys, mqlite.cli; print(os.getpid()); sys.__stdin__.close(); sys.exit(mqlite.cli.main())"
+        done = python(tmp_path, "-c", program, "worker", "tasks:workers")
+        assert done.returncode == 0, done.stderr
+        assert mq.wait_job(job, timeout=PATIENCE_S) != int(done.stdout.split()[0])
+
+
 def test_without_re2_only_regular_expressions_are_refused(tmp_path):
     program = """
 import sys

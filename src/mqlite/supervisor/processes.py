@@ -21,7 +21,8 @@ SOCKET_VARIABLE: Final = "MQLITE_CHILD_SOCKET"
 _PATH_VARIABLE: Final = "MQLITE_CHILD_PATH"
 _BOOTSTRAP: Final = (
     f"import os, sys; sys.path[:] = os.environ.pop({_PATH_VARIABLE!r}).split(os.pathsep); "
-    "import {0}; {0}.main()"
+    + (f"import {__name__}; {__name__}.adopt_socket(); " if sys.platform == "win32" else "")
+    + "import {0}; {0}.main()"
 )
 
 
@@ -99,6 +100,7 @@ def describe_exit(code: int) -> str:
 
 if sys.platform == "win32":
     import ctypes
+    import msvcrt
     from ctypes import wintypes
 
     _kernel: Final = ctypes.WinDLL("kernel32", use_last_error=True)
@@ -112,18 +114,33 @@ if sys.platform == "win32":
     def _spawn(
         command: list[str], environment: dict[str, str], theirs: socket.socket, memory: int | str
     ) -> tuple[subprocess.Popen[bytes], Any]:
-        theirs.set_inheritable(True)
+        # Winsock does not support inherited sockets everywhere. A shared one is valid for one process
+        # id, so skip the launcher of a virtual environment, as multiprocessing does.
+        if (interpreter := getattr(sys, "_base_executable", command[0])) != command[0]:
+            environment["__PYVENV_LAUNCHER__"], command[0] = command[0], interpreter
         # With standard streams named, Popen adds them to the handles that are inherited.
-        streams: list[Any] = [sys.__stdin__, sys.__stdout__, sys.__stderr__]
-        popen = subprocess.Popen(
-            command,
-            env=environment,
-            stdin=streams[0],
-            stdout=streams[1],
-            stderr=streams[2],
-            startupinfo=subprocess.STARTUPINFO(lpAttributeList={"handle_list": [theirs.fileno()]}),
-            creationflags=subprocess.CREATE_NEW_PROCESS_GROUP | _SUSPENDED,
-        )
+        streams: list[Any] = [
+            subprocess.DEVNULL if stream is None or stream.closed else stream  # as under --reload
+            for stream in (sys.__stdin__, sys.__stdout__, sys.__stderr__)
+        ]
+        reading, writing = os.pipe()
+        with open(reading, "rb"), open(writing, "wb") as pipe:
+            handle = msvcrt.get_osfhandle(reading)
+            os.set_handle_inheritable(handle, True)
+            popen = subprocess.Popen(
+                command,
+                env=environment | {SOCKET_VARIABLE: str(handle)},
+                stdin=streams[0],
+                stdout=streams[1],
+                stderr=streams[2],
+                startupinfo=subprocess.STARTUPINFO(lpAttributeList={"handle_list": [handle]}),
+                creationflags=subprocess.CREATE_NEW_PROCESS_GROUP | _SUSPENDED,
+            )
+            try:
+                pipe.write(theirs.share(popen.pid))
+            except BaseException:
+                popen.kill()
+                raise
         job = wintypes.HANDLE(_kernel.CreateJobObjectW(None, None))
         limits = (ctypes.c_uint32 * (_LIMITS_BYTES // 4))()
         limits[_FLAGS_AT] = _KILL_ON_CLOSE
@@ -131,6 +148,12 @@ if sys.platform == "win32":
         _kernel.AssignProcessToJobObject(job, wintypes.HANDLE(int(popen._handle)))  # type: ignore[attr-defined]
         psutil.Process(popen.pid).resume()
         return popen, job
+
+    def adopt_socket() -> None:
+        """In a child: replace the pipe in `SOCKET_VARIABLE` by the socket that it delivers."""
+        handle = int(os.environ[SOCKET_VARIABLE])
+        with open(msvcrt.open_osfhandle(handle, os.O_RDONLY), "rb") as pipe:
+            os.environ[SOCKET_VARIABLE] = str(socket.fromshare(pipe.read()).detach())
 
     def _end_group(pid: int, tether: Any) -> None:
         _kernel.CloseHandle(tether)
