@@ -21,19 +21,21 @@ def waited_ms(batch: Batch, message: BaseMessage) -> int | None:
     """From when the message was due until its handler began; None if either is unknown."""
     if batch.began is None or not (due := message.visible_at_ms):
         return None
-    return max(batch.began + batch.lane.worker.epoch_ms - due, 0)
+    waited = batch.began + batch.lane.worker.epoch_ms - due
+    return waited if waited > 0 else 0
 
 
 def report_of(
     batch: Batch, message: BaseMessage, ended: int, cause: Raised | None
 ) -> AttemptReport:
     """`ended` is a time of `Clock.elapsed`."""
+    began, most = batch.began, batch.max_attempts
     report = AttemptReport(
         worker=batch.lane.worker.id,
         waited_ms=waited_ms(batch, message),
-        ran_ms=None if batch.began is None else max(ended - batch.began, 0),
-        number=batch.max_attempts and message.failure_count + 1,
-        max_attempts=batch.max_attempts,
+        ran_ms=None if began is None else ended - began if ended > began else 0,
+        number=most and message.failure_count + 1,
+        max_attempts=most,
     )
     if cause is not None:
         report.error_type, report.location, report.traceback = cause

@@ -11,7 +11,7 @@ import socket
 import threading
 import time
 from bisect import bisect_left
-from collections import deque
+from collections import Counter, deque
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -23,7 +23,6 @@ from mqlite.activity import (
     MAX_TASK_CHARS,
     MAX_TASKS,
     OTHER,
-    AttemptReport,
     RunningJob,
     TaskSample,
     TimeHistogram,
@@ -63,7 +62,7 @@ class Heartbeats:
         self._runs: list[Run] = []
         self._live: set[Run] = set()
         self._lock = threading.Lock()
-        self._ended: deque[tuple[str, str, bool, AttemptReport]] = deque()
+        self._ended: deque[tuple[str, str, bool, int | None, int | None]] = deque()
         self._samples: dict[tuple[str, str], TaskSample] = {}
         self._unconfirmed: list[TaskSample] = []
         self._batch = 0
@@ -98,7 +97,7 @@ class Heartbeats:
             return
         message, ended = claim.message, batch.ended or self._clock.elapsed()
         report = report_of(batch, message, ended, claim.raised)
-        self._ended.append((claim.queue, message.subject, failed, report))
+        self._ended.append((claim.queue, message.subject, failed, report.waited_ms, report.ran_ms))
         if failed or message.job_id:
             claim.attempt = report
 
@@ -166,16 +165,17 @@ class Heartbeats:
                 run.stop()
 
     def _sum_up(self) -> None:
-        samples = self._samples
-        for _ in range(len(self._ended)):
-            queue, task, failed, report = self._ended.popleft()
+        samples, take = self._samples, self._ended.popleft
+        # In a busy second most attempts have the same times as others.
+        ended = Counter([take() for _ in range(len(self._ended))])
+        for (queue, task, failed, waited, ran), number in ended.items():
             if (sample := samples.get((queue, task))) is None:
                 key = (queue, task[:MAX_TASK_CHARS]) if len(samples) < MAX_TASKS else (OTHER, OTHER)
                 sample = samples.setdefault(key, TaskSample(queue=key[0], task=key[1]))
-            sample.failed += failed
-            sample.succeeded += not failed
-            _count(sample.running, report.ran_ms)
-            _count(sample.waiting, report.waited_ms)
+            sample.failed += number if failed else 0
+            sample.succeeded += 0 if failed else number
+            _count(sample.running, ran, number)
+            _count(sample.waiting, waited, number)
 
     def _running(self) -> list[RunningJob]:
         """Those that have run longest, if there are too many."""
@@ -215,9 +215,9 @@ class Heartbeats:
         return total
 
 
-def _count(histogram: TimeHistogram, ms: int | None) -> None:
+def _count(histogram: TimeHistogram, ms: int | None, number: int) -> None:
     if ms is None:
         return
     bucket = bisect_left(BOUNDS_MS, ms, 0, _LAST_BUCKET)
-    histogram.buckets[bucket] = histogram.buckets.get(bucket, 0) + 1
-    histogram.sum_ms += ms
+    histogram.buckets[bucket] = histogram.buckets.get(bucket, 0) + number
+    histogram.sum_ms += ms * number
