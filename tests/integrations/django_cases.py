@@ -180,7 +180,10 @@ class Cases(SimpleTestCase):
         assert (failed.status, classes(failed), failed.args[0]) == ("FAILED", [KeyError], 1)
         assert failed.errors[0].traceback.endswith("the end'\n")
         assert self.told == ["READY", "RUNNING", "FAILED"]
-        self.mq.redrive("default")
+        [group] = self.mq.failure_groups()
+        assert (group.task, group.error_type) == (fail.module_path, "KeyError"), group
+        assert group.location.endswith(" in fail"), group
+        assert self.mq.retry_matching(group=group) == 1
         assert fail.get_result(failed.id).status == "READY"
         self.worked(failed)
         self.mq.purge("default")
