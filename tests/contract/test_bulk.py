@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import count
+
 import pytest
 
 import mqlite
@@ -72,6 +74,18 @@ def test_failures_without_a_report_are_grouped_by_their_text(mq: MQ):
     }
 
 
+def test_a_rejection_keeps_its_location_while_time_passes(mq: MQ, clock, monkeypatch):
+    mq.create_queue("q", lock_duration="1h")
+    mq.enqueue("q")
+    [message] = mq.receive("q")
+    monkeypatch.setattr(clock, "now", count(clock.now()).__next__)
+    message.reject("Bad", attempt=AttemptReport(error_type="KeyError", location="a.py:1 in f"))
+    assert [(g.error_type, g.location) for g in mq.failure_groups()] == [
+        ("KeyError", "a.py:1 in f")
+    ]
+    assert len(mq.attempts(message.job_id)) == 1
+
+
 def test_retrying_a_group_leaves_the_others(mq: MQ, failing, small_steps):
     group, *others = mq.failure_groups()
     assert mq.retry_matching(group=group, dry_run=True) == 5
@@ -92,12 +106,12 @@ def test_a_retry_does_not_start_what_has_not_failed(mq: MQ, failing):
 
 
 def test_what_arrives_meanwhile_is_left_out(mq: MQ, failing, small_steps):
-    step, count = BulkStep(action="delete", queue="mail"), 0
-    while not count or step.cursor:
+    step, deleted = BulkStep(action="delete", queue="mail"), 0
+    while not deleted or step.cursor:
         done = mq.do(step)
-        step.cursor, count = done.cursor, count + done.count
+        step.cursor, deleted = done.cursor, deleted + done.count
         fail(mq, "mail", 2, "send", "KeyError: 'a'")
-    assert count == 10
+    assert deleted == 10
 
 
 def test_cancel_takes_unfinished_jobs_with_their_dependents(mq: MQ, failing):

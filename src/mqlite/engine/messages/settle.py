@@ -158,7 +158,7 @@ def reject(
         failed = [(fifo.ref(row), row[fifo.REF_WIDTH])]
         yield from failure_history.record(failed, now, error, report, rejected=True)
     yield from removal.dead_letter(
-        queue.id, [fifo.ref(row)], reason, description=description or None
+        queue.id, [fifo.ref(row)], reason, description=description or None, at=now
     )
     yield Event("rejected", queue.id)
     yield receipts.receipt(seq, request, now)

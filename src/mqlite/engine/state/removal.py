@@ -42,9 +42,11 @@ def dead_letter(
     *,
     description: str | None = None,
     failures: int = 0,
+    at: int = 0,
 ) -> Steps[None]:
-    """Move live messages of one queue to the dead letters, adding to their failure count."""
-    now: int = yield NOW
+    """Move live messages of one queue to the dead letters, adding to their failure count. `at` is
+    the time of the recorded rejection that causes this, by which it is found again."""
+    now: int = at or (yield NOW)
     yield Many(DEAD_LETTER, [(failures, reason, description, now, ref.seq) for ref in refs])
     yield Event("dead_lettered", queue_id, len(refs))
     why = description if reason == MAX_DELIVERIES else description and f"{reason}: {description}"
