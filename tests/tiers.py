@@ -36,6 +36,7 @@ SLOW_PATHS = (
     "receiver/test_typing.py",
     "processes/*",
     "stores/sqlite/test_full_disk.py",
+    "supervisor/*",
     "test_examples.py",
     # Long searches and large databases.
     "expr/test_fuzz.py",

@@ -1,0 +1,157 @@
+"""The application under `mqlite worker`. A message is [what to do, a name], and handlers write a journal."""
+
+import asyncio
+import ctypes
+import json
+import os
+import signal
+import sqlite3
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+import mqlite
+
+SETTINGS = json.loads(Path("settings.json").read_text())
+if Path("broken").exists():
+    raise RuntimeError("this deploy is broken")
+
+workers = mqlite.Workers(**SETTINGS.get("pool", {}))
+journal = os.open("journal", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+kept = []
+
+
+def note(event, name, pid=None):
+    os.write(journal, f"{event} {name} {pid or os.getpid()}\n".encode())
+
+
+def gate(name):
+    while not Path(f"open-{name}").exists():
+        time.sleep(0.01)
+
+
+def descendant(name, **options):
+    command = [sys.executable, "-c", "import time; time.sleep(600)"]
+    note("descendant", name, subprocess.Popen(command, **options).pid)
+
+
+def hold_write_lock(message, name, complete):
+    connection = sqlite3.connect("mq.db", isolation_level=None, timeout=60)
+    connection.execute("BEGIN IMMEDIATE")
+    note("locked", name)
+    gate(name)
+    if complete:
+        message.mq.join(connection).complete(message.queue, *message.lease)
+    connection.commit()
+    connection.close()
+
+
+def work(message):  # noqa: C901, PLR0912
+    action, name = message.json()
+    note("began", name)
+    match action:
+        case "wait":
+            gate(name)
+        case "hang":
+            descendant(name, start_new_session=True)
+            time.sleep(600)
+        case "sleep":
+            time.sleep(600)
+        case "cooperate":
+            while not message.lost:
+                time.sleep(0.01)
+        case "gil":
+            ctypes.PyDLL(None).sleep(3)
+        case "gil-forever":
+            descendant(name)
+            ctypes.PyDLL(None).sleep(600)
+        case "segfault":
+            ctypes.string_at(0)
+        case "segfault-later":
+            gate(name)
+            ctypes.string_at(0)
+        case "exit":
+            os._exit(7)
+        case "sys.exit":
+            sys.exit(3)
+        case "kill-worker":
+            os.kill(os.getppid(), signal.SIGKILL)
+            time.sleep(600)
+        case "fork-and-crash":
+            if not os.fork():
+                time.sleep(600)
+            os._exit(9)
+        case "fork-and-return":
+            if pid := os.fork():
+                os.waitpid(pid, 0)
+            else:
+                return None
+        case "leave-thread":
+            threading.Thread(target=time.sleep, args=[600], daemon=False).start()
+        case "leak":
+            kept.append(b"x" * 30_000_000)
+        case "devour":
+            kept.append(b"x" * 300_000_000)
+            time.sleep(600)
+        case "lock" | "lock-and-complete":
+            hold_write_lock(message, name, action != "lock")
+        case "complete":
+            gate(name)
+            message.report_progress(0.5)
+            message.complete(result="mine")
+        case "complete-and-wait":
+            message.mq.complete(message.queue, *message.lease)
+            note("completed", name)
+            gate(name)
+        case "raise":
+            raise ValueError("no good")
+        case "stop":
+            workers.stop()
+    note("ended", name)
+    return name
+
+
+async def work_async(message):
+    action, name = message.json()
+    note("began", name)
+    try:
+        if action == "thread":
+            await asyncio.to_thread(time.sleep, 600)
+        elif action == "sleep":
+            await asyncio.sleep(600)
+    finally:
+        note("ended", name)
+
+
+def on_error(error, message):
+    note(type(error).__name__, message.json()[1] if message else "-")
+
+
+for queue, options in SETTINGS["queues"].items():
+    handler = work_async if options.pop("async", False) else work
+    if options.pop("callbacks", False):
+        options |= {"on_error": on_error, "retry_delay": lambda message: "1h"}
+    workers.worker(queue, **options)(handler)
+
+if SETTINGS.get("hooks"):
+    workers.on_child_start(lambda: note("start", "child"))
+    workers.on_child_stop(lambda: note("stop", "child"))
+
+    @workers.around_job
+    def around(message):
+        try:
+            yield
+        except ValueError:
+            note("saw-error", message.json()[1])
+            raise
+        note("after", message.json()[1])
+
+
+if SETTINGS.get("cron"):
+
+    @workers.cron("0 0 1 1 *", timeout=SETTINGS["cron"])
+    def nightly():
+        note("began", "nightly")
+        gate("nightly")

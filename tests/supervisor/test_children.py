@@ -1,0 +1,134 @@
+"""Children are replaced, recycled and hooked into; workers survive deploys."""
+
+import os
+import signal
+
+import pytest
+
+from patience import PATIENCE_S, eventually
+from supervisor.conftest import alive, everywhere
+
+
+def test_a_child_is_replaced_after_its_jobs_whatever_they_leave_behind(site):
+    site.declare({"q": {}}, hooks=True)
+    site.mq.create_queue("q")
+    names = [f"n{number}" for number in range(6)]
+    for name in names:
+        site.enqueue("leave-thread" if name == "n0" else "return", name)
+    site.start("--max-jobs-per-child=2")
+    assert {site.finished(name).attempts for name in names} == {1}
+    pids = [site.until("began", name) for name in names]
+    assert max(map(pids.count, pids)) == 2
+    eventually(lambda: set(pids) <= set(site.pids("stop", "child")))
+    eventually(lambda: not alive(pids[0]))
+
+
+def test_a_leaking_child_is_replaced_and_a_devouring_job_fails(site):
+    site.mq.create_queue("q", max_delivery_count=1)
+    names = [f"n{number}" for number in range(8)]
+    for name in names:
+        site.enqueue("leak", name)
+    site.enqueue("devour", "bad")
+    site.start("--max-memory-per-child=150MB", "--grace=0")
+    assert {site.finished(name).state for name in names} == {"completed"}
+    assert len({site.until("began", name) for name in names}) > 1
+    assert "of memory, and --max-memory-per-child is 150 MiB" in site.finished("bad").error
+
+
+@pytest.mark.parametrize(
+    ("flag", "complaint"),
+    [
+        ("--max-memory-per-child=5MB", "is 5 MiB, but a process needs"),
+        ("--max-memory-per-child=lots", "must be a size such as 500MB, got 'lots'"),
+        ("--weight=q", "--weight must be queue=n"),
+        ("--weight=other=2", "--weight names queue 'other'"),
+        ("--strict-order", "give --max-running too"),
+        ("--grace=soon", "--grace"),
+    ],
+)
+def test_a_bad_flag_is_one_line(site, flag, complaint):
+    assert site.start(flag).wait(PATIENCE_S) == 1
+    assert complaint in site.log
+    assert site.log.count("\n") == 1
+
+
+def test_children_that_fail_at_start_are_retried_with_backoff(site):
+    site.mq.create_queue("q")
+    site.enqueue("return", "a")
+    site.start()
+    site.finished("a")
+    (site.folder / "broken").touch()
+    os.kill(site.until("began", "a"), signal.SIGKILL)
+    eventually(lambda: "is replaced in 1 s: cannot import application: RuntimeError" in site.log)
+    site.enqueue("return", "b")
+    (site.folder / "broken").unlink()
+    assert site.finished("b").attempts == 1
+
+
+def test_a_replacement_with_other_queues_restarts_the_worker(site):
+    site.mq.create_queue("q")
+    site.mq.create_queue("added")
+    site.enqueue("return", "a")
+    worker = site.start()
+    site.finished("a")
+    site.declare({"q": {}, "added": {}})
+    os.kill(site.until("began", "a"), signal.SIGTERM)
+    site.enqueue("return", "b", "added")
+    assert site.finished("b").state == "completed"
+    assert site.stop(worker) == 0
+
+
+@everywhere
+@pytest.mark.parametrize("others", [{}, {"other": {}}])
+def test_a_worker_waits_for_its_queue(site, others):
+    site.declare({"q": {}} | others)
+    worker = site.start()
+    for round_, name in enumerate("ab", 1):
+        eventually(lambda n=round_: site.log.count("waiting for queue 'q', which does not") == n)
+        site.mq.create_queue("q")
+        site.enqueue("return", name)
+        assert site.finished(name).state == "completed"
+        site.mq.delete_queue("q")
+    assert site.stop(worker) == 0
+
+
+@pytest.mark.parametrize("flags", [(), ("--in-process",)])
+def test_hooks(site, flags):
+    site.declare({"q": {}}, hooks=True)
+    site.mq.create_queue("q", max_delivery_count=1)
+    for action in ("return", "raise", "stop"):
+        site.enqueue(action, action)
+    assert site.start(*flags).wait(PATIENCE_S) == 0
+    assert [f"{event} {name}" for event, name, _ in site.journal()] == [
+        "start child",
+        *("began return", "ended return", "after return"),
+        *("began raise", "saw-error raise"),
+        *("began stop", "ended stop", "after stop"),
+        "stop child",
+    ]
+    assert "q: completed=2 abandoned=1" in site.log
+
+
+OWN_QUEUE = """
+import os, mqlite
+mq = mqlite.open({arguments})
+mq.create_queue("q")
+mq.send("q", "work")
+
+@mq.worker("q")
+def handle(message):
+    print("ran", message.mq is mq, os.getpid(), flush=True)
+    mq.workers.stop()
+"""
+
+
+@pytest.mark.parametrize(
+    ("arguments", "supervised"),
+    [("'own.db', dlq_max_age='1d'", True), ("':memory:'", False), ("'own.db', share=False", False)],
+)
+def test_a_module_with_its_own_queue(site, arguments, supervised):
+    (site.folder / "own.py").write_text(OWN_QUEUE.format(arguments=arguments))
+    worker = site.start(app="own:mq")
+    assert worker.wait(PATIENCE_S) == 0
+    assert "ran True" in site.log
+    assert (f"ran True {worker.pid}" not in site.log) == supervised

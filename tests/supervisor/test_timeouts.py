@@ -1,0 +1,117 @@
+"""Timeouts and cancellation end the work before anything follows it."""
+
+import pytest
+
+import mqlite
+from patience import eventually
+from supervisor.conftest import alive, everywhere
+
+
+@everywhere
+def test_a_hung_job_and_its_descendants_are_killed_before_its_retry(site):
+    site.mq.create_queue("q", max_delivery_count=2)
+    site.enqueue("hang", "a")
+    site.start(timeout="1s", grace=0, concurrency=2)
+    first, descendant = site.until("began", "a"), site.until("descendant", "a")
+    site.until("began", "a", times=2)
+    assert not alive(first)
+    eventually(lambda: not alive(descendant))
+    job = site.finished("a")
+    assert (job.state, job.attempts) == ("failed", 2)
+    assert job.error == "TimeoutError: the handler has taken longer than its timeout of 1 s"
+
+
+@pytest.mark.parametrize(("action", "awaited"), [("cooperate", False), ("sleep", True)])
+def test_a_handler_that_stops_when_asked_keeps_its_process(site, action, awaited):
+    site.mq.create_queue("q", max_delivery_count=1)
+    site.enqueue(action, "a")
+    site.enqueue("return", "next")
+    site.start(timeout="1s", grace="1m", **{"async": awaited})
+    assert site.finished("a").error.startswith("TimeoutError")
+    assert site.until("ended", "a") == site.until("began", "next")
+
+
+def test_a_thread_that_a_canceled_task_leaves_behind_is_ended(site):
+    site.mq.create_queue("q", max_delivery_count=1)
+    site.enqueue("thread", "a")
+    site.start(timeout="500ms", grace="1m", **{"async": True})
+    assert site.finished("a").error.startswith("TimeoutError")
+    assert not alive(site.until("began", "a"))
+
+
+def test_neighbors_finish_while_a_new_child_takes_the_next_jobs(site):
+    site.declare({"q": {"timeout": "200ms", "grace": 0}, "other": {"concurrency": 2}})
+    site.mq.create_queue("q", max_delivery_count=1)
+    site.mq.create_queue("other")
+    site.enqueue("wait", "neighbor", "other")
+    site.start()
+    old = site.until("began", "neighbor")
+    site.enqueue("sleep", "hung")
+    eventually(lambda: "has not stopped after a timeout" in site.log)
+    site.enqueue("wait", "second", "other")
+    site.enqueue("return", "third", "other")
+    assert site.until("began", "second") != old
+    assert site.mq.get_job("hung").state == "running"
+    assert "third" not in site.names("began")  # concurrency holds over both children
+    site.open("neighbor")
+    assert site.finished("hung").state == "failed"
+    assert not alive(old)
+    assert [site.finished(name).attempts for name in ("neighbor", "third")] == [1, 1]
+
+
+@everywhere
+def test_neighbors_that_do_not_finish_are_released_unless_they_have_one_attempt(site):
+    site.declare({"q": {"timeout": "200ms"}, "long": {}, "once": {}})
+    for queue, attempts in ("q", 1), ("long", 2), ("once", 1):
+        site.mq.create_queue(queue, max_delivery_count=attempts)
+    site.enqueue("wait", "long", "long")
+    site.enqueue("wait", "once", "once")
+    site.start("--grace=0", "--drain-timeout=200ms")
+    site.until("began", "long")
+    site.until("began", "once")
+    site.enqueue("sleep", "hung")
+    site.until("began", "long", times=2)
+    site.open("long")
+    assert site.finished("long").attempts == 1
+    assert "has not stopped after a timeout; the job may not be the cause" in site.finished("once").error
+    assert site.names("began").count("once") == 1
+
+
+@everywhere
+def test_a_canceled_job_keeps_its_limit_until_it_is_killed(site):
+    site.declare({"q": {"concurrency": 2, "grace": "3s"}, "idle": {}})
+    site.mq.create_queue("q", lock_duration="2s")
+    site.mq.create_queue("idle")
+    limit = mqlite.limit("printer", concurrency=1)
+    site.enqueue("sleep", "a", limit=limit)
+    site.enqueue("return", "b", limit=limit)
+    site.start()
+    first = site.until("began", "a")
+    assert site.mq.cancel_job("a").state == "canceled"
+    assert site.until("began", "b") != first
+    assert not alive(first)
+
+
+def test_callbacks_see_timeouts_and_crashes(site):
+    site.mq.create_queue("q")
+    site.enqueue("sleep", "hung")
+    site.enqueue("exit", "crashed")
+    site.start(timeout="1s", grace=0, callbacks=True)
+    site.until("TimeoutError", "hung")
+    site.until("WorkerCrashed", "crashed")
+    eventually(lambda: site.mq.stats("q").scheduled == 2)  # by `retry_delay`
+
+
+def test_a_cron_function_has_a_timeout_and_skipped_runs_are_logged(site):
+    site.declare({}, cron="2s")
+    site.start("--grace=0")
+    eventually(site.mq.list_schedules)
+    site.mq.run_schedule("nightly")
+    first = site.until("began", "nightly")
+    assert site.mq.run_schedule("nightly").status == "skipped"
+    eventually(lambda: "skipped a run of schedule 'nightly'" in site.log)
+    site.until("began", "nightly", times=2)
+    assert not alive(first)
+    site.open("nightly")
+    eventually(lambda: site.mq.schedule_runs("nightly")[-1].status == "completed")
+    assert site.log.count("skipped a run") == 1
