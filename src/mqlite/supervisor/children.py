@@ -79,7 +79,10 @@ class ChildHandle:
         self.killed_for = ""
         """Why it is killed at `kill_at`."""
         self.killed = False
-        self.over_memory = False
+        self.suspicious = False
+        """It is killed for something that any of its running jobs may have done."""
+        self.had_bystanders = False
+        """Other jobs were running when one did not stop."""
         self.memory = self.first_memory = 0
         self.connected = True
         self.unsent = bytearray()

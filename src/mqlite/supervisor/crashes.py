@@ -38,7 +38,7 @@ class Findings(NamedTuple):
 def examine(child: ChildHandle, code: int) -> Findings:
     running = [each for each in child.running() if each.report is None]
     cause = f"was killed: {child.killed_for}" if child.killed else describe_exit(code)
-    findings = Findings([], [], [], suspects=child.over_memory or not child.killed)
+    findings = Findings([], [], [], suspects=child.suspicious or not child.killed)
     for each in running:
         batch = each.batch
         if all(claim.canceled for claim in batch.claims):

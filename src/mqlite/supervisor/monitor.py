@@ -28,6 +28,8 @@ _GATHER_S: Final = 0.001
 _STALLED_MS: Final = 1000
 """A batch that a child has not begun for so long goes back to the queue."""
 _UNRESPONSIVE_MS: Final = 10_000
+_DISCONNECTED_MS: Final = 3000
+"""A child that dies closes its socket a moment before it can be waited for."""
 _EXIT_MS: Final = 10_000
 """For stop hooks, exit handlers, and threads that jobs have left behind."""
 _HEALTHY_MS: Final = 10_000
@@ -257,7 +259,7 @@ class Monitor:
         idle = child.isolated and child.hello and now - child.heard > _ISOLATED_IDLE_MS
         if self._stopped or (idle and not child.assignments and not self._pool.suspects):
             child.retired = True
-        if child.retired and not child.assignments and not child.exiting:
+        if child.retired and child.connected and not (child.assignments or child.exiting):
             child.exiting = True
             child.kill_by(now + _EXIT_MS * (child.hello is not None), "it did not exit in time")
             child.send(protocol.Exit())
@@ -275,6 +277,7 @@ class Monitor:
         reason = f"{overdue[0].batch.claims[0]} has not stopped after {what}"
         if not child.retired or len(child.assignments) > len(overdue) + len(others):
             self.retire(child, reason)
+        child.had_bystanders |= any(_goes_on(each, now) for each in others)
         wait_ms = max((each.batch.lane.settings.drain_ms for each in others), default=0)
         if others or len(child.assignments) == len(overdue):
             child.kill_by(now + wait_ms, reason)
@@ -291,7 +294,7 @@ class Monitor:
         needed = child.first_memory + child.memory - min(each.memory for each in running)
         if needed > cap:
             grace_ms = max(each.batch.lane.settings.grace_ms for each in running)
-            child.over_memory = True
+            child.suspicious = True
             child.kill_by(
                 now + (grace_ms if needed < 2 * cap else 0),
                 f"it used {child.memory >> 20} MiB of memory, and --max-memory-per-child is"
@@ -307,7 +310,8 @@ class Monitor:
         if child.stalled and not running and now - child.heard > _UNRESPONSIVE_MS:
             child.kill_by(now, "it does not respond")
         if not child.connected and not child.exiting:
-            child.kill_by(now + _STALLED_MS, "it has closed its connection to the supervisor")
+            child.suspicious = True
+            child.kill_by(now + _DISCONNECTED_MS, "it has closed its connection to the supervisor")
 
     def _reap(self, child: ChildHandle, code: int, now: int) -> None:
         self._read(child)
@@ -317,7 +321,7 @@ class Monitor:
         self.children.remove(child)
         if child is self.main:
             self.main = None
-        if not (child.exiting or child.killed):
+        if not (child.exiting or child.killed) or (child.hello is None and not self._stopped):
             self._died(child, code, now)
         self._pool.child_ended(child, code)
         self._reaped.notify_all()
@@ -366,3 +370,10 @@ class Monitor:
         self.children.append(child)
         self._selector.register(child.process.socket, selectors.EVENT_READ, child)
         return child
+
+
+def _goes_on(assignment: Assignment, now: int) -> bool:
+    """Whether it is neither interrupted nor about to be."""
+    batch = assignment.batch
+    left_ms = (batch.began or now) + (batch.timeout_ms or NEVER) - now
+    return assignment.end_by == NEVER and left_ms > _STALLED_MS
