@@ -48,7 +48,7 @@ def hold_write_lock(message, name, complete):
     connection.close()
 
 
-def work(message):  # noqa: C901, PLR0912
+def work(message):
     action, name = message.json()
     note("began", name)
     match action:

@@ -109,6 +109,57 @@ def test_hooks(site, flags):
     assert "q: completed=2 abandoned=1" in site.log
 
 
+GEVENT = """
+from gevent import monkey; monkey.patch_all()
+import time, mqlite
+workers, waiting = mqlite.Workers(), []
+
+@workers.worker("q", concurrency=2)
+def handle(message):
+    waiting.append(message)
+    while len(waiting) < 2:
+        time.sleep(0.01)
+"""
+
+
+def test_a_module_that_patches_with_gevent(site):
+    (site.folder / "green.py").write_text(GEVENT)
+    site.mq.create_queue("q")
+    worker = site.start(app="green:workers")
+    for name in "ab":
+        site.enqueue("return", name)
+    assert [site.finished(name).state for name in "ab"] == ["completed"] * 2
+    assert site.stop(worker) == 0
+
+
+ONE_ATTEMPT = """
+import asyncio, time, mqlite
+app = mqlite.App()
+
+@app.task(retries=0)
+def charge():
+    print("charging", flush=True)
+    time.sleep(600)
+
+@app.task(retries=0)
+async def refund():
+    print("refunding", flush=True)
+    await asyncio.sleep(600)
+
+if __name__ == "tasks":
+    for task in (charge, refund):
+        task.using(id=task.__name__).enqueue()
+"""
+
+
+def test_a_shutdown_does_not_release_a_task_with_one_attempt(site):
+    (site.folder / "tasks.py").write_text(ONE_ATTEMPT)
+    worker = site.start("--drain-timeout=0", "--concurrency=2", app="tasks:app")
+    eventually(lambda: "charging" in site.log and "refunding" in site.log)
+    assert site.stop(worker) == 1
+    assert [site.finished(name).state for name in ("charge", "refund")] == ["failed"] * 2
+
+
 OWN_QUEUE = """
 import os, mqlite
 mq = mqlite.open({arguments})

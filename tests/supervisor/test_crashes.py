@@ -34,7 +34,12 @@ def test_only_the_job_that_crashes_fails_and_no_other_runs_twice(site, action, c
 @everywhere
 def test_suspects_run_again_in_isolation_without_losing_an_attempt(site):
     site.mq.create_queue("q", max_delivery_count=2, lock_duration="1h")
-    for action, name in ("wait", "a"), ("wait", "b"), ("complete-and-wait", "done"), ("segfault-later", "bad"):
+    for action, name in (
+        ("wait", "a"),
+        ("wait", "b"),
+        ("complete-and-wait", "done"),
+        ("segfault-later", "bad"),
+    ):
         site.enqueue(action, name)
     site.start(concurrency=4)
     for name in ("a", "b", "bad"):
@@ -101,7 +106,9 @@ def test_a_receiver_that_dies_dead_letters_no_later_message(tmp_path):
     with mqlite.open(tmp_path / "mq.db") as mq:
         mq.create_queue("q", max_delivery_count=1)
         mq.send_batch("q", map(str, range(900)))
-    subprocess.run([sys.executable, "-c", IN_PROCESS], cwd=tmp_path, check=False, timeout=PATIENCE_S)
+    subprocess.run(
+        [sys.executable, "-c", IN_PROCESS], cwd=tmp_path, check=False, timeout=PATIENCE_S
+    )
     with mqlite.open(tmp_path / "mq.db") as mq:
         dead = [int(each.text) for each in mq.peek("q", state="dead_lettered", max_messages=1000)]
     # One may have been claimed in the instant of the crash.

@@ -23,12 +23,11 @@ def test_messages_behind_a_long_c_call_go_to_another_worker(site):
     site.mq.create_queue("q")
     site.enqueue("gil-forever", "stuck")
     site.start(concurrency=4)
-    stuck = site.until("descendant", "stuck")
+    site.until("descendant", "stuck")
     site.start("--log-level=warning")
     for number in range(6):
         site.enqueue("return", f"n{number}")
     assert [site.finished(f"n{number}").attempts for number in range(6)] == [1] * 6
-    assert stuck
 
 
 @pytest.mark.parametrize(

@@ -73,7 +73,10 @@ def test_neighbors_that_do_not_finish_are_released_unless_they_have_one_attempt(
     site.until("began", "long", times=2)
     site.open("long")
     assert site.finished("long").attempts == 1
-    assert "has not stopped after a timeout; the job may not be the cause" in site.finished("once").error
+    assert (
+        "has not stopped after a timeout; the job may not be the cause"
+        in site.finished("once").error
+    )
     assert site.names("began").count("once") == 1
 
 

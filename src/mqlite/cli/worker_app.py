@@ -18,10 +18,9 @@ from mqlite.durations import to_ms
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.options import RunOptions, read_pool
-from mqlite.runtime.safe_logging import SafeFormatter
+from mqlite.runtime.safe_logging import LineHandler
 
 _OURS: Final = os.path.dirname(mqlite.__file__)
-_FORM: Final = "%(asctime)s %(levelname)s %(message)s"
 CLEAR_LINE: Final = "\r\x1b[K"
 _DURATIONS: Final = ("dlq_max_age", "retain_runs", "timeout", "connect_timeout", "retry_for")
 
@@ -177,13 +176,5 @@ class StoreAddress(msgspec.Struct):
 
 def log_to_stderr(arguments: WorkerArguments) -> None:
     """Unless the application has set up logging."""
-    handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(_LiveFormatter(_FORM) if arguments.live else SafeFormatter(_FORM))
+    handler = LineHandler(CLEAR_LINE if arguments.live else "")
     logging.basicConfig(level=arguments.level.upper(), handlers=[handler])
-
-
-class _LiveFormatter(SafeFormatter):
-    """A log line replaces the line of counters."""
-
-    def format(self, record: logging.LogRecord) -> str:
-        return CLEAR_LINE + super().format(record)

@@ -43,6 +43,10 @@ class ClaimState(Enum):
     LOST = "lost"
 
 
+# Looking a member up in its enum costs as much as a call.
+_HELD, _SETTLING, _SETTLED, _LOST = ClaimState
+
+
 class Blocked(NamedTuple):
     """A handler's own settlement that found the database locked. If the handler fails with this error,
     its work is done all the same, and the dispatcher settles the message."""
@@ -76,7 +80,7 @@ class Claim:
     blocked: Blocked | None = None
     retries = 0
     retry_at = 0
-    tell_lost: Callable[[], object] | None = None
+    tell_lost: Callable[[Claim], object] | None = None
     _then: Callable[[], object] | None = None
 
     def __init__(self, message: BaseMessage, clock: Clock) -> None:
@@ -98,16 +102,15 @@ class Claim:
         return self.lost_at(self.now())
 
     def lost_at(self, now: int) -> bool:
-        held = self.state is ClaimState.HELD
-        gone = self.forfeited or self.state is ClaimState.LOST
-        return gone or (held and now >= self.deadline)
+        state = self.state
+        return self.forfeited or state is _LOST or (state is _HELD and now >= self.deadline)
 
     def hold(self) -> bool:
         """Get hold of it to settle it; not if it is lost, settled or held already."""
         with self._lock:
-            if self.state is not ClaimState.HELD or self.lost:
+            if self.state is not _HELD or self.lost_at(self._clock.elapsed()):
                 return False
-            self.state = ClaimState.SETTLING
+            self.state = _SETTLING
             return True
 
     def forfeit(self, outcome: Outcome) -> bool:
@@ -120,7 +123,7 @@ class Claim:
 
     @property
     def settled(self) -> bool:
-        return self.state is ClaimState.SETTLED
+        return self.state is _SETTLED
 
     @property
     def completes(self) -> bool:
@@ -152,7 +155,7 @@ class Claim:
                 return False
             self.state = ClaimState.LOST
         if self.tell_lost is not None:
-            self.tell_lost()
+            self.tell_lost(self)
         return True
 
     def let_go(self) -> None:

@@ -327,13 +327,15 @@ class _Tasks:
         # No variable holds the result: a failure's traceback leads to this frame.
         if self._local.listener.began(batch):
             current_batch.set(batch)
-            self._end(batch, await self._local.work(batch).call_async(batch, self._failure))
+            failure = partial(self._failure, batch)
+            self._end(batch, await self._local.work(batch).call_async(batch, failure))
         else:
             self._end(batch, [])
 
-    def _failure(self, error: BaseException) -> Decided:
+    def _failure(self, batch: Batch, error: BaseException) -> Decided:
         """Cut off, it was interrupted; canceled by anybody else, it has failed."""
-        return RELEASE if self.cutting and isinstance(error, asyncio.CancelledError) else error
+        interrupted = self.cutting and isinstance(error, asyncio.CancelledError)
+        return RELEASE if interrupted and not batch.once else error
 
     def _end(self, batch: Batch, decided: Sequence[Decided]) -> None:
         self._tasks.pop(batch, None)
@@ -348,7 +350,7 @@ class _Tasks:
         if batch in self._tasks:
             self._end(batch, [RELEASE] * len(batch.claims))
 
-    def _lost(self, batch: Batch) -> None:
+    def _lost(self, batch: Batch, claim: Claim) -> None:
         """One of its messages may be; its task goes on for the others."""
         if batch.lost:
             self.cancel(batch)

@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from mqlite.api.messages import BaseMessage
-from mqlite.runtime.safe_logging import get_logger
+from mqlite.runtime.safe_logging import LineHandler, get_logger
 
 OnError = Callable[[BaseException, BaseMessage | None], object]
 
@@ -85,10 +85,18 @@ class Reporter:
 
     def began(self, message: BaseMessage) -> None:
         again = f", delivery {n}" if (n := message.delivery_count) > 1 else ""
-        self.log(logging.INFO, "started %s%s", self._named(message), again)
+        self._note(f"started {self._named(message)}{again}")
 
     def ended(self, message: BaseMessage, outcome: str, ms: int) -> None:
-        self.log(logging.INFO, "%s %s in %d ms", outcome, self._named(message), ms)
+        self._note(f"{outcome} {self._named(message)} in {ms} ms")
+
+    def _note(self, line: str) -> None:
+        """A log record costs more than a quick job, so our own handler is given the line itself."""
+        handlers = logging.root.handlers
+        if len(handlers) == 1 and type(handlers[0]) is LineHandler and not log.handlers:
+            handlers[0].write_info(line)
+        else:
+            self.log(logging.INFO, "%s", line)
 
     def canceled(self, message: BaseMessage) -> None:
         self.add("canceled")

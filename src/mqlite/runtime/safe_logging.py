@@ -4,8 +4,11 @@ terminal."""
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
+import sys
+import time
+from contextlib import nullcontext, suppress
 from traceback import TracebackException
+from typing import TextIO
 
 from mqlite.runtime.quoting import in_one_line
 
@@ -23,6 +26,25 @@ class SafeFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         sanitize(record)
         return super().format(record)
+
+
+class LineHandler(logging.StreamHandler[TextIO]):
+    """Writes `prefix`, time, level and message to standard error."""
+
+    def __init__(self, prefix: str = "") -> None:
+        super().__init__(sys.stderr)
+        self.setFormatter(SafeFormatter(f"{prefix}%(asctime)s %(levelname)s %(message)s"))
+        self._prefix = prefix
+        self._second = 0, ""
+
+    def write_info(self, message: str) -> None:
+        """The line that a record at INFO would give. Standard error is line-buffered."""
+        second, ms = divmod(time.time_ns() // 1_000_000, 1000)
+        if second != self._second[0]:
+            self._second = second, time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(second))
+        text = message if message.isprintable() else in_one_line(message)
+        with suppress(OSError, ValueError), self.lock or nullcontext():
+            self.stream.write(f"{self._prefix}{self._second[1]},{ms:03} INFO {text}\n")
 
 
 def sanitize(record: logging.LogRecord) -> bool:

@@ -6,6 +6,7 @@ import _thread
 import asyncio
 import os
 import socket
+import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -47,8 +48,14 @@ class Link:
         self._sending = threading.Lock()
         self.messages = self._read()
         self.launch = cast(protocol.Launch, next(self.messages))
-        if hasattr(os, "register_at_fork"):  # or a job's fork would hide this process's end
-            os.register_at_fork(after_in_child=self._socket.close)
+        if sys.platform != "win32":  # or a job's fork would hide this process's end
+            os.register_at_fork(after_in_child=lambda: self._socket.close())
+
+    def reopen(self) -> None:
+        """After the application was imported: gevent may have patched sockets and locks."""
+        self._socket = socket.socket(fileno=self._socket.detach())
+        self._socket.settimeout(None)
+        self._sending = threading.Lock()
 
     @property
     def forked(self) -> bool:
@@ -124,6 +131,7 @@ class Child:
 
     def __init__(self, link: Link, workers: Workers, store: Any) -> None:
         self.link = link
+        link.reopen()
         self.slots = Slots(link.launch.memory)
         self.slots.close_name()
         self._workers = workers
@@ -257,15 +265,17 @@ class Child:
             claim.forfeited = job.failure is not None
             if claim.state is ClaimState.HELD:  # the ticket will be another batch's
                 claim.state = ClaimState.SETTLED
-        self.link.send(report)
+        if not (type(report) is protocol.Completed and self.slots.finish(job.ticket, job.ended)):
+            self.link.send(report)
         for claim in job.claims:
             claim.let_go()
 
-    def _report(self, job: _Job, outcomes: Sequence[tuple[Claim, Outcome]]) -> protocol.DoneFrame:
+    def _report(self, job: _Job, outcomes: Sequence[tuple[Claim, Outcome]]) -> ToSupervisor:
         claim, outcome = outcomes[0]
         interrupted = job.failure is not None or claim.canceled
-        if outcome is COMPLETE and not (job.lane.settings.batch or claim.reply or interrupted):
-            return protocol.DoneFrame(job.ticket, job.ended)
+        special = job.lane.settings.batch or claim.reply or interrupted
+        if outcome is COMPLETE and claim.state is ClaimState.HELD and not special:
+            return protocol.Completed(job.ticket, job.ended)
         results = [
             protocol.Result(
                 claim.lease[1],

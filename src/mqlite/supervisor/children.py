@@ -47,7 +47,8 @@ class Assignment:
 
 
 def lease_deadline(batch: Batch) -> int:
-    return max([claim.deadline for claim in batch.claims])
+    claims = batch.claims
+    return claims[0].deadline if len(claims) == 1 else max(claim.deadline for claim in claims)
 
 
 class ChildHandle:
@@ -120,7 +121,7 @@ class ChildHandle:
         """The messages that have arrived."""
         with suppress(BlockingIOError):
             try:
-                while data := self.process.socket.recv(_READ_BYTES):
+                while self.connected and (data := self.process.socket.recv(_READ_BYTES)):
                     yield from self._frames.feed(data)
             except (ConnectionError, msgspec.DecodeError):  # a job may write to any descriptor
                 pass

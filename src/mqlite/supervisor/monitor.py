@@ -64,6 +64,7 @@ class Monitor:
         self._spawn_at = 0
         self._pause_ms = 0
         self._paused: bool | None = None
+        self._polled: ChildHandle | None = None
         self._stopped = False
         self._reaped = threading.Condition(pool.lock)
         self._thread = daemon(self._run, "mqlite children")
@@ -130,8 +131,14 @@ class Monitor:
                 each.close()
 
     def _turn(self) -> None:
-        events = self._selector.select(max(self._check_at - self._now(), 0) / 1000)
+        if (
+            polled := self._polled
+        ) is not None:  # reading reports one by one would cost more than the jobs
+            time.sleep(_GATHER_S)
+        events = self._selector.select(0 if polled else max(self._check_at - self._now(), 0) / 1000)
         with self._pool.lock:
+            if polled is not None:
+                self._read(polled)
             for key, _ in events:
                 if key.data is None:
                     self._bell.recv(4096)
@@ -145,13 +152,10 @@ class Monitor:
             self._pause_claims()
             for child in self.children:
                 self._select(child)
-            prefetched = self.main is not None and self._has_prefetched(self.main)
-        if prefetched:  # reading reports one by one would cost more than the jobs
-            time.sleep(_GATHER_S)
-
-    def _has_prefetched(self, child: ChildHandle) -> bool:
-        last = next(reversed(child.assignments.values()), None)
-        return last is not None and len(child.assignments) > 2 * last.batch.lane.concurrency + 16
+            main = self.main
+            self._polled = main if main is not None and _has_prefetched(main) else None
+            for child in self.children:
+                child.slots.set_polled(child is self._polled)
 
     def _pause_claims(self) -> None:
         if (paused := self.main is None or not self.main.available) != self._paused:
@@ -168,9 +172,13 @@ class Monitor:
 
     def _read(self, child: ChildHandle) -> None:
         pool = self._pool
-        child.heard, child.stalled = self._now(), False
+        now, was_connected = self._now(), child.connected
+        completed = [*child.slots.finished()]
         for message in child.read():
+            child.heard, child.stalled = now, False
             match message:
+                case protocol.Completed(ticket, ended):
+                    completed.append((ticket, ended))
                 case protocol.DoneFrame():
                     self._done(child, message)
                 case protocol.Skipped(ticket):
@@ -197,7 +205,10 @@ class Monitor:
                 case protocol.StopWorker(abandon):
                     pool.stop_worker(abandon)
                     self.retire(child, "a handler has stopped it")
-        if not child.connected:
+        if completed:
+            child.has_worked = True
+            pool.completed(child, completed)
+        if (was_connected and not child.connected) or (completed and child.retired):
             self._check_at = 0
 
     def _greeted(self, child: ChildHandle) -> None:
@@ -240,11 +251,14 @@ class Monitor:
         self._pool.judge_overdue(now)
         if not self._stopped and now >= self._spawn_at:
             self._spawn_missing(now)
-        busy = any(c.assignments or c.retired or c.hello is None for c in self.children)
+        busy = any(
+            c.assignments or c.retired or not (c.hello and c.connected) for c in self.children
+        )
         waits = self._pool.waiting or self._pool.suspects or self.main is None
         self._check_at = now + (_BUSY_MS if busy or waits else _IDLE_MS)
 
     def _check(self, child: ChildHandle, now: int) -> None:
+        self._read(child)  # it may have used the ring just as polling ended
         for each in child.assignments.values():
             self._pool.note_start(each)
             child.slots.extend(each.ticket, lease_deadline(each.batch))
@@ -370,6 +384,13 @@ class Monitor:
         self.children.append(child)
         self._selector.register(child.process.socket, selectors.EVENT_READ, child)
         return child
+
+
+def _has_prefetched(child: ChildHandle) -> bool:
+    last = next(reversed(child.assignments.values()), None)
+    if last is None or child.slots.began(last.ticket):
+        return False
+    return len(child.assignments) > last.batch.lane.concurrency
 
 
 def _goes_on(assignment: Assignment, now: int) -> bool:

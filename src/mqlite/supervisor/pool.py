@@ -23,7 +23,7 @@ from mqlite.receiver.dispatcher.polling import Source
 from mqlite.receiver.dispatcher.run_loop import Run
 from mqlite.receiver.lanes import QueueLane
 from mqlite.receiver.options import ReceiverSettings
-from mqlite.receiver.outcomes import COMPLETE, RELEASE, Outcome, Reject
+from mqlite.receiver.outcomes import RELEASE, Outcome, Reject
 from mqlite.receiver.reports import log
 from mqlite.runtime.threads import daemon
 from mqlite.supervisor import crashes, protocol
@@ -153,10 +153,10 @@ class ChildPool:
         return taken
 
     def _send(self, child: ChildHandle, batches: Sequence[Batch]) -> None:
-        now = self._now()
+        now, held, fields_of = self._now(), ClaimState.HELD, protocol.fields_of
         jobs: dict[str, list[tuple[int, list[protocol.FieldValues]]]] = defaultdict(list)
         for batch in batches:
-            if messages := [protocol.fields_of(claim.message) for claim in live(batch)]:
+            if messages := [fields_of(c.message) for c in batch.claims if c.state is held]:
                 jobs[batch.lane.queue].append((self._assign(batch, child, now).ticket, messages))
                 child.quota -= 1
             else:
@@ -172,12 +172,12 @@ class ChildPool:
         assignment = self._assigned[batch] = Assignment(batch, child, now)
         child.assignments[assignment.ticket] = assignment
         for claim in batch.claims:
-            claim.tell_lost = partial(self._tell_lost, batch, claim)
+            claim.batch, claim.tell_lost = batch, self._tell_lost
         return assignment
 
-    def _tell_lost(self, batch: Batch, claim: Claim) -> None:
+    def _tell_lost(self, claim: Claim) -> None:
         with self.lock:
-            if (each := self._assigned.get(batch)) is not None:
+            if claim.batch and (each := self._assigned.get(claim.batch)):
                 lost = protocol.LostFrame(each.ticket, claim.lease[1], claim.canceled)
                 self.monitor.send(each.child, lost)
 
@@ -242,6 +242,18 @@ class ChildPool:
                 each.end_by = min(each.end_by, self._now() + batch.lane.settings.grace_ms)
                 self.monitor.send(each.child, protocol.TimeOut(each.ticket))
 
+    def completed(self, child: ChildHandle, finished: Iterable[tuple[int, int]]) -> None:
+        """Under the lock: a child has reported plain completions, each by its ticket and time."""
+        batches, slots = [], child.slots
+        for ticket, ended in finished:
+            batch = child.assignments.pop(ticket).batch
+            del self._assigned[batch]
+            batch.began, batch.ended = slots.began(ticket), ended
+            batch.max_attempts = slots.max_attempts(ticket)
+            slots.free(ticket)
+            batches.append(batch)
+        self.run.completed(batches)
+
     def done(self, assignment: Assignment, report: protocol.DoneFrame) -> None:
         """Under the lock: a child has reported the end of an attempt."""
         batch = assignment.batch
@@ -251,10 +263,6 @@ class ChildPool:
             self.verdicts.pop(batch, None)
         else:
             batch.ended = report.ended
-        if report.results is None:
-            if self.run.ended(batch):
-                self.run.settle(batch, [(batch.claims[0], COMPLETE)])
-            return
         claims = {claim.lease[1]: claim for claim in batch.claims}
         outcomes = {}
         for result in report.results:
@@ -278,7 +286,7 @@ class ChildPool:
         unstarted = []
         for each in [*child.assignments.values()]:
             if each.report is not None:
-                self._remember(each.batch)
+                self._remember(each.batch, child)
                 self.done(each, each.report)
                 continue
             self.unassign(each)
@@ -288,12 +296,15 @@ class ChildPool:
         for batch in found.canceled:
             self.finish(batch, {})
         for batch, error in found.guilty:
-            self._remember(batch)
+            self._remember(batch, child)
             self._fail(batch, error)
         if found.interrupted and not self.monitor.killing_all:
             daemon(partial(self._resume, found), "mqlite crash").start()
 
-    def _remember(self, batch: Batch) -> None:
+    def _remember(self, batch: Batch, child: ChildHandle) -> None:
+        """A job that had to be killed is isolated only if that has affected others."""
+        if batch.failure is not None and not child.had_bystanders:
+            return
         for claim in batch.claims:
             self._offenders[claim.queue, claim.lease[0]] = None
         for key in [*self._offenders][:-_MOST_OFFENDERS]:

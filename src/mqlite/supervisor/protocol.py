@@ -140,14 +140,21 @@ class Result(msgspec.Struct, array_like=True):
     raised: Raised | None
 
 
-class DoneFrame(_Frame):
-    """An attempt is over, since `ended`. Without `results`, its only message is completed with nothing else to keep.
-    `leftover`: the handler was interrupted, and threads that it may have started still run."""
+class Completed(_Frame):
+    """An attempt has completed its only message at `ended`, with nothing else to keep."""
 
     ticket: int
     ended: int
-    results: list[Result] | None = None
-    leftover: bool = False
+
+
+class DoneFrame(_Frame):
+    """Any other end of an attempt. `leftover`: the handler was interrupted, and threads that it may have
+    started still run."""
+
+    ticket: int
+    ended: int
+    results: list[Result]
+    leftover: bool
 
 
 class Skipped(_Frame):
@@ -182,10 +189,19 @@ class StopWorker(_Frame):
 
 
 ToSupervisor = (
-    Hello | Failed | DoneFrame | Skipped | SettlingFrame | SettledFrame | Retire | StopWorker
+    Hello
+    | Failed
+    | Completed
+    | DoneFrame
+    | Skipped
+    | SettlingFrame
+    | SettledFrame
+    | Retire
+    | StopWorker
 )
 
 _HEADER: Final = 4
+_FIELDS: Final = len(BaseMessage.__struct_fields__)
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
@@ -212,7 +228,7 @@ class Frames(Generic[T]):
 
 
 def fields_of(message: BaseMessage) -> FieldValues:
-    return msgspec.structs.astuple(message)[: len(BaseMessage.__struct_fields__)]
+    return msgspec.structs.astuple(message)[:_FIELDS]
 
 
 def message_of(fields: FieldValues) -> Message:

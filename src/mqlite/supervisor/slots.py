@@ -10,7 +10,9 @@ import os
 import secrets
 import sys
 import tempfile
+import threading
 import time
+from collections.abc import Iterator
 from typing import Final
 
 CAPACITY: Final = 32_768
@@ -23,7 +25,11 @@ _REVOKED: Final = 3
 _DEADLINE: Final = 4
 _MAX_ATTEMPTS: Final = 5
 _WIDTH: Final = 6
-_SIZE: Final = 8 * _WIDTH * CAPACITY
+_RING: Final = _WIDTH * CAPACITY
+"""Plain completions, each in one number so that it is seen whole: its time, and its ticket plus 1."""
+_TICKET_BITS: Final = 16
+_POLLED: Final = _RING + CAPACITY
+_SIZE: Final = 8 * (_POLLED + 1)
 _VISIBLE_S: Final = 0.001
 
 
@@ -39,6 +45,8 @@ class Slots:
         self._numbers = memoryview(self._memory).cast("q")
         self._free: list[int] = []
         self._used = 0
+        self._cursor = 0
+        self._finishing = threading.Lock()
 
     def close_name(self) -> None:
         """Nobody will open it any more."""
@@ -73,6 +81,28 @@ class Slots:
             numbers[at + _BEGAN] = 0
             return False
         return True
+
+    def finish(self, ticket: int, ended: int) -> bool:
+        """For the child: report a plain completion without a system call. False if the supervisor is not
+        polling for that."""
+        if not self._numbers[_POLLED]:
+            return False
+        with self._finishing:
+            self._numbers[_RING + self._cursor] = ended << _TICKET_BITS | ticket + 1
+            self._cursor = (self._cursor + 1) % CAPACITY
+        return True
+
+    def set_polled(self, polled: bool) -> None:
+        self._numbers[_POLLED] = polled
+
+    def finished(self) -> Iterator[tuple[int, int]]:
+        """For the supervisor: the tickets and times of new completions."""
+        numbers = self._numbers
+        while number := numbers[_RING + self._cursor]:
+            numbers[_RING + self._cursor] = 0
+            self._cursor = (self._cursor + 1) % CAPACITY
+            ended, ticket = divmod(number, 1 << _TICKET_BITS)
+            yield ticket - 1, ended
 
     def revoke(self, tickets: list[int]) -> list[int]:
         """Those that have not begun, and now never will.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import selectors
 import time
 from collections import Counter
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 _LOOK_S: Final = 0.2
 _EXIT_S: Final = 10
+_GC_THRESHOLD: Final = 50_000
 
 
 class StartFailed(MqliteError):
@@ -88,6 +90,9 @@ class Supervisor:
         """Until a signal or a permanent error, which it raises; returns whether every handler could
         finish. After Redeclared it can be run again, with a new child."""
         assert first.hello is not None
+        # Only our own objects live here, and few are in cycles: collections would be a sixth of a drain.
+        gc.freeze()
+        gc.set_threshold(_GC_THRESHOLD)
         heartbeats = Heartbeats(mq)
         pools = [
             ChildPool(

@@ -178,27 +178,31 @@ class InFlight:
             self._room.set()
         return bool(new)
 
-    def ended(self, batch: Batch) -> bool:
-        """Its slot is free, and its messages are to be settled. True only for the first caller."""
-        lane = batch.lane
+    def ended(self, batches: Iterable[Batch]) -> list[Batch]:
+        """Their slots are free, and their messages are to be settled. Returns those that had not ended."""
+        ended, changed, now = [], False, self._clock.elapsed()
         with self._lock:
-            if batch not in self._batches:
-                return False
-            del self._batches[batch]
-            for claim in batch.claims:
-                self._unsettled[claim] = None
-            lane.unsettled += len(batch.claims)
-            lane.taken -= 1
-            self._taken -= 1
-            if lane.must_begin is batch:
-                lane.must_begin = None
-            if batch.began is None:  # handed back: handlers are not as quick as they were
-                lane.lately.clear()
-            else:
-                lane.lately.append(self._clock.elapsed())
-            if lane.taken <= lane.enough or self._taken == self._most - 1 or self._stopped:
+            for batch in batches:
+                if self._batches.pop(batch, True):
+                    continue
+                ended.append(batch)
+                lane = batch.lane
+                for claim in batch.claims:
+                    self._unsettled[claim] = None
+                lane.unsettled += len(batch.claims)
+                lane.taken -= 1
+                self._taken -= 1
+                if lane.must_begin is batch:
+                    lane.must_begin = None
+                if batch.began is None:  # handed back: handlers are not as quick as they were
+                    lane.lately.clear()
+                else:
+                    lane.lately.append(now)
+                if lane.taken <= lane.enough or self._taken == self._most - 1:
+                    changed = True
+            if changed or self._stopped:
                 self._changed()
-            return True
+        return ended
 
     def settled(self, claims: Iterable[Claim]) -> None:
         """Nothing is left to do for these."""

@@ -23,12 +23,13 @@ from mqlite.receiver.dispatcher.skipped_runs import SkippedRuns
 from mqlite.receiver.executor import Executor
 from mqlite.receiver.lanes import QueueLane
 from mqlite.receiver.options import PoolSettings
-from mqlite.receiver.outcomes import RELEASE, Outcome
+from mqlite.receiver.outcomes import COMPLETE, RELEASE, Outcome, Reject
 from mqlite.receiver.reports import Reporter
 from mqlite.runtime.threads import daemon
 
 HARD_STOP_MS: Final = 1000
 """How long a canceled handler has to end, and after that the last settlements have."""
+_INTERRUPTED: Final = Reject("Interrupted", "the worker stopped, and the job has only one attempt")
 
 
 class Run:
@@ -157,7 +158,19 @@ class Run:
             self._handlers.due(at + batch.timeout_ms)
 
     def ended(self, batch: Batch) -> bool:
-        return self._inflight.ended(batch)
+        return bool(self._inflight.ended((batch,)))
+
+    def completed(self, batches: Sequence[Batch]) -> None:
+        """`ended` and `settle` for many batches of one message, whose handlers have returned nothing."""
+        held = []
+        for batch in self._inflight.ended(batches):
+            claim = batch.claims[0]
+            if claim.hold():
+                self._heartbeats.record(batch, claim)
+                held.append(claim)
+            else:
+                self.settle(batch, [(claim, COMPLETE)])
+        self._settler.put(held)
 
     def settle(self, batch: Batch, outcomes: Iterable[tuple[Claim, Outcome]]) -> None:
         """Have the messages settled that their handlers have not settled themselves."""
@@ -184,13 +197,13 @@ class Run:
 
     def hand_back(self, batches: Sequence[Batch]) -> None:
         """Release messages whose handlers have not begun, or will not end in time."""
-        for batch in batches:
-            if self._inflight.ended(batch):
-                held = [claim for claim in batch.claims if claim.forfeit(RELEASE)]
-                for claim in batch.claims:
-                    if claim not in held:
-                        self._settler.forget(claim)
-                self._settler.put(held)
+        for batch in self._inflight.ended(batches):
+            outcome = _INTERRUPTED if batch.once and batch.began is not None else RELEASE
+            held = [claim for claim in batch.claims if claim.forfeit(outcome)]
+            for claim in batch.claims:
+                if claim not in held:
+                    self._settler.forget(claim)
+            self._settler.put(held)
 
     def _reporter(self, queue: str) -> Reporter:
         return self.lanes[queue].reporter
