@@ -87,7 +87,7 @@ class Site:
                 if event == "descendant" and psutil.Process(int(pid)).cwd() == str(self.folder):
                     psutil.Process(int(pid)).kill()
         if self.workers:
-            print(self.log[-6000:])
+            print(self.log[-2500:])
 
 
 def alive(pid):

@@ -2,9 +2,11 @@
 
 import os
 import signal
+from importlib.util import find_spec
 
 import pytest
 
+import external
 from patience import PATIENCE_S, eventually
 from supervisor.conftest import alive, everywhere
 
@@ -123,6 +125,8 @@ def handle(message):
 
 
 def test_a_module_that_patches_with_gevent(site):
+    if not find_spec("gevent"):
+        external.missing("gevent", "make test-slow")
     (site.folder / "green.py").write_text(GEVENT)
     site.mq.create_queue("q")
     worker = site.start(app="green:workers")

@@ -68,6 +68,16 @@ def test_a_job_with_one_attempt_is_not_started_again(site):
     assert sorted(site.names("began")) == ["a", "bad"]
 
 
+def test_a_suspect_keeps_its_timeout(site):
+    site.mq.create_queue("q", max_delivery_count=2)
+    site.enqueue("sleep", "hung")
+    site.enqueue("segfault-later", "bad")
+    site.start(concurrency=2, timeout="2s", grace=0)
+    site.until("began", "hung")
+    site.open("bad")
+    assert site.finished("hung").error.startswith("TimeoutError")
+
+
 def test_a_handler_that_returns_in_its_fork_too_completes_once(site):
     site.mq.create_queue("q")
     site.enqueue("fork-and-return", "a")

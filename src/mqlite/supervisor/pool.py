@@ -237,7 +237,9 @@ class ChildPool:
 
     def time_out(self, batch: Batch) -> None:
         with self.lock:
-            if (each := self._assigned.get(batch)) is not None and each.verdict is None:
+            each = self._assigned.get(batch)
+            began = each.child.slots.began(each.ticket) if each else 0
+            if each and began and began + batch.timeout_ms <= self._now():  # not of a run before
                 batch.failure = batch.timeout_error()
                 each.end_by = min(each.end_by, self._now() + batch.lane.settings.grace_ms)
                 self.monitor.send(each.child, protocol.TimeOut(each.ticket))

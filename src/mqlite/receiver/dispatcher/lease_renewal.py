@@ -108,7 +108,8 @@ class HandlerWatch(Rounds):
     ) -> None:
         super().__init__("watch over handlers", clock)
         self._batches = batches
-        self._told: set[Batch] = set()
+        self._told: dict[Batch, int] = {}
+        """By when they began: after a crash a batch can begin again."""
         self._overdue = overdue
         self._in_vain = in_vain
 
@@ -119,13 +120,13 @@ class HandlerWatch(Rounds):
         if first <= now:
             self._in_vain()
             first = now + IN_VAIN_MS
-        self._told.intersection_update(batches)
+        self._told = {batch: self._told[batch] for batch in batches if batch in self._told}
         for batch in batches:
             began = batch.began
-            if began is None or not batch.timeout_ms or batch in self._told:
+            if began is None or not batch.timeout_ms or self._told.get(batch) == began:
                 continue
             if began + batch.timeout_ms <= now:
-                self._told.add(batch)
+                self._told[batch] = began
                 self._overdue(batch)
             else:
                 first = min(first, began + batch.timeout_ms)
