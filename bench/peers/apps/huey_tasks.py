@@ -1,9 +1,23 @@
-from huey import RedisHuey, SqliteHuey
+from huey import Huey, RedisHuey
+from huey.storage import SqliteStorage
 
 from bench.peers.apps import PAD, URL
 from bench.peers.probe import record
 
-huey = RedisHuey(url=URL) if URL.startswith("redis:") else SqliteHuey(filename=URL, fsync=False)
+
+class NormalStorage(SqliteStorage):
+    """As durable as ours; huey itself offers only OFF and FULL."""
+
+    def _create_connection(self):
+        connection = super()._create_connection()
+        connection.execute("PRAGMA synchronous = NORMAL")
+        return connection
+
+
+if URL.startswith("redis:"):
+    huey = RedisHuey(url=URL)
+else:
+    huey = Huey(storage_class=NormalStorage, filename=URL)
 
 
 @huey.task()
