@@ -125,24 +125,24 @@ class MQ(BaseMQ, Handle):
         return call(self, self._inbox, queue, body, timeout, type, fields)
 
     def receiver(self, queue: str, **options: Unpack[ReceiverOptions]) -> Receiver:
-        """A consumer that claims, renews and settles by itself. Options:
+        """A consumer that claims, renews and settles automatically. Options:
 
-        - `concurrency`: how many handlers may run at once, 1 by default; `prefetch`: how many
+        - `concurrency`: maximum concurrent handlers, 1 by default; `prefetch`: how many
           messages may be claimed before there is a handler for them, by default as many as are
           handled in 50 ms, up to 512.
-        - `batch`: the handler takes a list of up to so many messages; `batch_wait`: how long the
-          first of them waits for the others, not at all by default.
+        - `batch`: the handler takes a list of up to this many messages; `batch_wait`: how long the
+          first of them waits for the others, 0 by default.
         - `type`: what the JSON body is decoded to before the handler gets it; a body that
           does not fit is dead-lettered.
-        - `timeout`: how long a handler may take; then it has failed. A task is cancelled, a plain
-          function cannot be stopped: it keeps its thread, and another one takes its place.
+        - `timeout`: how long a handler may take before it fails. An async handler is canceled. A
+          sync one cannot be stopped: it keeps its thread, and another one takes its place.
         - `auto_renew`: renew leases while handlers run, by default.
         - `retry_delay`: before the next delivery after a handler has failed, a duration or
           a function of the message; by default the queue's retry policy decides.
         - `drain_timeout`: how long handlers may take to finish when it stops, 30 s.
         - `tracebacks`: whether a failed attempt is stored with its traceback; by default it is.
         - `grace`, `weight`: for `mqlite worker` and `Workers`, see there.
-        - `wait`: of one long poll, 20 s.
+        - `wait`: the length of one long poll, 20 s.
         - `on_error`: called with each failure, and the message or None, one at a time;
           without it they are logged.
 

@@ -62,12 +62,12 @@ def test_what_cannot_be_renewed_is_marked_as_old(tab: Tab, mq: Embedded) -> None
     tab.see("orders")
     tab.page.context.set_offline(True)
     tab.renew()
-    tab.see("These are the values of")
+    tab.see("Showing data from")
     tab.see("cannot be reached")
     tab.see("orders")
     tab.page.context.set_offline(False)
     tab.renew()
-    expect(tab.page.get_by_text("These are the values of")).to_have_count(0)
+    expect(tab.page.get_by_text("Showing data from")).to_have_count(0)
 
 
 def test_another_broker_can_be_looked_at(guarded: Tab) -> None:

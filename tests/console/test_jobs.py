@@ -32,7 +32,7 @@ def test_the_list_is_filtered_and_paged_by_its_address(tab: Tab, mq: Embedded) -
     mq.enqueue_batch(mqlite.job("hooks", limit=limit) for _ in range(50))
     rows = tab.page.locator("tbody tr")
     tab.renew()
-    tab.see("waits for room under the limit of a host")
+    tab.see("waits for a slot under the limit of a host")
     tab.click("Next page")
     expect(rows).to_have_count(4)
     tab.check_looks()
@@ -95,7 +95,7 @@ def test_a_job_is_retried_fails_and_is_redriven(tab: Tab, mq: Embedded) -> None:
     book(mq)
     mq.receive("books")[0].abandon(error="no answer", delay="1h")
     tab.go("#/jobs/fetch")
-    tab.see("is tried again")
+    tab.see("will be retried")
     tab.see("no answer")
     offers(tab, "Deliver now", "Cancel job")
     tab.click("Deliver now")
@@ -122,8 +122,8 @@ def test_a_message_that_its_job_holds_cannot_be_received(tab: Tab, mq: Embedded)
     mq.enqueue("q", id="blocked", after="limited")
     mq.receive("q")[0].defer()
     for job_id, why, more in (
-        ("deferred", "set aside until", ["Receive"]),
-        ("limited", "its job waits for room under its limit", []),
+        ("deferred", "deferred until", ["Receive"]),
+        ("limited", "its job waits for a slot under its limit", []),
         ("blocked", "its job waits for other jobs", []),
     ):
         tab.go(f"#/jobs/{job_id}")

@@ -65,6 +65,6 @@ def test_the_broker_shows_its_own_work(tab: Tab, mq: Embedded) -> None:
 
 def test_every_task_of_the_maintenance_is_told_in_words(tab: Tab, mq: Embedded) -> None:
     tab.go("#/broker")
-    tab.see("Leases that ran out")
+    tab.see("Expired leases")
     shown = tab.page.get_by_role("region", name="Maintenance").get_by_role("cell").all_inner_texts()
     assert not {each.task for each in mq.observe().maintenance}.intersection(shown)

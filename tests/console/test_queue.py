@@ -29,7 +29,7 @@ def test_a_message_is_sent_found_and_read(tab: Tab, mq: Embedded) -> None:
     tab.fill("Priority", "5")
     tab.fill("Properties", '{"region": "eu"')
     tab.page.get_by_role("dialog").get_by_role("button", name="Send").click()
-    tab.see("This is no JSON")
+    tab.see("This is not valid JSON")
     tab.fill("Properties", '{"region": "eu"}')
     tab.page.get_by_role("dialog").get_by_role("button", name="Send").click()
     tab.see("Sent as message 61")
@@ -75,18 +75,18 @@ def test_what_is_received_is_settled(tab: Tab, mq: Embedded) -> None:
     tab.click("Receive")
     tab.see("received here")
     tab.click("Defer")
-    tab.see("set aside until somebody asks")
+    tab.see("deferred until it is received")
     assert states(mq)[1] == "deferred"
     tab.click("Receive")
     tab.click("Complete")
-    tab.see("It is not here any more")
+    tab.see("Message not found")
     assert 1 not in states(mq)
     tab.click("Receive next")
     tab.click("Abandon")
     tab.fill("What went wrong", "no <b>stock</b>")
     tab.fill("Try again after", "1h")
     tab.page.get_by_role("dialog").get_by_role("button", name="Abandon").click()
-    tab.see("is tried again")
+    tab.see("will be retried")
     tab.see("no <b>stock</b>")
     assert mq.failures("orders", 2)[0].error == "no <b>stock</b>"
     tab.click("Deliver now")
@@ -101,7 +101,7 @@ def test_what_is_received_is_renewed_released_and_rejected(tab: Tab, mq: Embedde
     tab.go("#/queues/orders")
     tab.click("Receive")
     tab.click("Renew")
-    tab.see("The lock begins anew")
+    tab.see("Lock renewed")
     tab.click("Release")
     tab.see("waits for a receiver")
     assert mq.peek("orders")[0].delivery_count == 0
@@ -120,7 +120,7 @@ def test_a_message_is_canceled(tab: Tab, mq: Embedded) -> None:
     tab.go("#/queues/orders/1")
     tab.click("Cancel")
     tab.answer("Cancel 1 message")
-    tab.see("It is not here any more")
+    tab.see("Message not found")
     assert states(mq) == {2: "active"}
 
 
@@ -219,7 +219,7 @@ def test_a_monitor_sees_numbers_only(guarded: Tab, mq: Embedded) -> None:
     guarded.see("Backlog")
     expect(guarded.page.get_by_role("main").get_by_role("button")).to_have_count(0)
     guarded.go("#/queues/orders/1")
-    guarded.see("Not with this token")
+    guarded.see("Permission denied")
 
 
 def test_a_double_click_receives_one_message(tab: Tab, mq: Embedded) -> None:

@@ -11,7 +11,7 @@ from mqlite.embedded import Embedded
 
 def test_a_queue_is_made_with_its_settings(tab: Tab, mq: Embedded) -> None:
     tab.go("#/queues")
-    tab.see("A queue has to be there")
+    tab.see("A queue must exist")
     tab.click("New queue")
     tab.click("Create")
     expect(tab.page.get_by_label("Name", exact=True)).to_be_focused()

@@ -29,7 +29,7 @@ def test_a_schedule_is_tried_made_and_run(tab: Tab, mq: Embedded) -> None:
     tab.see("running")
     tab.click("Run now")
     tab.answer("Run now")
-    tab.see("Run it all the same?")
+    tab.see("Run it anyway?")
     tab.answer("Run now")
     tab.see("skipped")
     assert mq.stats("reports").active == 2

@@ -206,7 +206,7 @@ def _reloading() -> None:
         target=_run_again,
         args=(words,),
         watch_filter=PythonFilter(),
-        callback=lambda changes: streams.note(f"{len(changes)} files have changed: starting anew"),
+        callback=lambda changes: streams.note(f"{len(changes)} files have changed: restarting"),
         sigint_timeout=DEFAULT_DRAIN,
     )
 

@@ -360,7 +360,7 @@ TOOLS: Final = (
         " Needs a manage credential.",
         {
             "action": "retry: dead letters and those that wait for a retry. cancel: unfinished ones."
-            " delete: all, for good."
+            " delete: all, permanently."
         },
         {
             "group": "The id of a group of list_failure_groups.",

@@ -38,8 +38,8 @@ async function reach(path, options = {}, parse = JSON.parse) {
     if (problem.name === "AbortError") throw problem;
     const foreign = new URL(address()).origin !== location.origin;
     const message = response
-      ? `${address()} answers, but it is no broker`
-      : `${address()} cannot be reached${foreign ? ", or its MQLITE_CORS keeps this page away" : ""}`;
+      ? `${address()} responds, but it is not a broker`
+      : `${address()} cannot be reached${foreign ? ", or its MQLITE_CORS does not allow this page" : ""}`;
     throw new Refused({ message }, response?.status ?? 0);
   }
   // Another origin does not let us see it.

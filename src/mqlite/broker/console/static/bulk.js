@@ -10,7 +10,7 @@ import { copies, notice, tell } from "./parts.js";
 const ACTIONS = {
   retry: { verb: "Retry", done: "retried", effect: "will run again now" },
   cancel: { verb: "Cancel", done: "canceled", effect: "will be canceled, with every job that depends on them" },
-  delete: { verb: "Delete", done: "deleted", effect: "will be deleted for good" },
+  delete: { verb: "Delete", done: "deleted", effect: "will be deleted permanently" },
 };
 
 /** The actions that can apply in a state of jobs or messages; all of them without a state. */

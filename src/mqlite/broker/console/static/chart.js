@@ -43,7 +43,7 @@ export function chart(page, { name, at, series, say, from = at[0], to = at.at(-1
     h("figcaption", h("strong", name), h("span.legend", legend)),
     h(
       "div.plot",
-      { role: "img", "aria-label": `${name}: ${latest.join(", ") || "nothing known yet"}`, onpointermove: point, onpointerleave: leave },
+      { role: "img", "aria-label": `${name}: ${latest.join(", ") || "no data yet"}`, onpointermove: point, onpointerleave: leave },
       h("span.top", at.length > 0 && say(most)),
       h(
         "svg",
@@ -51,7 +51,7 @@ export function chart(page, { name, at, series, say, from = at[0], to = at.at(-1
         lines,
         chosen !== null && h("path.at", { d: `M${x(at[chosen])} 0V${HEIGHT}` }),
       ),
-      !at.length && h("span.nothing", "Nothing counted yet"),
+      !at.length && h("span.nothing", "No data yet"),
     ),
     h("div.hours", at.length > 0 && [h("span", clock(from)), h("span", chosen !== null && clock(at[chosen])), h("span", clock(to))]),
   );

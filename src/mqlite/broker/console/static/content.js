@@ -37,7 +37,7 @@ export function body(page, { body: coded, properties }) {
         text !== null && copyable(text, "Copy"),
       ),
       h("pre", { class: chosen === "Hex" && "hex", tabindex: 0 }, rest ? shown.slice(0, SHOWN) : shown),
-      rest && h("button.more", { type: "button", onclick: () => ((part.all = true), redraw()) }, "Show all of it"),
+      rest && h("button.more", { type: "button", onclick: () => ((part.all = true), redraw()) }, "Show all"),
     ),
     properties && card("Properties", facts(properties)),
   ];

@@ -21,7 +21,7 @@ function edit(title, { topic, name, expr }) {
   return dialog(title, ({ part, close }) =>
     form(part("form"), {
       fields: [
-        !name && { name: "name", label: "Name", hint: "Of the subscription, and of the queue that it fills" },
+        !name && { name: "name", label: "Name", hint: "Names the subscription and its queue" },
         {
           name: "expr",
           label: "Filter",
@@ -76,8 +76,8 @@ async function tryOut(trial, { expr, subject, properties, body = "" }) {
 function verdict({ valid, ran, matched, error } = { valid: true }) {
   if (!valid) return h("div.notice.bad.mono", error);
   if (error) return h("div.notice.bad.mono", `It fails for this sample: ${error}`);
-  if (!ran) return "Valid. Give it a sample to see what it does.";
-  return matched ? badge("good", "lets the sample through") : badge("warn", "keeps the sample out");
+  if (!ran) return "Valid. Add a sample to test it.";
+  return matched ? badge("good", "matches the sample") : badge("warn", "does not match the sample");
 }
 
 /** Messages that the first subscriptions of a topic hold. */
@@ -124,7 +124,7 @@ function reference() {
   };
   return h(
     "details",
-    h("summary", "What it can say"),
+    h("summary", "Filter syntax"),
     h(
       "dl.facts",
       Object.entries(REFERENCE).map(([name, words]) =>

@@ -40,7 +40,7 @@ export function readJson(text, field, advice = "") {
   try {
     return JSON.parse(text);
   } catch (problem) {
-    throw Object.assign(new Error(`This is no JSON: ${problem.message}${advice}`), { field });
+    throw Object.assign(new Error(`This is not valid JSON: ${problem.message}${advice}`), { field });
   }
 }
 

@@ -35,11 +35,11 @@ const percent = (share) => Math.round(100 * share);
 export function standing(job, known) {
   switch (job.state) {
     case "scheduled":
-      return [job.attempts ? "is tried again " : "due ", time(job.due_at_ms)];
+      return [job.attempts ? "will be retried " : "due ", time(job.due_at_ms)];
     case "blocked":
       return `waits for ${counted(job.waiting_for, "job")}`;
     case "limited":
-      return ["waits for room under the limit of ", h("b", job.limit_key)];
+      return ["waits for a slot under the limit of ", h("b", job.limit_key)];
     case "queued":
       return "waits for a worker";
     case "running":

@@ -78,16 +78,16 @@ function content() {
   const old = page.failure && page.data;
   const trail = above(pages, page).map((each) => [h("a", { href: href(...each.path) }, titleOf(each)), " / "]);
   return [
-    trail.length > 0 && h("nav.trail", { "aria-label": "Above this page" }, trail),
-    old && notice("warn", "These are the values of ", time(page.renewedAt), `. ${page.failure.message}`),
+    trail.length > 0 && h("nav.trail", { "aria-label": "Breadcrumbs" }, trail),
+    old && notice("warn", "Showing data from ", time(page.renewedAt), `. ${page.failure.message}`),
     page.data ? page.definition.view(page) : waiting(),
   ];
 }
 
 const forbidden = () =>
   session.access === "anonymous"
-    ? empty("Not without authentication", "Everybody may do everything here, so there is nobody to give a key to.")
-    : empty("Not with this token", "This page needs the permission manage.");
+    ? empty("Authentication is off", "Access keys cannot be managed while authentication is off.")
+    : empty("Permission denied", "This page needs the permission manage.");
 
 function waiting() {
   const title = titleOf(page);
@@ -146,7 +146,7 @@ function signInPage() {
       ),
       door.problem && notice("bad", door.problem),
       h("button.primary", { disabled: door.busy }, "Sign in"),
-      h("p.quiet", "The token that the broker printed at its start, one of ", h("code", "MQLITE_TOKENS"), ", a monitor's, or an access key that may manage. It is forgotten with this tab."),
+      h("p.quiet", "The token that the broker printed at its start, one of ", h("code", "MQLITE_TOKENS"), ", a monitor's, or an access key that may manage. It is kept until this tab closes."),
     ),
   );
 }

@@ -44,17 +44,17 @@ export function why(queue, { hold, job_id, failure_count, dead_letter_reason, de
     case "topic_paused":
       return "the topic is paused";
     case "scheduled":
-      return [failure_count ? "is tried again " : "due ", time(hold.until_ms)];
+      return [failure_count ? "will be retried " : "due ", time(hold.until_ms)];
     case "locked":
       return ["with a receiver, whose lock ends ", time(hold.until_ms)];
     case "behind":
       return ["behind ", h("a", { href: href("queues", queue, hold.seq_number) }, `message ${hold.seq_number}`)];
     case "deferred":
-      return "set aside until somebody asks for its number";
+      return "deferred until it is received by number";
     case "blocked":
       return [jobLink(job_id, "its job"), " waits for other jobs"];
     case "limited":
-      return [jobLink(job_id, "its job"), " waits for room under its limit"];
+      return [jobLink(job_id, "its job"), " waits for a slot under its limit"];
     case "expired":
       return "has expired";
     case "dead_lettered":
@@ -80,7 +80,7 @@ export function deeds(queue, messages) {
     })),
     deed("Cancel", those("scheduled", "active", "locked", "deferred"), (numbers, said) => ({
       button: `Cancel ${counted(numbers.length, "message")}`, // "Cancel" alone closes the dialog
-      text: `${said} will be gone, and who works on it loses the lock.${ofJobs(" A job is canceled with every job that depends on it.")}`,
+      text: `${said} will be deleted, even if a receiver has locked it.${ofJobs(" A job is canceled with every job that depends on it.")}`,
       danger: true,
       request: numbers.map((seq_number) => request("AdminService/ForceCancel", { queue, seq_number })),
       done: "Canceled",
@@ -91,7 +91,7 @@ export function deeds(queue, messages) {
       done: ({ moved }) => `${count(moved)} redriven`,
     })),
     deed("Purge", those("dead_lettered"), (seq_numbers, said) => ({
-      text: `${said} will be deleted for good.`,
+      text: `${said} will be deleted permanently.`,
       danger: true,
       request: request("AdminService/Purge", { queue, seq_numbers }),
       done: ({ purged }) => `${count(purged)} purged`,
@@ -103,7 +103,7 @@ export function deeds(queue, messages) {
 export async function redrive(queue) {
   const found = await sift("AdminService/Redrive", queue, "Redrive dead letters", [
     { name: "target", label: "To", hint: "empty: back to this queue" },
-    { name: "rate_per_sec", label: "Messages a second", kind: "number", value: 0, hint: "0: as fast as it goes" },
+    { name: "rate_per_sec", label: "Messages a second", kind: "number", value: 0, hint: "0: unlimited" },
   ]);
   if (!found) return;
   const { number, asked } = found;
@@ -123,7 +123,7 @@ export async function purge(queue) {
   const { number, asked } = found;
   await act({
     title: "Purge dead letters",
-    text: `${counted(number, "dead letter")} of ${queue} will be deleted for good.`,
+    text: `${counted(number, "dead letter")} of ${queue} will be deleted permanently.`,
     button: `Purge ${count(number)}`,
     danger: true,
     type: queue,

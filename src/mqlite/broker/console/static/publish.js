@@ -25,7 +25,7 @@ export function publish(topic, message) {
       fields: [
         ...contentFields(message).map(tried),
         { name: "scheduled_at_ms", label: "Not before", kind: "time", half: true },
-        { name: "idempotency_key", label: "Idempotency key", half: true, hint: "Again under the same key: the same message" },
+        { name: "idempotency_key", label: "Idempotency key", half: true, hint: "A retry with the same key is a duplicate" },
       ],
       request: ({ scheduled_at_ms, idempotency_key, ...content }) =>
         request("QueueService/Publish", {

@@ -40,8 +40,8 @@ export function settling(queue, message) {
       h("button", { type: "button", onclick: () => abandon(lease) }, "Abandon"),
       h("button", { type: "button", onclick: () => reject(lease) }, "Reject"),
       button("Defer", "Defer", "Deferred"),
-      button("Release", "Release", "Given back, as if it had not been delivered"),
-      button("Renew", "Renew", "The lock begins anew"),
+      button("Release", "Release", "Released without counting the delivery"),
+      button("Renew", "Renew", "Lock renewed"),
     ),
   );
 }
@@ -60,7 +60,7 @@ const settle = (title, method, lease, fields, done) =>
 const abandon = (lease) =>
   settle("Abandon", "Abandon", lease, [
     { name: "error", label: "What went wrong" },
-    { name: "delay_ms", label: "Try again after", kind: "duration", value: 0, half: true, hint: "0: as the queue has it" },
+    { name: "delay_ms", label: "Try again after", kind: "duration", value: 0, half: true, hint: "0: the queue's setting" },
     { name: "snooze", label: "Do not count it as a failure", kind: "check" },
   ], "Given back");
 

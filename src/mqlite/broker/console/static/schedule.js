@@ -8,8 +8,8 @@ import { inZone } from "./format.js";
 import { href, redraw } from "./page.js";
 import { contentFields, readContent } from "./send.js";
 
-const MISFIRES = [["fire_once", "One run for all of them"], ["within", "One run, if it is not too late"], ["skip", "Leave them out"]];
-const OVERLAPS = [["skip", "Leave this time out"], ["queue", "Wait for it"], ["allow", "Run all the same"]];
+const MISFIRES = [["fire_once", "One run for all of them"], ["within", "One run, if it is not too late"], ["skip", "Skip them"]];
+const OVERLAPS = [["skip", "Skip this run"], ["queue", "Wait for it"], ["allow", "Run anyway"]];
 const ZONES = Intl.supportedValuesOf("timeZone");
 
 /** `queue` is where it shall send to, if that is known. */
@@ -38,8 +38,8 @@ function edit(title, present) {
         },
         ...contentFields(present.message),
         { name: "misfire_policy", label: "Missed times", kind: "choice", value: present.misfire_policy ?? "fire_once", options: MISFIRES, half: true, more: true },
-        { name: "misfire_grace_ms", label: "Too late is", kind: "duration", value: present.misfire_grace_ms ?? 0, half: true, more: true },
-        { name: "overlap_policy", label: "While the run before goes on", kind: "choice", value: present.overlap_policy ?? "skip", options: OVERLAPS, more: true },
+        { name: "misfire_grace_ms", label: "Grace period", kind: "duration", value: present.misfire_grace_ms ?? 0, half: true, more: true },
+        { name: "overlap_policy", label: "If the previous run is unfinished", kind: "choice", value: present.overlap_policy ?? "skip", options: OVERLAPS, more: true },
       ],
       request({ queue: target, name: called, cron, timezone, misfire_policy, misfire_grace_ms, overlap_policy, ...content }) {
         const grace = misfire_policy === "within" ? misfire_grace_ms : 0;
@@ -82,11 +82,11 @@ async function conflict(known) {
   if (!latest) return problemOf("This schedule was deleted meanwhile.");
   const own = ["version", "updated_at_ms", "next_run_at_ms"];
   const differs = (field) => !own.includes(field) && JSON.stringify(latest[field]) !== JSON.stringify(before[field]);
-  const told = (field) => (field === "message" ? "its message is another" : `${field} is now ${JSON.stringify(latest[field])}`);
+  const told = (field) => (field === "message" ? "its message has changed" : `${field} is now ${JSON.stringify(latest[field])}`);
   const changes = Object.keys({ ...before, ...latest }).filter(differs).map(told);
   known.schedule = latest;
   const what = changes.length ? `: ${changes.join(", ")}` : "";
-  return problemOf(`Somebody else has changed this schedule since you opened it${what}. Save again to replace that.`);
+  return problemOf(`This schedule has changed since you opened it${what}. Save again to replace that.`);
 }
 
 // Of the schedule as a whole, whatever field its text names.

@@ -54,12 +54,12 @@ export const filled = (values) => Object.fromEntries(Object.entries(values).filt
 /** Ask for a message and send it; it begins as a copy of one, if that is given. */
 export const sendTo = (queue, message) =>
   dialog(`Send to ${queue}`, ({ part, close }) => [
-    textOf(message?.body) === null && notice("info", "The body is no text. It is sent as it is."),
+    textOf(message?.body) === null && notice("info", "The body is binary, and is sent unchanged."),
     form(part("send"), {
       fields: [
         ...contentFields(message),
         { name: "due", label: "Not before", kind: "time", half: true },
-        { name: "ttl_ms", label: "Time to live", kind: "duration", value: 0, half: true, hint: "0: as the queue has it" },
+        { name: "ttl_ms", label: "Time to live", kind: "duration", value: 0, half: true, hint: "0: the queue's setting" },
         { name: "message_id", label: "Message id", more: true },
       ],
       request: ({ due, ttl_ms, message_id, ...content }) =>

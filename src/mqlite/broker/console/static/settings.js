@@ -39,14 +39,14 @@ const FIELDS = [
   { name: "retry_max_delay_ms", label: "Longest retry delay", kind: "duration", half: true, more: true },
   { name: "retry_multiplier", label: "Retry multiplier", kind: "number", half: true, more: true },
   { name: "retry_jitter", label: "Retry jitter", kind: "number", hint: "0 to 1", half: true, more: true },
-  { name: "dedup_window_ms", label: "Dedup window", kind: "duration", hint: "0: not at all", half: true, more: true },
+  { name: "dedup_window_ms", label: "Dedup window", kind: "duration", hint: "0: off", half: true, more: true },
   { name: "dlq_max_age_ms", label: "Dead letters, age", kind: "duration", hint: BOUND, half: true, more: true },
   { name: "dlq_max_count", label: "Dead letters, count", kind: "number", hint: BOUND, half: true, more: true },
   { name: "dlq_max_bytes", label: "Dead letters, bytes", kind: "number", hint: BOUND, half: true, more: true },
   { name: "retain_completed_ms", label: "Keep completed messages", kind: "duration", half: true, more: true },
   { name: "claim_order", label: "Claim order", kind: "choice", options: [["sequence", "As sent"], ["due_time", "As due"]], half: true, more: true },
   { name: "dead_letter_on_expire", label: "Dead-letter what expires", kind: "check", more: true },
-  { name: "keep_leases", label: "Keep leases when the process ends that has the file", kind: "check", more: true },
+  { name: "keep_leases", label: "Keep leases after their process ends", kind: "check", more: true },
 ];
 
 const fields = (config) => FIELDS.map((field) => ({ ...field, value: config[field.name] }));
@@ -105,7 +105,7 @@ export function pause(names, resume = false) {
     title: resume ? "Resume" : "Pause",
     text: resume
       ? `${which} will deliver again.`
-      : `${which} will deliver nothing until somebody resumes it. Messages are still accepted.`,
+      : `${which} will deliver nothing until it is resumed. Messages are still accepted.`,
     button: resume ? "Resume" : "Pause",
     request: names.map((name) => request(`AdminService/${resume ? "Resume" : "Pause"}Queue`, { name })),
     done: resume ? "Resumed" : "Paused",

@@ -69,7 +69,7 @@ export function table(page, { rows, columns, key, sort = "", filter, chosen, too
         h("tbody", shown.map(line)),
       ),
     ),
-    !found.length && h("p.none", `None of ${count(rows.length)} fits.`),
+    !found.length && h("p.none", `None of ${count(rows.length)} matches.`),
     found.length > shown.length &&
       h(
         "button.more",

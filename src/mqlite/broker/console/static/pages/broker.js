@@ -20,7 +20,7 @@ export const broker = {
       warnings(seen, status),
       card("Database", facts(database(seen, status))),
       card("Maintenance", maintenance(page, seen)),
-      card("Work of the database", storage(page, seen)),
+      card("Database operations", storage(page, seen)),
       card("Requests since the start", refusals(seen), requests(page, seen)),
     ];
   },
@@ -32,7 +32,7 @@ export function warnings({ collection, runtime, maintenance }, status) {
   return [
     collection.state !== "available" && notice("bad", `The database cannot be read (${collection.error_code}).`),
     runtime.file_in_place === false && notice("bad", "The database file was deleted, moved or replaced: stop the broker and put it back."),
-    runtime.sends_refused && notice("bad", "The disk is full: sends are refused, and what is there can still be received."),
+    runtime.sends_refused && notice("bad", "The disk is full: sends are refused, but stored messages can still be received."),
     failing.map(({ task, diagnostics }) =>
       notice("bad", `Maintenance fails: ${taskName({ task })}, ${count(diagnostics.consecutive_failures)} times in a row. ${diagnostics.failures.at(-1)?.explanation ?? ""}`),
     ),
@@ -75,7 +75,7 @@ function database({ backend, runtime, started_at_ms, version }, status) {
 }
 
 const TASKS = {
-  locks: "Leases that ran out",
+  locks: "Expired leases",
   scheduled: "Messages that fall due",
   ttl: "Expired messages",
   dedup: "Duplicate detection",
@@ -90,7 +90,7 @@ const TASKS = {
   payloads: "Published messages",
   transactions: "Long transactions",
   reserve: "Reserve for a full disk",
-  checkpoint: "Checkpoint of the log",
+  checkpoint: "Write-ahead log checkpoint",
 };
 const taskName = ({ task }) => TASKS[task] ?? task;
 
@@ -134,7 +134,7 @@ const problem = (error) => error && h("div.quiet", error.explanation, " ", time(
 function storage(page, { storage }) {
   return table(page, {
     id: "-storage",
-    label: "Work of the database",
+    label: "Database operations",
     rows: storage.operations.filter(({ count }) => count),
     key: ({ operation, error_code, outcome }) => `${operation} ${outcome} ${error_code}`,
     columns: [

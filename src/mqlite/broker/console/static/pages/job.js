@@ -74,7 +74,7 @@ const details = ({ job, workflow, message, attempts }) =>
     Finished: job.finished_at_ms && time(job.finished_at_ms),
     Attempts: attempts.length && job.attempts ? numbered(attempts.at(-1)) : count(job.attempts ?? 0),
     Worker: job.state === "running" && attempts.at(-1)?.worker ? workerLink(attempts.at(-1).worker) : undefined,
-    Failure: message?.failure_group && h("a", { href: href("failures", message.failure_group) }, "Others like it"),
+    Failure: message?.failure_group && h("a", { href: href("failures", message.failure_group) }, "Similar"),
     "Limit key": job.limit_key,
     "Last note": job.state === "running" ? undefined : job.note,
     After: job.after && [
@@ -93,7 +93,7 @@ const drawn = ({ job, workflow }) =>
 
 function cancel({ id, step = 0 }, workflow) {
   const followed = workflow.some((each) => each.step > step && !each.finished_at_ms);
-  const hint = `It ends for good, and a worker that has it is told to stop.${followed ? " Every job that depends on it is canceled, too." : ""}`;
+  const hint = `This cannot be undone. A worker that is running it is notified.${followed ? " Every job that depends on it is canceled, too." : ""}`;
   return dialog("Cancel this job", ({ part, close }) =>
     form(part("cancel"), {
       fields: [{ name: "reason", label: "Reason", hint }],

@@ -38,8 +38,8 @@ export const jobs = {
     const tools = (state || narrowed) && (found?.length || next) && bulkButtons(actionsFor(state), { ...filter, jobs_only: true, states: state ? [state] : [] }, "job");
     const nothing =
       state || narrowed || before
-        ? empty("Nothing found", next ? "There are older jobs to search." : "No job is like that. Finished jobs are kept for a day, unless they ask for another time.")
-        : empty("No jobs", ["A job is a message with a state and a result. Make one with ", h("code", "mqlite jobs enqueue"), "."]);
+        ? empty("Nothing found", next ? "There are older jobs to search." : "No job matches. Finished jobs are kept for a day, by default.")
+        : empty("No jobs", ["A job is a message with a state and a result. Create one with ", h("code", "mqlite jobs enqueue"), "."]);
     return [
       heading("Jobs"),
       card(

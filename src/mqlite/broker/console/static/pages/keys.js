@@ -26,7 +26,7 @@ export const keys = {
           filter: "Find a key",
           label: "Access keys",
           columns: COLUMNS,
-          empty: empty("No access keys", "A key lets a program in, with no more rights than it needs, and can be revoked."),
+          empty: empty("No access keys", "An access key gives a program limited permissions, and can be revoked."),
         }),
         older && h("a.button.more", { href: page.href({ after: older }) }, "Older keys"),
       ),
@@ -59,7 +59,7 @@ const COLUMNS = [
 const revoke = ({ id, name }) =>
   act({
     title: `Revoke ${name}`,
-    text: "Whoever uses this key is refused from the next request on. This cannot be undone.",
+    text: "Requests with this key are refused from now on. This cannot be undone.",
     button: "Revoke",
     danger: true,
     request: request("AuthService/RevokeKey", { id }),
@@ -70,7 +70,7 @@ const PERMISSIONS = [
   ["send,listen", "Send and receive messages"],
   ["send", "Send messages"],
   ["listen", "Receive messages"],
-  ["manage", "Everything, as you do here"],
+  ["manage", "Full access"],
 ];
 
 const newId = () => Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
@@ -83,7 +83,7 @@ const create = () =>
     if (made.token) return tokenOf(made, self.close);
     return form(self.part("form"), {
       fields: [
-        { name: "name", label: "Name", hint: "Whose it is, or what for" },
+        { name: "name", label: "Name", hint: "Its owner or purpose" },
         { name: "permissions", label: "May", kind: "choice", value: "send,listen", options: PERMISSIONS, half: true },
         { name: "expires_at_ms", label: "Expires", kind: "time", hint: "Empty: never", half: true },
       ],
@@ -99,7 +99,7 @@ const tokenOf = ({ name, token }, close) =>
   h(
     "form",
     { onsubmit: (event) => (event.preventDefault(), close()) },
-    h("p", "This is the token of ", h("b", name), ". Copy it now: nobody can see it again."),
+    h("p", "This is the token of ", h("b", name), ". Copy it now: it cannot be shown again."),
     h("pre", token),
     h("footer", copyable(token, "Copy the token"), h("button.primary", "Done")),
   );

@@ -22,7 +22,7 @@ export const message = {
     const { message, attempts } = page.data;
     const next = h("button", { type: "button", onclick: () => receive(request("QueueService/Receive", { queue })) }, "Receive next");
     if (!message) {
-      return [heading(`Message ${number}`), empty("It is not here any more", "It was completed, canceled or purged, or never was.", next), timeline(attempts)];
+      return [heading(`Message ${number}`), empty("Message not found", "It was completed, canceled or purged, or never existed.", next), timeline(attempts)];
     }
     const undefer = () => receive(request("QueueService/ReceiveDeferred", { queue, seq_numbers: [message.seq_number] }));
     return [
@@ -49,7 +49,7 @@ function details({ params: { queue }, stats }, message) {
     Expires: message.expires_at_ms ? time(message.expires_at_ms) : undefined,
     Deliveries: count(message.delivery_count ?? 0),
     Failures: message.failure_count && count(message.failure_count),
-    Failure: message.failure_group && h("a", { href: href("failures", message.failure_group) }, "Others like it"),
+    Failure: message.failure_group && h("a", { href: href("failures", message.failure_group) }, "Similar"),
     ...labels(message),
     Group: group && h("a", { href: href("queues", queue, { by: "group", for: group }) }, group),
     ...(topic && id && { Published: h("a", { href: href("topics", topic, "messages", id) }, `To ${topic}`) }),

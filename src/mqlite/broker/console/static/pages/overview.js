@@ -26,7 +26,7 @@ export const overview = {
     const wrong = warnings(page.part("observed").seen, null);
     if (!queues.length) {
       const create = can("manage") && h("button.primary", { type: "button", onclick: createQueue }, "New queue");
-      return [heading("Overview"), wrong, card(null, empty("No queues yet", "Make one here, or let a program do it.", create))];
+      return [heading("Overview"), wrong, card(null, empty("No queues yet", "Create one here, or from a program.", create))];
     }
     const sum = (state) => queues.reduce((total, queue) => total + queue[state], 0);
     const oldest = Math.max(0, ...queues.map((queue) => queue.oldest_message_age_ms));
@@ -54,7 +54,7 @@ export const overview = {
 function leases(queues) {
   const ends = Math.min(...queues.map((queue) => queue.next_lease_end_ms || Infinity));
   if (ends === Infinity) return "with a receiver";
-  return ends > now() ? ["next lease ends ", time(ends)] : "a lease has run out";
+  return ends > now() ? ["next lease ends ", time(ends)] : "a lease has expired";
 }
 
 /** The queues where people are wanted, and why; null where there are none. */

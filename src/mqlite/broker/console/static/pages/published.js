@@ -38,7 +38,7 @@ export const published = {
     const { message, deliveries, explained } = page.data;
     if (!deliveries) {
       const back = h("a.button", { href: href("topics", topic) }, topic);
-      const why = "Filters have let it through to none, or it is finished, and nothing of it is kept.";
+      const why = "No filter matched it, or it has finished and was not retained.";
       return [heading("Message"), card("", empty("No subscription has this message", why, back))];
     }
     const open = deliveries.filter(isOpen).length;
@@ -48,7 +48,7 @@ export const published = {
         h("button", { type: "button", onclick: () => publish(topic, message) }, "Publish again"),
         open > 0 && h("button", { type: "button", onclick: () => cancelAll(topic, id, open) }, "Cancel message"),
       ),
-      page.data.conflicts > 0 && notice("warn", `Something else was published under its idempotency key, ${count(page.data.conflicts)} times.`),
+      page.data.conflicts > 0 && notice("warn", `A different message was published under its idempotency key, ${count(page.data.conflicts)} times.`),
       card(
         "Subscriptions",
         table(page, {
@@ -86,7 +86,7 @@ const COLUMNS = [
 const cancelAll = (topic, id, open) =>
   act({
     title: "Cancel this message",
-    text: `${count(open)} of its deliveries are not finished, and will not be made. Whoever works on one loses the lease.`,
+    text: `${count(open)} of its deliveries are unfinished and will be canceled, even if they are locked.`,
     button: "Cancel message",
     danger: true,
     request: request("AdminService/CancelMessage", { topic, message_id: id }),

@@ -27,7 +27,7 @@ export const queue = {
   view(page) {
     const name = page.params.queue;
     const stats = page.stats.queues.find((each) => each.queue === name);
-    if (!stats) return [heading(name), empty("There is no such queue", "It has been deleted, or was never made.", h("a.button", { href: href("queues") }, "Queues"))];
+    if (!stats) return [heading(name), empty("There is no such queue", "It has been deleted, or never existed.", h("a.button", { href: href("queues") }, "Queues"))];
     const [throughput, backlog, wait] = charts(page, stats);
     for (const chart of [throughput, wait]) chart.classList.add("wide");
     return [
@@ -56,7 +56,7 @@ async function remove({ name, generation }, topic, total) {
   const body = { name, generation, discard_messages: true };
   const gone = await act({
     title: topic ? "Unsubscribe" : "Delete queue",
-    text: `${name} will be gone, with all that it holds: ${counted(total, "message")} at present.`,
+    text: `${name} will be deleted with its contents: ${counted(total, "message")} at present.`,
     button: topic ? "Unsubscribe" : "Delete",
     danger: true,
     type: name,
@@ -138,7 +138,7 @@ function messages(page, stats) {
       "div.actions",
       from && h("a.button", { href: other({}) }, "First page"),
       next && h("a.button", { href: page.href({ from: next }) }, found.length ? "Next page" : "Search on"),
-      examined > 0 && h("span.quiet", `Looked at ${count(examined)} messages`),
+      examined > 0 && h("span.quiet", `Examined ${count(examined)} messages`),
       copies(() => wanted(page)),
     ),
   );
@@ -159,8 +159,8 @@ function all({ queue, state, subject, failure_group, group_id, message_id, prope
 
 const nothing = (sought, next) =>
   sought
-    ? empty("Nothing found", next ? "There are more messages to look at." : "No message is like that.")
-    : empty("No messages", "What is completed is gone.");
+    ? empty("Nothing found", next ? "There are more messages to search." : "No message matches.")
+    : empty("No messages", "Completed messages are deleted.");
 
 function search(page) {
   const { by = "subject", for: sought = "" } = page.query;

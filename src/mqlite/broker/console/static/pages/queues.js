@@ -31,7 +31,7 @@ export const queues = {
           ],
           label: "Queues",
           columns: COLUMNS,
-          empty: empty("No queues yet", "A queue has to be there before a program can send to it."),
+          empty: empty("No queues yet", "A queue must exist before a program can send to it."),
         }),
       ),
     ];

@@ -102,14 +102,14 @@ function upcoming({ timezone = "UTC" }, next) {
 }
 
 const MISFIRES = { fire_once: "one run for all of them", skip: "left out" };
-const OVERLAPS = { skip: "left out", allow: "runs all the same", queue: "waits" };
+const OVERLAPS = { skip: "left out", allow: "runs anyway", queue: "waits" };
 
 function settings(page, { queue, cron, timezone = "UTC", misfire_policy = "fire_once", misfire_grace_ms, overlap_policy = "skip", version, updated_at_ms }) {
   return facts({
     "Sends to": target(page, queue),
     Times: [h("code", cron), " ", h("small", timezone)],
     "Missed times": MISFIRES[misfire_policy] ?? `one run, up to ${duration(misfire_grace_ms)} late`,
-    "While the run before goes on": OVERLAPS[overlap_policy],
+    "If the previous run is unfinished": OVERLAPS[overlap_policy],
     Version: version,
     Changed: time(updated_at_ms),
   });
@@ -154,12 +154,12 @@ function actions(found) {
 
 /** A run that is left out for the one before can be had all the same. */
 async function runNow(queue, name) {
-  const asked = { title: `Run ${name} now`, text: "Its message is sent at once. Its times stay as they are.", button: "Run now" };
+  const asked = { title: `Run ${name} now`, text: "Its message is sent immediately. Its regular times do not change.", button: "Run now" };
   const run = (force) => request("AdminService/RunSchedule", { queue, name, ...(force && { force }) });
   const said = ({ status, error }) => (error ? `${status}: ${error}` : `The run is ${status}`);
   const made = await act({ ...asked, request: run(false), done: said });
   if (made?.status !== "skipped") return;
-  await act({ ...asked, text: `It was left out: ${made.error}. Run it all the same?`, request: run(true), done: said });
+  await act({ ...asked, text: `It was skipped: ${made.error}. Run it anyway?`, request: run(true), done: said });
 }
 
 async function remove(queue, name) {

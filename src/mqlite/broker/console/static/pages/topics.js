@@ -29,8 +29,8 @@ export const topics = {
       shown.map((topic) =>
         h("section.card", { key: topic.name }, flow(topic, topic.subscriptions.slice(0, MOST_SHOWN)), rest(topic)),
       ),
-      !all.length && card("", empty("No topics yet", "What is published to a topic goes to each of its subscriptions.")),
-      all.length > 0 && !found.length && h("p.none", `None of ${count(all.length)} fits.`),
+      !all.length && card("", empty("No topics yet", "A message published to a topic goes to each of its subscriptions.")),
+      all.length > 0 && !found.length && h("p.none", `None of ${count(all.length)} matches.`),
       more,
     ];
   },
@@ -57,7 +57,7 @@ export const topic = {
     const found = topicsOf(page).find((each) => each.name === name);
     if (!found) {
       const all = h("a.button", { href: href("topics") }, "All topics");
-      return [heading(name), card("", empty("There is no such topic", "It may have gone with its last subscription.", all))];
+      return [heading(name), card("", empty("There is no such topic", "It may have been deleted with its last subscription.", all))];
     }
     const { subscriptions } = found;
     const sought = (page.query.find ?? "").toLowerCase();
@@ -71,19 +71,19 @@ export const topic = {
         "div.figures",
         figure("Subscriptions", count(subscriptions.length), { hint: "have a queue each" }),
         figure("Ready", brief(sum("active")), { hint: "wait for a receiver" }),
-        figure("In progress", brief(sum("locked")), { hint: "are worked on" }),
-        figure("Dead letters", brief(dead), { tone: dead ? "bad" : "", hint: dead ? "want to be looked at" : "none" }),
+        figure("In progress", brief(sum("locked")), { hint: "are in progress" }),
+        figure("Dead letters", brief(dead), { tone: dead ? "bad" : "", hint: dead ? "need attention" : "none" }),
       ),
       card(
         "",
         subscriptions.length > MOST_SHOWN && search(page, "Find a subscription or filter"),
         subscriptions.length
           ? flow(found, shown, can("manage"))
-          : empty("No subscriptions", "What is published now reaches nobody, and is refused."),
-        subscriptions.length > 0 && !shown.length && h("p.none", `None of ${count(subscriptions.length)} fits.`),
+          : empty("No subscriptions", "Publishing is refused until the topic has a subscription."),
+        subscriptions.length > 0 && !shown.length && h("p.none", `None of ${count(subscriptions.length)} matches.`),
         more,
       ),
-      can("manage") && card("What became of a message?", lookUp(name)),
+      can("manage") && card("Look up a message", lookUp(name)),
     ];
   },
 };
