@@ -42,9 +42,10 @@ LET_IN: Final = Sql.write("""
      WHERE seq IN (SELECT value FROM json_each(?)) AND state = 'deferred'
     RETURNING queue_id, head
 """)
+# The concatenation keeps newer versions of SQLite from scanning the index of limited jobs.
 OPEN: Final = Sql.write("""
     UPDATE mqlite_jobs SET phase = 'open'
-     WHERE seq IN (SELECT value FROM json_each(?)) AND phase = 'limited'
+     WHERE seq IN (SELECT value FROM json_each(?)) AND phase || '' = 'limited'
     RETURNING limit_key, seq, per_ms,
               (SELECT m.delivery_count FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)
 """)

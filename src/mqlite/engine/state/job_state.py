@@ -141,8 +141,9 @@ KEEP_ON: Final = Sql.write(f"""
          WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL)
     RETURNING job_id
 """)
+# The addition keeps newer versions of SQLite from scanning the index of finished jobs.
 SELECT_SETTLED: Final = Sql.skip_locked(f"""
-    SELECT job_id FROM mqlite_jobs WHERE {_NAMED} AND forget_at > 0 AND lease_until <= ?
+    SELECT job_id FROM mqlite_jobs WHERE {_NAMED} AND forget_at + 0 > 0 AND lease_until <= ?
 """)
 FORGET: Final = (
     Sql.write(f"DELETE FROM mqlite_jobs WHERE {_NAMED} RETURNING seq"),
