@@ -133,6 +133,26 @@ async def _listen_async(group: _Group, news: asyncio.Queue[_News]) -> None:
             group.hear(heard)
 
 
+_replaced: Final[dict[object, dict[int, Any]]] = {}
+"""The signal handlers that each active `caught` has replaced, oldest first."""
+
+
+def _restore(handlers: dict[int, Any]) -> None:
+    for number, handler in handlers.items():
+        # None: it was not installed from Python, and cannot be put back.
+        signal.signal(number, signal.SIG_DFL if handler is None else handler)
+
+
+def _restore_in_child() -> None:
+    """After a fork from a thread, Python 3.15 can miss a signal that has a Python handler."""
+    while _replaced:
+        _restore(_replaced.popitem()[1])
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_restore_in_child)
+
+
 @contextmanager
 def caught(tell: Callable[[], object]) -> Generator[None]:
     """Call `tell` for each SIGINT and SIGTERM, within a signal handler; on another thread than
@@ -148,15 +168,15 @@ def caught(tell: Callable[[], object]) -> Generator[None]:
         if os.getpid() == owner:
             tell()
             return
-        # A forked child inherits this, and is no receiver: it shall stop as it would have.
+        # A child that was forked in C inherits this, and must stop as it would have.
         signal.signal(number, before[number] or signal.SIG_DFL)
         os.kill(os.getpid(), number)
 
     for stopping in _STOPPING:
         before[stopping] = signal.signal(stopping, on_signal)
     try:
+        _replaced[on_signal] = before
         yield
     finally:
-        for stopped, handler in before.items():
-            # None: it was not installed from Python, and cannot be put back.
-            signal.signal(stopped, signal.SIG_DFL if handler is None else handler)
+        _replaced.pop(on_signal, None)
+        _restore(before)
