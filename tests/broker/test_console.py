@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
 import pytest
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
+import mqlite
 from broker.support import Api
 from broker.test_mount import running
 from mqlite.broker.serve import asgi, serving
@@ -33,6 +35,12 @@ def test_the_page_is_always_asked_for_and_the_rest_once(shared_url: str) -> None
         assert asset.headers["x-content-type-options"] == "nosniff"
         total += len(asset.raw)
     assert total < 200_000
+
+
+def test_no_template_string_spans_lines() -> None:
+    """The broker removes indentation, which would change such a string."""
+    for script in Path(mqlite.__file__).parent.glob("broker/console/static/**/*.js"):
+        assert not [line for line in script.read_text("utf-8").splitlines() if line.count("`") % 2]
 
 
 def test_no_other_page_can_use_it_and_nothing_foreign_runs_in_it(shared_url: str) -> None:

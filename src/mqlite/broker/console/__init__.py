@@ -6,6 +6,7 @@ They hold no data and no secret, so anybody may have them; all that they show co
 from __future__ import annotations
 
 import hashlib
+import re
 from functools import cache
 from importlib.resources import files
 from typing import Final
@@ -27,6 +28,7 @@ _POLICY: Final = (
     b" connect-src 'self' http: https:; base-uri 'none'; form-action 'none';"
     b" frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 )
+_SPARE: Final = re.compile(rb"^ *(?://.*\n|/\*(?:[^*]|\*(?!/))*\*/\n|\n)?", re.MULTILINE)
 _SAFE: Final[tuple[Header, ...]] = (
     (b"content-security-policy", _POLICY),
     (b"x-content-type-options", b"nosniff"),
@@ -87,8 +89,13 @@ def _read() -> dict[str, bytes]:
             if entry.is_dir():
                 folders.append((f"{prefix}{entry.name}/", entry))
             elif any(map(entry.name.endswith, _KINDS)):
-                found[prefix + entry.name] = entry.read_bytes()
+                found[prefix + entry.name] = _compact(entry.name, entry.read_bytes())
     return found
+
+
+def _compact(name: str, content: bytes) -> bytes:
+    """Without indentation and comment lines. No string in these files spans lines."""
+    return _SPARE.sub(b"", content) if name.endswith((".js", ".css")) else content
 
 
 def _kind(name: str) -> Header:
