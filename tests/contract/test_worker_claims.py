@@ -89,3 +89,14 @@ def test_a_canceled_job_holds_its_limit_for_its_worker(world: World, worker_dies
     assert world.mq.get_job("b").state == "limited"
     world.later(1000) if worker_dies else world.mq.release_batch("q", leases)
     assert world.mq.get_job("b").state == "queued"
+
+
+@pytest.mark.parametrize("name", ["12", "1e3", "a\\b", "é"])
+def test_names_that_look_like_numbers_or_need_escapes(world: World, name: str) -> None:
+    mq = world.mq
+    mq.create_queue(name)
+    mq.enqueue(name, id=name)
+    mq.enqueue(name, id="next", after=[name])
+    assert mq.wait_for_messages([name]) == [name]
+    mq.receive(name)[0].complete()
+    assert mq.get_job("next").state == "queued"

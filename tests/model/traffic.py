@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import mqlite
-from mqlite.engine.messages import receive as engine_receive
+from mqlite.engine.messages import receive as engine_receive, undo_claims
 from mqlite.engine.messages.receive import ClaimedMessages
 
 from . import claiming, sending
@@ -171,7 +171,7 @@ class Traffic(Acting):
         if self.unheard:
             name, claimed, answer = self.unheard.pop(-1 - pick % len(self.unheard))
             self._at_deadline(name, claimed[0].seq_number, offset)
-            undoing = engine_receive.undo(claimed)
+            undoing = undo_claims.undo(claimed)
             messages = [{"lock_token": "", **fields(message)} for message in claimed]
             self.both(
                 lambda: self.mq.core.store.run(undoing),

@@ -112,7 +112,7 @@ HOT: Final[dict[str, list[str]]] = {
         "mqlite_messages_line (queue_id=? AND line=? AND seq>?)",
     ],
     "receive.LOCK": [ROWID],
-    "receive.SELECT_THERE": [ROWID],
+    "undo_claims.SELECT_THERE": [ROWID],
     "receive.SELECT_DEFERRED": [
         "mqlite_messages_deferred (queue_id=? AND seq=? AND state=?)",
         ROWID,

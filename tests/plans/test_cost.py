@@ -28,6 +28,7 @@ from mqlite.engine.messages import (
     send,
     settle,
     settle_batch,
+    undo_claims,
 )
 from mqlite.engine.messages.browse import Wanted
 from mqlite.engine.schedules import runs
@@ -186,7 +187,7 @@ CASES: dict[str, tuple[Prepare, Act]] = {
     ),
     "claim after expiry": (ten_expired, lambda _: receive.claim("q", 10)),
     "receive deferred": (ten_deferred, lambda seqs: receive.receive_deferred("q", seqs)),
-    "give back": (ten_held, lambda held: receive.give_back(1, held)),
+    "give back": (ten_held, lambda held: undo_claims.give_back(1, held)),
     "complete and promote": (one_held, lambda held: settle.complete("q", *held)),
     "complete and keep": (one_held_and_kept, lambda held: settle.complete("kept", *held)),
     "abandon": (one_held, lambda held: settle.abandon("q", *held)),

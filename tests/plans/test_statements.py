@@ -12,7 +12,15 @@ import pytest
 from mqlite import chain, job
 from mqlite.engine.admin import queues
 from mqlite.engine.jobs import job_enqueueing, job_tracking
-from mqlite.engine.messages import deadletters, receive, renew, send, settle, settle_batch
+from mqlite.engine.messages import (
+    deadletters,
+    receive,
+    renew,
+    send,
+    settle,
+    settle_batch,
+    undo_claims,
+)
 from mqlite.engine.state import lease_expiry
 from mqlite.engine.steps import Insert, Last, Many, Operation, Recorded, Statement, Steps
 from mqlite.model import OutMessage
@@ -119,7 +127,7 @@ CASES: dict[str, tuple[Callable[[Database], Operation[Any]], int]] = {
     "complete": (completing(), 2),
     "complete heads": (completing(grouped=True), 6),
     "complete what is kept apart": (completing(size=1000), 7),
-    "give back": (lambda database: receive.give_back(1, held(database)), 1),
+    "give back": (lambda database: undo_claims.give_back(1, held(database)), 1),
     "renew": (lambda database: renew.renew_batch("q", held(database)), 1),
     "sweep leases": (expiring, 4),
     "redrive groups": (redriving, 4),

@@ -21,7 +21,7 @@ import mqlite
 from libsql import HranaServer
 from mqlite import OutMessage
 from mqlite.clock import ManualClock
-from mqlite.engine.messages import deliveries, receive
+from mqlite.engine.messages import deliveries, receive, undo_claims
 from mqlite.engine.messages.send import send
 from mqlite.engine.steps import Merge, Operation, Steps
 from mqlite.stores.factory import examine
@@ -153,7 +153,7 @@ def test_a_settlement_whose_answer_is_cut_anywhere_is_made_again(
 def test_what_is_put_back_comes_back_once(server: HranaServer, mq: mqlite.Embedded) -> None:
     """Also where somebody else has taken it before that is said again."""
     store, others = mq.core.store, []
-    undoing = receive.undo(store.run(receive.claim("q", 1, mode="receive_and_delete")))
+    undoing = undo_claims.undo(store.run(receive.claim("q", 1, mode="receive_and_delete")))
     assert undoing is not None
 
     def take(whole: bytes) -> bytes | None:

@@ -16,7 +16,7 @@ from mqlite.broker.polls import Polls
 from mqlite.broker.requestlog import Notes
 from mqlite.embedded.receiving import Waits
 from mqlite.engine.content import Room
-from mqlite.engine.messages import receive as claims
+from mqlite.engine.messages import receive as claims, undo_claims
 from mqlite.engine.steps import Operation
 from mqlite.errors import Canceled, MessageTooLarge, MqliteError, Unavailable
 from mqlite.stores.futures import Waiter
@@ -127,7 +127,7 @@ class ServerCall(msgspec.Struct):
         return True
 
     def claimed(self, messages: claims.ClaimedMessages) -> None:
-        self.undo = claims.undo(messages)
+        self.undo = undo_claims.undo(messages)
 
     def leave(self) -> None:
         """It is worked on no more."""

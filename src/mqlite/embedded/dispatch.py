@@ -38,6 +38,7 @@ from mqlite.engine.messages import (
     send,
     settle,
     settle_batch,
+    undo_claims,
 )
 from mqlite.engine.schedules import runs, schedules as engine_schedules
 from mqlite.engine.state import delayed, failure_history, stored_values
@@ -271,7 +272,7 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
     sending.Cancel: lambda r: send.cancel(r.queue, r.seq_number),
     sending.DeliverNow: lambda r: delayed.deliver_now(r.queue, r.seq_numbers),
     sending.ForceCancel: lambda r: deliveries.cancel_by_number(r.queue, r.seq_number, r.reason),
-    receiving.CancelReceive: lambda r: receive.cancel_receive(
+    receiving.CancelReceive: lambda r: undo_claims.cancel_receive(
         r.queue, r.receive_attempt_id, repeated=r.repeated
     ),
     receiving.ReceiveDeferred: lambda r: receive.receive_deferred(r.queue, r.seq_numbers),

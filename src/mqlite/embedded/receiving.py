@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from mqlite.engine.content import Room
-from mqlite.engine.messages import batching, receive
+from mqlite.engine.messages import batching, receive, undo_claims
 from mqlite.engine.sizes import size_of
 from mqlite.engine.steps import Operation
 from mqlite.model import MAX_BATCH, MAX_WAIT_MS
@@ -182,7 +182,7 @@ class Receiving:
     def give_back(self, claimed: ClaimedMessages) -> None:
         """Undo a committed claim whose messages nobody gets to see; also while closing. Called
         once for a claim, on any thread."""
-        undoing = receive.undo(claimed)
+        undoing = undo_claims.undo(claimed)
         if undoing is not None:
             self.store.post(undoing)
 

@@ -11,7 +11,8 @@ from mqlite.durations import rfc3339
 from mqlite.engine.ids import uuid_of
 from mqlite.engine.messages import deliveries
 from mqlite.engine.messages.deliveries import Item, Listed, shown_id
-from mqlite.engine.messages.receive import ClaimedMessages, undo
+from mqlite.engine.messages.receive import ClaimedMessages
+from mqlite.engine.messages.undo_claims import undo
 from mqlite.errors import Closed, LockLost, MqliteError
 from mqlite.model import MessageData
 from mqlite.wire.blockqueue import inputs, notation, outputs

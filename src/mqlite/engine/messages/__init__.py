@@ -15,6 +15,7 @@ if not TYPE_CHECKING:
         "publishing",
         "receive",
         "receive_attempts",
+        "undo_claims",
         "renew",
         "restoring",
         "settle",

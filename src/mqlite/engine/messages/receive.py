@@ -1,4 +1,4 @@
-"""Claims messages, fetches deferred ones, and undoes claims whose receiver is gone."""
+"""Claims messages, and fetches deferred ones."""
 
 from __future__ import annotations
 
@@ -9,14 +9,13 @@ from operator import itemgetter
 from typing import Final
 
 from mqlite.engine import columns
-from mqlite.engine.catalog import Queue, existing_queue, resolve_queue
+from mqlite.engine.catalog import Queue, existing_queue
 from mqlite.engine.content import Room
 from mqlite.engine.messages import receive_attempts, restoring
-from mqlite.engine.messages.receive_attempts import ReceiveAttempt
 from mqlite.engine.messages.restoring import Taken
-from mqlite.engine.names import check_present, key_of, stored_keys
+from mqlite.engine.names import key_of
 from mqlite.engine.sizes import SIZE, page, portions, size_of
-from mqlite.engine.state import job_state, lease_expiry, receipts, removal, retries, worker_leases
+from mqlite.engine.state import job_state, lease_expiry, removal, retries, worker_leases
 from mqlite.engine.state.fifo import REF, MessageRef
 from mqlite.engine.state.ttl_expiry import expire_active
 from mqlite.engine.statements import Sql
@@ -32,8 +31,6 @@ from mqlite.engine.steps import (
     Event,
     Last,
     Many,
-    Operation,
-    QueueById,
     Ready,
     Row,
     Statement,
@@ -166,9 +163,6 @@ TAKE: Final = Sql.write(
     RETURNING {restoring.TAKEN}, {REF}, {_PG_MORE.format(queue="queue_id = $1", limit="$3")}
     """,
 )
-SELECT_THERE: Final = Sql.no_lock("""
-    SELECT seq FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
-""")
 SELECT_DEFERRED: Final = Sql.for_update(f"""
     SELECT seq, {SIZE} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'deferred'
@@ -410,90 +404,6 @@ def _take(
     if taken:
         yield from _count(queue, taken)
         yield Event("receive_deleted", queue.id, len(taken))
-
-
-def undo(claimed: ClaimedMessages) -> Operation[int] | None:
-    """What undoes a committed claim that nobody was told of, as if it had never been; answers
-    how many messages that concerned. None where there is nothing to undo: a replayed batch is that
-    of whoever was answered first."""
-    if not claimed or claimed.replayed:
-        return None
-    if claimed.attempt_id:
-        return undo_attempt(claimed.queue_id, claimed.attempt_id, claimed.batch_id)
-    if claimed.taken:
-        putting = put_back(claimed.queue_id, claimed.taken, lease_expiry.new_token(""))
-        putting.size = sum(map(size_of, claimed))
-        return putting
-    return give_back(claimed.queue_id, claimed.leases(), deferred=claimed.deferred)
-
-
-@operation(settles=True)
-def give_back(queue_id: int, held: Sequence[Lease], *, deferred: bool = False) -> Steps[int]:
-    """Release the leases of a receiver that is gone."""
-    queue: Queue | None = yield QueueById(queue_id)
-    if queue is None:
-        return 0
-    now: int = yield NOW
-    return (yield from lease_expiry.release(queue, held, now, "deferred" if deferred else "active"))
-
-
-@operation(settles=True)
-def put_back(queue_id: int, taken: Sequence[Taken], token: str) -> Steps[int]:
-    """Bring back what was deleted for a receiver that is gone. What is still there was not: the
-    claim was interrupted before it was committed. Under one token this is done once: somebody else
-    may have taken the messages since."""
-    queue: Queue | None = yield QueueById(queue_id)
-    if queue is None:
-        return 0
-    now: int = yield NOW
-    seq = taken[0].message.seq_number
-    request = receipts.digest(queue_id, seq, token, "put back")
-    if (yield from receipts.exists(seq, request, now)):
-        return 0
-    seqs = json.dumps([each.message.seq_number for each in taken])
-    there = {seq for (seq,) in (yield Statement(SELECT_THERE, (seqs,)))}
-    deleted = [each for each in taken if each.message.seq_number not in there]
-    restored = (yield from restoring.restore(queue, deleted)) if deleted else 0
-    yield receipts.receipt(seq, request, now)
-    return restored
-
-
-@operation(settles=True)
-def undo_attempt(queue_id: int, attempt_id: str, batch_id: bytes) -> Steps[int]:
-    """Undo what was claimed under an attempt id, unless a retry has been answered since."""
-    queue: Queue | None = yield QueueById(queue_id)
-    if queue is None:
-        return 0
-    now: int = yield NOW
-    attempt = yield from receive_attempts.find(queue, attempt_id, now)
-    if attempt is None or attempt.repeated or attempt.id != batch_id:
-        return 0
-    return (yield from _undo_recorded(queue, attempt_id, attempt, now))
-
-
-@operation(settles=True)
-def cancel_receive(queue_name: str, attempt_id: str, *, repeated: bool) -> Steps[int]:
-    """Undo a receive of which its receiver knows no more than the attempt id; also one that was
-    `repeated`, if nobody else has made the attempt. Raises InvalidArgument."""
-    if not attempt_id:
-        raise InvalidArgument("receive_attempt_id must be given")
-    check_present(queue_name)
-    queue = yield from resolve_queue(queue_name)
-    if queue is None:
-        return 0
-    now: int = yield NOW
-    for key in stored_keys(attempt_id):
-        attempt = yield from receive_attempts.find(queue, key, now)
-        if attempt is not None and (repeated or not attempt.repeated):
-            return (yield from _undo_recorded(queue, key, attempt, now))
-    return 0
-
-
-def _undo_recorded(queue: Queue, attempt_id: str, attempt: ReceiveAttempt, now: int) -> Steps[int]:
-    yield from receive_attempts.forget(queue, attempt_id)
-    if attempt.taken:
-        return (yield from restoring.restore(queue, attempt.taken))
-    return (yield from lease_expiry.release(queue, attempt.locked, now))
 
 
 @operation()

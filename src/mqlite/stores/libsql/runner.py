@@ -32,6 +32,7 @@ from mqlite.errors import InvalidArgument, MessageTooLarge
 from mqlite.stores.driver import Driver, know_nothing
 from mqlite.stores.libsql.failures import LOST, Unheard, unknown
 from mqlite.stores.libsql.hrana import Query, QueryResult, Server, Stream
+from mqlite.stores.libsql.text_lists import with_plain_lists
 from mqlite.stores.name_cache import NameCache, Names
 from mqlite.stores.remote import MustBeAlone
 
@@ -211,7 +212,7 @@ class LibsqlRunner(Driver):
             return Query(step.sql.text, (*which, number, min(size, PORTION_BYTES)))
         if _is_divisible(step.sql):
             self.most_rows = max(self.most_rows, self._most or 2 * _FIRST_PAGE)
-        return Query(_OWN.get(step.sql, step.sql.text), step.params)
+        return Query(*with_plain_lists(_OWN.get(step.sql, step.sql.text), step.params))
 
     def _statement(self, step: Statement) -> list[Row]:
         query = self._query(step)
@@ -246,7 +247,9 @@ class LibsqlRunner(Driver):
         return [answer.rows() for answer in self._ask([*map(self._query, step)])]
 
     def _many(self, step: Many) -> None:
-        self._waiting += [Query(step.sql.text, row, rows=False) for row in step.rows]
+        self._waiting += [
+            Query(*with_plain_lists(step.sql.text, row), rows=False) for row in step.rows
+        ]
 
     def _recorded(self, step: Recorded) -> int:
         both = [Query(sql.text, step.params, rows=False) for sql in (step.record, step.sql)]
