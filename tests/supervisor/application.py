@@ -92,6 +92,10 @@ def work(message):
             threading.Thread(target=time.sleep, args=[600], daemon=False).start()
         case "leak":
             kept.append(b"x" * 30_000_000)
+        case "grow-and-wait":
+            kept.append(b"x" * 60_000_000)
+            note("grew", name)
+            gate(name)
         case "devour":
             kept.append(b"x" * 300_000_000)
             time.sleep(600)

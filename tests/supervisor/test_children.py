@@ -37,6 +37,17 @@ def test_a_leaking_child_is_replaced_and_a_devouring_job_fails(site):
     assert "of memory, and --max-memory-per-child is 150 MiB" in site.finished("bad").error
 
 
+def test_a_job_is_not_killed_for_what_earlier_jobs_have_leaked(site):
+    site.mq.create_queue("q", max_delivery_count=1)
+    for action, name in ("leak", "a"), ("leak", "b"), ("leak", "c"), ("grow-and-wait", "long"):
+        site.enqueue(action, name)
+    site.start("--max-memory-per-child=165MB", "--grace=0")
+    assert site.until("grew", "long") == site.until("began", "a")
+    eventually(lambda: "it uses more than --max-memory-per-child" in site.log)
+    site.open("long")
+    assert site.finished("long").state == "completed"
+
+
 @pytest.mark.parametrize(
     ("flag", "complaint"),
     [

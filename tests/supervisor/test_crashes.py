@@ -63,7 +63,7 @@ def test_a_job_with_one_attempt_is_not_started_again(site):
     site.start(concurrency=2)
     site.until("began", "a")
     site.open("bad")
-    assert "this job and 1 more was killed by SIGSEGV" in site.finished("a").error
+    assert "this job and others was killed by SIGSEGV" in site.finished("a").error
     assert site.finished("bad").state == "failed"
     assert sorted(site.names("began")) == ["a", "bad"]
 

@@ -1,5 +1,7 @@
 """Timeouts and cancellation end the work before anything follows it."""
 
+import time
+
 import pytest
 
 import mqlite
@@ -57,6 +59,23 @@ def test_neighbors_finish_while_a_new_child_takes_the_next_jobs(site):
     assert site.finished("hung").state == "failed"
     assert not alive(old)
     assert [site.finished(name).attempts for name in ("neighbor", "third")] == [1, 1]
+
+
+def test_neighbors_are_not_killed_if_the_job_stops_after_all(site):
+    site.declare({"q": {"timeout": "200ms", "grace": 0}, "other": {"drain_timeout": "4s"}})
+    site.mq.create_queue("q", max_delivery_count=1)
+    site.mq.create_queue("other")
+    site.enqueue("wait", "neighbor", "other")
+    site.start()
+    site.until("began", "neighbor")
+    site.enqueue("wait", "late")
+    eventually(lambda: "has not stopped after a timeout" in site.log)
+    site.open("late")
+    assert site.finished("late").error.startswith("TimeoutError")
+    time.sleep(4.5)
+    site.open("neighbor")
+    assert site.finished("neighbor").state == "completed"
+    assert site.names("began").count("neighbor") == 1
 
 
 @everywhere

@@ -139,6 +139,7 @@ class Child:
         self._works = {work.lane.queue: work for work in workers.prepare()}
         self._jobs: dict[int, _Job] = {}
         self._retired = False
+        self._memory = 0
 
     def serve(self, mq: Any) -> None:
         """Run plain functions until the supervisor says to exit."""
@@ -167,6 +168,7 @@ class Child:
         self._local = local
         local.listener = self
         self._workers.attach(self)
+        self._memory = processes.memory_of(os.getpid())
         queues = [
             Declared.of(
                 getattr(worker, "__qualname__", "a handler"),
@@ -239,6 +241,8 @@ class Child:
         if not claims or self._retired:
             return False
         job.threads = threading.active_count()
+        if self.link.launch.max_memory:
+            self.slots.note_memory(job.ticket, self._memory)
         if not self.slots.begin(job.ticket, now, job.timeout_ms, job.once, job.max_attempts):
             return False
         job.began, job.claims = now, claims
@@ -255,8 +259,10 @@ class Child:
 
     def settle(self, batch: Batch, outcomes: Sequence[tuple[Claim, Outcome]]) -> None:
         job = cast(_Job, batch)
-        if (cap := self.link.launch.max_memory) and processes.memory_of(os.getpid()) > cap:
-            self._retire("it uses more than --max-memory-per-child")
+        if cap := self.link.launch.max_memory:
+            self._memory = processes.memory_of(os.getpid())
+            if self._memory > cap:
+                self._retire("it uses more than --max-memory-per-child")
         del self._jobs[job.ticket]
         report = self._report(job, outcomes) if outcomes else protocol.Skipped(job.ticket)
         for claim, outcome in outcomes:

@@ -30,15 +30,13 @@ class ChildOptions(NamedTuple):
 class Assignment:
     """A batch in a child. With a `verdict` the child only decides what that failure leads to."""
 
-    __slots__ = ("batch", "child", "end_by", "memory", "report", "sent", "ticket", "verdict")
+    __slots__ = ("batch", "child", "end_by", "report", "sent", "ticket", "verdict")
 
     def __init__(self, batch: Batch, child: ChildHandle, now: int) -> None:
         self.batch = batch
         self.child = child
         self.ticket = child.slots.take(lease_deadline(batch))
         self.sent = now
-        self.memory = child.memory
-        """What the child used before."""
         self.verdict: Exception | None = None
         self.end_by = NEVER
         """When the grace period ends, once its handler has been asked to stop."""
@@ -70,7 +68,6 @@ class ChildHandle:
         self.settling: dict[str, Claim] = {}
         """By token, the messages that handlers are settling themselves."""
         self.quota = options.max_jobs or NEVER
-        self.has_worked = False
         self.retired = False
         """It gets no more work, and exits when it has none."""
         self.stalled = False
@@ -84,7 +81,11 @@ class ChildHandle:
         """It is killed for something that any of its running jobs may have done."""
         self.had_bystanders = False
         """Other jobs were running when one did not stop."""
-        self.memory = self.first_memory = 0
+        self.first_memory = 0
+        self.last_ended = 0
+        """When a job last ended in it."""
+        self.over_memory = False
+        self.has_overdue = False
         self.connected = True
         self.unsent = bytearray()
         self._frames: Frames[ToSupervisor] = Frames(ToSupervisor)

@@ -45,15 +45,20 @@ def examine(child: ChildHandle, code: int) -> Findings:
             findings.canceled.append(batch)
         elif batch.failure is not None:
             findings.guilty.append((batch, batch.failure))
-        elif findings.suspects and len(running) == 1:
+        elif findings.suspects and len(running) == 1 and not _shared_memory(child, batch):
             findings.guilty.append((batch, WorkerCrashed(f"the job's process {cause}")))
         else:
             error = WorkerCrashed(
-                f"the process that ran this job and {len(running) - 1} more {cause}; the job may not"
+                f"the process that ran this job and others {cause}; the job may not"
                 " be the cause, but it has only one attempt"
             )
             findings.interrupted.append(Interrupted(batch, error))
     return findings
+
+
+def _shared_memory(child: ChildHandle, batch: Batch) -> bool:
+    """Whether a job that has ended meanwhile may have taken the memory."""
+    return child.over_memory and child.last_ended > (batch.began or 0)
 
 
 def single_attempt(mq: BaseMQ, queues: Collection[str]) -> Collection[str]:

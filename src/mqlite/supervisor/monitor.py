@@ -131,9 +131,8 @@ class Monitor:
                 each.close()
 
     def _turn(self) -> None:
-        if (
-            polled := self._polled
-        ) is not None:  # reading reports one by one would cost more than the jobs
+        polled = self._polled
+        if polled is not None:  # reading reports one by one would cost more than the jobs
             time.sleep(_GATHER_S)
         events = self._selector.select(0 if polled else max(self._check_at - self._now(), 0) / 1000)
         with self._pool.lock:
@@ -206,7 +205,7 @@ class Monitor:
                     pool.stop_worker(abandon)
                     self.retire(child, "a handler has stopped it")
         if completed:
-            child.has_worked = True
+            child.last_ended = completed[-1][1]
             pool.completed(child, completed)
         if (was_connected and not child.connected) or (completed and child.retired):
             self._check_at = 0
@@ -214,14 +213,14 @@ class Monitor:
     def _greeted(self, child: ChildHandle) -> None:
         assert child.hello is not None
         child.process.pid = child.hello.pid
-        child.memory = child.first_memory = child.process.memory()
+        child.first_memory = child.process.memory()
         self._check_at = 0
         if not child.hello.same_work(self._pool.hello):
             child.retired = True
             self._pool.run.fail(Redeclared())
 
     def _done(self, child: ChildHandle, report: protocol.DoneFrame) -> None:
-        child.has_worked = True
+        child.last_ended = report.ended
         if (each := child.assignments.get(report.ticket)) is not None:
             interrupted = each.batch.failure is not None or each.batch.claims[0].canceled
             if interrupted and each.verdict is None and self._left_work(each, report):
@@ -267,6 +266,9 @@ class Monitor:
         running = child.running()
         if overdue := [each for each in running if each.end_by <= now]:
             self._end_overdue(child, overdue, [e for e in running if e not in overdue], now)
+        elif child.has_overdue and not (self.killing_all or child.killed):
+            child.kill_at = NEVER  # it has stopped after all, so the others need not be killed
+        child.has_overdue = bool(overdue)
         if self._options.max_memory and running:
             self._check_memory(child, running, now)
         self._check_responsive(child, running, now)
@@ -300,18 +302,18 @@ class Monitor:
         """A child over the cap is replaced. It is killed only if its present jobs would exceed the cap in a
         new child, too."""
         cap = self._options.max_memory
-        child.memory = child.process.memory()
-        if child.memory <= cap:
+        memory = child.process.memory()
+        if memory <= cap:
             return
         if not child.retired:
             self.retire(child, "it uses more than --max-memory-per-child")
-        needed = child.first_memory + child.memory - min(each.memory for each in running)
+        needed = child.first_memory + memory - min(child.slots.memory(e.ticket) for e in running)
         if needed > cap:
             grace_ms = max(each.batch.lane.settings.grace_ms for each in running)
-            child.suspicious = True
+            child.suspicious = child.over_memory = True
             child.kill_by(
                 now + (grace_ms if needed < 2 * cap else 0),
-                f"it used {child.memory >> 20} MiB of memory, and --max-memory-per-child is"
+                f"it used {memory >> 20} MiB of memory, and --max-memory-per-child is"
                 f" {cap >> 20} MiB",
             )
 
@@ -344,7 +346,7 @@ class Monitor:
         if child.hello is None:
             self._cannot_start(child.failure or f"it {describe_exit(code)}", now)
             return
-        if child.has_worked or child.running() or now - child.started > _HEALTHY_MS:
+        if child.last_ended or child.running() or now - child.started > _HEALTHY_MS:
             self._pause_ms = 0
         else:
             self._back_off(now)

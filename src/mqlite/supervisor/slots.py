@@ -24,7 +24,8 @@ _ONCE: Final = 2
 _REVOKED: Final = 3
 _DEADLINE: Final = 4
 _MAX_ATTEMPTS: Final = 5
-_WIDTH: Final = 6
+_MEMORY: Final = 6
+_WIDTH: Final = 7
 _RING: Final = _WIDTH * CAPACITY
 """Plain completions, each in one number so that it is seen whole: its time, and its ticket plus 1."""
 _TICKET_BITS: Final = 16
@@ -124,6 +125,14 @@ class Slots:
     def once(self, ticket: int) -> bool:
         """Whether its route forbids starting it again."""
         return bool(self._numbers[ticket * _WIDTH + _ONCE])
+
+    def note_memory(self, ticket: int, size: int) -> None:
+        """For the child, before `begin`."""
+        self._numbers[ticket * _WIDTH + _MEMORY] = size
+
+    def memory(self, ticket: int) -> int:
+        """What the child used before the handler began, if it has a limit."""
+        return self._numbers[ticket * _WIDTH + _MEMORY]
 
     def max_attempts(self, ticket: int) -> int:
         return self._numbers[ticket * _WIDTH + _MAX_ATTEMPTS]
