@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -201,3 +202,11 @@ def test_a_queue_of_the_program_is_not_taken_for_one_that_was_left(world: World)
     Driven(world, shrink)
     world.mq.call("q", json=1)
     assert "replies.orders" in inboxes(world)
+
+
+def test_a_caller_is_not_listed_as_a_worker(tmp_path: Path) -> None:
+    with mqlite.open(tmp_path / "mq.db") as mq:
+        mq.create_queue("q")
+        with pytest.raises(TimeoutError):
+            mq.call("q", timeout="200ms")
+        assert mq.list_workers() == []

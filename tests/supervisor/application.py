@@ -101,6 +101,8 @@ def work(message):
             time.sleep(600)
         case "lock" | "lock-and-complete":
             hold_write_lock(message, name, action != "lock")
+        case "lock-and-hang":
+            hold_write_lock(message, "never", False)
         case "complete":
             gate(name)
             message.report_progress(0.5)

@@ -2,6 +2,8 @@
 
 import os
 import signal
+import sqlite3
+from contextlib import closing
 from importlib.util import find_spec
 
 import pytest
@@ -76,6 +78,16 @@ def test_children_that_fail_at_start_are_retried_with_backoff(site):
     site.enqueue("return", "b")
     (site.folder / "broken").unlink()
     assert site.finished("b").attempts == 1
+
+
+def test_a_worker_starts_once_the_file_is_no_longer_locked(site):
+    site.declare({}, cron="1m")
+    with closing(sqlite3.connect(site.folder / "mq.db", isolation_level=None)) as connection:
+        connection.execute("BEGIN IMMEDIATE")
+        worker = site.start()
+        eventually(lambda: "waiting to start" in site.log)
+    eventually(lambda: "working on cron.nightly" in site.log)
+    assert worker.poll() is None
 
 
 def test_a_replacement_with_other_queues_restarts_the_worker(site):

@@ -5,6 +5,7 @@ import time
 import pytest
 
 import mqlite
+import postgres
 from patience import eventually
 from supervisor.conftest import alive, everywhere
 
@@ -112,6 +113,31 @@ def test_a_canceled_job_keeps_its_limit_until_it_is_killed(site):
     assert site.mq.cancel_job("a").state == "canceled"
     assert site.until("began", "b") != first
     assert not alive(first)
+
+
+def test_a_job_that_hangs_with_the_write_lock_does_not_wait_for_its_neighbors(site):
+    site.declare({"q": {"timeout": "1s"}, "other": {}})
+    site.mq.create_queue("q", max_delivery_count=1)
+    site.mq.create_queue("other")
+    site.enqueue("wait", "neighbor", "other")
+    site.start("--grace=0", "--drain-timeout=1h")
+    site.until("began", "neighbor")
+    site.enqueue("lock-and-hang", "hung")
+    site.until("began", "neighbor", times=2)
+    site.open("neighbor")
+    assert site.finished("hung").error.startswith("TimeoutError")
+    assert site.finished("neighbor").attempts == 1
+
+
+@pytest.mark.parametrize("store", ["postgres"])
+def test_a_job_whose_lease_has_run_out_in_an_outage_is_killed(site):
+    site.mq.create_queue("q", lock_duration="2s")
+    site.enqueue("sleep", "a")
+    site.start(grace=0, concurrency=2)
+    first = site.until("began", "a")
+    with postgres.frozen():
+        eventually(lambda: not alive(first))
+    assert site.until("began", "a", times=2) != first
 
 
 def test_callbacks_see_timeouts_and_crashes(site):

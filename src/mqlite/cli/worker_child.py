@@ -21,7 +21,7 @@ from mqlite.cli.worker_app import (
     open_queue,
     reason,
 )
-from mqlite.errors import MqliteError
+from mqlite.errors import MqliteError, Unavailable
 from mqlite.queue import AsyncMQ
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.requests import base
@@ -36,6 +36,8 @@ def main() -> None:
     _prepare_process(arguments)
     try:
         _serve(link, arguments)
+    except Unavailable as error:
+        link.send(protocol.Failed(str(error), error.reason))
     except (CommandError, MqliteError) as error:
         link.send(protocol.Failed(str(error)))
     except Exception as error:

@@ -86,7 +86,7 @@ class Claim:
     def __init__(self, message: BaseMessage, clock: Clock) -> None:
         self.message = message
         self.queue = message.queue
-        self.lease = message.lease
+        self.lease = message.seq_number, message.lock_token
         self.deadline = self.renew_at = int(message.lease_deadline * 1000)
         self.lease_ms = message.lease_ms
         self._clock = clock

@@ -25,6 +25,7 @@ from types import TracebackType
 from typing import Any, Final, Generic, TypeVar
 from weakref import ref
 
+from mqlite.runtime import forks
 from mqlite.runtime.safe_logging import sanitize
 from mqlite.runtime.threads import daemon
 
@@ -139,6 +140,8 @@ class Elsewhere(Generic[T]):
 def undisturbed(work: Callable[[], T], undo: Callable[[T], object] = lambda _: None) -> T:
     """What `work` answers, in a thread that no signal handler interrupts; only the wait for it
     can be. Then it goes on to its end, and what it answers is given to `undo`."""
+    if forks.in_master():  # a thread that is still ending could hold the GIL at the fork
+        return work()
     call = Elsewhere(work)
     undoing = Elsewhere(lambda: undo(call.result()))
     try:

@@ -62,7 +62,7 @@ class ChildHandle:
         self.isolated = isolated
         self.started = self.heard = now
         self.hello: protocol.Hello | None = None
-        self.failure = ""
+        self.failure: protocol.Failed | None = None
         """Why it could not start."""
         self.assignments: dict[int, Assignment] = {}
         self.settling: dict[str, Claim] = {}

@@ -41,7 +41,7 @@ def examine(child: ChildHandle, code: int) -> Findings:
     findings = Findings([], [], [], suspects=child.suspicious or not child.killed)
     for each in running:
         batch = each.batch
-        if all(claim.canceled for claim in batch.claims):
+        if is_void(batch):
             findings.canceled.append(batch)
         elif batch.failure is not None:
             findings.guilty.append((batch, batch.failure))
@@ -80,6 +80,16 @@ def still_held(renewer: Renewer, batches: Sequence[Batch]) -> bool:
         renewer.renew(claims[at : at + MAX_RENEW_BATCH])
         for claims in by_queue.values()
         for at in range(0, len(claims), MAX_RENEW_BATCH)
+    )
+
+
+def is_void(batch: Batch) -> bool:
+    """Whether its handler must stop, because it was canceled or another attempt may begin. A lease whose
+    renewal was refused is not meant: the handler may have settled it in its own transaction."""
+    renewed = batch.lane.settings.auto_renew
+    return all(
+        claim.canceled or (renewed and claim.state is ClaimState.LOST and not claim.refused)
+        for claim in batch.claims
     )
 
 

@@ -7,6 +7,8 @@ import socket
 import threading
 import time
 from contextlib import suppress
+from functools import partial
+from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
 from mqlite.clock import Clock
@@ -16,6 +18,7 @@ from mqlite.receiver.reports import log
 from mqlite.runtime.threads import daemon
 from mqlite.supervisor import protocol
 from mqlite.supervisor.children import Assignment, ChildHandle, ChildOptions, lease_deadline
+from mqlite.supervisor.crashes import is_void
 from mqlite.supervisor.processes import describe_exit
 
 if TYPE_CHECKING:
@@ -35,6 +38,7 @@ _EXIT_MS: Final = 10_000
 _HEALTHY_MS: Final = 10_000
 _FIRST_PAUSE_MS: Final = 250
 _LONGEST_PAUSE_MS: Final = 60_000
+_UNAVAILABLE_PAUSE_MS: Final = 2000
 _MOST_ISOLATED: Final = 4
 _MOST_STARTING: Final = 2
 _ISOLATED_IDLE_MS: Final = 1000
@@ -197,8 +201,8 @@ class Monitor:
                 case protocol.Hello():
                     child.hello = message
                     self._greeted(child)
-                case protocol.Failed(reason):
-                    child.failure = reason
+                case protocol.Failed():
+                    child.failure = message
                 case protocol.Retire(reason):
                     self.retire(child, reason)
                 case protocol.StopWorker(abandon):
@@ -222,7 +226,7 @@ class Monitor:
     def _done(self, child: ChildHandle, report: protocol.DoneFrame) -> None:
         child.last_ended = report.ended
         if (each := child.assignments.get(report.ticket)) is not None:
-            interrupted = each.batch.failure is not None or each.batch.claims[0].canceled
+            interrupted = each.batch.failure is not None or is_void(each.batch)
             if interrupted and each.verdict is None and self._left_work(each, report):
                 each.report, each.end_by = report, 0  # nobody is left to ask
                 self._check_at = 0
@@ -258,12 +262,14 @@ class Monitor:
 
     def _check(self, child: ChildHandle, now: int) -> None:
         self._read(child)  # it may have used the ring just as polling ended
-        for each in child.assignments.values():
+        # Most quick jobs end before they are this old, and need no look.
+        aged = [*takewhile(lambda each: now - each.sent >= _BUSY_MS, child.assignments.values())]
+        for each in aged:
             self._pool.note_start(each)
             child.slots.extend(each.ticket, lease_deadline(each.batch))
-            if each.end_by == NEVER and all(claim.canceled for claim in each.batch.claims):
+            if each.end_by == NEVER and is_void(each.batch):
                 each.end_by = now + each.batch.lane.settings.grace_ms
-        running = child.running()
+        running = child.running() if aged or child.retired or child.stalled else []
         if overdue := [each for each in running if each.end_by <= now]:
             self._end_overdue(child, overdue, [e for e in running if e not in overdue], now)
         elif child.has_overdue and not (self.killing_all or child.killed):
@@ -271,7 +277,7 @@ class Monitor:
         child.has_overdue = bool(overdue)
         if self._options.max_memory and running:
             self._check_memory(child, running, now)
-        self._check_responsive(child, running, now)
+        self._check_responsive(child, aged, running, now)
         idle = child.isolated and child.hello and now - child.heard > _ISOLATED_IDLE_MS
         if self._stopped or (idle and not child.assignments and not self._pool.suspects):
             child.retired = True
@@ -289,14 +295,25 @@ class Monitor:
         self, child: ChildHandle, overdue: list[Assignment], others: list[Assignment], now: int
     ) -> None:
         """A handler has not stopped within its grace period. The other jobs may finish, as at a shutdown."""
-        what = "a timeout" if overdue[0].batch.failure else "its cancellation"
-        reason = f"{overdue[0].batch.claims[0]} has not stopped after {what}"
+        first = overdue[0].batch
+        lost = "its cancellation" if first.claims[0].canceled else "the loss of its lease"
+        what = "a timeout" if first.failure else lost
+        reason = f"{first.claims[0]} has not stopped after {what}"
         if not child.retired or len(child.assignments) > len(overdue) + len(others):
             self.retire(child, reason)
         child.had_bystanders |= any(_goes_on(each, now) for each in others)
+        if others and not child.has_overdue:
+            daemon(partial(self._kill_if_locking, child, reason), "mqlite lock check").start()
         wait_ms = max((each.batch.lane.settings.drain_ms for each in others), default=0)
         if others or len(child.assignments) == len(overdue):
             child.kill_by(now + wait_ms, reason)
+
+    def _kill_if_locking(self, child: ChildHandle, reason: str) -> None:
+        """A job that hangs in a transaction blocks every writer of the file, its neighbors included."""
+        if self._pool.is_write_locked():
+            with self._pool.lock:
+                if child.has_overdue:
+                    child.kill_by(0, f"{reason}, and the database is locked")
 
     def _check_memory(self, child: ChildHandle, running: list[Assignment], now: int) -> None:
         """A child over the cap is replaced. It is killed only if its present jobs would exceed the cap in a
@@ -317,15 +334,17 @@ class Monitor:
                 f" {cap >> 20} MiB",
             )
 
-    def _check_responsive(self, child: ChildHandle, running: list[Assignment], now: int) -> None:
+    def _check_responsive(
+        self, child: ChildHandle, aged: list[Assignment], running: list[Assignment], now: int
+    ) -> None:
         """A job may keep the GIL, so that others cannot begin. Other workers can have those."""
-        late = [e for e in child.assignments.values() if now - e.sent > _STALLED_MS]
+        late = [e for e in aged if now - e.sent > _STALLED_MS and e.ticket in child.assignments]
         if batches := self._pool.revoke(late):
             child.stalled, child.heard = True, now
             self._pool.run.hand_back(batches)
         if child.stalled and not running and now - child.heard > _UNRESPONSIVE_MS:
             child.kill_by(now, "it does not respond")
-        if not child.connected and not child.exiting:
+        if not (child.connected or child.exiting or child.killed):
             child.suspicious = True
             child.kill_by(now + _DISCONNECTED_MS, "it has closed its connection to the supervisor")
 
@@ -344,7 +363,10 @@ class Monitor:
 
     def _died(self, child: ChildHandle, code: int, now: int) -> None:
         if child.hello is None:
-            self._cannot_start(child.failure or f"it {describe_exit(code)}", now)
+            failure = child.failure or protocol.Failed(f"it {describe_exit(code)}")
+            if failure.unavailable:  # not its fault: be back soon after the database is
+                self._pause_ms = _UNAVAILABLE_PAUSE_MS // 2
+            self._cannot_start(failure.reason, now)
             return
         if child.last_ended or child.running() or now - child.started > _HEALTHY_MS:
             self._pause_ms = 0

@@ -9,12 +9,14 @@ from __future__ import annotations
 import threading
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from mqlite.api.messages import BaseMessage
+from mqlite.errors import MqliteError, Unavailable
 from mqlite.receiver.attempts import Judge, describe
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.claims import Batch, Claim, ClaimState
@@ -104,15 +106,17 @@ class ChildPool:
 
     def start(self, batches: Sequence[Batch]) -> None:
         with self.lock:
-            for batch in batches:
-                (self.suspects if self._is_offender(batch) else self.waiting).append(batch)
+            if self._offenders:
+                for batch in batches:
+                    (self.suspects if self._is_offender(batch) else self.waiting).append(batch)
+            else:
+                self.waiting += batches
             self.assign()
         if self.suspects:
             self.monitor.wake()
 
     def _is_offender(self, batch: Batch) -> bool:
-        offenders = self._offenders
-        return bool(offenders) and any((c.queue, c.lease[0]) in offenders for c in batch.claims)
+        return any((c.queue, c.lease[0]) in self._offenders for c in batch.claims)
 
     def assign(self) -> None:
         """Under the lock: send what the children can take.
@@ -156,7 +160,11 @@ class ChildPool:
         now, held, fields_of = self._now(), ClaimState.HELD, protocol.fields_of
         jobs: dict[str, list[tuple[int, list[protocol.FieldValues]]]] = defaultdict(list)
         for batch in batches:
-            if messages := [fields_of(c.message) for c in batch.claims if c.state is held]:
+            messages = []
+            for claim in batch.claims:  # a comprehension would cost a call for each
+                if claim.state is held:
+                    messages.append(fields_of(claim.message))
+            if messages:
                 jobs[batch.lane.queue].append((self._assign(batch, child, now).ticket, messages))
                 child.quota -= 1
             else:
@@ -360,6 +368,14 @@ class ChildPool:
         if batch.once:
             outcomes = dict.fromkeys(claims, Reject(type(error).__name__, str(error)))
         self.finish(batch, outcomes)
+
+    def is_write_locked(self) -> bool:
+        """Whether a transaction keeps others from writing to the file. Waits some seconds for it to end."""
+        try:
+            with getattr(self._mq, "transaction", nullcontext)():
+                return False
+        except MqliteError as error:
+            return isinstance(error, Unavailable) and error.reason == "database_locked"
 
     def cut_off(self, batches: Collection[Batch]) -> bool:
         with self.lock:

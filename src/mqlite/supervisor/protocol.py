@@ -123,9 +123,10 @@ class Hello(_Frame):
 
 
 class Failed(_Frame):
-    """The child cannot start."""
+    """The child cannot start. `unavailable` is the reason of that error, if it was one."""
 
     reason: str
+    unavailable: str = ""
 
 
 Decision = tuple[str, dict[str, Any]]

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from mqlite.clock import SystemClock
-from mqlite.errors import MqliteError
+from mqlite.errors import MqliteError, Unavailable
 from mqlite.receiver.dispatcher.heartbeats import Heartbeats
 from mqlite.receiver.frontend.shutdown import run_together
-from mqlite.receiver.reports import Counts
+from mqlite.receiver.reports import Counts, log
 from mqlite.supervisor import protocol
 from mqlite.supervisor.children import ChildHandle, ChildOptions
 from mqlite.supervisor.pool import ChildPool, Offenders
@@ -33,7 +33,15 @@ class StartFailed(MqliteError):
 
 
 def start_child(options: ChildOptions) -> ChildHandle:
-    """A child that has said `hello`. Raises StartFailed."""
+    """A child that has said `hello`. Waits while the database is locked. Raises StartFailed."""
+    while True:
+        try:
+            return _start_child(options)
+        except Unavailable as error:
+            log.warning("waiting to start: %s", error)
+
+
+def _start_child(options: ChildOptions) -> ChildHandle:
     try:
         child = ChildHandle(options, SystemClock().elapsed())
     except OSError as error:
@@ -56,6 +64,8 @@ def _wait_for_hello(child: ChildHandle) -> None:
             code = child.process.poll()
             for message in child.read():
                 if isinstance(message, protocol.Failed):
+                    if message.unavailable == "database_locked":
+                        raise Unavailable(message.reason, reason=message.unavailable)
                     raise StartFailed(message.reason)
                 if isinstance(message, protocol.Hello):
                     child.hello = message

@@ -31,14 +31,19 @@ def mq(url, clock):
 
 @pytest.mark.parametrize("body", [b"small", b"large" * 10_000], ids=len)
 @pytest.mark.parametrize("method", ["send", "enqueue"])
-def test_it_takes_one_round_trip(mq, monkeypatch, method, body):
+def test_it_takes_one_round_trip(mq, url, monkeypatch, method, body):
     asked, execute = [], psycopg.RawCursor.execute
     with monkeypatch.context() as patch:
         patch.setattr(
-            psycopg.RawCursor, "execute", lambda *a, **k: (asked.append(a[1]), execute(*a, **k))[1]
+            psycopg.RawCursor,
+            "execute",
+            lambda *a, **k: (asked.append((a[0].connection, a[1])), execute(*a, **k))[1],
         )
         getattr(mq, method)("q", body, properties={"a": "b"}, subject="s")
-    assert len(asked) == 1
+    # Stores that other tests have left open run their maintenance meanwhile.
+    schema = url.rpartition("=")[2]
+    ours = {connection for connection, sql in asked if f'"{schema}"' in str(sql)}
+    assert sum(connection in ours for connection, _ in asked) == 1
     [message] = mq.receive("q")
     assert (message.body, message.properties, message.subject) == (body, {"a": "b"}, "s")
     assert bool(message.job_id) == (method == "enqueue")

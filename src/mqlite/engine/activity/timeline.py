@@ -8,6 +8,7 @@ from mqlite.activity import AttemptOutcome, AttemptReport, JobAttempt
 from mqlite.engine.activity.workers import list_workers
 from mqlite.engine.catalog import Queue, existing_queue
 from mqlite.engine.jobs.job_tracking import no_job
+from mqlite.engine.messages.receive import NEVER_LAST
 from mqlite.engine.names import check_name
 from mqlite.engine.state import failure_history, removal
 from mqlite.engine.statements import Sql
@@ -53,9 +54,11 @@ class _Timeline:
     ) -> JobAttempt:
         """An attempt that ended `at`, after this many `failures` of earlier ones."""
         self._most = report.max_attempts or self._most
+        number = report.number or (failures + 1 if self._by_failures else deliveries)
         attempt = JobAttempt(
-            number=report.number or (failures + 1 if self._by_failures else deliveries),
-            max_attempts=self._most,
+            number=number,
+            # Tasks count for themselves, and may get spare attempts after a crash.
+            max_attempts=self._most if number <= self._most < NEVER_LAST else 0,
             outcome=outcome,
             worker=report.worker,
             started_at_ms=0 if report.ran_ms is None else max(at - report.ran_ms, 0),

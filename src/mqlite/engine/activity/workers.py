@@ -23,7 +23,7 @@ from mqlite.activity import (
 from mqlite.engine.activity import task_history
 from mqlite.engine.names import check_name
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, REPEATABLE, Many, Statement, Steps, operation
+from mqlite.engine.steps import NOW, POSTPONED, REPEATABLE, Many, Statement, Steps, operation
 from mqlite.errors import InvalidArgument, MessageTooLarge, NotFound
 
 MAX_LISTED: Final = 10_000
@@ -93,13 +93,14 @@ def list_workers() -> Steps[list[WorkerInfo]]:
     """By host and process."""
     now: int = yield NOW
     rows = yield Statement(SELECT_WORKERS, (now - REMOVED_AFTER_MS, MAX_LISTED))
+    locked = (yield POSTPONED) > now  # then no heartbeat can be written
     found = []
     for started_at, seen_at, drain, text in rows:
         state: WorkerState = "draining" if drain else "running"
         found.append(
             WorkerInfo(
                 **asdict(msgspec.json.decode(text, type=WorkerReport)),
-                state="dead" if now - seen_at >= DEAD_AFTER_MS else state,
+                state="dead" if now - seen_at >= DEAD_AFTER_MS and not locked else state,
                 started_at_ms=started_at,
                 last_heartbeat_ms=seen_at,
             )

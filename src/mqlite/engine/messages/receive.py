@@ -169,7 +169,7 @@ SELECT_DEFERRED: Final = Sql.for_update(f"""
        AND coalesce({job_state.PHASE}, 'open') = 'open'
 """)
 _PRIORITY: Final = MessageData.__struct_fields__.index("priority")
-_NEVER_LAST: Final = 1_000_000
+NEVER_LAST: Final = 1_000_000
 """With this many deliveries, as in the queues of tasks, protecting the last one is not worth the two
 round trips of a transaction."""
 _VISIBLE_AT: Final = columns.WIDTH + 1
@@ -254,7 +254,7 @@ def claim(
         return claimed
     if max_last is not None and queue.config.max_delivery_count == 1:
         limit, max_last = min(limit, max_last), None
-    elif queue.config.max_delivery_count >= _NEVER_LAST:
+    elif queue.config.max_delivery_count >= NEVER_LAST:
         max_last = None
     if queue.held_back or not limit:
         return claimed

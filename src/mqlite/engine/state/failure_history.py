@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Final
 
 from mqlite.activity import MAX_TRACEBACK_BYTES, AttemptReport
@@ -124,12 +125,15 @@ def record(
 
 
 def timing(report: AttemptReport) -> Row:
-    """The part of a report that is stored as JSON. PostgreSQL parses only plain ASCII in every
-    encoding."""
-    worker = report.worker[:MAX_NAME_BYTES]
-    if not (worker.isascii() and worker.isprintable()):
-        worker = worker.encode("unicode_escape").decode()
+    """The part of a report that is stored as JSON."""
+    worker = _plain(report.worker[:MAX_NAME_BYTES])
     return worker, report.waited_ms, report.ran_ms, report.number, report.max_attempts
+
+
+@lru_cache(maxsize=64)
+def _plain(name: str) -> str:
+    """PostgreSQL parses only plain ASCII in every encoding."""
+    return name if name.isascii() and name.isprintable() else name.encode("unicode_escape").decode()
 
 
 def reported(stored: str | None) -> AttemptReport:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from typing import Final, Literal, NamedTuple, get_args
 
 import msgspec
@@ -40,6 +41,8 @@ _DEEP: Final = 16
 """A cancellation follows this many steps one by one; beyond, it is cheaper to read the workflow."""
 _SHORT_RESULT_BYTES: Final = 256
 """Such results are written by `END`, as one JSON text that SQLite searches for every row."""
+_KEYED_ROWS: Final = 48
+"""SQLite searches a JSON object linearly, for each row: so many rows share one."""
 _KEPT_ON_MS: Final = 3600 * 1000
 
 Ending = Literal["completed", "failed", "canceled"]
@@ -304,12 +307,21 @@ def _record(
     reports: Mapping[int, AttemptReport] | None = None,
     results: Mapping[int, str] | None = None,
 ) -> Steps[list[_Ended]]:
+    if not seqs:
+        return []
     now: int = yield NOW
     interrupts = int(ending == "canceled")
-    timings = {seq: failure_history.timing(report) for seq, report in (reports or {}).items()}
-    kept = [msgspec.json.encode(each).decode() for each in (results or {}, timings)]
-    rows = yield Statement(END, (ending, error, now, now, interrupts, *kept, json.dumps(seqs)))
-    ended = [_Ended(*row) for row in sorted(rows)]
+    reports, results = reports or {}, results or {}
+    size = _KEYED_ROWS if reports or results else len(seqs)
+    statements = []
+    for at in range(0, len(seqs), size):
+        some = seqs[at : at + size]
+        timings = {seq: failure_history.timing(reports[seq]) for seq in some if seq in reports}
+        kept = {seq: results[seq] for seq in some if seq in results}
+        keyed = [msgspec.json.encode(each).decode() for each in (kept, timings, some)]
+        statements.append(Statement(END, (ending, error, now, now, interrupts, *keyed)))
+    found = [(yield statements[0])] if len(statements) == 1 else (yield tuple(statements))
+    ended = [_Ended(*row) for row in sorted(chain.from_iterable(found))]
     for job in ended:
         yield end_of(job.job_id)
         if job.lease_until:

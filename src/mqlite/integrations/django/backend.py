@@ -26,6 +26,7 @@ from mqlite.receiver.routes import Route
 from mqlite.requests.base import Asking
 from mqlite.requests.checks import positive_ms
 from mqlite.requests.queues import create_queue
+from mqlite.requests.settings import stored as stored_settings
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.tasks import periodic
 from mqlite.tasks.execution import DEFAULT_UNKNOWN_WAIT, QUEUE_SETTINGS, UnknownTasks, route_of
@@ -126,8 +127,11 @@ class MqliteBackend(BaseTaskBackend):
             mq = mqlite.open(database.location(config.database, config.schema))
             on_failure.callback(mq.close)
             mq.workers = TaskWorkers(self._establish)
+            present = {each.name: msgspec.structs.asdict(each.config) for each in mq.list_queues()}
             for queue in sorted(self.queues):
-                mq.create_queue(queue, **settings)
+                # Without a write if possible: a task may hold the lock of a SQLite file for long.
+                if not stored_settings(settings).items() <= present.get(queue, {}).items():
+                    mq.create_queue(queue, **settings)
                 mq.workers.route(queue, self._route, uses_loop=False, **run_options)
             on_failure.pop_all()
         return mq

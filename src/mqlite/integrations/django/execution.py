@@ -54,7 +54,7 @@ class _Execution:
         self._record = TaskRecord()
 
     def run(self) -> None:
-        result = self._start()
+        result, pid = self._start(), os.getpid()
         context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
         try:
             returned = result.task.call(*context, *result.args, **result.kwargs)
@@ -63,9 +63,12 @@ class _Execution:
         except mqlite.Snooze:
             raise
         except BaseException as error:  # a task that calls sys.exit must not end the worker
+            if os.getpid() != pid:
+                raise
             raise self._fail(error) from error
-        self._message.complete(result=kept)
-        self._finish("completed")
+        if os.getpid() == pid:  # a task's fork must not settle the job
+            self._message.complete(result=kept)
+            self._finish("completed")
 
     def _start(self) -> base.TaskResult[Any]:
         message = self._message

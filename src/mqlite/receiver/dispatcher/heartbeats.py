@@ -32,6 +32,7 @@ from mqlite.errors import Closed, MqliteError, Unsupported
 from mqlite.receiver.attempt_reports import report_of, waited_ms
 from mqlite.receiver.claims import Batch, Claim
 from mqlite.receiver.lanes import WorkerStamp
+from mqlite.receiver.replies import PREFIX as REPLIES
 from mqlite.receiver.reports import log
 from mqlite.requests.activity import Heartbeat
 from mqlite.runtime.threads import daemon
@@ -75,10 +76,12 @@ class Heartbeats:
         self._live.add(run)
         for lane in run.lanes.values():
             lane.worker = self._worker
+        if all(queue.startswith(REPLIES) for queue in run.lanes):  # `mq.call` is no worker
+            self._supported = False
 
     def start(self) -> None:
         with self._lock:
-            if self._thread.ident is None:
+            if self._supported and self._thread.ident is None:
                 self._thread.start()
 
     def leave(self, run: Run, timeout: float) -> None:
@@ -88,7 +91,8 @@ class Heartbeats:
             if self._live:
                 return
         self._stop.set()
-        self._thread.join(timeout)
+        if self._thread.ident is not None:
+            self._thread.join(timeout)
 
     def record(self, batch: Batch, claim: Claim) -> None:
         """Note an attempt that has ended with `claim.outcome`, and give the claim its report."""
@@ -96,10 +100,12 @@ class Heartbeats:
         if failed is None or batch.began is None or not self._supported:
             return
         message, ended = claim.message, batch.ended or self._clock.elapsed()
-        report = report_of(batch, message, ended, claim.raised)
-        self._ended.append((claim.queue, message.subject, failed, report.waited_ms, report.ran_ms))
         if failed or message.job_id:
-            claim.attempt = report
+            report = claim.attempt = report_of(batch, message, ended, claim.raised)
+            waited, ran = report.waited_ms, report.ran_ms
+        else:
+            waited, ran = waited_ms(batch, message), max(ended - batch.began, 0)
+        self._ended.append((claim.queue, message.subject, failed, waited, ran))
 
     def _run(self) -> None:
         told: object = None

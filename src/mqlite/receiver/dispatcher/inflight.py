@@ -137,7 +137,8 @@ class InFlight:
             self._batches.update(dict.fromkeys(batches))
             self._take(lane, len(batches) - slots)
             lane.scarce = len(batches) < slots
-            lane.redelivered = any(c.message.delivery_count > 1 for b in batches for c in b.claims)
+            counts = [c.message.delivery_count for b in batches for c in b.claims]
+            lane.redelivered = max(counts, default=0) > 1
             # A claim holds one last delivery at most, and ends before a second.
             maybe_last = singly and (len(batches) == 1 or lane.redelivered)
             lane.must_begin = batches[-1] if maybe_last else None

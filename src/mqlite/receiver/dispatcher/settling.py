@@ -109,9 +109,8 @@ class Settler:
                 self._poke.wait()
 
     def _due(self, *, everything: bool) -> list[Claim]:
-        claims: list[Claim] = []
-        while self._new and len(claims) < MAX_BATCH:
-            claims.append(self._new.popleft())
+        take = self._new.popleft
+        claims = [take() for _ in range(min(len(self._new), MAX_BATCH))]
         if self._failed and len(claims) < MAX_BATCH:
             now = NEVER if everything else self._clock.elapsed()
             claims += [claim for claim in self._failed if claim.retry_at <= now]
@@ -196,8 +195,9 @@ class Settler:
             self._reporter(claim).tell_of_message("cannot tell the caller", error, claim.message)
 
     def _settled(self, claims: Sequence[Claim]) -> None:
+        settled = ClaimState.SETTLED
         for claim in claims:
-            claim.become(ClaimState.SETTLED)
+            claim.become(settled)
         if claims:
             self._reporter(claims[0]).add(claims[0].outcome.counted_as, len(claims))
             self._inflight.settled(claims)

@@ -51,10 +51,17 @@ class _PagedRunner(SqliteRunner):
 class Reader:
     """One read-only connection, one operation at a time."""
 
-    def __init__(self, connection: sqlite3.Connection, presence: Presence, clock: Clock) -> None:
+    def __init__(
+        self,
+        connection: sqlite3.Connection,
+        presence: Presence,
+        clock: Clock,
+        postponed: Callable[[], int],
+    ) -> None:
         self.connection = connection
         self._presence = presence
         self._runner = _PagedRunner(connection.cursor(), clock)
+        self._runner.postponed = postponed
         self.lock = threading.Lock()
         """Held by whoever reads."""
         self._finished = False

@@ -210,7 +210,7 @@ class SqliteStore(Store):
     def _open_reader(self, undo: ExitStack) -> Reader:
         connection = connections.open_reader(self.location)
         undo.callback(connection.close)
-        return Reader(connection, self.presence, self.clock)
+        return Reader(connection, self.presence, self.clock, self._membership.postpone_expiry)
 
     def run(
         self,

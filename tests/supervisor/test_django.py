@@ -1,0 +1,61 @@
+"""`manage.py mqlite_worker`, with tasks that fork and a file that is locked."""
+
+import os
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+
+from patience import PATIENCE_S, eventually
+
+SETTINGS = """
+SECRET_KEY = "x"
+INSTALLED_APPS = ["mqlite.integrations.django"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "mq.db"}}
+TASKS = {"default": {"BACKEND": "mqlite.integrations.django.backend.MqliteBackend"}}
+"""
+TASKS = """
+import os, sys
+from mqlite.integrations.django.compat import base
+
+@base.task
+def fork(how):
+    if not (pid := os.fork()):
+        return sys.exit(0) if how == "exit" else "from the fork"
+    os.waitpid(pid, 0)
+    raise ValueError("from the task")
+"""
+
+
+@pytest.fixture
+def manage(site):
+    (site.folder / "settings.py").write_text(SETTINGS)
+    (site.folder / "tasks.py").write_text(TASKS)
+
+    def start(*words):
+        with (site.folder / "log").open("a") as log:
+            command = [sys.executable, "-m", "django", *words]
+            environment = os.environ | {"DJANGO_SETTINGS_MODULE": "settings"}
+            process = subprocess.Popen(command, cwd=site.folder, env=environment, stderr=log)
+        site.workers.append(process)
+        return process
+
+    assert start("migrate", "-v0").wait(PATIENCE_S) == 0
+    return start
+
+
+def test_the_fork_of_a_task_does_not_settle_its_job(site, manage):
+    code = "import tasks; [tasks.fork.enqueue(how) for how in ('exit', 'return')]"
+    assert manage("shell", "-c", code).wait(PATIENCE_S) == 0
+    manage("mqlite_worker")
+    errors = [site.finished(job.id).error for job in site.mq.list_jobs()]
+    assert ["from the task" in error for error in errors] == [True, True]
+
+
+def test_a_worker_starts_while_the_file_is_locked(site, manage):
+    with closing(sqlite3.connect(site.folder / "mq.db", isolation_level=None)) as connection:
+        connection.execute("BEGIN IMMEDIATE")
+        manage("mqlite_worker")
+        eventually(lambda: "working on default" in site.log)
