@@ -11,7 +11,7 @@ import pytest
 
 from contract.looks import MINUTE, bodies, counts, one
 from contract.ways import World
-from mqlite.engine.messages import receive as engine
+from mqlite.engine.messages import receive as engine, undo_claims
 from mqlite.engine.steps import Event
 from mqlite.errors import Canceled
 from patience import eventually
@@ -100,7 +100,7 @@ def take(world: World, **how: Any) -> engine.ClaimedMessages:
 
 
 def undo(world: World, claimed: engine.ClaimedMessages) -> int:
-    undoing = engine.undo(claimed)
+    undoing = undo_claims.undo(claimed)
     assert undoing is not None
     return world.core.store.run(undoing)
 
@@ -162,10 +162,10 @@ def test_who_was_answered_first_keeps_what_a_cancelled_repeat_was_answered(
     one(mq, "q", attempt_id="x", mode=mode)
     again = world.core.store.run(engine.claim("q", 1, mode=mode, attempt_id="x"))  # type: ignore[arg-type]
     assert again.replayed
-    assert engine.undo(again) is None
-    assert world.core.store.run(engine.cancel_receive("q", "x", repeated=False)) == 0
+    assert undo_claims.undo(again) is None
+    assert world.core.store.run(undo_claims.cancel_receive("q", "x", repeated=False)) == 0
     assert mq.stats("q").active == 0
-    assert world.core.store.run(engine.cancel_receive("q", "x", repeated=True)) == 1
+    assert world.core.store.run(undo_claims.cancel_receive("q", "x", repeated=True)) == 1
     assert mq.stats("q").active == 1
 
 

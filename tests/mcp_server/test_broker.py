@@ -233,6 +233,8 @@ def test_keys_without_authentication(mq: Embedded) -> None:
 def test_a_monitor_may_only_observe(mq: Embedded) -> None:
     with serving(mq, tokens=[TOKEN], monitor_tokens=["mqk_monitor"]) as url:
         monitor = Agent(url, "mqk_monitor")
-        for tool in EXAMPLES.keys() - {"observe", "list_stats"}:
+        for tool in EXAMPLES.keys() - {"observe", "list_stats", "list_workers", "list_task_stats"}:
             assert monitor.call(tool, **EXAMPLES[tool]).code == "permission_denied", tool
+        assert monitor.ok("list_workers") is not None
+        assert monitor.ok("list_task_stats") is not None
         assert monitor.ok("observe")["access"] == "monitor"
