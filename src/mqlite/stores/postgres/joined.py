@@ -30,7 +30,8 @@ from mqlite.stores.postgres.caller_connections import PostgresCaller, recognise
 from mqlite.stores.postgres.connections import Connection, check_schema
 from mqlite.stores.postgres.failures import IN_THE_WAY, overtaken, reraise
 from mqlite.stores.postgres.greenlet_bridge import run_awaiting
-from mqlite.stores.postgres.runner import PostgresRunner, SharedNames, qualified
+from mqlite.stores.postgres.name_cache import SharedNames
+from mqlite.stores.postgres.runner import PostgresRunner, qualified
 from mqlite.stores.postgres.wakeups import NOTIFY, channel_of, payload_of
 from mqlite.stores.store import AsyncJoinedTransaction
 from mqlite.stores.transactions.orm import is_async

@@ -32,13 +32,13 @@ from mqlite.stores.postgres.connections import (
 )
 from mqlite.stores.postgres.failures import committing, reraise
 from mqlite.stores.postgres.floors import QueueFloors
+from mqlite.stores.postgres.name_cache import SharedNames
 from mqlite.stores.postgres.pool import ConnectionPool
 from mqlite.stores.postgres.runner import (
     LockedLate,
     NeedsTransaction,
     Outdated,
     PostgresRunner,
-    SharedNames,
 )
 from mqlite.stores.postgres.transactions import PostgresTransaction
 from mqlite.stores.postgres.wakeups import Wakeups
