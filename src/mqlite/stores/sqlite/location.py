@@ -48,10 +48,9 @@ class SqliteLocation:
         """The file as SQLite takes it with `uri=True`."""
         assert self.path is not None
         query = "&".join(f"{name}={value}" for name, value in options.items())
-        if sys.platform == "win32" and self.path.drive.startswith("\\"):
-            # `as_uri` makes a host of a share or of the prefix for long paths, and SQLite takes none.
-            return f"file:{quote(str(self.path), safe='')}?{query}"
-        return f"{self.path.as_uri()}?{query}"
+        # Not `as_uri`: it makes a host of a Windows share, which SQLite rejects, and on newer Pythons
+        # it imports all of `urllib.request`.
+        return f"file:{quote(os.fsencode(self.path), safe='')}?{query}"
 
 
 def log_of(path: Path) -> Path:
