@@ -8,6 +8,7 @@ import pytest
 
 import mqlite
 from patience import eventually
+from processes.others import write_lock
 
 
 def holder_of_one(other):
@@ -90,3 +91,25 @@ def test_the_leases_of_a_brokers_clients_outlive_the_broker(mq, other):
     broker.kill()
     mq.maintain()
     mq.complete("q", message.seq_number, message.lock_token)
+
+
+def test_no_worker_is_listed_as_dead_while_a_transaction_blocks_heartbeats(path):
+    clock = mqlite.ManualClock()
+    seen = []
+    with mqlite.open(path, clock=clock) as mq:
+        mq.create_queue("q", lock_duration="1m")
+        mq.send("q", "x")
+        receiver = mq.receiver("q")
+
+        def handle(message):
+            try:
+                eventually(mq.list_workers)
+                with write_lock(path):
+                    clock.advance(30_000)
+                    eventually(lambda: mq.list_workers()[0].state == "running")
+                    seen.append(clock.now() - mq.list_workers()[0].last_heartbeat_ms)
+            finally:
+                receiver.stop()
+
+        receiver.run(handle)
+    assert seen == [30_000]

@@ -88,6 +88,12 @@ def work(message):
                 os.waitpid(pid, 0)
             else:
                 return None
+        case "fork-and-end":
+            if pid := os.fork():
+                return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+            if name == "raise":
+                raise ValueError("no good")
+            sys.exit(json.loads(name))
         case "leave-thread":
             threading.Thread(target=time.sleep, args=[600], daemon=False).start()
         case "leak":
@@ -153,6 +159,14 @@ if SETTINGS.get("hooks"):
             note("saw-error", message.json()[1])
             raise
         note("after", message.json()[1])
+
+
+if SETTINGS.get("outage"):
+
+    @workers.on_child_start
+    def connect():
+        if Path("outage").exists():
+            raise mqlite.Unavailable("the database is away", reason="database_gone")
 
 
 if SETTINGS.get("cron"):

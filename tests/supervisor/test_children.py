@@ -80,6 +80,21 @@ def test_children_that_fail_at_start_are_retried_with_backoff(site):
     assert site.finished("b").attempts == 1
 
 
+def test_children_that_cannot_reach_the_database_are_retried_without_backoff(site):
+    site.declare({"q": {}}, outage=True)
+    site.mq.create_queue("q")
+    site.enqueue("return", "a")
+    site.start()
+    site.finished("a")
+    (site.folder / "outage").touch()
+    os.kill(site.until("began", "a"), signal.SIGKILL)
+    eventually(lambda: site.log.count("failed to start") >= 2)
+    (site.folder / "outage").unlink()
+    site.enqueue("return", "b")
+    assert site.finished("b").attempts == 1
+    assert site.log.count("is replaced in 2 s") == site.log.count("failed to start")
+
+
 def test_a_worker_starts_once_the_file_is_no_longer_locked(site):
     site.declare({}, cron="1m")
     with closing(sqlite3.connect(site.folder / "mq.db", isolation_level=None)) as connection:

@@ -87,6 +87,15 @@ def test_a_handler_that_returns_in_its_fork_too_completes_once(site):
     assert site.names("began") == ["a", "b"]
 
 
+def test_the_fork_of_a_handler_exits_with_the_status_that_python_gives(site):
+    site.mq.create_queue("q")
+    expected = {"3": 3, "0": 0, "null": 0, "[]": 1, "raise": 1}
+    jobs = {name: site.mq.enqueue("q", json=["fork-and-end", name]).id for name in expected}
+    site.start()
+    assert {name: site.finished(job).result for name, job in jobs.items()} == expected
+    assert "ValueError: no good" in site.log
+
+
 @pytest.mark.parametrize("attempts", [1, 2])
 def test_killing_the_whole_worker_dead_letters_nothing_unstarted(site, attempts):
     site.mq.create_queue("q", max_delivery_count=attempts)

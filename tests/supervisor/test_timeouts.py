@@ -130,10 +130,13 @@ def test_a_job_that_hangs_with_the_write_lock_does_not_wait_for_its_neighbors(si
 
 
 @pytest.mark.parametrize("store", ["postgres"])
-def test_a_job_whose_lease_has_run_out_in_an_outage_is_killed(site):
+@pytest.mark.parametrize(
+    ("action", "options"), [("sleep", {"grace": 0}), ("thread", {"grace": "1h", "async": True})]
+)
+def test_a_job_whose_lease_has_run_out_in_an_outage_is_killed(site, action, options):
     site.mq.create_queue("q", lock_duration="2s")
-    site.enqueue("sleep", "a")
-    site.start(grace=0, concurrency=2)
+    site.enqueue(action, "a")
+    site.start(concurrency=2, **options)
     first = site.until("began", "a")
     with postgres.frozen():
         eventually(lambda: not alive(first))

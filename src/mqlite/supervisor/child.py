@@ -22,7 +22,7 @@ from mqlite.receiver.claims import Batch, Claim, ClaimState
 from mqlite.receiver.frontend.shutdown import caught
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.handlers import LocalExecutor, current_batch
-from mqlite.receiver.outcomes import COMPLETE, Outcome
+from mqlite.receiver.outcomes import COMPLETE, Decided, Outcome
 from mqlite.receiver.reports import log
 from mqlite.runtime.threads import daemon
 from mqlite.supervisor import processes, protocol
@@ -115,6 +115,25 @@ class _ChildClaim(Claim):
         super().become(state)
 
 
+class _ChildExecutor(LocalExecutor):
+    listener: Child
+
+    def end(self, batch: Batch, decided: Sequence[Decided]) -> bool:
+        if self.listener.link.forked:  # the handler has forked, and ended in the new process too
+            os._exit(_exit_status(decided[0]))
+        return super().end(batch, decided)
+
+
+def _exit_status(decided: Decided) -> int:
+    """The status of a Python program that ends this way. The handler may be waiting for it."""
+    if isinstance(decided, Outcome):
+        return 0
+    if isinstance(decided, SystemExit) and isinstance(decided.code, int | None):
+        return (decided.code or 0) & 0xFF
+    log.error("a process that a handler forked has failed", exc_info=decided)
+    return 1
+
+
 class _TrackingExecutor(ThreadPoolExecutor):
     """The loop's default executor. A canceled task cannot stop what it has passed to `to_thread`."""
 
@@ -146,7 +165,7 @@ class Child:
         ended = threading.Event()
         with self._workers.hooks.started(), caught(self._signaled):
             self._begin(
-                LocalExecutor([*self._works.values()], self._workers.pool, mq, None, _ChildClaim),
+                _ChildExecutor([*self._works.values()], self._workers.pool, mq, None, _ChildClaim),
                 ended.set,
             )
             while not ended.wait(_SIGNALS_S):
@@ -158,13 +177,13 @@ class Child:
         loop.set_default_executor(_TrackingExecutor(thread_name_prefix="asyncio"))
         async with self._workers.hooks.started_async():
             with mq.blocking() as calls, caught(self._signaled):
-                local = LocalExecutor(
+                local = _ChildExecutor(
                     [*self._works.values()], self._workers.pool, calls, mq, _ChildClaim
                 )
                 self._begin(local, partial(loop.call_soon_threadsafe, ended.set))
                 await ended.wait()
 
-    def _begin(self, local: LocalExecutor, exit_: Callable[[], object]) -> None:
+    def _begin(self, local: _ChildExecutor, exit_: Callable[[], object]) -> None:
         self._local = local
         local.listener = self
         self._workers.attach(self)
@@ -249,8 +268,6 @@ class Child:
         return True
 
     def ended(self, batch: Batch) -> bool:
-        if self.link.forked:  # the handler has forked, and returned in the new process too
-            os._exit(0)
         batch.ended = _clock.elapsed()
         if batch.failure is not None:
             for claim in batch.claims:
@@ -278,8 +295,9 @@ class Child:
 
     def _report(self, job: _Job, outcomes: Sequence[tuple[Claim, Outcome]]) -> ToSupervisor:
         claim, outcome = outcomes[0]
-        interrupted = job.failure is not None or claim.canceled
-        special = job.lane.settings.batch or claim.reply or interrupted
+        special = (
+            job.lane.settings.batch or claim.reply or job.failure is not None or claim.canceled
+        )
         if outcome is COMPLETE and claim.state is ClaimState.HELD and not special:
             return protocol.Completed(job.ticket, job.ended)
         results = [
@@ -294,9 +312,7 @@ class Child:
         ]
         # Next to other jobs, a new thread may as well be theirs.
         more_threads = not self._jobs and threading.active_count() > job.threads
-        return protocol.DoneFrame(
-            job.ticket, job.ended, results, interrupted and bool(job.futures or more_threads)
-        )
+        return protocol.DoneFrame(job.ticket, job.ended, results, bool(job.futures or more_threads))
 
     def fail(self, error: BaseException) -> None:
         self._retire(f"a handler raised {describe(error)}")

@@ -149,8 +149,7 @@ class Completed(_Frame):
 
 
 class DoneFrame(_Frame):
-    """Any other end of an attempt. `leftover`: the handler was interrupted, and threads that it may have
-    started still run."""
+    """Any other end of an attempt. `leftover`: threads that the handler may have started still run."""
 
     ticket: int
     ended: int
