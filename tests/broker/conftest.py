@@ -19,7 +19,7 @@ from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def shared_url() -> Iterator[str]:
     """A broker for tests that leave nothing behind which another could trip over."""
     clock = ManualClock()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from playwright.sync_api import expect
+
 from console.tab import Tab
 from mqlite.embedded import Embedded
 
@@ -31,6 +33,7 @@ def test_a_schedule_is_tried_made_and_run(tab: Tab, mq: Embedded) -> None:
     tab.answer("Run now")
     tab.see("Run it anyway?")
     tab.answer("Run now")
+    expect(tab.page.get_by_role("dialog")).to_have_count(0)  # its text has "skipped" too
     tab.see("skipped")
     assert mq.stats("reports").active == 2
     tab.check_looks()

@@ -56,4 +56,5 @@ def test_a_program_ends_by_ctrl_c_once_or_twice(tmp_path: Path) -> None:
                 time.sleep(chance.uniform(0, 0.01))  # at some moment of its work
                 program.send_signal(signal.SIGINT)
             _, said = program.communicate(timeout=PATIENCE_S)
-        assert said.endswith("KeyboardInterrupt\n")
+        # Not the traceback: a second Ctrl-C may interrupt Python while it prints that.
+        assert program.returncode == -signal.SIGINT, said

@@ -16,7 +16,7 @@ from mqlite.embedded import Embedded
 from .support import TOKEN, Agent, accepting
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def one_stub() -> Iterator[StubBroker]:
     with stubs.serving(accepting) as broker:
         yield broker

@@ -22,7 +22,7 @@ def located(store: str) -> str:
     return postgres.fresh_schema() if store == "postgres" else store
 
 
-@pytest.fixture(scope="session", params=STORES)
+@pytest.fixture(scope="package", params=STORES)
 def open_url(request: pytest.FixtureRequest) -> Iterator[str]:
     """A broker on the real clock, without authentication."""
     with mqlite.open(located(request.param)) as mq, serving(mq, tokens="off") as url:

@@ -31,13 +31,16 @@ def begin_to_listen(receiver):
         pass
 
 
+def sessions_of_receiver(url):
+    """`listening` holds the listeners of every queue in this process."""
+    return {pid for (pid,) in postgres.rows(url, f"SELECT pid {SESSIONS}", "receiver")}
+
+
 def listener(url, listening):
     """Waits until the receiver listens, and returns that server process."""
 
     def found():
-        return listening & {
-            pid for (pid,) in postgres.rows(url, f"SELECT pid {SESSIONS}", "receiver")
-        }
+        return sessions_of_receiver(url) & listening
 
     eventually(found)
     return found()
@@ -81,7 +84,7 @@ def test_every_kind_of_send_wakes_a_receiver(schema, listening):
     ):
         receiver.create_queue("q")
         receiver.create_queue("other")
-        assert not listening
+        assert not sessions_of_receiver(url) & listening
         begin_to_listen(receiver)
         listener(url, listening)
         assert_wakes(receiver, outbox)
