@@ -286,5 +286,5 @@ def test_the_django_site(start: Start, flags: str) -> None:
 def test_the_django_worker_names_the_backends(start: Start) -> None:
     manage = str(EXAMPLES / "django_site" / "manage.py")
     worker = start(sys.executable, manage, "mqlite_worker", "--backend", "other")
-    until_said(worker, "error: TASKS has no backend of mqlite called 'other'; it has: default")
+    until_said(worker, "error: TASKS has no mqlite backend named 'other'; it has: default")
     assert worker.wait(PATIENCE_S) == 1

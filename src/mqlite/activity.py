@@ -56,8 +56,8 @@ class AttemptReport(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
 
 
 class JobAttempt(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """JobAttempt `number` of `max_attempts` of a job or message. Worker, times and traceback are empty
-    where no worker reported them, as when a lease expired."""
+    """Attempt `number` of `max_attempts` of a job or message. Worker, times and traceback are empty
+    if no worker reported them, as when a lease expired."""
 
     number: int
     max_attempts: int
@@ -89,8 +89,9 @@ class RunningJob(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class WorkerReport(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """What a worker says of itself. `capacity` is how many jobs it can run at once, `busy` how many it
-    runs, and `running` lists up to 1,000 of them. `memory_bytes` includes its child processes."""
+    """The status that a worker reports. `capacity` is how many jobs it can run concurrently, `busy`
+    how many it is running, and `running` lists up to 1,000 of them. `memory_bytes` includes its
+    child processes."""
 
     id: str
     host: str = ""
@@ -208,8 +209,8 @@ class FailureGroup(msgspec.Struct, kw_only=True):
 
 
 class BulkProgress(msgspec.Struct, kw_only=True, frozen=True):
-    """How far a bulk action is: of the messages that it has `examined`, `count` matched and were
-    changed, or would be in a dry run. `cursor` continues it, and is empty at the end."""
+    """The progress of a bulk action. Of the `examined` messages, `count` matched and were changed,
+    or would be in a dry run. `cursor` continues the action, and is empty at the end."""
 
     examined: int = 0
     count: int = 0

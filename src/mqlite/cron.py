@@ -89,7 +89,7 @@ class Cron(msgspec.Struct, frozen=True):
         either_day = not (days.star or weekdays.star)
         longest = max(calendar.monthrange(_LEAP_YEAR, month)[1] for month in months.values)
         if not either_day and days.values[0] > longest:
-            raise InvalidArgument(f"cron is never due: no year has the day in {expression!r}")
+            raise InvalidArgument(f"cron is never due: the date does not exist in {expression!r}")
         return cls(
             minutes=minutes.values,
             hours=hours.values,

@@ -164,7 +164,7 @@ def _checked(path: str, database: Path | None) -> Path:
         if file.exists() and not file.is_file():
             raise _refused(path, f"{file} is not a file")
         if file.exists() and not _holds_records(file):
-            raise _refused(path, f"{file} holds something else")
+            raise _refused(path, f"{file} has other content")
     return real
 
 

@@ -36,15 +36,14 @@ class RunJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fi
 class ScheduleConfig(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
     """What a schedule sends, and when.
 
-    `cron` has five fields and is read in the time zone. `misfire_policy` says what becomes of
-    times that have passed without a run: one run for all of them (`fire_once`), none (`skip`), or
-    one if the latest has passed `within` the grace time. `overlap_policy` says what happens while
-    the message of the run before is not finished: the run is left out (`skip`), takes place all the
-    same (`allow`), or waits (`queue`).
+    `cron` has five fields and is evaluated in `timezone`. `misfire_policy` handles missed times:
+    one run for all of them (`fire_once`), no run (`skip`), or one run if the latest is `within` the
+    grace time. `overlap_policy` applies while the previous run's message is unfinished: the new run
+    is skipped (`skip`), starts anyway (`allow`), or waits (`queue`).
 
-    `clock_change` decides on times that a change of the clocks skips or repeats: they are due as
-    often as clocks show them (`literal`), or `once`. With `job`, each run is a job, whose id is the
-    run's `message_id`.
+    `clock_change` handles times that a daylight saving change skips or repeats: they are due as
+    often as they occur on the clock (`literal`), or exactly `once`. With `job`, each run is a job,
+    whose id is the run's `message_id`.
     """
 
     name: str = ""

@@ -111,7 +111,7 @@ def ended(process: subprocess.Popen[str]) -> tuple[int, str, str]:
         ("broken:workers", "cannot import broken: ZeroDivisionError: division by zero (broken.py, line 2)"),
         ("typo:workers", "cannot import typo: AttributeError"),
         ("ending:workers", "cannot import ending: SystemExit: 3 (ending.py, line 2)"),
-        ("twice:workers", "queue 'jobs' has a worker already (twice.py, line"),
+        ("twice:workers", "queue 'jobs' already has a worker (twice.py, line"),
         ("lookalike:holder", "lookalike:holder is of type Holder; it must be mqlite.Workers"),
         ("lookalike:failing", "lookalike:failing is of type Failing; it must be mqlite.Workers"),
         ("tasks:nothing", "tasks has no 'nothing'"),
@@ -163,12 +163,12 @@ def test_flags_choose_what_is_worked_on_and_what_is_told(
     _, out, err = ended(process)
     log = "".join(told) + err
     assert out == "jobs: released=2\n"
-    assert "INFO working on jobs: job, 2 at once" in log
+    assert "INFO working on jobs: job, concurrency 2" in log
     assert "INFO the database is " in log
     assert "working on others" not in log
     assert "INFO started message 1 of 'jobs'" in log
-    assert "INFO stopping: waiting for 2 running handlers; a second signal hands" in log
-    assert "INFO handing back the messages of 2 running handlers" in log
+    assert "INFO stopping: waiting for 2 running handlers; a second signal requeues" in log
+    assert "INFO requeuing the messages of 2 running handlers" in log
     process = start("tasks:workers", "--log-level", "warning")
     assert process.stdout.readline() == "began endless\n"
     process.kill()
@@ -177,7 +177,7 @@ def test_flags_choose_what_is_worked_on_and_what_is_told(
 
 def test_a_queue_without_a_handler(cli: Run) -> None:
     result = cli("worker", "tasks:workers", "--queue", "jops")
-    assert result.err == "error: queue 'jops' has no worker; those that have: jobs\n"
+    assert result.err == "error: queue 'jops' has no worker; queues with workers: jobs\n"
 
 
 def test_changed_code_is_started_anew(

@@ -54,7 +54,7 @@ def test_a_job_tells_how_far_it_is_and_keeps_its_result(world: World, mq: MQ) ->
     now = mq.get_job(job)
     assert (now.state, now.attempts, now.progress, now.error) == ("completed", 2, 1, "")
     assert (now.result, mq.wait_job(job, type=Size)) == ({"width": 3}, Size(3))
-    with pytest.raises(mqlite.InvalidArgument, match="not of this type"):
+    with pytest.raises(mqlite.InvalidArgument, match="does not match the expected type"):
         mq.wait_job(job, type=int)
 
     world.later(HOUR - 1)

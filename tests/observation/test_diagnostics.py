@@ -264,7 +264,7 @@ def test_a_file_that_holds_something_else_is_neither_added_to_nor_renamed(
     other = file.with_name(file.name + archive)
     for content in (b"SQLite format 3\0", b"text\n", b"{}\n", b'{"events":[]}', b'{ "event":1}'):
         other.write_bytes(content)
-        assert refused(file) == f"{other} holds something else"
+        assert refused(file) == f"{other} has other content"
     other.unlink()
     other.mkdir()
     assert refused(file) == f"{other} is not a file"

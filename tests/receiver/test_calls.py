@@ -77,7 +77,7 @@ def test_nobody_begins_to_work_for_who_waits_no_longer(world: World) -> None:
     waiting = start(world.mq.call, "q", "1", timeout="5s")
     eventually(lambda: world.mq.stats("q").active == 1)
     world.later(5000)
-    with pytest.raises(TimeoutError, match="no answer to the message to 'q' within 5 s"):
+    with pytest.raises(TimeoutError, match="no reply from 'q' within 5 s"):
         waiting.result(PATIENCE_S)
     assert world.mq.stats("q").active == 0
 
@@ -160,7 +160,7 @@ def test_a_caller_hears_of_a_dead_letter_that_the_handler_makes_itself(
 
     caplog.set_level("INFO", "mqlite.receiver")
     Driven(world, handle)
-    with pytest.raises(CallFailed, match=r"AppRequested|too often"):
+    with pytest.raises(CallFailed, match=r"AppRequested|delivery limit"):
         start(world.mq.call, "q", "text").result(PATIENCE_S)
     assert any(line.startswith(f"{settlement}ed message") for line in caplog.messages)
 

@@ -206,7 +206,7 @@ def test_a_receiver_runs_once(world: World) -> None:
     receiver = world.mq.receiver("q")
     run = start(receiver.run, print)
     world.until_waiting("q")
-    with pytest.raises(InvalidArgument, match="runs once"):
+    with pytest.raises(InvalidArgument, match="can run only once"):
         receiver.run(print)
     receiver.stop()
     assert run.result(10)

@@ -101,7 +101,7 @@ def test_work_that_was_only_promised_is_not_done(
     assert (counts.completed, counts.abandoned) == (0, 1)
     assert [type(error) for error in reports] == [InvalidArgument] * 3
     kind = "coroutine|generator|async_generator"
-    expected = rf"the answer of the handler is of type ({kind}), and nobody awaits it"
+    expected = rf"the handler's return value of type ({kind}) is never awaited"
     assert re.match(expected, str(reports[0]))
 
 

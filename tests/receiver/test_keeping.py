@@ -236,7 +236,7 @@ def test_a_lease_of_unknown_length_is_renewed_every_second(queue: Queue) -> None
 def test_messages_are_of_one_queue(queue: Queue) -> None:
     received = [*queue.messages(queue="a"), *queue.messages(queue="b")]
     with (
-        pytest.raises(InvalidArgument, match="of one queue, got some of a, b"),
+        pytest.raises(InvalidArgument, match="from one queue, got messages from a, b"),
         queue.keeping(received),
     ):
         pass

@@ -174,7 +174,7 @@ def test_a_message_is_settled_once(world: World) -> None:
     async def handle(message: Any) -> Any:
         await call(message.abandon, "1m", snooze=True)
         for method in (message.complete, message.abandon, message.reject, message.release):
-            with pytest.raises(LockLost, match="settled already"):
+            with pytest.raises(LockLost, match="already settled"):
                 await call(method)
 
     driven = handle_until_empty(world, handle)
@@ -248,7 +248,7 @@ def test_the_log_tells_the_life_of_a_job(world: World, caplog: pytest.LogCapture
         "completed message 2 of 'q' in 0 ms": "INFO",
         "started message 3 of 'q'": "INFO",
         "rejected message 3 of 'q' in 0 ms": "INFO",
-        "dead-lettered message 1 of 'q': delivered too often, the last error is"
+        "dead-lettered message 1 of 'q': delivery limit reached; last error:"
         " ValueError: no good": "WARNING",
         "dead-lettered message 3 of 'q': odd: of no use": "WARNING",
     }

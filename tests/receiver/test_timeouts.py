@@ -41,7 +41,7 @@ def test_the_failure_is_recorded_and_the_next_message_goes_on(world: World) -> N
     eventually(lambda: seen[0].lost)
     eventually(lambda: only(world).state == "dead_lettered")
     [failure] = world.mq.failures("q", only(world).seq_number)
-    assert failure.error == "TimeoutError: the handler has taken longer than its timeout of 40 s"
+    assert failure.error == "TimeoutError: the handler timed out after 40 s"
     assert driven.errors == [TimeoutError]
     gate.open()
     assert driven.stop() is True
@@ -71,5 +71,5 @@ def test_threads_that_hang_are_counted_until_they_come_back(
     hang(1)
     eventually(lambda: "1 of at most 2 threads" in caplog.text)
     hang(2)
-    with pytest.raises(TimeoutError, match="2 handlers of 'q' hang; start a new process"):
+    with pytest.raises(TimeoutError, match="2 handlers of 'q' are hung; restart the process"):
         driven.result()

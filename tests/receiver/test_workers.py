@@ -171,7 +171,7 @@ def test_a_declared_handler_stays_what_it_was() -> None:
 def test_a_queue_has_one_worker() -> None:
     workers = Workers()
     workers.worker("q")(print)
-    with pytest.raises(InvalidArgument, match="queue 'q' has a worker already"):
+    with pytest.raises(InvalidArgument, match="queue 'q' already has a worker"):
         workers.worker("q")(print)
 
 
@@ -254,10 +254,10 @@ def test_a_forgotten_type_is_logged_where_it_is_declared(caplog: pytest.LogCaptu
     def divide(fraction: Fraction) -> None: ...
 
     Workers().worker("q")(divide)
-    assert "give type=Fraction" in caplog.text
+    assert "pass type=Fraction" in caplog.text
     caplog.clear()
     Workers().worker("q", type=Fraction)(divide)
     for fitting in (mqlite.Message, mqlite.AsyncDelivery, Any, object, "NotImported"):
         divide.__annotations__["fraction"] = fitting
         Workers().worker("q")(divide)
-    assert "give type=" not in caplog.text
+    assert "pass type=" not in caplog.text

@@ -57,7 +57,7 @@ def test_a_job_is_not_killed_for_what_earlier_jobs_have_leaked(site):
         ("--max-memory-per-child=lots", "must be a size such as 500MB, got 'lots'"),
         ("--weight=q", "--weight must be queue=n"),
         ("--weight=other=2", "--weight names queue 'other'"),
-        ("--strict-order", "give --max-running too"),
+        ("--strict-order", "require --max-running"),
         ("--grace=soon", "--grace"),
     ],
 )

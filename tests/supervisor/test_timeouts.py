@@ -21,7 +21,7 @@ def test_a_hung_job_and_its_descendants_are_killed_before_its_retry(site):
     eventually(lambda: not alive(descendant))
     job = site.finished("a")
     assert (job.state, job.attempts) == ("failed", 2)
-    assert job.error == "TimeoutError: the handler has taken longer than its timeout of 1 s"
+    assert job.error == "TimeoutError: the handler timed out after 1 s"
 
 
 @pytest.mark.parametrize(("action", "awaited"), [("cooperate", False), ("sleep", True)])

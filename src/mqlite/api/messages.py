@@ -23,7 +23,7 @@ class BaseMessage(MessageData):
     """What sync and async messages share. The fields never change after receipt; renewals
     are reported in results, not written back.
 
-    The lease surely lasts until `lease_deadline`, in seconds of the handle's clock
+    The lease lasts at least until `lease_deadline`, in seconds of the handle's clock
     (`mq.clock.elapsed() / 1000`, by default that of `time.monotonic()`); 0 where there is none."""
 
     queue: str = ""

@@ -118,7 +118,7 @@ def fill(mq: MQ, rounds: int, pass_time: Callable[[], None]) -> None:
     for message in mq.receive("thumbnails", max_messages=2):
         message.defer()
     for message in mq.receive("thumbnails"):
-        message.abandon(error="TimeoutError: the image server did not answer within 10 s")
+        message.abandon(error="TimeoutError: the image server did not respond within 10 s")
     mq.receive("payments", max_messages=2)
     for days in (1, 2, 7):
         mq.send("reports", json={"report": "sales", "days": days}, delay=f"{days}d")
@@ -221,7 +221,7 @@ class _Shop:
         if queue == "emails" and b"goran" in body:
             return "SMTPRecipientsRefused: 550 5.1.1 <goran@example.org>: mailbox unavailable"
         if queue == "payments" and chance < 0.08:
-            return "TimeoutError: the payment gateway did not answer within 10 s"
+            return "TimeoutError: the payment gateway did not respond within 10 s"
         if queue == "billing" and chance < 0.04:
             return "KeyError: 'vat_id'"
         return "ConnectionResetError: [Errno 104] Connection reset by peer" if chance > 0.98 else ""

@@ -45,16 +45,24 @@ _log: Final = logging.getLogger(__name__)
 
 @store_command("worker", help="Run the workers that a module declares until it is stopped.")
 @positional("app", "<module:name>")
-@option("--queue", "queues", multiple=True, metavar="queue", help="only this; may be repeated")
+@option(
+    "--queue", "queues", multiple=True, metavar="queue", help="only this queue; may be repeated"
+)
 @option("--concurrency", type=Integer(1, MAX_CONCURRENCY), help="concurrent handlers per queue")
 @option("--processes", type=Integer(1, 1000), help="number of child processes")
-@option("--max-running", type=Integer(1, MAX_CONCURRENCY), help="per process, over all queues")
+@option("--max-running", type=Integer(1, MAX_CONCURRENCY), help="concurrent handlers per process")
 @flag("--strict-order", help="with --max-running: take queues in the order of --queue")
-@option("--weight", "weights", multiple=True, metavar="queue=n", help="its share of --max-running")
-@option("--grace", metavar="duration", help="for a job to stop after its timeout or cancellation")
-@option("--drain-timeout", metavar="duration", help="for running jobs to finish at a shutdown")
-@option("--max-jobs-per-child", type=Integer(1, 2**53), help="replace a process after so many")
-@option("--max-memory-per-child", metavar="size", help="replace a larger process; such as 500MB")
+@option(
+    "--weight", "weights", multiple=True, metavar="queue=n", help="a queue's share of --max-running"
+)
+@option(
+    "--grace", metavar="duration", help="time for a job to stop after its timeout or cancellation"
+)
+@option("--drain-timeout", metavar="duration", help="time for jobs to finish at shutdown")
+@option("--max-jobs-per-child", type=Integer(1, 2**53), help="replace a process after n jobs")
+@option(
+    "--max-memory-per-child", metavar="size", help="replace a process above this size, e.g. 500MB"
+)
 @flag("--no-tracebacks", help="do not store tracebacks (or MQLITE_TRACEBACKS=off)")
 @flag("--in-process", help="run handlers in this process, unsupervised, as for a debugger")
 @option("--log-level", type=OneOf(*LEVELS), default="info", help=", ".join(LEVELS))
@@ -84,7 +92,7 @@ def worker(session: Session, app: str, **flags: Any) -> None:
     counted, finished = ended
     _tell(session, counted)
     if not finished:
-        raise CommandError("some handlers did not finish in time; their messages were handed back")
+        raise CommandError("some handlers did not finish in time; their messages were requeued")
 
 
 def _arguments(session: Session, app: str, flags: dict[str, Any]) -> WorkerArguments:
@@ -219,7 +227,7 @@ def _run_again(words: list[str]) -> None:
 def _log_start(mq: MQ | AsyncMQ, handlers: Iterable[tuple[str, str, int]]) -> None:
     for place, handler in enumerate(handlers):
         level = logging.INFO if place < _MOST_NAMED else logging.DEBUG
-        _log.log(level, "working on %s: %s, %d at once", *handler)
+        _log.log(level, "working on %s: %s, concurrency %d", *handler)
     # A worker whose MQLITE_DB was forgotten looks at another database than its senders.
     if opened := getattr(mq, "opened", None):
         _log.info("the database is %s", opened.location)

@@ -91,7 +91,7 @@ def _weigh(workers: Workers, arguments: WorkerArguments) -> None:
             raise CommandError(f"--weight names queue {queue!r}, which this worker does not run")
         by_queue[queue].options = {**by_queue[queue].options, "weight": weight}
     if (arguments.weights or arguments.strict_order) and not workers.pool.max_running:
-        raise CommandError("--weight and --strict-order share out a bound: give --max-running too")
+        raise CommandError("--weight and --strict-order require --max-running")
 
 
 def _find(app: str) -> Any:

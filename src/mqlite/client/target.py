@@ -80,7 +80,7 @@ class Target:
 
 
 class BrokerHandle:
-    """What clients, sync and async, say of their broker."""
+    """The broker details that sync and async clients share."""
 
     _target: Target
 

@@ -62,7 +62,7 @@ def _check_availability(found: Observation) -> None:
     )
     if http.state == "not_applicable":
         counted = http.requests or http.handlers or http.authentication
-        _require(not counted, "http is not applicable and has counted something")
+        _require(not counted, "http is not applicable but has nonzero counts")
 
 
 def _check_queues(found: Observation, queues: list[QueueGauges]) -> None:

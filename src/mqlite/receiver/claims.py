@@ -196,7 +196,7 @@ class Claim:
         if self.canceled:
             return "belongs to a job that was canceled"
         settled = self.state in (ClaimState.SETTLED, ClaimState.SETTLING)
-        return "has been settled already" if settled else "is no longer locked for this handler"
+        return "is already settled" if settled else "is no longer locked for this handler"
 
     def __str__(self) -> str:
         return f"message {self.lease[0]} of {self.queue!r}"
@@ -234,7 +234,7 @@ class Batch:
 
     def timeout_error(self) -> TimeoutError:
         limit = f"{self.timeout_ms / 1000:g} s"
-        return TimeoutError(f"the handler has taken longer than its timeout of {limit}")
+        return TimeoutError(f"the handler timed out after {limit}")
 
     @property
     def lost(self) -> bool:
@@ -243,11 +243,10 @@ class Batch:
 
 
 class Delivery(Message):
-    """The message a handler is given, or `MQ.keeping` yields: a `Message` that knows whether its
-    lease is lost.
+    """A `Message` that tracks its lease. Handlers receive one, and `MQ.keeping` yields them.
 
-    Once it is settled by its methods, its receiver leaves it alone. Once the lease is lost
-    every method raises LockLost. `mq` is the queue's handle, by which a handler can send.
+    If the handler settles it, the receiver does not settle it again. After the lease is lost, every
+    method raises LockLost. `mq` is the queue's handle, which a handler can use to send.
     """
 
     claim: Claim | None = None
@@ -256,12 +255,13 @@ class Delivery(Message):
 
     @property
     def lost(self) -> bool:
-        """Whether somebody else may have the message by now: stop working on it."""
+        """Whether the lease is lost. Another consumer may have the message, so stop working on
+        it."""
         return _held(self.claim).lost
 
     @property
     def canceled(self) -> bool:
-        """Whether its job was canceled; then it is `lost`, too."""
+        """Whether its job was canceled. If so, `lost` is also true."""
         return _held(self.claim).canceled
 
     @property
@@ -270,7 +270,7 @@ class Delivery(Message):
 
 
 class AsyncDelivery(AsyncMessage):
-    """`Delivery` for an async handler, whose task is cancelled when the lease is lost."""
+    """`Delivery` for an async handler, whose task is canceled when the lease is lost."""
 
     claim: Claim | None = None
     if TYPE_CHECKING:
@@ -278,12 +278,13 @@ class AsyncDelivery(AsyncMessage):
 
     @property
     def lost(self) -> bool:
-        """Whether somebody else may have the message by now: stop working on it."""
+        """Whether the lease is lost. Another consumer may have the message, so stop working on
+        it."""
         return _held(self.claim).lost
 
     @property
     def canceled(self) -> bool:
-        """Whether its job was canceled; then it is `lost`, too."""
+        """Whether its job was canceled. If so, `lost` is also true."""
         return _held(self.claim).canceled
 
     @property

@@ -60,7 +60,7 @@ class LocalExecutor:
     ) -> None:
         if async_mq is None and any(work.is_async for work in works):
             raise InvalidArgument(
-                "handler is a coroutine function; use a queue of open_async or connect_async"
+                "handler is a coroutine function; use a handle from open_async or connect_async"
             )
         self.lock = threading.Lock()
         self.context = copy_context()
@@ -165,7 +165,7 @@ class LocalExecutor:
         text = "%d of at most %d threads are busy with handlers of %r that have timed out"
         batch.lane.reporter.log(logging.WARNING, text, hanging, MOST_HANGING, queue)
         if hanging >= MOST_HANGING:
-            why = f"{hanging} handlers of {queue!r} hang; start a new process"
+            why = f"{hanging} handlers of {queue!r} are hung; restart the process"
             self.listener.fail(TimeoutError(why))
 
     def cut_off(self, batches: Sequence[Batch]) -> bool:

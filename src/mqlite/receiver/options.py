@@ -105,12 +105,12 @@ def read_options(queue: str, options: ReceiverOptions) -> ReceiverSettings:
     if batch is not None:
         checks.integer(batch, "batch", 1, LARGEST_BATCH)
     elif "batch_wait" in options:
-        raise InvalidArgument("batch_wait is for handlers of a batch; give batch, too")
+        raise InvalidArgument("batch_wait requires batch")
     prefetch = options.get("prefetch")
     if prefetch is None:
         prefetch = 0 if batch else MAX_PREFETCH
     elif batch:
-        raise InvalidArgument("prefetch is for handlers of single messages; give it or batch")
+        raise InvalidArgument("prefetch cannot be combined with batch")
     retry_delay = options.get("retry_delay", 0)
     if not callable(retry_delay):
         to_ms(retry_delay, "retry_delay")

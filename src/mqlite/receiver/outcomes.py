@@ -23,20 +23,20 @@ H = TypeVar("H", bound=Handler)
 
 
 class Outcome(Exception):
-    """Base of the outcomes. They are exceptions so that a handler can also raise them, from
-    however deep it is."""
+    """Base class of the outcomes. They are exceptions, so a handler can return one or raise it from
+    any call depth."""
 
     counted_as: ClassVar[str] = "completed"
 
     @property
     def why(self) -> str:
-        """What the log says of a message that this makes a dead letter."""
-        return "delivered too often"
+        """The reason that is logged if this outcome dead-letters the message."""
+        return "delivery limit reached"
 
 
 class Complete(Outcome):
-    """Done: remove the message. What any other return value means, too, which is then the `answer`:
-    it is sent to the `reply_to` of the message, if there is one, and is the result of its job."""
+    """Complete the message, which removes it. Any other return value does the same, and is used as
+    the `answer`: it is sent to the message's `reply_to`, if set, and stored as its job's result."""
 
     answer: Any = None
 
@@ -46,8 +46,8 @@ class Complete(Outcome):
 
 
 class Abandon(Outcome):
-    """Give the message back for another delivery, after `delay` or the queue's retry policy;
-    counts as a failure, of which `error` says why."""
+    """Return the message for redelivery, after `delay` or the queue's retry delay. Counts as a
+    failure, with `error` as its reason."""
 
     counted_as = "abandoned"
     delay: Duration = 0  # here too for a subclass that does not call `__init__`
@@ -61,12 +61,12 @@ class Abandon(Outcome):
 
     @property
     def why(self) -> str:
-        return f"delivered too often, the last error is {self.error or 'not known'}"
+        return f"delivery limit reached; last error: {self.error or 'unknown'}"
 
 
 class Snooze(Outcome):
-    """Deliver the message again after `delay`. No failure; where the queue counts deliveries
-    it is as good as `Abandon`."""
+    """Redeliver the message after `delay`, without counting a failure. On a queue that counts
+    deliveries, it uses up a delivery as `Abandon` does."""
 
     counted_as = "snoozed"
     delay: Duration = 0
@@ -144,8 +144,8 @@ def judge(answer: Any) -> Decided:
         if inspect.iscoroutine(answer):
             answer.close()
         return InvalidArgument(
-            f"the answer of the handler is of type {type(answer).__name__}, and nobody awaits it or"
-            " iterates over it; await in an `async def`, on a queue of open_async or connect_async"
+            f"the handler's return value of type {type(answer).__name__} is never awaited or"
+            " iterated; await it in an `async def`, with a handle from open_async or connect_async"
         )
     return Complete(answer)
 

@@ -101,8 +101,8 @@ def _decided(number: int, refused: Mapping[int, Decided], answer: Any) -> list[D
     everything else is for all. The others were `refused`, by their places."""
     if isinstance(answer, list) and len(answer) != number:
         answer = InvalidArgument(
-            f"the handler answers a list of {len(answer)} for {number} messages; give one answer"
-            " for each, in their order, or none"
+            f"the handler returned a list of {len(answer)} for {number} messages; return one"
+            " result per message, in order, or None"
         )
     decided = [*map(judge, answer)] if isinstance(answer, list) else [judge(answer)] * number
     for place, why in refused.items():
@@ -147,7 +147,7 @@ def _needed(handler: Handler, most: int) -> int:
     try:
         signature.bind(*[None] * min(needed, most))
     except TypeError as error:
-        given = "the message" if most == 1 else "the value and, if it takes two, the message"
+        given = "the message" if most == 1 else "the value and optionally the message"
         raise InvalidArgument(f"handler must take {given}: {error}") from None
     return needed
 

@@ -21,9 +21,12 @@ log: Final = get_logger("mqlite.receiver")
 
 
 class Counts(msgspec.Struct, frozen=True):
-    """What became of the messages so far. `released`: handed back unhandled, uncounted;
-    `lost`: the lease ended before they were settled; `unsettled`: settling them failed, and
-    they come back when their lease ends; `canceled`: their jobs were, while they were held."""
+    """The number of messages so far, by outcome.
+
+    `released`: returned to the queue unhandled, without counting the delivery. `lost`: the lease
+    ended before they were settled. `unsettled`: settling failed, so they are redelivered when their
+    lease ends. `canceled`: their job was canceled while the receiver held them.
+    """
 
     completed: int = 0
     abandoned: int = 0

@@ -120,7 +120,7 @@ def establish(declared: Sequence[CronFunction]) -> Asking[None]:
             _log.debug("another process has just set schedule %s", config.name)
     for queue, name in present:
         _log.warning(
-            "schedule %s of queue %s goes on, but no function here is declared for it; if its code"
+            "schedule %s of queue %s still runs, but this worker has no function for it; if its code"
             " was removed, delete it (mqlite schedules delete)",
             name,
             queue,
@@ -165,8 +165,7 @@ def _report_change(known: Schedule, function: CronFunction) -> None:
     else:
         return
     _log.warning(
-        "schedule %r %s; if two functions share this name, give one another with"
-        " cron(..., name=...)",
+        "schedule %r %s; if two functions share this name, rename one with cron(..., name=...)",
         known.name,
         change,
     )

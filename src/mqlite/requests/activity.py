@@ -68,7 +68,7 @@ def list_workers() -> Request[list[WorkerInfo]]:
 
 
 def drain_worker(worker: WorkerInfo | str) -> Request[None]:
-    """Tell a worker to finish its running jobs and exit. It hears this with its next heartbeat, within
+    """Tell a worker to finish its running jobs and exit. It is notified at its next heartbeat, within
     5 seconds. Raises NotFound."""
     id_ = worker.id if isinstance(worker, WorkerInfo) else checks.text(worker, "worker")
     return DrainWorker(id=id_)

@@ -97,7 +97,7 @@ def _first_step(action: str, options: BulkOptions) -> BulkStep:
     queue, group, state = options.get("queue", ""), options.get("group", ""), options.get("state")
     if isinstance(group, FailureGroup):
         if not group.id:
-            raise InvalidArgument("this group sums up several others: select by task or error")
+            raise InvalidArgument("this group combines several others: select by task or error")
         queue, group = queue or group.queue, group.id
     states = [state] if isinstance(state, str) else checks.collection(state or (), "state")
     return BulkStep(

@@ -232,7 +232,7 @@ def wait_job(job: JobRef, *, timeout: Duration | None = None, type: Any = None) 
         return decode(msgspec.json.encode(found.result))
     except (msgspec.DecodeError, ValueError) as error:
         raise InvalidArgument(
-            f"the result of job {found.id} is not of this type: {misfit(error)}"
+            f"the result of job {found.id} does not match the expected type: {misfit(error)}"
         ) from None
 
 

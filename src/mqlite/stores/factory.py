@@ -106,15 +106,15 @@ def join(connection: Any, clock: Clock, schema: str) -> JoinedTransaction | Asyn
 
 
 def configure(connection: Any) -> None:
-    """Prepare connections to live beside a queue on the same file; once per connection, or once per
-    SQLAlchemy engine.
+    """Prepare your connections to share a SQLite file with a queue. Call it once per connection, or
+    once per SQLAlchemy engine.
 
-    Takes a SQLAlchemy `Engine`, sync or async, for all of its connections; a `sqlite3.Connection`, or
-    one of aiosqlite; Django's connection, in a `connection_created` receiver. Transactions then begin
-    with the first statement that writes, or the first send, and take the lock for writing at once:
-    who only reads holds up nobody, and who has read can still write. The connection waits at least
-    5 s for the lock, and leaves checkpoints of the log to the queue. One to PostgreSQL needs nothing
-    of this, and is left as it is.
+    Takes a SQLAlchemy `Engine`, sync or async, for all of its connections; a `sqlite3` or aiosqlite
+    connection; or Django's connection, in a `connection_created` receiver. A transaction then
+    begins at the first write or send, and takes the write lock immediately. So readers block no
+    other connection, and a connection that has read can still write. The connection waits at least
+    5 s for the lock, and leaves checkpoints of the write-ahead log to the queue. A PostgreSQL
+    connection needs no preparation, and is not changed.
     """
     if not on_postgres(connection):
         from mqlite.stores.sqlite.transactions import connection_setup

@@ -188,7 +188,7 @@ def test_a_server_that_takes_no_writes_for_a_moment_is_waited_for() -> None:
 def test_a_server_without_connections_says_so() -> None:
     with administrator() as control:
         control.execute("CREATE ROLE crowd LOGIN CONNECTION LIMIT 0")
-    with pytest.raises(Unavailable, match="takes no more connections") as refused:
+    with pytest.raises(Unavailable, match="reached its connection limit") as refused:
         mqlite.open(postgres.fresh_schema().replace("user=postgres", "user=crowd"))
     assert refused.value.reason == "overloaded"
 

@@ -87,7 +87,7 @@ class MqliteBackend(BaseTaskBackend):
 
     def enqueue(self, task: base.Task[..., Any], args: Any, kwargs: Any) -> base.TaskResult[Any]:
         """In the caller's transaction, if there is one: workers see the task with its commit, and
-        never after a rollback. Raises TypeError or ValueError for arguments that are no JSON."""
+        never after a rollback. Raises TypeError or ValueError for arguments that are not JSON."""
         self.validate_task(task)
         results.find_task(task.module_path)  # as the worker will
         due = task.run_after

@@ -21,7 +21,7 @@ def __getattr__(alias: str) -> mqlite.Embedded:
     ours = {each.alias: each for each in task_backends.all() if isinstance(each, MqliteBackend)}
     if alias not in ours:
         known = ", ".join(ours) or "none"
-        raise CommandError(f"TASKS has no backend of mqlite called {alias!r}; it has: {known}")
+        raise CommandError(f"TASKS has no mqlite backend named {alias!r}; it has: {known}")
     _log_once()
     return ours[alias].open()
 

@@ -166,7 +166,7 @@ class Heartbeats:
         earliest, latest = reply.now_ms - self._clock.elapsed(), reply.now_ms - asked
         self._worker.epoch_ms = min(max(self._worker.epoch_ms, earliest), latest)
         if reply.drain and not draining:
-            log.info("stopping: this worker was told to drain")
+            log.info("stopping: a drain of this worker was requested")
             for run in self._runs:
                 run.stop()
 

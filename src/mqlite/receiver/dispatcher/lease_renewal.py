@@ -92,7 +92,7 @@ class LeaseWatch(Rounds):
 
     def _round(self, now: int) -> int:
         live = [claim for claim in self._held() if claim.state is ClaimState.HELD]
-        self._lost([claim for claim in live if claim.deadline <= now], "ran out")
+        self._lost([claim for claim in live if claim.deadline <= now], "expired")
         return min((claim.deadline for claim in live if claim.deadline > now), default=NEVER)
 
 
@@ -205,7 +205,9 @@ class Renewer(Rounds):
                 return self._mq.renew_batch(queue, leases)
             except Unsupported as error:
                 self._batches = False
-                self._reporter(queue).tell_of_queue("renewing one by one the leases of", error)
+                self._reporter(queue).tell_of_queue(
+                    "falling back to individual lease renewals for", error
+                )
         return [self._result(queue, lease) for lease in leases]
 
     def _result(self, queue: str, lease: Lease) -> RenewResult:
@@ -265,7 +267,9 @@ def _keeping(mq: BaseMQ, claims: list[Claim], on_error: OnError | None) -> Gener
     clock = mq.clock
     queues = sorted({claim.queue for claim in claims})
     if len(queues) > 1:
-        raise InvalidArgument(f"messages must be of one queue, got some of {', '.join(queues)}")
+        raise InvalidArgument(
+            f"messages must all be from one queue, got messages from {', '.join(queues)}"
+        )
     if not all(claim.lease[1] for claim in claims):
         raise InvalidArgument("messages must be locked; receive_and_delete locks none")
 

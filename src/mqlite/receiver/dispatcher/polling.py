@@ -176,5 +176,5 @@ class Poller:
         except Closed:
             return []
         except MqliteError as error:
-            lane.reporter.tell_of_queue("cannot hand back what may have been claimed from", error)
+            lane.reporter.tell_of_queue("cannot release messages possibly claimed from", error)
             return []

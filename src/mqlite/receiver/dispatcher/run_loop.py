@@ -145,7 +145,7 @@ class Run:
     def began(self, batch: Batch) -> bool:
         now = self._clock.elapsed()
         if lost := [claim for claim in batch.claims if claim.lost_at(now)]:
-            self._lost(lost, "ran out before its handler began")
+            self._lost(lost, "expired before its handler started")
             batch.claims = [claim for claim in batch.claims if claim not in lost]
         self.began_at(batch, now)
         return bool(batch.claims)
@@ -191,7 +191,7 @@ class Run:
                 self._inflight.settled([claim])
             # Another thread or task of the handler's may be about to settle it.
             elif not claim.after_settling(partial(self.settle, batch, [(claim, outcome)])):
-                self._lost([claim], "ran out")
+                self._lost([claim], "expired")
                 self._settler.forget(claim)
         self._settler.put(left)
 
@@ -297,12 +297,12 @@ class Run:
     def _give_up(self) -> None:
         """The queue has not responded about what is still held now."""
         if self._claimer.thread.is_alive():
-            unknown = OutcomeUnknown("the last receive was not answered before the receiver ended")
+            unknown = OutcomeUnknown("the receiver stopped before its last receive returned")
             reporter = next(iter(self.lanes.values())).reporter
-            reporter.tell_of_queue("may have claimed messages of", unknown)
+            reporter.tell_of_queue("may have claimed messages from", unknown)
         for claim in self._inflight.held():
             self.clean = False
             reporter = self._reporter(claim.queue)
             reporter.add("unsettled")
-            error = OutcomeUnknown(f"{claim} was not settled before the receiver ended")
+            error = OutcomeUnknown(f"{claim} was not settled before the receiver stopped")
             reporter.tell_of_message("may not be settled", error, claim.message)

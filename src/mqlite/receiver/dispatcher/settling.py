@@ -192,7 +192,7 @@ class Settler:
         try:
             send_replies(self._mq, [claim])
         except MqliteError as error:
-            self._reporter(claim).tell_of_message("cannot tell the caller", error, claim.message)
+            self._reporter(claim).tell_of_message("cannot notify the caller", error, claim.message)
 
     def _settled(self, claims: Sequence[Claim]) -> None:
         settled = ClaimState.SETTLED

@@ -52,11 +52,13 @@ class CallOptions(MessageFields, total=False):
 
 
 class Worker(partial[Any], Generic[T, P, R_co]):
-    """A declared handler: the function as it was, which knows its `queue`, and can be sent to.
+    """A declared handler. It can still be called directly, and has methods that send to its
+    `queue`.
 
-    What it is sent travels as JSON. A value that its `type` would reject or change is refused with
-    InvalidArgument. `mq` is any handle, also a transaction or an outbox; with an
-    async one the answer is awaited."""
+    Values are sent as JSON. A value that the handler's `type` would reject or change raises
+    InvalidArgument. `mq` is any handle, including a transaction or an outbox; with an async one,
+    await the result.
+    """
 
     queue: str
     options: ReceiverOptions
@@ -75,7 +77,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         self, mq: AsyncSending, value: T, /, **options: Unpack[SendOptions]
     ) -> Awaitable[int]: ...
     def send(self, mq: Any, value: T, /, **options: Unpack[SendOptions]) -> Any:
-        """`mq.send` of a value to the queue of this handler, with the same options."""
+        """Send a value to this handler's queue. Takes the options of `mq.send`."""
         return mq.send(self.queue, json=self._checked(value), **options)
 
     @overload
@@ -87,7 +89,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         self, mq: AsyncSending, values: Iterable[T], /, **options: Unpack[SendOptions]
     ) -> Awaitable[list[int]]: ...
     def send_batch(self, mq: Any, values: Iterable[T], /, **options: Any) -> Any:
-        """`send` for several values, in one transaction; the options are those of each."""
+        """Send several values in one transaction. The options apply to each of them."""
         when = {name: options.pop(name) for name in ("at", "delay", "ttl") if name in options}
         messages = [sending.message(json=self._checked(value), **options) for value in values]
         return mq.send_batch(self.queue, messages, **when)
@@ -115,8 +117,8 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         self, mq: AsyncBaseMQ, value: T, /, **options: Unpack[CallOptions]
     ) -> Awaitable[R_co]: ...
     def call(self, mq: Any, value: T, /, **options: Unpack[CallOptions]) -> Any:
-        """`mq.call` with a value: sends it, and waits for what the handler returns, which is decoded
-        to the type that it is declared to return."""
+        """Send a value and wait for the handler's return value, decoded to its declared return
+        type. Takes the options of `mq.call`."""
         return mq.call(self.queue, json=self._checked(value), type=self._answer, **options)
 
     @overload
@@ -126,11 +128,11 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         self, mq: AsyncSending, value: T, /, **options: Unpack[JobOptions]
     ) -> Awaitable[Job]: ...
     def enqueue(self, mq: Any, value: T, /, **options: Unpack[JobOptions]) -> Any:
-        """`mq.enqueue` of a value to the queue of this handler, with the same options."""
+        """Enqueue a value as a job for this handler. Takes the options of `mq.enqueue`."""
         return mq.enqueue(self.queue, json=self._checked(value), **options)
 
     def job(self, value: T, /, **options: Unpack[JobOptions]) -> OutJob:
-        """`mqlite.job` of a value for this handler."""
+        """Create a job for this handler without enqueueing it; see `mqlite.job`."""
         return jobs.job(self.queue, json=self._checked(value), **options)
 
     @overload
@@ -158,7 +160,8 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         self, mq: AsyncBaseMQ, job: JobRef, /, *, timeout: Duration | None = None
     ) -> Awaitable[R_co]: ...
     def wait(self, mq: Any, job: JobRef, /, *, timeout: Duration | None = None) -> Any:
-        """`mq.wait_job`, whose result is decoded to the type that the handler is declared to return."""
+        """Wait for a job and return its result, decoded to the handler's declared return type; see
+        `mq.wait_job`."""
         return mq.wait_job(job, timeout=timeout, type=self._answer)
 
     def _checked(self, value: T) -> Any:

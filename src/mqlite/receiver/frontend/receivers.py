@@ -32,7 +32,7 @@ def check_sync(mq: object, *, instead: str) -> None:
 def check_async(mq: object, *, instead: str) -> None:
     """Raises InvalidArgument for a sync handle, naming the function that takes one."""
     if not hasattr(mq, "__aenter__"):
-        raise InvalidArgument(f"mq is not async: call {instead}, or give an async handle")
+        raise InvalidArgument(f"mq is not async: call {instead}, or pass an async handle")
 
 
 def begin_run(
@@ -79,7 +79,7 @@ class _Receiver:
 
     @property
     def counts(self) -> Counts:
-        """What became of the messages so far."""
+        """The number of messages so far, by outcome."""
         return self._lane.reporter.counts
 
     @property
@@ -89,19 +89,20 @@ class _Receiver:
 
     @property
     def error(self) -> BaseException | None:
-        """What has ended the run, if it did not end as it was told to."""
+        """The error that ended the run, or None."""
         return None if self._run is None else self._run.error
 
     def stop(self) -> None:
-        """Claim nothing more and let `run` return when what is running has finished, or the
-        drain's time is up. From any thread; returns at once."""
+        """Stop claiming messages. `run` returns when the running handlers finish or `drain_timeout`
+        expires. Can be called from any thread, and returns immediately."""
         self._check_process()
         self._stopped = True
         if self._run is not None:
             self._run.stop()
 
     def abandon(self) -> None:
-        """`stop`, without waiting for handlers: their messages are handed back at once."""
+        """`stop` without waiting for handlers: their messages are returned to the queue
+        immediately."""
         self._check_process()
         self._stopped = True
         if self._run is not None:
@@ -112,13 +113,13 @@ class _Receiver:
 
     def _check_process(self) -> None:
         if os.getpid() != self._pid:
-            raise WrongProcess("this receiver was made before a fork; make another one here")
+            raise WrongProcess("this receiver was created before a fork; create a new one")
 
     def begin(self, handler: Handler, finished: Callable[[], object]) -> Run:
-        """Start the threads of a run; for an async receiver, from the event loop of its tasks."""
+        """Start the threads of a run. For an async receiver, call it in its tasks' event loop."""
         self._check_process()
         if self._run is not None:
-            raise InvalidArgument("a receiver runs once; make another one")
+            raise InvalidArgument("a receiver can run only once; create a new one")
         works = [QueueHandler(self._lane, handler)]
         return begin_run(self._mq, works, PoolSettings(), self._starting, finished)
 
@@ -130,33 +131,35 @@ class _Receiver:
 
 
 class Receiver(_Receiver):
-    """Runs a plain function for every message of a queue; made by `mq.receiver`."""
+    """Runs a sync function for every message of a queue; created by `mq.receiver`."""
 
     _mq: BaseMQ
 
     def run(self, handler: Handler, *, handle_signals: bool = True) -> bool:
-        """Receive until stopped; answers whether every handler could finish.
+        """Receive until stopped; returns whether every handler finished.
 
-        On the main thread SIGINT and SIGTERM stop it, and a second one abandons what is
-        running; on other threads, and without `handle_signals`, they are left alone.
-        Raises what lasts, such as NotFound, PermissionDenied or Closed, after reporting it.
+        On the main thread, SIGINT or SIGTERM stops it, and a second signal abandons the running
+        handlers. On other threads, or with `handle_signals=False`, no signal handlers are
+        installed. Permanent errors, such as NotFound, PermissionDenied or Closed, are reported and
+        then raised.
         """
         return run_together([partial(self.begin, handler)], handle_signals=handle_signals)
 
 
 class AsyncReceiver(_Receiver):
-    """Runs a coroutine function as tasks of the event loop, or a plain function in threads, for
-    every message of a queue; made by `mq.receiver`."""
+    """Runs a handler for every message of a queue: a coroutine function as tasks of the event loop,
+    or a sync function in threads. Created by `mq.receiver`."""
 
     _mq: AsyncBaseMQ
 
     async def run(self, handler: Handler, *, handle_signals: bool = False) -> bool:
-        """Receive until stopped; answers whether every handler could finish.
+        """Receive until stopped; returns whether every handler finished.
 
-        With `handle_signals`, in the main thread's loop, SIGINT and SIGTERM stop it, and a
-        second one abandons what is running; by default they are left to whoever runs the
-        loop. Cancelled, it hands back what is running, and goes on to be cancelled.
-        Raises what lasts, such as NotFound, PermissionDenied or Closed, after reporting it.
+        With `handle_signals`, in the main thread's loop, SIGINT or SIGTERM stops it, and a second
+        signal abandons the running handlers. By default no signal handlers are installed. If its
+        task is canceled, it returns the messages of running handlers to the queue and propagates
+        the cancellation. Permanent errors, such as NotFound, PermissionDenied or Closed, are
+        reported and then raised.
         """
         return await run_together_async(
             [partial(self.begin, handler)], handle_signals=handle_signals

@@ -62,7 +62,7 @@ class Question:
     def fields(self, given: SendFields) -> dict[str, Any]:
         """What its message is sent with: nobody shall work on it when nobody waits any more."""
         if own := given.keys() & {"reply_to", "correlation_id", "ttl"}:
-            raise InvalidArgument(f"{min(own)} is given by the call itself")
+            raise InvalidArgument(f"{min(own)} cannot be passed to call(), which sets it")
         return {**given, "correlation_id": self.id, "ttl": f"{self.timeout_ms}ms"}
 
     def result(self) -> Any:
@@ -70,18 +70,18 @@ class Question:
         answer = self.answer
         if answer is None:
             limit = f"{self.timeout_ms / 1000:g} s"
-            raise TimeoutError(f"no answer to the message to {self._queue!r} within {limit}")
+            raise TimeoutError(f"no reply from {self._queue!r} within {limit}")
         if isinstance(answer, BaseException):
             raise answer
         if why := answer.properties.get(ERROR):
-            raise CallFailed(f"the message to {self._queue!r} has failed: {why}")
+            raise CallFailed(f"the call to {self._queue!r} failed: {why}")
         if self._decode is None:
             return answer.json() if answer.content_type == "application/json" else answer.body
         try:
             return decoded(self._decode, answer)
         except InvalidPayload as error:
             raise CallFailed(
-                f"the answer from {self._queue!r} is of another type: {error}"
+                f"the reply from {self._queue!r} does not match the expected type: {error}"
             ) from None
 
 

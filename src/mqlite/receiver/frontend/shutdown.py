@@ -62,10 +62,10 @@ class _Group:
     def _tell_of_signal(self) -> None:
         running = sum(run.running.total() for run in self._runs)
         if self._signals == 1:
-            then = "; a second signal hands their messages back" if running else ""
+            then = "; a second signal requeues their messages" if running else ""
             log.info("stopping: waiting for %d running handlers%s", running, then)
         elif self._signals == 2:
-            log.info("handing back the messages of %d running handlers", running)
+            log.info("requeuing the messages of %d running handlers", running)
 
     def abandon(self) -> None:
         for run in self._runs:

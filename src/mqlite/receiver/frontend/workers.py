@@ -51,12 +51,13 @@ class Running(Protocol):
 
 
 class Workers:
-    """A registry of handlers. Needs no queue to be open, so a module that declares them can be
-    imported anywhere; `mqlite worker module:name` opens one and runs them.
+    """A registry of handlers. It needs no open queue, so a module that declares handlers can be
+    imported anywhere; `mqlite worker module:name` opens the queue and runs them.
 
-    `max_running` bounds the handlers that run at once in a process, over all queues. Queues then take
-    turns by their `weight`; with `strict_order`, a free slot goes to the first declared queue that has
-    a message. Raises InvalidArgument."""
+    `max_running` limits the concurrent handlers in a process, across all queues. The queues share
+    the slots in proportion to their `weight`; with `strict_order`, a free slot goes to the first
+    declared queue that has a message. Raises InvalidArgument.
+    """
 
     def __init__(self, *, max_running: int | None = None, strict_order: bool = False) -> None:
         self.pool = read_pool(max_running, strict_order)
@@ -79,17 +80,17 @@ class Workers:
     def worker(self, queue: str, **options: Unpack[ReceiverOptions]) -> DeclareAny: ...
 
     def worker(self, queue: str, **options: Unpack[ReceiverOptions]) -> Any:
-        """Declare the decorated function the handler of a queue, with the options of
-        `receiver`; it becomes a `Worker`. Raises InvalidArgument, also where the queue has one
-        already."""
+        """Declare the decorated function as the handler of a queue, and turn it into a `Worker`.
+        Takes the options of `receiver`. Raises InvalidArgument, also if the queue already has a
+        handler."""
         read_options(queue, options)
 
         def declare(handler: Handler) -> Worker[Any, ..., Any]:
             preparing_for(handler, options.get("type"), options.get("batch", 0))
             if queue in self._workers:
-                raise InvalidArgument(f"queue {queue!r} has a worker already")
+                raise InvalidArgument(f"queue {queue!r} already has a worker")
             if options.get("type") is None and (kind := annotated_payload(handler)):
-                text = "the handler of %r gets a message; for its decoded body give type=%s"
+                text = "the handler of %r receives a message; for the decoded body, pass type=%s"
                 log.warning(text, queue, kind.__name__)
             worker: Worker[Any, ..., Any] = Worker(handler)
             update_wrapper(worker, handler)
@@ -103,27 +104,27 @@ class Workers:
     def route(
         self, queue: str, router: Router, *, uses_loop: bool, **options: Unpack[RunOptions]
     ) -> None:
-        """Declare a queue whose messages have different handlers. `uses_loop`: some of those are
-        coroutine functions. Raises InvalidArgument."""
+        """Declare a queue whose messages go to different handlers. Set `uses_loop` if any of them
+        is a coroutine function. Raises InvalidArgument."""
         worker = self.worker(queue, **options)(router)
         worker.routed, worker.uses_loop = True, uses_loop
 
     def on_child_start(self, hook: H) -> H:
-        """Call the decorated function in each process that runs handlers, before its first job. If it
-        raises, the process has failed to start. It may be a coroutine function."""
+        """Call the decorated function, sync or async, in each process that runs handlers, before
+        its first job. If it raises, the process fails to start."""
         self.hooks.add_start(hook)
         return hook
 
     def on_child_stop(self, hook: H) -> H:
-        """Call the decorated function after the last job of a process, unless that is killed. It may be
-        a coroutine function."""
+        """Call the decorated function, sync or async, after the last job of a process, unless the
+        process is killed."""
         self.hooks.add_stop(hook)
         return hook
 
     def around_job(self, hook: H) -> H:
-        """Wrap each call of a handler in the decorated function. It gets the message (the list of them
-        for a batch), and either yields once or returns a context manager. What the handler raises is
-        raised at the `yield`; what the hook raises fails the job."""
+        """Wrap each handler call in the decorated function. It receives the message (a list for a
+        batch), and either yields once or returns a context manager. The handler's exception is
+        raised at the `yield`; an exception from the hook fails the job."""
         self.hooks.add_around(hook)
         return hook
 
@@ -135,14 +136,13 @@ class Workers:
         timeout: Duration | None = None,
         **settings: Unpack[ScheduleSettings],
     ) -> Callable[[H], H]:
-        """Run the decorated function at the times of a cron expression, with the settings of
-        `create_schedule`. It gets a message, as every handler does, if it has a parameter for it.
-        `timeout` is that of a handler.
+        """Run the decorated function on a cron schedule, with the settings of `create_schedule`.
+        The function receives the message if it has a parameter for it. `timeout` limits each call.
 
-        The schedule is called `name`, by default as the function is. It is created, or changed to
-        what stands here, when the workers start; then each time is handled once, however many
-        processes run them. Its messages wait in a queue of their own, `cron.` and the name. Raises
-        InvalidArgument."""
+        `name` is the schedule's name, by default the function's. The schedule is created or updated
+        when the workers start. Each run is handled once, however many processes run the workers.
+        Its messages use a dedicated queue, `cron.<name>`. Raises InvalidArgument.
+        """
         Cron.parse(cron, settings.get("timezone", "UTC"))
 
         def declare(handler: H) -> H:
@@ -163,17 +163,20 @@ class Workers:
         return iter(self._workers.values())
 
     def limit(self, queues: Collection[str] = (), **options: Unpack[RunOptions]) -> None:
-        """Run only the handlers of these queues, if any are named and in that order, and all with these options in
-        place of those that are declared. Raises InvalidArgument for a queue without a handler."""
+        """Run only the handlers of these queues, in this order; all of them if none is named.
+        `options` override the declared ones. Raises InvalidArgument for a queue without a
+        handler."""
         if unknown := sorted(set(queues) - self._workers.keys()):
             known = ", ".join(self._workers)
-            raise InvalidArgument(f"queue {unknown[0]!r} has no worker; those that have: {known}")
+            raise InvalidArgument(
+                f"queue {unknown[0]!r} has no worker; queues with workers: {known}"
+            )
         self._workers = {queue: self._workers[queue] for queue in queues or self._workers}
         for worker in self:
             worker.options = {**worker.options, **options}
 
     def declared(self) -> list[Worker[Any, ..., Any]]:
-        """All of them. Raises InvalidArgument where there are none."""
+        """All declared handlers. Raises InvalidArgument if there are none."""
         if not self._workers:
             raise InvalidArgument("there are no workers; declare them with @worker(queue)")
         return list(self)
@@ -185,7 +188,7 @@ class Workers:
 
     @property
     def counts(self) -> dict[str, Counts]:
-        """What became of the messages so far, by queue."""
+        """The number of messages so far, by queue and outcome."""
         return {lane.queue: lane.reporter.counts for lane in self._lanes}
 
     @property
@@ -195,14 +198,14 @@ class Workers:
         return {lane.queue: running.get(lane.queue, 0) for lane in self._lanes}
 
     def run(self, mq: BaseMQ, *, handle_signals: bool = True) -> bool:
-        """Run all handlers over a sync queue until they are stopped or one fails; see
+        """Run all handlers on a sync handle until they are stopped or a permanent error occurs; see
         `Receiver.run`."""
         check_sync(mq, instead="run_async")
         return self.run_here(mq, handle_signals=handle_signals)
 
     async def run_async(self, mq: AsyncBaseMQ, *, handle_signals: bool = False) -> bool:
-        """Run all handlers over an async queue until they are stopped or one fails; see
-        `AsyncReceiver.run`."""
+        """Run all handlers on an async handle until they are stopped or a permanent error occurs;
+        see `AsyncReceiver.run`."""
         check_async(mq, instead="run")
         return await self.run_here_async(mq, handle_signals=handle_signals)
 
@@ -221,12 +224,12 @@ class Workers:
             return await run_together_async([begin], handle_signals=handle_signals)
 
     def establish(self, mq: BaseMQ | AsyncBaseMQ) -> base.Asking[None]:
-        """See to it that there are the schedules that are declared here."""
+        """Create or update the declared schedules."""
         if self._schedules or not mq.remote:  # over a broker that takes a right of its own
             yield from establish(self._schedules)
 
     def stop(self) -> None:
-        """Stop what is running; see `Receiver.stop`."""
+        """Stop the current run; see `Receiver.stop`."""
         if run := self._running():
             run.stop()
 
@@ -241,7 +244,7 @@ class Workers:
         return self._run
 
     def prepare(self) -> list[QueueHandler]:
-        """The handlers, for a run that begins in this process. Raises InvalidArgument."""
+        """The handlers for a run in this process. Raises InvalidArgument."""
         works = [
             QueueHandler(
                 QueueLane(read_options(worker.queue, worker.options), self.pool),
@@ -255,7 +258,7 @@ class Workers:
         return works
 
     def attach(self, run: Running) -> None:
-        """`stop`, `abandon` and `running` refer to this from now on."""
+        """Make `stop`, `abandon` and `running` refer to this run."""
         self._run, self._pid = run, os.getpid()
 
     def _begin(self, mq: BaseMQ | AsyncBaseMQ, wait_for_queues: bool) -> Begin:

@@ -112,7 +112,7 @@ def translated(error: BaseException) -> MqliteError | None:
         )
     if error.status == 404:
         return InvalidArgument(f"there is no libSQL database at this address; {_BROKER}")
-    return Unavailable(f"the database server refuses this ({error})", reason="storage")
+    return Unavailable(f"the database server refuses the request ({error})", reason="storage")
 
 
 def unknown(error: Unheard, *, repeatable: bool) -> OutcomeUnknown:

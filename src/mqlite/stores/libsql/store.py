@@ -104,7 +104,7 @@ class LibsqlStore(RemoteStore):
                     if self.visiting:
                         raise Unsupported(
                             "on libSQL only the process that owns the database can change queues and"
-                            " topics: ask its broker"
+                            " topics: use its broker"
                         ) from None
                     self._alone.add(operation.name)
             with self._gate.alone(deadline):

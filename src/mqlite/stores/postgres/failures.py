@@ -59,7 +59,7 @@ _PASSING: Final = (
 _REFUSED: Final = ("storage", "the database server refuses the statement")
 _REASONS: Final = {
     "53100": ("disk_full", "the disk of the database server is full"),
-    _READ_ONLY: ("read_only", "the database server takes no writes"),
+    _READ_ONLY: ("read_only", "the database server is read-only"),
     "42501": ("read_only", "the role lacks a required privilege"),
     "42P01": ("database_gone", "the tables of the queue are gone"),
     "3F000": ("database_gone", "the schema of the queue is gone"),
@@ -164,10 +164,10 @@ def _translated(error: psycopg.Error) -> MqliteError | None:
 
 def _without_code(text: str) -> tuple[str, str]:
     if _says(text, _FULL):
-        return "overloaded", "the database server takes no more connections"
+        return "overloaded", "the database server has reached its connection limit"
     if _says(text, _STANDBY):
         return "read_only", (
-            "the database server takes no writes: it is a standby, or"
+            "the database server is read-only: it is a standby, or"
             " default_transaction_read_only is on"
         )
     if "FATAL:" in text:

@@ -14,14 +14,14 @@ from mqlite import cli
 
 _PASSED_ON: Final = {
     "--queue": "only this queue; may be repeated",
-    "--concurrency": "tasks at once, of each queue in each process",
-    "--processes": "how many processes work",
-    "--max-running": "tasks at once in each process, over all queues",
-    "--weight": "queue=n: its share of --max-running; may be repeated",
-    "--grace": "for a task to stop after its timeout or cancellation",
-    "--drain-timeout": "for running tasks to finish at a shutdown",
-    "--max-jobs-per-child": "replace a process after so many tasks",
-    "--max-memory-per-child": "replace a larger process; such as 500MB",
+    "--concurrency": "concurrent tasks per queue and process",
+    "--processes": "number of worker processes",
+    "--max-running": "concurrent tasks per process, across all queues",
+    "--weight": "queue=n: the queue's share of --max-running; may be repeated",
+    "--grace": "time for a task to stop after its timeout or cancellation",
+    "--drain-timeout": "time for running tasks to finish at shutdown",
+    "--max-jobs-per-child": "replace a process after this many tasks",
+    "--max-memory-per-child": "replace a process above this size, e.g. 500MB",
     "--log-level": "debug, info, warning or error",
 }
 _SWITCHES: Final = {
