@@ -289,3 +289,23 @@ def test_secrets_are_hidden_from_what_celery_shows(url):
         shown = [connection.as_uri(), connection, stats, app.backend.as_uri(), app.bugreport()]
         assert "hunter22" not in repr(shown)
         assert connection.as_uri(include_password=True) == url
+
+
+@pytest.mark.parametrize("after", ["encode", "decode"])
+@pytest.mark.parametrize("state", ["RETRY", "FAILURE"])
+def test_a_late_state_never_replaces_a_success(make_site, monkeypatch, state, after):
+    app = make_site().app
+    slow = app._get_backend()
+    app.backend.store_result("id", None, "STARTED")
+    calls, original = [], getattr(slow, after)
+
+    def overtaken(value):
+        calls.append(value)
+        if len(calls) == {"encode": 1, "decode": 2}[after]:  # after a read of the old state
+            app.backend.store_result("id", 2, "SUCCESS")
+        return original(value)
+
+    monkeypatch.setattr(slow, after, overtaken)
+    slow.store_result("id", KeyError("late"), state)
+    result = app.AsyncResult("id")
+    assert (result.state, result.result) == ("SUCCESS", 2)

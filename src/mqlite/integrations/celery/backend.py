@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
 from hashlib import sha256
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -15,7 +16,7 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str
 from vine import promise
 
-from mqlite.errors import MessageTooLarge, MqliteError
+from mqlite.errors import MessageTooLarge, MqliteError, VersionConflict
 from mqlite.integrations.celery import chords, settings
 from mqlite.integrations.celery.database import (
     SharedDatabase,
@@ -122,9 +123,25 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def _set_with_state(self, key: str, value: str | bytes, state: str) -> None:
         ttl = self.ttl("result_failure_expires") if state == states.FAILURE else self.ttl()
         try:
-            self.retrying(lambda mq: mq.set_value(key, value, ttl=ttl))
+            if state == states.SUCCESS:
+                self.retrying(lambda mq: mq.set_value(key, value, ttl=ttl))
+            else:
+                self.retrying(lambda mq: self._set_unless_successful(mq, key, value, ttl))
         except MessageTooLarge as error:
             raise chords.too_large(error) from None
+
+    def _set_unless_successful(
+        self, mq: MQ | Outbox, key: str, value: str | bytes, ttl: float | None
+    ) -> None:
+        """Celery checks this too, but not atomically: a task sends its retry before it stores RETRY,
+        and the retry may succeed in between."""
+        while True:
+            stored = mq.get_values([key]).get(key)
+            if stored and self.decode(stored.data)["status"] == states.SUCCESS:
+                return
+            with suppress(VersionConflict):
+                mq.set_value(key, value, ttl=ttl, if_version=stored.version if stored else 0)
+                return
 
     def delete(self, key: str) -> None:
         self.retrying(lambda mq: mq.delete_values([key]))
