@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -62,8 +63,10 @@ class Tab:
         self.page.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
 
     def see(self, text: str) -> Locator:
-        """Wait until a text is there."""
-        found = self.page.get_by_text(text).first
+        """Wait until a text is there, in this case: "Resumed" is not "until it is resumed"."""
+        # Playwright's selectors cannot carry quotes in a pattern, so those are given by their codes.
+        escaped = re.sub(r"[!-/:-@\[-`{-~]", lambda at: f"\\x{ord(at[0]):02x}", text)
+        found = self.page.get_by_text(re.compile(r"\s+".join(escaped.split()))).first
         expect(found).to_be_visible()
         return found
 

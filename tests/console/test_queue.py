@@ -10,6 +10,7 @@ from console.conftest import MONITOR
 from console.tab import Tab
 from mqlite.embedded import Embedded
 from mqlite.model import OutMessage
+from patience import eventually
 
 HOSTILE = "\u202e<img src=x onerror=alert(1)>\u2066'\"&amp;${alert(2)}" + "W" * 300
 
@@ -228,8 +229,8 @@ def test_a_double_click_receives_one_message(tab: Tab, mq: Embedded) -> None:
     tab.go("#/queues/orders")
     asked: list[Route] = []
     tab.page.route("**/*QueueService/Receive", asked.append)
-    with tab.page.expect_request("**/*QueueService/Receive"):
-        tab.page.get_by_role("button", name="Receive", exact=True).dblclick()
+    tab.page.get_by_role("button", name="Receive", exact=True).dblclick()
+    eventually(lambda: tab.page.wait_for_timeout(10) or asked)  # handlers run only in such calls
     for route in asked:
         route.continue_()
     tab.see("received here")

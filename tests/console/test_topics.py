@@ -45,7 +45,7 @@ def test_a_topic_is_made_filled_and_deleted(tab: Tab, mq: Embedded) -> None:
     tab.see("1 ready")
 
     tab.click("Pause billing")
-    tab.see("paused")
+    tab.page.get_by_role("button", name="Resume billing").wait_for()
     assert mq.receive("billing") == []
     tab.click("Unsubscribe billing")
     tab.answer("Unsubscribe")
@@ -110,7 +110,7 @@ def test_a_message_is_followed_to_each_subscription(tab: Tab, mq: Embedded) -> N
 
     tab.click("Redrive")
     tab.answer("Redrive")
-    tab.see("Redriven")
+    tab.see("1 redriven")
     assert mq.stats("billing").active == 1
     tab.click("Cancel message")
     tab.answer("Cancel message")
