@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import sqlite3
 import threading
 from pathlib import Path
 from typing import Any
@@ -11,6 +13,7 @@ from typing import Any
 import pytest
 
 import insight
+import mqlite
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Event, Operation, Statement, Steps
 from mqlite.errors import (
@@ -261,3 +264,17 @@ def test_readers_finish_before_it_closes(path: Path) -> None:
         assert not closing.done()
         go_on.set()
     assert reading.result() == [(2,)]
+
+
+@pytest.mark.parametrize("many", [False, True])
+def test_check_constraints_hold_for_the_callers_sql(tmp_path, many):
+    path, insert = tmp_path / "app.db", "INSERT INTO stock VALUES (?)"
+    with contextlib.closing(sqlite3.connect(path)) as connection:
+        connection.execute("CREATE TABLE stock (count INTEGER CHECK (count >= 0))")
+    with mqlite.open(path) as mq:
+        mq.create_queue("q")
+        for _ in range(2):
+            mq.send("q", "before")
+            with pytest.raises(sqlite3.IntegrityError, match="CHECK"), mq.transaction() as tx:
+                tx.executemany(insert, [(1,), (-1,)]) if many else tx.execute(insert, (-1,))
+        assert mq.stats("q").total == 2

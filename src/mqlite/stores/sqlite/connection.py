@@ -94,6 +94,12 @@ def end_waiting(connection: sqlite3.Connection) -> None:
     _set(connection, busy_timeout=0)
 
 
+def skip_checks(connection: sqlite3.Connection, skip: bool) -> None:
+    """For `state IN (...)` in a CHECK, SQLite builds a temporary table at every write: an eighth of
+    a send. The engine writes only constants there, and all other stores still check them."""
+    _set(connection, ignore_check_constraints=int(skip))
+
+
 def open_reader(location: SqliteLocation) -> sqlite3.Connection:
     """A connection to an open file that cannot write."""
     connection = _connect(location.uri(mode="ro"))

@@ -183,6 +183,7 @@ class SqliteStore(Store):
         for suffix in ("-wal", "-shm"):  # SQLite gives them the group only under root
             copy_permissions(path, companion_of(path, suffix))
         self._membership.enter()
+        connections.skip_checks(self._connection, True)
         second = connections.open_second(self.location)
         undo.callback(second.close)
         house = self._house = Housekeeper(

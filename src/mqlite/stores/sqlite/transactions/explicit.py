@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 from mqlite.engine.steps import Effect, Operation, Plan
 from mqlite.observation.storage import StorageMeter
 from mqlite.stores.futures import TransactionTurn
+from mqlite.stores.sqlite.connection import skip_checks
 from mqlite.stores.sqlite.failures import refuse, unavailable
 from mqlite.stores.sqlite.write.committer import Committer, TransactionLost
 from mqlite.stores.sqlite.write.writer import Writer
@@ -34,6 +35,7 @@ class SqliteTransaction(BackendTransaction):
         super().__init__(source.store, source.meter)
         self.connection = source.connection
         self.give_back = turn.give_back
+        self._enforce_checks = source.enforce_checks
         self._committer = source.committer
         self._logger = source.logger
         self._turn = turn
@@ -80,6 +82,7 @@ class SqliteTransaction(BackendTransaction):
             raise
 
     def _execute(self, sql: str, parameters: Parameters) -> sqlite3.Cursor:
+        self._enforce_checks()
         cursor = self.connection.execute(sql, parameters)
         if cursor.description is not None:
             self._cursors.append(cursor)
@@ -87,6 +90,7 @@ class SqliteTransaction(BackendTransaction):
 
     def executemany(self, sql: str, rows: Iterable[Parameters]) -> sqlite3.Cursor:
         self._check()
+        self._enforce_checks()
         return self.connection.executemany(sql, rows)
 
     def _commit(self, last: Operation[None] | None) -> Sequence[Effect]:
@@ -134,6 +138,13 @@ class Transactions:
         self.meter = meter
         self.logger = logger
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="mqlite-transaction")
+        self._checks_enforced = False
+
+    def enforce_checks(self) -> None:
+        """Before the caller's own SQL. It lasts, since each change recompiles all statements."""
+        if not self._checks_enforced:
+            skip_checks(self.connection, False)
+            self._checks_enforced = True
 
     def begin(self, deadline: float) -> SqliteTransaction:
         """A transaction that belongs to the calling context. Raises Unavailable at the
