@@ -321,7 +321,7 @@ def test_several_processes_work_and_each_is_replaced_when_it_dies(
         process.send_signal(signal.SIGTERM)
         code, out, err = ended(process)
     assert (code, out) == (1, "jobs: abandoned=1 released=2\n")
-    assert "a process has ended with code -9, and is replaced in" in err
+    assert "a process exited with code -9; restarting it in" in err
     assert "Traceback" not in err
 
 

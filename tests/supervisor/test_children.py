@@ -74,7 +74,7 @@ def test_children_that_fail_at_start_are_retried_with_backoff(site):
     site.finished("a")
     (site.folder / "broken").touch()
     os.kill(site.until("began", "a"), signal.SIGKILL)
-    eventually(lambda: "is replaced in 1 s: cannot import application: RuntimeError" in site.log)
+    eventually(lambda: "retrying in 1 s: cannot import application: RuntimeError" in site.log)
     site.enqueue("return", "b")
     (site.folder / "broken").unlink()
     assert site.finished("b").attempts == 1
@@ -92,7 +92,7 @@ def test_children_that_cannot_reach_the_database_are_retried_without_backoff(sit
     (site.folder / "outage").unlink()
     site.enqueue("return", "b")
     assert site.finished("b").attempts == 1
-    assert site.log.count("is replaced in 2 s") == site.log.count("failed to start")
+    assert site.log.count("retrying in 2 s") == site.log.count("failed to start")
 
 
 def test_a_worker_starts_once_the_file_is_no_longer_locked(site):

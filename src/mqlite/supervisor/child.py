@@ -22,7 +22,7 @@ from mqlite.receiver.claims import Batch, Claim, ClaimState
 from mqlite.receiver.frontend.shutdown import caught
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.handlers import LocalExecutor, current_batch
-from mqlite.receiver.outcomes import COMPLETE, Decided, Outcome
+from mqlite.receiver.outcomes import Complete, Decided, Outcome
 from mqlite.receiver.reports import log
 from mqlite.runtime.threads import daemon
 from mqlite.supervisor import processes, protocol
@@ -32,7 +32,6 @@ from mqlite.supervisor.slots import Slots
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_READ_BYTES: Final = 1 << 18
 _SIGNALS_S: Final = 0.5
 _clock: Final = SystemClock()
 
@@ -75,7 +74,7 @@ class Link:
     def _read(self) -> Iterator[ToChild]:
         frames: Frames[ToChild] = Frames(ToChild)
         with suppress(OSError):
-            while data := self._socket.recv(_READ_BYTES):
+            while data := self._socket.recv(protocol.READ_BYTES):
                 yield from frames.feed(data)
         processes.end_own_group()
 
@@ -132,6 +131,10 @@ def _exit_status(decided: Decided) -> int:
         return (decided.code or 0) & 0xFF
     log.error("a process that a handler forked has failed", exc_info=decided)
     return 1
+
+
+def _result_of(claim: Claim) -> bytes | None:
+    return None if claim.result is None else bytes(claim.result)
 
 
 class _TrackingExecutor(ThreadPoolExecutor):
@@ -288,7 +291,8 @@ class Child:
             claim.forfeited = job.failure is not None
             if claim.state is ClaimState.HELD:  # the ticket will be another batch's
                 claim.state = ClaimState.SETTLED
-        if not (type(report) is protocol.Completed and self.slots.finish(job.ticket, job.ended)):
+        bare = type(report) is protocol.Completed and report.result is None
+        if not (bare and self.slots.finish(job.ticket, job.ended)):
             self.link.send(report)
         for claim in job.claims:
             claim.let_go()
@@ -298,13 +302,13 @@ class Child:
         special = (
             job.lane.settings.batch or claim.reply or job.failure is not None or claim.canceled
         )
-        if outcome is COMPLETE and claim.state is ClaimState.HELD and not special:
-            return protocol.Completed(job.ticket, job.ended)
+        if isinstance(outcome, Complete) and claim.state is ClaimState.HELD and not special:
+            return protocol.Completed(job.ticket, job.ended, _result_of(claim))
         results = [
             protocol.Result(
                 claim.lease[1],
                 protocol.decision_of(outcome),
-                None if claim.result is None else bytes(claim.result),
+                _result_of(claim),
                 claim.reply,
                 claim.raised,
             )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -14,8 +14,6 @@ from mqlite.supervisor import protocol
 from mqlite.supervisor.processes import Process
 from mqlite.supervisor.protocol import Frames, ToChild, ToSupervisor
 from mqlite.supervisor.slots import Slots
-
-_READ_BYTES: Final = 1 << 18
 
 
 class ChildOptions(NamedTuple):
@@ -122,7 +120,7 @@ class ChildHandle:
         """The messages that have arrived."""
         with suppress(BlockingIOError):
             try:
-                while self.connected and (data := self.process.socket.recv(_READ_BYTES)):
+                while self.connected and (data := self.process.socket.recv(protocol.READ_BYTES)):
                     yield from self._frames.feed(data)
             except (ConnectionError, msgspec.DecodeError):  # a job may write to any descriptor
                 pass

@@ -176,12 +176,12 @@ class Monitor:
     def _read(self, child: ChildHandle) -> None:
         pool = self._pool
         now, was_connected = self._now(), child.connected
-        completed = [*child.slots.finished()]
+        completed = [protocol.Completed(*each) for each in child.slots.finished()]
         for message in child.read():
             child.heard, child.stalled = now, False
             match message:
-                case protocol.Completed(ticket, ended):
-                    completed.append((ticket, ended))
+                case protocol.Completed():
+                    completed.append(message)
                 case protocol.DoneFrame():
                     self._done(child, message)
                 case protocol.Skipped(ticket):
@@ -209,7 +209,7 @@ class Monitor:
                     pool.stop_worker(abandon)
                     self.retire(child, "a handler has stopped it")
         if completed:
-            child.last_ended = completed[-1][1]
+            child.last_ended = completed[-1].ended
             pool.completed(child, completed)
         if (was_connected and not child.connected) or (completed and child.retired):
             self._check_at = 0
@@ -258,7 +258,9 @@ class Monitor:
             c.assignments or c.retired or not (c.hello and c.connected) for c in self.children
         )
         waits = self._pool.waiting or self._pool.suspects or self.main is None
-        self._check_at = now + (_BUSY_MS if busy or waits else _IDLE_MS)
+        # Resting between two jobs of a steady stream would cost a wake-up for each.
+        recent = any(now - child.last_ended < _BUSY_MS for child in self.children)
+        self._check_at = now + (_BUSY_MS if busy or waits or recent else _IDLE_MS)
 
     def _check(self, child: ChildHandle, now: int) -> None:
         self._read(child)  # it may have used the ring just as polling ended
@@ -372,12 +374,12 @@ class Monitor:
             self._pause_ms = 0
         else:
             self._back_off(now)
-        text = "a process has ended with code %d, and is replaced in %g s; process %d %s"
+        text = "a process exited with code %d; restarting it in %g s; process %d %s"
         log.warning(text, code, self._pause_ms / 1000, child.process.pid, describe_exit(code))
 
     def _cannot_start(self, reason: str, now: int) -> None:
         self._back_off(now)
-        text = "a process failed to start, and is replaced in %g s: %s"
+        text = "a process failed to start; retrying in %g s: %s"
         log.error(text, self._pause_ms / 1000, reason)
         pool = self._pool
         pool.run.hand_back([*pool.suspects, *(() if self.main else pool.waiting)])

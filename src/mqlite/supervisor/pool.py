@@ -252,13 +252,16 @@ class ChildPool:
                 each.end_by = min(each.end_by, self._now() + batch.lane.settings.grace_ms)
                 self.monitor.send(each.child, protocol.TimeOut(each.ticket))
 
-    def completed(self, child: ChildHandle, finished: Iterable[tuple[int, int]]) -> None:
-        """Under the lock: a child has reported plain completions, each by its ticket and time."""
+    def completed(self, child: ChildHandle, reports: Iterable[protocol.Completed]) -> None:
+        """Under the lock: a child has reported plain completions."""
         batches, slots = [], child.slots
-        for ticket, ended in finished:
+        for report in reports:
+            ticket = report.ticket
             batch = child.assignments.pop(ticket).batch
             del self._assigned[batch]
-            batch.began, batch.ended = slots.began(ticket), ended
+            batch.began, batch.ended = slots.began(ticket), report.ended
+            if report.result is not None:
+                batch.claims[0].result = msgspec.Raw(report.result)
             batch.max_attempts = slots.max_attempts(ticket)
             slots.free(ticket)
             batches.append(batch)

@@ -142,10 +142,11 @@ class Result(msgspec.Struct, array_like=True):
 
 
 class Completed(_Frame):
-    """An attempt has completed its only message at `ended`, with nothing else to keep."""
+    """An attempt has completed its only message at `ended`, with at most a job's `result` to keep."""
 
     ticket: int
     ended: int
+    result: bytes | None = None
 
 
 class DoneFrame(_Frame):
@@ -200,6 +201,8 @@ ToSupervisor = (
     | StopWorker
 )
 
+READ_BYTES: Final = 1 << 16
+"""Each read allocates this much, and a larger block would be mapped and unmapped every time."""
 _HEADER: Final = 4
 _FIELDS: Final = len(BaseMessage.__struct_fields__)
 _encode: Final = msgspec.msgpack.Encoder().encode

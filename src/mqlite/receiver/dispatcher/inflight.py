@@ -248,7 +248,10 @@ class InFlight:
         return found
 
     def has_prefetched(self, lane: QueueLane) -> bool:
-        return lane.taken > lane.concurrency or self._taken > self._most
+        """Slots that a long poll has reserved hold nothing yet."""
+        return len(self._batches) > min(lane.concurrency, self._most) and (
+            lane.taken > lane.concurrency or self._taken > self._most
+        )
 
     @property
     def empty(self) -> bool:

@@ -161,7 +161,7 @@ class Run:
         return bool(self._inflight.ended((batch,)))
 
     def completed(self, batches: Sequence[Batch]) -> None:
-        """`ended` and `settle` for many batches of one message, whose handlers have returned nothing."""
+        """`ended` and `settle` for many batches of one message, whose handlers have succeeded."""
         held = []
         for batch in self._inflight.ended(batches):
             claim = batch.claims[0]
