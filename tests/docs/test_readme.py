@@ -1,13 +1,15 @@
-"""The README's blocks run as written, in order, in an empty folder."""
+"""The README's blocks run as written, in order, in an empty folder, on an installed mqlite."""
 
 from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
+from venv import EnvBuilder
 
 import psutil
 import pytest
@@ -18,9 +20,9 @@ from patience import PATIENCE_S
 from . import pages
 
 
-def run(command, folder):
+def run(command, folder, python):
     environment = {name: value for name, value in os.environ.items() if "MQLITE_" not in name}
-    environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}"
+    environment["PATH"] = f"{Path(python).parent}{os.pathsep}{environment['PATH']}"
     with open(folder.parent / "output", "w+") as output:
         process = psutil.Popen(
             command, cwd=folder, env=environment, stdin=subprocess.DEVNULL, stdout=output
@@ -35,21 +37,43 @@ def run(command, folder):
         return output.read()
 
 
+def pip(*arguments):
+    subprocess.run([sys.executable, "-m", "pip", "--quiet", *map(str, arguments)], check=True)
+
+
+@pytest.fixture(params=["wheel", "git"])
+def python(request, tmp_path):
+    """A new environment with nothing but mqlite and its broker. From git it is the last commit."""
+    if request.param == "wheel":
+        pip("wheel", "--no-deps", "--wheel-dir", tmp_path, pages.ROOT)
+        [wheel] = tmp_path.glob("*.whl")
+        source = wheel.as_uri()
+    else:
+        source = f"git+{pages.ROOT.as_uri()}"
+        if not shutil.which("git") or subprocess.call(["git", "ls-remote", source[4:], "HEAD"]):
+            pytest.skip("not a git checkout")
+    environment = EnvBuilder(symlinks=True)
+    environment.create(tmp_path / "clean")
+    python = environment.ensure_directories(tmp_path / "clean").env_exe
+    pip("--python", python, "install", f"mqlite[broker] @ {source}")
+    return python
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="the commands are for a Unix shell")
-def test_every_block_runs(tmp_path):
+def test_every_block_runs(python, tmp_path):
     folder = tmp_path / "empty"
     folder.mkdir()
     text = pages.text("README.md").replace("6754", str(free_port()))
     install, *blocks = re.findall(r"^```(\w*)[^\n]*\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-    assert install[1].startswith("pip install")  # test_wheel.py installs
+    assert install[1].startswith("pip install")
     printed = []
     for language, block in blocks:
         if name := re.match(r"# (\w+\.py)\n", block):
             (folder / name[1]).write_text(block)
         else:
-            program = {"python": [sys.executable, "-c"], "bash": ["bash", "-euc"]}[language]
-            printed.append(run([*program, block], folder))
+            program = {"python": [python, "-c"], "bash": ["bash", "-euc"]}[language]
+            printed.append(run([*program, block], folder, python))
     message, result, _, received = printed
     assert message == "hello\n"
     assert result.startswith("5\n")

@@ -7,6 +7,8 @@ leaves out what that version lacks.
 from __future__ import annotations
 
 import hashlib
+from datetime import date
+from decimal import Decimal
 from typing import Any
 
 import mqlite
@@ -29,6 +31,8 @@ def fill(mq: Any) -> dict[str, Any]:
         notes |= jobs(mq)
     if hasattr(mq, "create_schedule"):
         schedules(mq)
+    if hasattr(mqlite, "App"):
+        notes |= tasks(mq)
     with mq.transaction() as tx:
         tx.send("orders", "from a transaction")
     mq.create_queue("deleted")
@@ -58,6 +62,11 @@ def contents(mq: Any) -> Any:
     if hasattr(mq, "list_schedules"):
         found["schedules"] = {each.name: each for each in mq.list_schedules()}
         found["runs"] = {name: mq.schedule_runs(name) for name in found["schedules"]}
+    if hasattr(mq, "attempts"):
+        found["attempts"] = {id_: mq.attempts(id_) for id_ in found["jobs"]}
+        found["failure groups"] = mq.failure_groups()
+        found["values"] = mq.get_values(["checkpoint"])
+        found["items"] = mq.list_items("checkpoint")
     return _plain(found)
 
 
@@ -178,6 +187,34 @@ def jobs(mq: Any) -> dict[str, Any]:
     mq.enqueue("jobs", "x", id="queued", unique="only")
     mq.cancel_job(mq.enqueue("jobs", "x", id="canceled"), "not needed")
     return {"running": running.lease}
+
+
+def declare(mq: Any) -> tuple[Any, Any, Any]:
+    """An app and its two tasks."""
+    app = mqlite.App(mq)
+
+    @app.task(name="double", queue="tasks")
+    def double(amount: Decimal, day: date) -> str:
+        return f"{2 * amount} on {day}"
+
+    @app.task(name="alert", queue="tasks")
+    def alert() -> list[str]:
+        return [job.error for job in mqlite.current_task().failed_jobs()]
+
+    return app, double, alert
+
+
+def tasks(mq: Any) -> dict[str, Any]:
+    """A failed task, its failure handler and another task, both of which wait."""
+    app, double, alert = declare(mq)
+    arguments = Decimal("1.10"), date(2027, 1, 15)
+    _, handler = app.enqueue_batch(mqlite.chain(double.job(*arguments), on_failure=alert.job()))
+    report = mqlite.AttemptReport(worker="w", ran_ms=5, error_type="KeyError", traceback="a\nb")
+    mq.reject("tasks", *mq.receive("tasks")[0].lease, "broken", attempt=report)
+    mq.create_schedule("interval", queue="ticks", cron="@every 48h", body="interval")
+    mq.set_value("checkpoint", b"\0\xff", ttl="30d")
+    mq.append_item("checkpoint", b"first", id="1")
+    return {"tasks": {"handler": handler.id, "waiting": double.enqueue(*arguments).id}}
 
 
 def schedules(mq: Any) -> None:

@@ -32,7 +32,9 @@ _COMMANDS = f"""
     schedule q x --at 1h; cancel q SEQ; schedule q x --at 1h; deliver-now q --seq SEQ
     send q x; receive q --delete; pause q; resume q
     key create --name n --permissions send --id {_KEY}; key list
-    key revoke --id {_KEY}; jobs enqueue q x --id j; jobs list; jobs show j; jobs cancel j
+    key revoke --id {_KEY}; jobs enqueue q x --id j; jobs list; jobs show j; attempts j
+    task-stats; jobs cancel j; workers list; send q x; receive q --no-ack; reject q LEASE
+    failure-groups; bulk retry --queue q; bulk cancel --queue q; bulk delete --queue q
     schedules create c x --queue q --cron '0 3 * * *'; schedules list; schedules run c
     schedules runs c; schedules pause c; schedules resume c; schedules delete c
     topics create u; subscribe u v; publish u x; message u ID; cancel-message u ID; topics list

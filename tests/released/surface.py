@@ -31,9 +31,13 @@ DOCUMENTED = {
     "mqlite.expr": "Env compile",
     "mqlite.expr.types": "STRING STRINGS",
     "mqlite.observation.decoding": "decode",
-    "mqlite.testing": "ManualClock drain drain_async later open_memory work work_async",
+    "mqlite.testing": (
+        "ManualClock drain drain_async later open_app open_file open_memory work work_async"
+    ),
 }
 IMPORTABLE = {
+    "mqlite.integrations.celery": "transaction",
+    "mqlite.integrations.django": "task_options",
     "mqlite.integrations.django.backend": "MqliteBackend",
     "mqlite.integrations.opentelemetry": "instrument uninstrument",
     "mqlite.integrations.sentry": "MqliteIntegration",
@@ -43,10 +47,13 @@ IMPORTABLE = {
 _CONSTRUCTED = {
     *("Abandon", "AsyncClient", "Client", "Complete", "Counts", "Defer", "Env", "Limit", "Limits"),
     *("ManualClock", "OutJob", "OutMessage", "Publication", "Reject", "Snooze", "Timeouts"),
-    "Workers",
+    *("App", "AttemptReport", "Workers"),
 }
 """Classes that programs instantiate. The constructors of the others are internal."""
-_INTERNAL = re.compile(r"\w*Delivery\.job|\w*Transaction\.(finish|close_cursors)")
+_INTERNAL = re.compile(
+    r"\w*Delivery\.job|\w*Transaction\.(finish|close_cursors)"
+    r"|Workers\.(attach|prepare|route|run_here\w*)"
+)
 _PROTOCOLS = ("__enter__", "__aenter__", "__iter__", "__call__")
 
 

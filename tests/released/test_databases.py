@@ -15,6 +15,7 @@ import pytest
 
 import mqlite
 import postgres
+from mqlite import testing
 from released import filling
 
 _databases = count()
@@ -172,7 +173,7 @@ def test_jobs_and_schedules_go_on(
     if "running" not in notes:  # that release had neither, so add them to its database
         notes = filling.jobs(mq)
         filling.schedules(mq)
-    assert {job.id: job.state for job in mq.list_jobs() if job.id != job.state} == {}
+    assert {job.id: job.state for job in mq.list_jobs("jobs") if job.id != job.state} == {}
     assert mq.wait_job("completed") == {"total": 3}
     assert mq.enqueue("jobs", "x", unique="only").id == "queued"
     mq.complete("jobs", *notes["running"])
@@ -182,3 +183,14 @@ def test_jobs_and_schedules_go_on(
     clock.advance(24 * 3_600_000)
     mq.maintain()
     assert drained(mq, "ticks") == ["nightly"]
+
+
+def test_tasks_go_on(mq: mqlite.Embedded, notes: dict[str, Any]) -> None:
+    if "tasks" not in notes:  # that release had none, so add them to its database
+        mq.create_queue("ticks")
+        notes = filling.tasks(mq)
+    app, double, alert = filling.declare(mq)
+    with testing.open_app(app, mq):
+        assert double.get_job(notes["tasks"]["waiting"]).result() == "2.20 on 2027-01-15"
+        assert alert.get_job(notes["tasks"]["handler"]).result() == ["broken"]
+        assert mq.append_item("checkpoint", b"first", id="1") == 1
