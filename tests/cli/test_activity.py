@@ -47,7 +47,7 @@ def test_a_group_is_listed_and_retried(ok, cli: Run, failed):
     assert ok("bulk", "retry", "--group", group, "--dry-run").endswith(" would_retry=2\n")
     assert ok("bulk", "retry", "--group", group) == "ok: action=bulk-retry retried=2\n"
     assert ok("task-stats") == "a queue=q queued=2\nb queue=q failed=1\n"
-    assert "say what to delete" in cli("bulk", "delete").err
+    assert "delete needs a filter" in cli("bulk", "delete").err
     assert ok("bulk", "cancel", "--task", "a").endswith(" canceled=2\n")
     done = ok("bulk", "delete", "--state", "failed", "--state", "canceled", "--output", "json")
     assert json.loads(done)["deleted"] == 3

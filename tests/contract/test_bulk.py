@@ -175,8 +175,8 @@ def test_an_action_applies_to_the_messages_that_a_search_finds(mq: MQ):
 @pytest.mark.parametrize(
     ("options", "problem"),
     [
-        ({}, "say what to delete"),
-        ({"task": "", "expr": " "}, "say what to delete"),
+        ({}, "delete needs a filter"),
+        ({"task": "", "expr": " "}, "delete needs a filter"),
         ({"state": "broken"}, "state must be one of"),
         ({"tsak": "a"}, "tsak"),
         ({"queue": "mail", "expr": "1 +"}, "."),

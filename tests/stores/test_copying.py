@@ -195,11 +195,11 @@ def test_what_has_not_ended_is_no_queue(file: Path, target: str, clock: ManualCl
     fill(file, clock)
     break_off(file, target, "comparing mqlite_runs")
     for use in (mqlite.open, examine, lambda queue: copy(queue, file.with_name("third.db"))):
-        with pytest.raises(SchemaMismatch, match="a copy that has not ended"):
+        with pytest.raises(SchemaMismatch, match="an unfinished copy"):
             use(target)
     on_server = target.startswith("postgresql")
     schema = parse_location(target).schema if on_server else "public"
-    with closing(joinable(target)) as connection, pytest.raises(SchemaMismatch, match="not ended"):
+    with closing(joinable(target)) as connection, pytest.raises(SchemaMismatch, match="unfinished"):
         mqlite.outbox(connection, schema=schema).send("plain", "x")
     other = file.with_name("other.db")
     mqlite.open(other).close()

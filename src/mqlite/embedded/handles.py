@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 
 class Upkeep:
-    """What only programs on the machine of a database can do with it."""
+    """Maintenance operations that need direct access to the database."""
 
     vacuum = blocking(maintenance.vacuum)
     examine = blocking(maintenance.examine)

@@ -137,7 +137,7 @@ class FilterThreads:
             done, _ = await asyncio.wait([routes], timeout=WAIT_S)
             if not done and job.cancel():
                 raise Unavailable(
-                    f"too many messages wait for the filters of topic {topic!r}",
+                    f"too many messages are waiting for the filters of topic {topic!r}",
                     reason="overloaded",
                     retry_after=1,
                 )

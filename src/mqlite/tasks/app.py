@@ -59,9 +59,9 @@ class App:
     `token`), an open sync handle, or a function that opens one. By default it is MQLITE_ENDPOINT,
     else MQLITE_DB, else `mq.db`. Nothing is opened before the first use.
 
-    - `concurrency`: how many tasks each worker process runs at once.
+    - `concurrency`: how many tasks each worker process runs concurrently.
     - `queues`: queues to run in addition to those that tasks name; as a mapping, with their weights.
-      With `strict_order`, workers empty them in this order instead of taking turns.
+      With `strict_order`, workers empty them in this order instead of sharing slots by weight.
     - `include`: modules with further tasks, which workers import.
     - `unknown_wait`: how long a job waits for a worker that knows its task.
     - `schema`: the broker's PostgreSQL schema, for enqueueing in a transaction.
@@ -204,7 +204,7 @@ class App:
         return workers.run(self.mq, handle_signals=handle_signals)
 
     async def arun(self, *, handle_signals: bool = False) -> bool:
-        """`run` on the caller's event loop, until `stop` or until its task is cancelled."""
+        """`run` on the caller's event loop, until `stop` or until its task is canceled."""
         workers = self._running = self._workers()
         mq = await self._connection.async_handle()
         return await workers.run_async(mq, handle_signals=handle_signals)

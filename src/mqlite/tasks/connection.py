@@ -120,7 +120,7 @@ class AppConnection:
     def enqueue(self, wanted: list[OutJob], queue_names: Collection[str], on: Any) -> list[Job]:
         """Enqueue, in the transaction `on` if there is one. Creates the queues if one is missing."""
         if on is not None and _is_awaited(on):
-            raise InvalidArgument("on is an async connection or transaction; await aenqueue")
+            raise InvalidArgument("on= is an async connection or transaction; await aenqueue")
         target = self.mq if on is None else self._joined(on)
         try:
             return run(target, jobs.Enqueue(jobs=wanted))

@@ -105,12 +105,14 @@ class TaskKeys:
         try:
             fields = [name for _, name, _, _ in Formatter().parse(template) if name is not None]
         except ValueError as error:
-            raise InvalidArgument(f"{option} {template!r} is no valid template: {error}") from None
+            raise InvalidArgument(
+                f"{option} {template!r} is not a valid template: {error}"
+            ) from None
         for field in fields:
             if re.split(r"[.\[]", field)[0] not in self._signature.parameters:
                 known = ", ".join(self._signature.parameters) or "none"
                 raise InvalidArgument(
-                    f"{option} names {field!r}, which is no parameter of {self._task}; it has: {known}"
+                    f"{option} names {field!r}, which is not a parameter of {self._task}; it has: {known}"
                 )
 
 

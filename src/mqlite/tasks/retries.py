@@ -72,7 +72,7 @@ class RetryPolicy:
         if attempt_of(message) > self.most_starts:
             raise Reject(
                 "MaxDeliveryCountExceeded",
-                f"{NO_ATTEMPTS_LEFT}; the worker of the last one was lost, or retries was lowered",
+                f"{NO_ATTEMPTS_LEFT}; the last attempt's worker was lost, or retries was lowered",
             )
 
     def failed(

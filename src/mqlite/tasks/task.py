@@ -120,7 +120,7 @@ class TaskCaller(Generic[P, V_co]):
     def job(self, /, *args: P.args, **kwargs: P.kwargs) -> PreparedJob[V_co]:
         """The call, checked but not enqueued, for `App.enqueue_batch` and `mqlite.chain`."""
         if self._on is not None:
-            raise InvalidArgument("give on to enqueue_batch, whose jobs share one transaction")
+            raise InvalidArgument("pass on= to enqueue_batch, whose jobs share one transaction")
         made = self._prepare(args, kwargs)
         return PreparedJob(**{field: getattr(made, field) for field in made.__struct_fields__})
 

@@ -124,7 +124,7 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
     if not (
         selection.queue or selection.states or selection.jobs_only or selection.wanted.searched
     ):
-        raise InvalidArgument(f"say what to {action}: a queue, group, task, state or error")
+        raise InvalidArgument(f"{action} needs a filter: a queue, group, task, state or error")
     finished = selection.finished_states() if action == "delete" else ()
     at = _BulkCursor.parse(cursor) if cursor else _BulkCursor((yield _newest()), -len(_FINISHED), 0)
     # Finished jobs come first: deleting a message can finish others, which did not match.

@@ -77,7 +77,9 @@ def not_applied(applied: Sequence[tuple[Any, ...]], where: object) -> tuple[Migr
     known = migrations()
     for (version, name, checksum), migration in zip(applied, known, strict=False):
         if (version, checksum) != (migration.version, migration.checksum):
-            raise SchemaMismatch(f"the migration {name} of {where} is not that of this version")
+            raise SchemaMismatch(
+                f"migration {name} of {where} does not match this version of mqlite"
+            )
     if len(applied) > len(known):
         raise SchemaMismatch(f"the schema of {where} is newer than this version of mqlite")
     return known[len(applied) :]
@@ -86,5 +88,5 @@ def not_applied(applied: Sequence[tuple[Any, ...]], where: object) -> tuple[Migr
 def unfinished_copy(where: object) -> SchemaMismatch:
     """The error for who opens a copy too early."""
     return SchemaMismatch(
-        f"{where} is a copy that has not ended: run the same 'mqlite copy' again, or delete it"
+        f"{where} is an unfinished copy: run the same 'mqlite copy' again, or delete it"
     )

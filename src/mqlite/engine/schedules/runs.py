@@ -331,7 +331,7 @@ def _held_up(schedule: Schedule, at: int) -> Steps[tuple[RunStatus, str, str] | 
     if not before and not (yield Statement(SELECT_UNFINISHED, (id_,))):
         return None
     if schedule.overlap_policy == "skip":
-        return "skipped", "", "the message of the run before is not finished"
+        return "skipped", "", "the previous run's message is not finished"
     if len(before) >= MOST_QUEUED:
         return "skipped", "", f"{MOST_QUEUED} runs are queued already"
     return "queued", "", ""

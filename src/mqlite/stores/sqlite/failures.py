@@ -19,7 +19,7 @@ _REASONS: Final = {
     # What SQLite makes of a quota, and of a limit of the size of files.
     sqlite3.SQLITE_IOERR_WRITE: (
         "disk_full",
-        "a write failed: the disk is full by a quota or a limit, or it is failing",
+        "a write failed: a disk quota or size limit was reached, or the disk is failing",
     ),
     sqlite3.SQLITE_IOERR_SHMSIZE: ("disk_full", "the disk is full"),
     sqlite3.SQLITE_READONLY_DBMOVED: ("database_gone", "{file} is not where it was opened"),

@@ -91,7 +91,7 @@ def parse_location(database: str | os.PathLike[str]) -> SqliteLocation:
     if existing and meant.path and meant.path != existing.path and meant.path.exists():
         raise InvalidArgument(
             f"both {existing.shown!r} and {meant.shown!r} exist; correct the database name, or"
-            " rename the file that is not meant"
+            " rename the other file"
         )
     return existing or meant
 

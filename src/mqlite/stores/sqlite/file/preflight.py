@@ -128,7 +128,7 @@ def _check_ledger(connection: sqlite3.Connection, path: Path) -> None:
         )
     if found != expected[: len(found)] or not found:
         raise SchemaMismatch(
-            f"the migrations recorded in {path} are not those of this package (found "
+            f"the migrations recorded in {path} do not match this package (found "
             f"{[row[:2] for row in found]}): the ledger is altered or incomplete. Restore the file "
             "from a backup"
         )
