@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 
 from mqlite.clock import Clock
 from mqlite.engine.catalog import Queue
-from mqlite.engine.steps import Changed, Operation, Ready, Steps
+from mqlite.engine.steps import Changed, Event, Operation, Ready, Steps
 from mqlite.errors import MqliteError, Unavailable
 from mqlite.stores.deadlines import UNKNOWN, Deadlines
 from mqlite.stores.effects import Publisher
@@ -341,13 +341,16 @@ class Committer:
             self._hurry.end()
         effects = self.runner.effects
         if effects:
+            plain = True  # as those of a send, which `Waiters` announces
             for effect in effects:
                 if type(effect) is Ready:
                     self._names.stocked.add(effect.queue_id)
                 elif type(effect) is Changed:
                     self._names.announce()
+                elif type(effect) is not Event:
+                    plain = False
             self._publisher.publish(effects)
-            if announce and self._board.numbers[JOINED]:
+            if announce and not plain and self._board.numbers[JOINED]:
                 self._membership.announce(effects)
             effects.clear()
         self._changes_before = None
