@@ -127,7 +127,8 @@ def enqueue_batch(jobs: Iterable[OutJob]) -> Request[list[Job]]:
 def job(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> OutJob:
     """A job for `enqueue_batch` or `chain`, with the fields of `enqueue`. Its `id` is assigned now,
     so enqueueing it twice creates one job."""
-    checks.check_known(fields, JobFields, "field")
+    if fields:
+        checks.check_known(fields, JobFields, "field")
     made = OutJob(queue=checks.text(queue, "queue"), message=_NO_MESSAGE)
     if not _OPTIONS.isdisjoint(fields):
         _take_options(made, fields)

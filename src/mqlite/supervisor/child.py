@@ -19,7 +19,7 @@ from mqlite.api.messages import BaseMessage
 from mqlite.clock import Clock, SystemClock
 from mqlite.receiver.attempts import describe
 from mqlite.receiver.claims import Batch, Claim, ClaimState
-from mqlite.receiver.frontend.shutdown import caught
+from mqlite.receiver.frontend.shutdown import SIGNAL_POLL_S, caught
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.handlers import LocalExecutor, current_batch
 from mqlite.receiver.outcomes import Complete, Decided, Outcome
@@ -32,7 +32,6 @@ from mqlite.supervisor.slots import Slots
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_SIGNALS_S: Final = 0.5
 _clock: Final = SystemClock()
 
 
@@ -171,7 +170,7 @@ class Child:
                 _ChildExecutor([*self._works.values()], self._workers.pool, mq, None, _ChildClaim),
                 ended.set,
             )
-            while not ended.wait(_SIGNALS_S):
+            while not ended.wait(SIGNAL_POLL_S):
                 pass
 
     async def serve_async(self, mq: Any) -> None:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 _BUSY_MS: Final = 25
 """Between two checks of children that have work."""
-_IDLE_MS: Final = 500
+_IDLE_MS: Final = 1000
 _GATHER_S: Final = 0.001
 _STALLED_MS: Final = 1000
 """A batch that a child has not begun for so long goes back to the queue."""

@@ -6,6 +6,7 @@ import asyncio
 import os
 import queue
 import signal
+import sys
 import threading
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
@@ -23,7 +24,7 @@ Begin = Callable[[Callable[[], object]], Run]
 
 # A thread that is about to wait, or on Windows does, sees no signal; nor does it one that the
 # system has handed to another thread while the one before was pending.
-_LOOK_UP: Final = 0.2
+SIGNAL_POLL_S: Final = 0.2 if sys.platform == "win32" else 1.0
 _STOPPING: Final = (signal.SIGINT, signal.SIGTERM)
 
 
@@ -101,7 +102,7 @@ def run_together(begins: Sequence[Begin], *, handle_signals: bool) -> bool:
 def _listen(group: _Group, news: queue.SimpleQueue[_News]) -> None:
     while group.live:
         with suppress(queue.Empty):
-            undisturbed(partial(group.hear, news.get(timeout=_LOOK_UP)))
+            undisturbed(partial(group.hear, news.get(timeout=SIGNAL_POLL_S)))
 
 
 async def run_together_async(begins: Sequence[Begin], *, handle_signals: bool) -> bool:
@@ -128,7 +129,7 @@ async def run_together_async(begins: Sequence[Begin], *, handle_signals: bool) -
 async def _listen_async(group: _Group, news: asyncio.Queue[_News]) -> None:
     while group.live:
         with suppress(TimeoutError):
-            async with asyncio.timeout(_LOOK_UP):
+            async with asyncio.timeout(SIGNAL_POLL_S):
                 heard = await news.get()
             group.hear(heard)
 
