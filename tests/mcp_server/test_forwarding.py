@@ -184,7 +184,8 @@ def test_an_endpoint_that_is_no_broker(
 def test_an_answer_too_deep_to_read(
     stub: StubBroker, stub_agent: Agent, status: int, tool: str
 ) -> None:
-    stub.behaviour = lambda *_: (status, b'{"queues":' + b"[" * 200_000 + b"]" * 200_000 + b"}")
+    depth = 2_000_000  # since Python 3.14 only the size of the stack limits it
+    stub.behaviour = lambda *_: (status, b'{"queues":' + b"[" * depth + b"]" * depth + b"}")
     answer = stub_agent.call(tool, **EXAMPLES[tool])
     assert answer.code == "internal"
     assert len(answer.text) < 5000
