@@ -133,6 +133,10 @@ async def work_async(message):
             await asyncio.to_thread(time.sleep, 600)
         elif action == "sleep":
             await asyncio.sleep(600)
+        elif action == "block":
+            time.sleep(600)  # noqa: ASYNC251
+        elif action == "wait":
+            await asyncio.to_thread(gate, name)
     finally:
         note("ended", name)
 

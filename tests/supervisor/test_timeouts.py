@@ -42,6 +42,24 @@ def test_a_thread_that_a_canceled_task_leaves_behind_is_ended(site):
     assert not alive(site.until("began", "a"))
 
 
+@pytest.mark.parametrize("blocker_timeout", [{"timeout": "1s"}, {}])
+def test_a_task_is_not_charged_for_a_neighbor_that_blocks_the_loop(site, blocker_timeout):
+    options = {"async": True, "grace": 0, "drain_timeout": "8s"}
+    site.declare({"q": {"timeout": "4s", **options}, "other": blocker_timeout | options})
+    site.mq.create_queue("q", max_delivery_count=2)
+    site.mq.create_queue("other", max_delivery_count=1)
+    site.start()
+    eventually(lambda: site.mq.list_workers())
+    site.enqueue("wait", "good")
+    site.until("began", "good")
+    site.enqueue("block", "bad", "other")
+    site.until("began", "bad")
+    site.open("good")
+    good = site.finished("good")
+    assert (good.state, good.attempts) == ("completed", 1)
+    assert ("TimeoutError" if blocker_timeout else "WorkerCrashed") in site.finished("bad").error
+
+
 def test_neighbors_finish_while_a_new_child_takes_the_next_jobs(site):
     site.declare({"q": {"timeout": "200ms", "grace": 0}, "other": {"concurrency": 2}})
     site.mq.create_queue("q", max_delivery_count=1)

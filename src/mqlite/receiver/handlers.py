@@ -149,6 +149,10 @@ class LocalExecutor:
         if self._tasks is not None:
             self._tasks.cancel(batch)
 
+    def is_starved(self, batch: Batch) -> bool:
+        """Whether it has a task, and the event loop is running another one right now."""
+        return self._tasks is not None and self._tasks.is_starved(batch)
+
     def time_out(self, batch: Batch) -> None:
         """The attempt fails now. A thread cannot be stopped, so another one takes its place."""
         threaded = isinstance(batch.claims[0].message, Delivery)
@@ -295,6 +299,10 @@ class _Tasks:
 
         with suppress(RuntimeError):  # the loop is closed: no handler runs any more
             self._loop.call_soon_threadsafe(cancel)
+
+    def is_starved(self, batch: Batch) -> bool:
+        task = self._tasks.get(batch)
+        return task is not None and asyncio.current_task(self._loop) not in (None, task)
 
     def _fill(self) -> None:
         if self._filling:  # by a task that has run at once

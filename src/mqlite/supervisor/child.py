@@ -228,6 +228,8 @@ class Child:
                         claim.lose()
             case protocol.TimeOut(ticket) if job := self._jobs.get(ticket):
                 job.failure = job.timeout_error()
+                if self._local.is_starved(job):
+                    self.slots.note_starved(ticket)
                 self._local.interrupt(job)
             case protocol.JudgeFrame(queue, ticket, messages, error):
                 job = self._job(queue, ticket, messages)

@@ -38,12 +38,16 @@ class Findings(NamedTuple):
 def examine(child: ChildHandle, code: int) -> Findings:
     running = [each for each in child.running() if each.report is None]
     cause = f"was killed: {child.killed_for}" if child.killed else describe_exit(code)
-    findings = Findings([], [], [], suspects=child.suspicious or not child.killed)
+    # A task cannot stop while another job blocks the event loop, so its timeout proves nothing.
+    starved = [each for each in running if child.slots.starved(each.ticket) and len(running) > 1]
+    child.had_bystanders |= bool(starved)
+    suspects = child.suspicious or bool(starved) or not child.killed
+    findings = Findings([], [], [], suspects)
     for each in running:
         batch = each.batch
         if is_void(batch):
             findings.canceled.append(batch)
-        elif batch.failure is not None:
+        elif batch.failure is not None and each not in starved:
             findings.guilty.append((batch, batch.failure))
         elif findings.suspects and len(running) == 1 and not _shared_memory(child, batch):
             findings.guilty.append((batch, WorkerCrashed(f"the job's process {cause}")))

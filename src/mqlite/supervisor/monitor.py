@@ -332,7 +332,7 @@ class Monitor:
             child.suspicious = child.over_memory = True
             child.kill_by(
                 now + (grace_ms if needed < 2 * cap else 0),
-                f"it used {memory >> 20} MiB of memory, and --max-memory-per-child is"
+                f"it used {memory / 2**20:.1f} MiB of memory, and --max-memory-per-child is"
                 f" {cap >> 20} MiB",
             )
 

@@ -237,7 +237,7 @@ class ChildPool:
     def put_back(self, batches: Sequence[Batch], *, isolated: bool) -> None:
         """Under the lock: these have not begun, and go to the next child."""
         for batch in batches:
-            batch.began = None
+            batch.began = batch.failure = None
         if self.run.stopping:
             self.run.hand_back(batches)
         else:

@@ -25,7 +25,8 @@ _REVOKED: Final = 3
 _DEADLINE: Final = 4
 _MAX_ATTEMPTS: Final = 5
 _MEMORY: Final = 6
-_WIDTH: Final = 7
+_STARVED: Final = 7
+_WIDTH: Final = 8
 _RING: Final = _WIDTH * CAPACITY
 """Plain completions, each in one number so that it is seen whole: its time, and its ticket plus 1."""
 _TICKET_BITS: Final = 16
@@ -66,6 +67,7 @@ class Slots:
             ticket, self._used = self._used, self._used + 1
         at = ticket * _WIDTH
         self._numbers[at + _BEGAN] = self._numbers[at + _REVOKED] = 0
+        self._numbers[at + _STARVED] = 0
         self._numbers[at + _DEADLINE] = deadline
         return ticket
 
@@ -133,6 +135,13 @@ class Slots:
     def memory(self, ticket: int) -> int:
         """What the child used before the handler began, if it has a limit."""
         return self._numbers[ticket * _WIDTH + _MEMORY]
+
+    def note_starved(self, ticket: int) -> None:
+        """For the child: when the handler timed out, another task occupied the event loop."""
+        self._numbers[ticket * _WIDTH + _STARVED] = 1
+
+    def starved(self, ticket: int) -> bool:
+        return bool(self._numbers[ticket * _WIDTH + _STARVED])
 
     def max_attempts(self, ticket: int) -> int:
         return self._numbers[ticket * _WIDTH + _MAX_ATTEMPTS]
