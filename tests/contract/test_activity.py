@@ -191,3 +191,10 @@ def test_the_number_of_tasks_is_bounded(mq: MQ):
     beat(mq, batch=2, samples=samples)
     found = {each.task: each.succeeded for each in mq.task_stats()}
     assert (len(found), found["order 0"], found["(other)"]) == (201, 2, 100)
+
+
+def test_a_spare_attempt_is_not_preceded_by_the_last_one(mq):
+    mq.create_queue("spare")
+    job = mq.enqueue("spare", "x")
+    mq.abandon("spare", *mq.receive("spare")[0].lease, attempt=AttemptReport(max_attempts=1))
+    assert [(each.number, each.max_attempts) for each in mq.attempts(job)] == [(1, 0)]

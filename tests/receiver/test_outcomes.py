@@ -19,6 +19,8 @@ from mqlite import (
     Reject,
     Snooze,
     Unsupported,
+    Workers,
+    testing,
 )
 from patience import eventually
 from receiver.driving import Driven, Gate, call, handle_until_empty, only
@@ -226,6 +228,16 @@ def test_errors_are_logged_by_default(world: World, caplog: pytest.LogCaptureFix
     handle_until_empty(world, handle, on_error=None)
     assert "handler failed: message 1 of 'q': to be logged" in caplog.text
     assert "the body" not in caplog.text
+
+
+def test_a_failure_is_logged_with_its_job_and_task(caplog):
+    workers = Workers()
+    workers.worker("q")(lambda message: 1 / 0)
+    with testing.open_memory() as mq:
+        mq.create_queue("q", max_delivery_count=1)
+        mq.enqueue("q", "x", id="100%s", subject="divide")
+        testing.work(mq, workers)
+    assert "handler failed: message 1 of 'q' (job 100%s, 'divide'): division" in caplog.text
 
 
 def test_the_log_tells_the_life_of_a_job(world: World, caplog: pytest.LogCaptureFixture) -> None:

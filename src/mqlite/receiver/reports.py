@@ -53,11 +53,11 @@ class Reporter:
     def tell_of_message(self, what: str, error: BaseException, message: BaseMessage) -> None:
         """`what` happened to one message, such as "lease lost"."""
         trace = error if what == HANDLER_FAILED else None
-        self._tell(f"{what}: message {message.seq_number} of", error, message, trace)
+        self._tell(f"{what}: {self._named(message)}", error, message, trace)
 
     def tell_of_queue(self, what: str, error: BaseException) -> None:
         """`what` ends in the word before the queue's name, such as "stopped receiving from"."""
-        self._tell(what, error, None, None)
+        self._tell(f"{what} {self._queue!r}", error, None, None)
 
     def _tell(
         self,
@@ -67,7 +67,7 @@ class Reporter:
         trace: BaseException | None,
     ) -> None:
         if not self.hand_on(error, message):
-            self.log(logging.WARNING, f"{text} %r: %s", self._queue, error, exc_info=trace)
+            self.log(logging.WARNING, "%s: %s", text, error, exc_info=trace)
 
     def hand_on(self, error: BaseException, message: BaseMessage | None) -> bool:
         """Whether there is an `on_error`, which is called then."""

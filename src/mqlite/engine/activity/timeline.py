@@ -55,10 +55,11 @@ class _Timeline:
         """An attempt that ended `at`, after this many `failures` of earlier ones."""
         self._most = report.max_attempts or self._most
         number = report.number or (failures + 1 if self._by_failures else deliveries)
+        # Tasks count for themselves and reject their last attempt, but may get spare ones after a crash.
+        follows = bool(report.max_attempts) and outcome == "failed"
         attempt = JobAttempt(
             number=number,
-            # Tasks count for themselves, and may get spare attempts after a crash.
-            max_attempts=self._most if number <= self._most < NEVER_LAST else 0,
+            max_attempts=self._most if number + follows <= self._most < NEVER_LAST else 0,
             outcome=outcome,
             worker=report.worker,
             started_at_ms=0 if report.ran_ms is None else max(at - report.ran_ms, 0),

@@ -96,7 +96,8 @@ class _Execution:
         else:
             outcome = self._retry.failed(message, error)
         if isinstance(outcome, mqlite.Abandon):
-            _log.warning("%s failed, and is retried", message.subject, exc_info=error)
+            text = "%s failed, and is retried (job %s)"
+            _log.warning(text, message.subject, message.job_id, exc_info=error)
             message.abandon(outcome.delay, error=outcome.error)
             return outcome
         message.reject(outcome.reason, outcome.description)
