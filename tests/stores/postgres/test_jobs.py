@@ -31,8 +31,8 @@ def mq(url: str) -> Iterator[mqlite.Embedded]:
 
 def until_somebody_waits(url: str) -> None:
     """For longer than an operation does at its first try."""
-    waiting = """SELECT 1 FROM pg_locks
-                  WHERE NOT granted AND waitstart < clock_timestamp() - interval '60 ms'"""
+    waiting = """SELECT 1 FROM pg_stat_activity
+                  WHERE wait_event_type = 'Lock' AND query_start < clock_timestamp() - interval '60 ms'"""
     eventually(lambda: postgres.rows(url, waiting))
 
 

@@ -20,6 +20,7 @@ from faults.brokers import TOKEN, BrokerProcess
 from mqlite.errors import SchemaMismatch
 from mqlite.stores.postgres.clock import DatabaseClock
 from mqlite.stores.postgres.connections import parse_location
+from patience import eventually
 
 __all__ = ["cli"]
 
@@ -92,12 +93,13 @@ def test_the_status_names_who_keeps_dead_rows_alive() -> None:
             mq.complete_batch("q", mq.receive("q", max_messages=250))
         assert mq.status().warnings == []
         mq.vacuum()
+        eventually(lambda: mq.status().warnings)  # before PostgreSQL 15, statistics come late
         [warning] = mq.status().warnings
         assert f"process {report.info.backend_pid} (user postgres, monthly report)" in warning
         assert "keeps the server from removing" in warning
         report.rollback()
         mq.vacuum()
-        assert mq.status().warnings == []
+        eventually(lambda: mq.status().warnings == [])
 
 
 @pytest.mark.parametrize(

@@ -175,7 +175,8 @@ def test_a_transaction_that_idles_too_long_is_known_to_be_rolled_back(sends_agai
         with mq.transaction() as tx:
             tx.send("q", "never")
             [(pid,)] = tx.execute("SELECT pg_backend_pid()").fetchall()
-            tx.execute("SET LOCAL idle_in_transaction_session_timeout = 1")
+            # Long enough that the error does not arrive with this response, as a mere notice.
+            tx.execute("SET LOCAL idle_in_transaction_session_timeout = 1000")
             alive = "SELECT 1 FROM pg_stat_activity WHERE pid = ?"
             eventually(lambda: not postgres.rows(url, alive, pid))
             if sends_again:

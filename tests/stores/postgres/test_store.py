@@ -207,8 +207,8 @@ def test_a_queue_stays_while_a_transaction_sends_to_it() -> None:
 def test_who_has_a_line_does_not_wait_for_its_messages() -> None:
     """Who holds one may wait for the line."""
     url = postgres.fresh_schema()
-    waiting = """SELECT count(*) FROM pg_locks
-                  WHERE NOT granted AND waitstart < clock_timestamp() - interval '100 ms'"""
+    waiting = """SELECT count(*) FROM pg_stat_activity
+                  WHERE wait_event_type = 'Lock' AND query_start < clock_timestamp() - interval '100 ms'"""
     with mqlite.open(url) as mq:
         mq.create_queue("q", ordering_mode="strict_fifo")
         mq.send("q", b"first")
