@@ -182,7 +182,8 @@ def test_jobs_and_schedules_go_on(
     assert [run.status for run in mq.schedule_runs("nightly")] == ["completed"]
     clock.advance(24 * 3_600_000)
     mq.maintain()
-    assert drained(mq, "ticks") == ["nightly"]
+    interval = ["interval"] if "tasks" in notes else []  # due 16 hours after it was written
+    assert drained(mq, "ticks") == ["nightly", *interval]
 
 
 def test_tasks_go_on(mq: mqlite.Embedded, notes: dict[str, Any]) -> None:
