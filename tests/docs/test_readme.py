@@ -9,7 +9,6 @@ import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
-from venv import EnvBuilder
 
 import psutil
 import pytest
@@ -18,6 +17,7 @@ from external import free_port
 from patience import PATIENCE_S
 
 from . import pages
+from .installing import build_wheel, install
 
 
 def run(command, folder, python):
@@ -37,26 +37,16 @@ def run(command, folder, python):
         return output.read()
 
 
-def pip(*arguments):
-    subprocess.run([sys.executable, "-m", "pip", "--quiet", *map(str, arguments)], check=True)
-
-
 @pytest.fixture(params=["wheel", "git"])
 def python(request, tmp_path):
     """A new environment with nothing but mqlite and its broker. From git it is the last commit."""
     if request.param == "wheel":
-        pip("wheel", "--no-deps", "--wheel-dir", tmp_path, pages.ROOT)
-        [wheel] = tmp_path.glob("*.whl")
-        source = wheel.as_uri()
+        source = build_wheel(tmp_path)
     else:
         source = f"git+{pages.ROOT.as_uri()}"
         if not shutil.which("git") or subprocess.call(["git", "ls-remote", source[4:], "HEAD"]):
             pytest.skip("not a git checkout")
-    environment = EnvBuilder(symlinks=True)
-    environment.create(tmp_path / "clean")
-    python = environment.ensure_directories(tmp_path / "clean").env_exe
-    pip("--python", python, "install", f"mqlite[broker] @ {source}")
-    return python
+    return install(f"mqlite[broker] @ {source}", tmp_path / "clean")
 
 
 @pytest.mark.slow
@@ -65,8 +55,8 @@ def test_every_block_runs(python, tmp_path):
     folder = tmp_path / "empty"
     folder.mkdir()
     text = pages.text("README.md").replace("6754", str(free_port()))
-    install, *blocks = re.findall(r"^```(\w*)[^\n]*\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-    assert install[1].startswith("pip install")
+    setup, *blocks = re.findall(r"^```(\w*)[^\n]*\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+    assert setup[1].startswith("pip install")
     printed = []
     for language, block in blocks:
         if name := re.match(r"# (\w+\.py)\n", block):

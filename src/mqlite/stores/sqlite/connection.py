@@ -95,8 +95,8 @@ def end_waiting(connection: sqlite3.Connection) -> None:
 
 
 def skip_checks(connection: sqlite3.Connection, skip: bool) -> None:
-    """For `state IN (...)` in a CHECK, SQLite builds a temporary table at every write: an eighth of
-    a send. The engine writes only constants there, and all other stores still check them."""
+    """Turns all CHECK constraints off or on. For `state IN (...)` SQLite builds a temporary table at
+    every write, an eighth of a send. The engine validates these columns itself."""
     _set(connection, ignore_check_constraints=int(skip))
 
 
