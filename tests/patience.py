@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
 T = TypeVar("T")
@@ -20,6 +21,12 @@ def eventually(condition: Callable[[], object], within_s: float = PATIENCE_S) ->
     while not condition():
         assert time.monotonic() < give_up, "it never happened"
         time.sleep(0.001)
+
+
+def lines(path: Path) -> list[str]:
+    """The finished lines of a file that others append to. A reader can see half of one `write`."""
+    written = path.read_bytes() if path.exists() else b""
+    return written[: written.rfind(b"\n") + 1].decode().splitlines()
 
 
 class Running(Future[T]):

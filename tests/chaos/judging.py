@@ -11,6 +11,8 @@ from math import inf
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from patience import lines
+
 MAX_DELIVERIES: Final = 6
 _UNSEEN: Final = 3
 """So many deliveries of one message may have gone to processes that died before they could say so."""
@@ -71,7 +73,7 @@ class History:
 
     def read(self, notes: Iterable[Path]) -> None:
         for path in notes:
-            for line in path.read_text().splitlines():
+            for line in lines(path):
                 what, *facts = json.loads(line)
                 self.facts += 1
                 getattr(self, f"_{what}")(*facts)

@@ -25,7 +25,7 @@ from mqlite.broker.serve import serving
 from mqlite.clock import ManualClock
 from mqlite.observation.decoding import decode
 from observation.looks import broken
-from patience import eventually
+from patience import eventually, lines
 
 ADMIN = "admin-secret"
 MONITOR = "monitor-secret"
@@ -346,8 +346,8 @@ def _running(prometheus: str, folder: Path) -> Iterator[str]:
         try:
             # It says these two in either order.
             eventually(lambda: "Server is ready" in log.read_text() or process.poll() is not None)
-            eventually(lambda: "Listening on" in log.read_text() or process.poll() is not None)
-            [line] = [each for each in log.read_text().splitlines() if "Listening on" in each]
+            eventually(lambda: "Listening on" in "".join(lines(log)) or process.poll() is not None)
+            [line] = [each for each in lines(log) if "Listening on" in each]
             yield "http://" + line.rpartition("address=")[2].strip()
         finally:
             process.terminate()

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import mqlite
-from patience import eventually
+from patience import eventually, lines
 
 _LINE: Final = 100
 """Bytes, about, of a fact."""
@@ -141,10 +141,8 @@ class Storm:
 
     def facts(self) -> list[Fact]:
         """All that was written, in its order."""
-        logs = [log.read_bytes().splitlines(keepends=True) for log in self._folder.glob("*.log")]
-        return sorted(
-            Fact(*json.loads(line)) for lines in logs for line in lines if line.endswith(b"\n")
-        )
+        logs = self._folder.glob("*.log")
+        return sorted(Fact(*json.loads(line)) for log in logs for line in lines(log))
 
 
 def check(database: Path, facts: list[Fact], deaths: dict[int, float]) -> None:

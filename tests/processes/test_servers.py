@@ -184,6 +184,8 @@ def test_a_queue_opened_at_import(backend, kind, database, neighbour, tmp_path):
                     worker.kill()
             server.workers(3 if patch else 2)
             names += ask_all(server, actions, 2)
+        if kind == "uwsgi":  # the workers that were killed did not end their master's lease
+            assert neighbour.stats("held").locked == 1
         server.stop()
 
     sent = [name for name in names if name.startswith(("send", "transaction", "outbox"))]
@@ -191,7 +193,7 @@ def test_a_queue_opened_at_import(backend, kind, database, neighbour, tmp_path):
     published = [name for name in bodies(neighbour, "published") if not name.startswith("import")]
     assert published == sorted(name for name in names if name.startswith("publish"))
     if kind == "uwsgi":  # its master runs no exit handlers
-        assert neighbour.stats("held").locked == 1
+        assert neighbour.stats("held").total == 1
     else:
         assert (tmp_path / "importer").read_text() == "unharmed"
         assert bodies(neighbour, "held") == []

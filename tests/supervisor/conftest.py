@@ -13,7 +13,7 @@ import pytest
 
 import mqlite
 import postgres
-from patience import PATIENCE_S, eventually
+from patience import PATIENCE_S, eventually, lines
 
 everywhere = pytest.mark.parametrize("store", ["file", "postgres", "http"])
 
@@ -52,8 +52,7 @@ class Site:
         return self.mq.get_job(name)
 
     def journal(self):
-        path = self.folder / "journal"
-        return [line.split() for line in path.read_text().splitlines()] if path.exists() else []
+        return [line.split() for line in lines(self.folder / "journal")]
 
     def names(self, event):
         return [name for each, name, _ in self.journal() if each == event]

@@ -101,10 +101,6 @@ def until(condition):
     return found
 
 
-def lines(path):
-    return path.read_text().splitlines() if path.exists() else []
-
-
 @contextmanager
 def open_site(kind, folder, **settings):
     with ExitStack() as stack:

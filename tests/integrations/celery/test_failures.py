@@ -6,9 +6,9 @@ import pytest
 from celery import chord
 
 import postgres
-from patience import PATIENCE_S, start
+from patience import PATIENCE_S, lines, start
 
-from .conftest import kill, lines, until
+from .conftest import kill, until
 
 pytestmark = pytest.mark.slow
 WAIT = {"timeout": PATIENCE_S}

@@ -8,9 +8,9 @@ from celery import chain, chord, group
 from celery.exceptions import ChordError, TaskRevokedError, TimeoutError as ResultTimeout
 from kombu.exceptions import EncodeError
 
-from patience import PATIENCE_S, start
+from patience import PATIENCE_S, lines, start
 
-from .conftest import TOKEN, lines, open_site, until
+from .conftest import TOKEN, open_site, until
 
 pytestmark = pytest.mark.slow
 WAIT = {"timeout": PATIENCE_S}
