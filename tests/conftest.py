@@ -14,8 +14,10 @@ _ON_LIBSQL = 3
 
 
 def pytest_configure() -> None:
-    """A shell ignores Ctrl-C for what it runs in the background, and children inherit that."""
+    """Children inherit ignored signals: Ctrl-C in a shell's background, SIGHUP under `nohup`."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: None)
 
 
 def pytest_sessionstart() -> None:

@@ -269,6 +269,12 @@ def own(records: list[logging.LogRecord]) -> list[logging.LogRecord]:
     return [one for one in records if any(r.path == "/own" for r in vars(one).get("requests", ()))]
 
 
+@pytest.fixture
+def without_timer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RequestLog, "_arm", lambda _: None)
+
+
+@pytest.mark.usefixtures("without_timer")
 def test_a_batch_reaches_logging_as_one_record(caplog: pytest.LogCaptureFixture) -> None:
     log = RequestLog()
     with caplog.at_level(logging.INFO, LOGGER.name):
@@ -281,6 +287,7 @@ def test_a_batch_reaches_logging_as_one_record(caplog: pytest.LogCaptureFixture)
     assert records[0].getMessage() == f"{line}\n{line}"
 
 
+@pytest.mark.usefixtures("without_timer")
 def test_a_log_that_cannot_keep_up_says_what_it_dropped(caplog: pytest.LogCaptureFixture) -> None:
     log = RequestLog(max_pending=2)
     with caplog.at_level(logging.INFO, LOGGER.name):
@@ -300,6 +307,7 @@ def test_what_nobody_listens_to_is_not_collected(caplog: pytest.LogCaptureFixtur
 
 
 @pytest.mark.parametrize("color", [False, True])
+@pytest.mark.usefixtures("without_timer")
 def test_the_formatter_gives_every_request_its_line(
     color: bool, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -119,7 +119,7 @@ def test_a_reader_that_leaves_little_unread_is_dropped_too(
     """It takes a part of an answer, and is told of a close as little as of the rest."""
     mq.create_queue("q")
     mq.send("q", b"x" * 20_000)
-    timeouts = Timeouts(idle=0.1, stall=0.2)
+    timeouts = Timeouts(idle=3, stall=0.2)  # it must not end between two requests
     with (
         serving(mq, tokens=[TOKEN], timeouts=timeouts) as url,
         socket.socket() as client,

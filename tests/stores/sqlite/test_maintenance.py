@@ -331,7 +331,11 @@ def test_writers_go_on_while_the_log_is_pushed_to_the_disk(
     assert len(written) == 2
 
 
-def test_a_foreign_snapshot_keeps_the_log_but_stops_nothing(store: SqliteStore, path: Path) -> None:
+def test_a_foreign_snapshot_keeps_the_log_but_stops_nothing(
+    store: SqliteStore, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Time stands still, so that no retry becomes due."""
+    monkeypatch.setattr("mqlite.stores.sqlite.maintenance.checkpoints.monotonic", lambda: 0.0)
     other = foreign(path)
     store.run(put(b"x"))
     other.execute("BEGIN")
