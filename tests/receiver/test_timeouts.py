@@ -42,6 +42,7 @@ def test_the_failure_is_recorded_and_the_next_message_goes_on(world: World) -> N
     eventually(lambda: only(world).state == "dead_lettered")
     [failure] = world.mq.failures("q", only(world).seq_number)
     assert failure.error == "TimeoutError: the handler timed out after 40 s"
+    assert ", in handle" in failure.traceback
     assert driven.errors == [TimeoutError]
     gate.open()
     assert driven.stop() is True

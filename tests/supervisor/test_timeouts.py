@@ -1,5 +1,6 @@
 """Timeouts and cancellation end the work before anything follows it."""
 
+import re
 import time
 
 import pytest
@@ -32,6 +33,32 @@ def test_a_handler_that_stops_when_asked_keeps_its_process(site, action, awaited
     site.start(timeout="1s", grace="1m", **{"async": awaited})
     assert site.finished("a").error.startswith("TimeoutError")
     assert site.until("ended", "a") == site.until("began", "next")
+
+
+@pytest.mark.parametrize(
+    ("action", "options", "function", "line"),
+    [
+        ("sleep", {}, "work", "time.sleep(600)"),
+        ("sleep", {"callbacks": True}, "work", "time.sleep(600)"),
+        ("cooperate", {"grace": "1m"}, "work", "message.lost|time.sleep(0.01)"),
+        ("sleep", {"async": True}, "work_async", "await asyncio.sleep(600)"),
+        ("block", {"async": True}, "work_async", "time.sleep(600)"),
+        ("sleep", {"tracebacks": False}, "work", ""),
+    ],
+)
+def test_a_timeout_shows_where_the_handler_was(site, action, options, function, line):
+    site.mq.create_queue("q", max_delivery_count=1)
+    site.enqueue(action, "a")
+    site.start(**{"timeout": "2s", "grace": "2s"} | options)
+    [attempt] = site.mq.attempts(site.finished("a"))
+    assert attempt.error_type == "TimeoutError"
+    assert re.fullmatch(rf"application.py:\d+ in {function}", attempt.location)
+    if not line:
+        assert not attempt.traceback
+        return
+    assert "application.py" in attempt.traceback.splitlines()[1]
+    assert any(each in attempt.traceback for each in line.split("|"))
+    assert attempt.traceback.endswith("TimeoutError: the handler timed out after 2 s\n")
 
 
 def test_a_thread_that_a_canceled_task_leaves_behind_is_ended(site):

@@ -212,9 +212,11 @@ class Batch:
         "claims",
         "ended",
         "failure",
+        "hung_at",
         "lane",
         "max_attempts",
         "once",
+        "thread",
         "timeout_ms",
     )
 
@@ -231,6 +233,10 @@ class Batch:
         self.max_attempts = route.max_attempts if route else 0
         self.failure: Exception | None = None
         """What the attempt ends with, whatever its handler returns."""
+        self.thread = 0
+        """The thread that calls its plain function."""
+        self.hung_at: Raised | None = None
+        """Where its handler was when it timed out, if that was in another process."""
 
     def timeout_error(self) -> TimeoutError:
         limit = f"{self.timeout_ms / 1000:g} s"

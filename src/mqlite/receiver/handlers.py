@@ -10,10 +10,12 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
+from types import TracebackType
 from typing import Any, Final
 
 from mqlite.api.messages import BaseMessage
 from mqlite.errors import InvalidArgument
+from mqlite.receiver import stacks
 from mqlite.receiver.attempts import QueueHandler
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.claims import AsyncDelivery, Batch, Claim, Delivery
@@ -153,10 +155,18 @@ class LocalExecutor:
         """Whether it has a task, and the event loop is running another one right now."""
         return self._tasks is not None and self._tasks.is_starved(batch)
 
+    def timeout_error(self, batch: Batch) -> TimeoutError:
+        """Its traceback shows where the handler is now."""
+        if batch.thread or self._tasks is None:
+            stack = stacks.of_thread(batch.thread)
+        else:
+            stack = self._tasks.stack(batch)
+        return batch.timeout_error().with_traceback(stack)
+
     def time_out(self, batch: Batch) -> None:
         """The attempt fails now. A thread cannot be stopped, so another one takes its place."""
         threaded = isinstance(batch.claims[0].message, Delivery)
-        if not self.end(batch, [batch.timeout_error()] * len(batch.claims)):
+        if not self.end(batch, [self.timeout_error(batch)] * len(batch.claims)):
             return
         self.interrupt(batch)
         with self.lock:
@@ -245,8 +255,9 @@ class _Threads:
 
     def _serve(self) -> None:
         local, context = self._local, self._local.context.copy()
-        batch = None
+        batch, thread = None, threading.get_ident()
         while (batch := self._next(batch)) is not None:
+            batch.thread = thread
             if local.listener.began(batch):
                 local.end(batch, context.copy().run(local.work(batch).call, batch))
             else:
@@ -279,6 +290,7 @@ class _Tasks:
         self.cutting = False
         self._local = local
         self._loop = asyncio.get_running_loop()
+        self._thread = threading.get_ident()
         self._tasks: dict[Batch, asyncio.Task[None] | None] = {}
         """None for one whose task is just being made."""
         self._coming = False
@@ -303,6 +315,13 @@ class _Tasks:
     def is_starved(self, batch: Batch) -> bool:
         task = self._tasks.get(batch)
         return task is not None and asyncio.current_task(self._loop) not in (None, task)
+
+    def stack(self, batch: Batch) -> TracebackType | None:
+        if (task := self._tasks.get(batch)) is None:
+            return None
+        if asyncio.current_task(self._loop) is task:
+            return stacks.of_thread(self._thread)
+        return stacks.of_waiting_task(task)
 
     def _fill(self) -> None:
         if self._filling:  # by a task that has run at once

@@ -24,6 +24,7 @@ from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.handlers import LocalExecutor, current_batch
 from mqlite.receiver.outcomes import Complete, Decided, Outcome
 from mqlite.receiver.reports import log
+from mqlite.receiver.tracebacks import raised
 from mqlite.runtime.threads import daemon
 from mqlite.supervisor import processes, protocol
 from mqlite.supervisor.protocol import Declared, Frames, ToChild, ToSupervisor
@@ -227,10 +228,7 @@ class Child:
                         claim.canceled = canceled
                         claim.lose()
             case protocol.TimeOut(ticket) if job := self._jobs.get(ticket):
-                job.failure = job.timeout_error()
-                if self._local.is_starved(job):
-                    self.slots.note_starved(ticket)
-                self._local.interrupt(job)
+                self._time_out(job)
             case protocol.JudgeFrame(queue, ticket, messages, error):
                 job = self._job(queue, ticket, messages)
                 decided = [protocol.error_of(error)] * len(messages)
@@ -244,6 +242,15 @@ class Child:
                 self._call_back(partial(lane.reporter.hand_on, protocol.error_of(error), about))
             case protocol.CutOff():
                 self._local.cut_off([*self._jobs.values()])
+
+    def _time_out(self, job: _Job) -> None:
+        if self._local.is_starved(job):
+            self.slots.note_starved(job.ticket)
+        error = self._local.timeout_error(job)
+        hung_at = raised(error, with_traceback=job.lane.settings.tracebacks)
+        job.failure = error
+        self._local.interrupt(job)
+        self.link.send(protocol.HungAt(job.ticket, hung_at))
 
     def _call_back(self, call: Callable[[], object]) -> None:
         """The application's callbacks may be slow, and must not hold up the next order."""

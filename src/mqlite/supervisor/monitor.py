@@ -184,6 +184,8 @@ class Monitor:
                     completed.append(message)
                 case protocol.DoneFrame():
                     self._done(child, message)
+                case protocol.HungAt(ticket, raised) if each := child.assignments.get(ticket):
+                    each.batch.hung_at = raised if each.batch.failure else None
                 case protocol.Skipped(ticket):
                     if (each := child.assignments.get(ticket)) is not None:
                         pool.unassign(each)

@@ -237,7 +237,7 @@ class ChildPool:
     def put_back(self, batches: Sequence[Batch], *, isolated: bool) -> None:
         """Under the lock: these have not begun, and go to the next child."""
         for batch in batches:
-            batch.began = batch.failure = None
+            batch.began = batch.failure = batch.hung_at = None
         if self.run.stopping:
             self.run.hand_back(batches)
         else:
@@ -286,6 +286,10 @@ class ChildPool:
         self.finish(batch, outcomes)
 
     def finish(self, batch: Batch, outcomes: dict[Claim, Outcome]) -> None:
+        if (hung_at := batch.hung_at) is not None:
+            for claim in batch.claims:
+                if claim.raised is not None and claim.raised.error_type == hung_at.error_type:
+                    claim.raised = hung_at
         if self.run.ended(batch):
             self.run.settle(batch, [(c, outcomes.get(c, RELEASE)) for c in batch.claims])
 

@@ -158,6 +158,13 @@ class DoneFrame(_Frame):
     leftover: bool
 
 
+class HungAt(_Frame):
+    """The response to `TimeOut`: where the handler is. The child may be killed before it can report more."""
+
+    ticket: int
+    raised: Raised | None
+
+
 class Skipped(_Frame):
     ticket: int
 
@@ -194,6 +201,7 @@ ToSupervisor = (
     | Failed
     | Completed
     | DoneFrame
+    | HungAt
     | Skipped
     | SettlingFrame
     | SettledFrame

@@ -1,0 +1,43 @@
+"""Finds where a running handler is, so that a timeout has a traceback."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Iterator
+from types import FrameType, TracebackType
+from typing import Any, Final
+
+from mqlite.receiver.attempts import QueueHandler
+
+_CALLERS: Final = (QueueHandler.call.__code__, QueueHandler.call_async.__code__)
+
+
+def of_thread(thread: int) -> TracebackType | None:
+    """None if it runs no handler, or is a greenlet."""
+    return _up_to_caller(_outwards(sys._current_frames().get(thread)))
+
+
+def of_waiting_task(task: asyncio.Task[Any]) -> TracebackType | None:
+    """`Task.get_stack` gives only the outermost frame."""
+    frames: list[FrameType] = []
+    awaited: Any = task.get_coro()
+    while frame := getattr(awaited, "cr_frame", None) or getattr(awaited, "gi_frame", None):
+        frames.append(frame)
+        awaited = getattr(awaited, "cr_await", None) or getattr(awaited, "gi_yieldfrom", None)
+    return _up_to_caller(reversed(frames))
+
+
+def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def _up_to_caller(frames: Iterator[FrameType]) -> TracebackType | None:
+    inner = None
+    for frame in frames:
+        if frame.f_code in _CALLERS:
+            return inner
+        inner = TracebackType(inner, frame, frame.f_lasti, frame.f_lineno or 0)
+    return None
