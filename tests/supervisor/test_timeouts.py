@@ -41,7 +41,7 @@ def test_a_handler_that_stops_when_asked_keeps_its_process(site, action, awaited
         ("sleep", {}, "work", "time.sleep(600)"),
         ("sleep", {"callbacks": True}, "work", "time.sleep(600)"),
         ("cooperate", {"grace": "1m"}, "work", "message.lost|time.sleep(0.01)"),
-        ("sleep", {"async": True}, "work_async", "await asyncio.sleep(600)"),
+        ("sleep", {"async": True, "grace": "1m"}, "work_async", "await asyncio.sleep(600)"),
         ("block", {"async": True}, "work_async", "time.sleep(600)"),
         ("sleep", {"tracebacks": False}, "work", ""),
     ],
@@ -49,7 +49,7 @@ def test_a_handler_that_stops_when_asked_keeps_its_process(site, action, awaited
 def test_a_timeout_shows_where_the_handler_was(site, action, options, function, line):
     site.mq.create_queue("q", max_delivery_count=1)
     site.enqueue(action, "a")
-    site.start(**{"timeout": "2s", "grace": "2s"} | options)
+    site.start(**{"timeout": "2s", "grace": 0} | options)
     [attempt] = site.mq.attempts(site.finished("a"))
     assert attempt.error_type == "TimeoutError"
     assert re.fullmatch(rf"application.py:\d+ in {function}", attempt.location)
@@ -69,6 +69,21 @@ def test_a_thread_that_a_canceled_task_leaves_behind_is_ended(site):
     assert not alive(site.until("began", "a"))
 
 
+def test_an_attempt_lasts_until_the_thread_that_it_left_is_ended(site):
+    site.declare({"q": {"timeout": "500ms", "async": True}, "other": {}})
+    site.mq.create_queue("q", max_delivery_count=1)
+    site.mq.create_queue("other")
+    site.enqueue("wait", "neighbor", "other")
+    site.start()
+    site.until("began", "neighbor")
+    site.enqueue("thread", "a")
+    site.until("ended", "a")
+    time.sleep(2)
+    site.open("neighbor")
+    [attempt] = site.mq.attempts(site.finished("a"))
+    assert attempt.ran_ms >= 2000
+
+
 @pytest.mark.parametrize("blocker_timeout", [{"timeout": "1s"}, {}])
 def test_a_task_is_not_charged_for_a_neighbor_that_blocks_the_loop(site, blocker_timeout):
     options = {"async": True, "grace": 0, "drain_timeout": "8s"}
@@ -85,6 +100,32 @@ def test_a_task_is_not_charged_for_a_neighbor_that_blocks_the_loop(site, blocker
     good = site.finished("good")
     assert (good.state, good.attempts) == ("completed", 1)
     assert ("TimeoutError" if blocker_timeout else "WorkerCrashed") in site.finished("bad").error
+    blocked = r"while the event loop was running message \d+ of 'other' at application.py:\d+ in"
+    assert re.search(blocked, site.log)
+    assert "of 'q' has not stopped after a timeout\n" not in site.log
+
+
+def test_jobs_are_not_charged_for_a_neighbor_that_keeps_the_gil(site):
+    site.declare(dict.fromkeys(("q", "once", "other"), {"timeout": "5s", "grace": 0}))  # noqa: RUF024
+    for queue, attempts in ("q", 2), ("once", 1), ("other", 1):
+        site.mq.create_queue(queue, max_delivery_count=attempts)
+    site.start()
+    eventually(lambda: site.mq.list_workers())
+    site.enqueue("wait", "good")
+    site.enqueue("wait", "single", "once")
+    site.until("began", "good")
+    site.until("began", "single")
+    site.enqueue("gil-forever", "bad", "other")
+    site.until("began", "good", times=2)
+    site.open("good")
+    good = site.finished("good")
+    assert (good.state, good.attempts) == ("completed", 1)
+    for name in ("single", "bad"):
+        assert site.finished(name).error == (
+            "TimeoutError: the handler timed out after 5 s; it or another job in its process kept"
+            " the GIL"
+        )
+        assert site.names("began").count(name) == 1
 
 
 def test_neighbors_finish_while_a_new_child_takes_the_next_jobs(site):

@@ -155,6 +155,10 @@ class LocalExecutor:
         """Whether it has a task, and the event loop is running another one right now."""
         return self._tasks is not None and self._tasks.is_starved(batch)
 
+    def on_loop(self) -> Batch | None:
+        """The batch whose task the event loop is running right now."""
+        return None if self._tasks is None else self._tasks.current()
+
     def timeout_error(self, batch: Batch) -> TimeoutError:
         """Its traceback shows where the handler is now."""
         if batch.thread or self._tasks is None:
@@ -315,6 +319,11 @@ class _Tasks:
     def is_starved(self, batch: Batch) -> bool:
         task = self._tasks.get(batch)
         return task is not None and asyncio.current_task(self._loop) not in (None, task)
+
+    def current(self) -> Batch | None:
+        if (running := asyncio.current_task(self._loop)) is None:
+            return None
+        return next((b for b, t in self._tasks.copy().items() if t is running), None)
 
     def stack(self, batch: Batch) -> TracebackType | None:
         if (task := self._tasks.get(batch)) is None:

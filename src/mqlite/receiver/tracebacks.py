@@ -33,13 +33,13 @@ def raised(decided: Decided, *, with_traceback: bool) -> Raised | None:
         if not isinstance(decided, Abandon | Reject) or isinstance(decided, InvalidPayload):
             return None
         error = _behind(_behind(decided))  # a task's own `Abandon` is raised again as another
-        if not _location(error):
+        if not location_of(error):
             return None
     shown = error
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     text = _formatted(shown) if with_traceback and shown.__traceback__ else ""
-    return Raised(_storable(_type_of(error)), _storable(_location(error)), text)
+    return Raised(_storable(_type_of(error)), _storable(location_of(error)), text)
 
 
 def _behind(error: BaseException) -> BaseException:
@@ -67,7 +67,7 @@ def _is_library(file: str) -> bool:
     return standard or any(folder in file for folder in _INSTALLED)
 
 
-def _location(error: BaseException) -> str:
+def location_of(error: BaseException) -> str:
     """The innermost line of the application. In a library, unrelated failures would share one line."""
     frames = [each for each in walk_tb(error.__traceback__) if _package(each[0]) != "mqlite"]
     if not frames:

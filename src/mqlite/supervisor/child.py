@@ -24,7 +24,7 @@ from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.handlers import LocalExecutor, current_batch
 from mqlite.receiver.outcomes import Complete, Decided, Outcome
 from mqlite.receiver.reports import log
-from mqlite.receiver.tracebacks import raised
+from mqlite.receiver.tracebacks import location_of, raised
 from mqlite.runtime.threads import daemon
 from mqlite.supervisor import processes, protocol
 from mqlite.supervisor.protocol import Declared, Frames, ToChild, ToSupervisor
@@ -246,11 +246,17 @@ class Child:
     def _time_out(self, job: _Job) -> None:
         if self._local.is_starved(job):
             self.slots.note_starved(job.ticket)
-        error = self._local.timeout_error(job)
+        blocker, error = self._blocker(job), self._local.timeout_error(job)
         hung_at = raised(error, with_traceback=job.lane.settings.tracebacks)
         job.failure = error
         self._local.interrupt(job)
-        self.link.send(protocol.HungAt(job.ticket, hung_at))
+        self.link.send(protocol.HungAt(job.ticket, hung_at, blocker))
+
+    def _blocker(self, job: _Job) -> str:
+        other = self._local.on_loop()
+        if other is None or not self.slots.starved(job.ticket):
+            return ""
+        return f"{other.claims[0]} at {location_of(self._local.timeout_error(other))}"
 
     def _call_back(self, call: Callable[[], object]) -> None:
         """The application's callbacks may be slow, and must not hold up the next order."""

@@ -28,7 +28,7 @@ class ChildOptions(NamedTuple):
 class Assignment:
     """A batch in a child. With a `verdict` the child only decides what that failure leads to."""
 
-    __slots__ = ("batch", "child", "end_by", "report", "sent", "ticket", "verdict")
+    __slots__ = ("batch", "child", "end_by", "report", "respond_by", "sent", "ticket", "verdict")
 
     def __init__(self, batch: Batch, child: ChildHandle, now: int) -> None:
         self.batch = batch
@@ -38,8 +38,14 @@ class Assignment:
         self.verdict: Exception | None = None
         self.end_by = NEVER
         """When the grace period ends, once its handler has been asked to stop."""
+        self.respond_by = NEVER
+        """Set while the child has not responded to its timeout. If that passes, a job keeps the GIL."""
         self.report: protocol.DoneFrame | None = None
         """Held back until the child has ended, because the handler has left work running."""
+
+    def is_overdue(self, now: int) -> bool:
+        """However short the grace period, a child has time to say where its handler is."""
+        return self.end_by <= now and not now < self.respond_by < NEVER
 
 
 def lease_deadline(batch: Batch) -> int:

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from mqlite.errors import MqliteError, WorkerCrashed
 from mqlite.model import MAX_RENEW_BATCH
 from mqlite.receiver.claims import Batch, Claim, ClaimState
 from mqlite.receiver.dispatcher.lease_renewal import Renewer
 from mqlite.requests.receiving import WaitForMessages
-from mqlite.supervisor.children import ChildHandle
+from mqlite.supervisor.children import Assignment, ChildHandle
 from mqlite.supervisor.processes import describe_exit
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
+
+_KEEPS_GIL: Final = "it or another job in its process kept the GIL"
 
 
 class Interrupted(NamedTuple):
@@ -23,7 +25,7 @@ class Interrupted(NamedTuple):
     it fails with `error`."""
 
     batch: Batch
-    error: WorkerCrashed
+    error: Exception
 
 
 class Findings(NamedTuple):
@@ -35,18 +37,24 @@ class Findings(NamedTuple):
     suspects: bool
 
 
-def examine(child: ChildHandle, code: int) -> Findings:
+def examine(child: ChildHandle, code: int, now: int) -> Findings:
     running = [each for each in child.running() if each.report is None]
     cause = f"was killed: {child.killed_for}" if child.killed else describe_exit(code)
     # A task cannot stop while another job blocks the event loop, so its timeout proves nothing.
     starved = [each for each in running if child.slots.starved(each.ticket) and len(running) > 1]
-    child.had_bystanders |= bool(starved)
-    suspects = child.suspicious or bool(starved) or not child.killed
+    # Nor can any job while one keeps the GIL. If only one has timed out, it is taken to be that one.
+    silent = [each for each in running if each.respond_by <= now]
+    frozen = silent if len(silent) > 1 else []
+    child.had_bystanders |= bool(starved or frozen)
+    suspects = child.suspicious or bool(starved or frozen) or not child.killed
     findings = Findings([], [], [], suspects)
     for each in running:
         batch = each.batch
         if is_void(batch):
             findings.canceled.append(batch)
+        elif each in frozen:
+            timeout = TimeoutError(f"{batch.failure}; {_KEEPS_GIL}")
+            findings.interrupted.append(Interrupted(batch, timeout))
         elif batch.failure is not None and each not in starved:
             findings.guilty.append((batch, batch.failure))
         elif findings.suspects and len(running) == 1 and not _shared_memory(child, batch):
@@ -58,6 +66,19 @@ def examine(child: ChildHandle, code: int) -> Findings:
             )
             findings.interrupted.append(Interrupted(batch, error))
     return findings
+
+
+def describe_overdue(child: ChildHandle, overdue: Sequence[Assignment], now: int) -> str:
+    """Why a child is ended. Names a job that could have stopped, if there is one."""
+    first = min(overdue, key=lambda each: child.slots.starved(each.ticket))
+    claim = first.batch.claims[0]
+    lost = "its cancellation" if claim.canceled else "the loss of its lease"
+    reason = f"{claim} has not stopped after {'a timeout' if first.batch.failure else lost}"
+    if child.slots.starved(first.ticket):
+        return f"{reason}, because another job blocks the event loop"
+    if first.respond_by <= now and len(child.running()) > 1:
+        return f"{reason}; {_KEEPS_GIL}"
+    return reason
 
 
 def _shared_memory(child: ChildHandle, batch: Batch) -> bool:

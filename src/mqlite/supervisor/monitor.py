@@ -18,7 +18,7 @@ from mqlite.receiver.reports import log
 from mqlite.runtime.threads import daemon
 from mqlite.supervisor import protocol
 from mqlite.supervisor.children import Assignment, ChildHandle, ChildOptions, lease_deadline
-from mqlite.supervisor.crashes import is_void
+from mqlite.supervisor.crashes import describe_overdue, is_void
 from mqlite.supervisor.processes import describe_exit
 
 if TYPE_CHECKING:
@@ -184,8 +184,8 @@ class Monitor:
                     completed.append(message)
                 case protocol.DoneFrame():
                     self._done(child, message)
-                case protocol.HungAt(ticket, raised) if each := child.assignments.get(ticket):
-                    each.batch.hung_at = raised if each.batch.failure else None
+                case protocol.HungAt(ticket) if each := child.assignments.get(ticket):
+                    pool.hung(each, message)
                 case protocol.Skipped(ticket):
                     if (each := child.assignments.get(ticket)) is not None:
                         pool.unassign(each)
@@ -274,7 +274,7 @@ class Monitor:
             if each.end_by == NEVER and is_void(each.batch):
                 each.end_by = now + each.batch.lane.settings.grace_ms
         running = child.running() if aged or child.retired or child.stalled else []
-        if overdue := [each for each in running if each.end_by <= now]:
+        if overdue := [each for each in running if each.is_overdue(now)]:
             self._end_overdue(child, overdue, [e for e in running if e not in overdue], now)
         elif child.has_overdue and not (self.killing_all or child.killed):
             child.kill_at = NEVER  # it has stopped after all, so the others need not be killed
@@ -299,10 +299,7 @@ class Monitor:
         self, child: ChildHandle, overdue: list[Assignment], others: list[Assignment], now: int
     ) -> None:
         """A handler has not stopped within its grace period. The other jobs may finish, as at a shutdown."""
-        first = overdue[0].batch
-        lost = "its cancellation" if first.claims[0].canceled else "the loss of its lease"
-        what = "a timeout" if first.failure else lost
-        reason = f"{first.claims[0]} has not stopped after {what}"
+        reason = describe_overdue(child, overdue, now)
         if not child.retired or len(child.assignments) > len(overdue) + len(others):
             self.retire(child, reason)
         child.had_bystanders |= any(_goes_on(each, now) for each in others)

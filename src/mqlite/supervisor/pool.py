@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 
 _VERDICT_MS: Final = 15_000
 """So long a failure waits for a child that calls the application's `on_error` and `retry_delay`."""
+_RESPONSE_MS: Final = 1000
+"""A child that does not respond to a timeout for so long is taken to be in a C call."""
 _MOST_OFFENDERS: Final = 10_000
 
 Offenders = dict[tuple[str, int], None]
@@ -250,7 +252,18 @@ class ChildPool:
             if each and began and began + batch.timeout_ms <= self._now():  # not of a run before
                 batch.failure = batch.timeout_error()
                 each.end_by = min(each.end_by, self._now() + batch.lane.settings.grace_ms)
+                each.respond_by = min(each.respond_by, self._now() + _RESPONSE_MS)
                 self.monitor.send(each.child, protocol.TimeOut(each.ticket))
+
+    def hung(self, assignment: Assignment, report: protocol.HungAt) -> None:
+        """Under the lock: a child has responded to a timeout."""
+        batch = assignment.batch
+        if batch.failure is None:  # it has ended meanwhile, and the ticket is another batch's
+            return
+        assignment.respond_by, batch.hung_at = NEVER, report.raised
+        if report.raised is not None and report.raised.location:
+            blocker = report.blocker and f", while the event loop was running {report.blocker}"
+            log.warning("%s timed out at %s%s", batch.claims[0], report.raised.location, blocker)
 
     def completed(self, child: ChildHandle, reports: Iterable[protocol.Completed]) -> None:
         """Under the lock: a child has reported plain completions."""
@@ -299,10 +312,11 @@ class ChildPool:
             claim.become(ClaimState.HELD)
         for each in child.assignments.values():
             self.note_start(each)
-        found = crashes.examine(child, code)
+        found = crashes.examine(child, code, self._now())
         unstarted = []
         for each in [*child.assignments.values()]:
             if each.report is not None:
+                each.report.ended = self._now()  # what it left running has ended only now
                 self._remember(each.batch, child)
                 self.done(each, each.report)
                 continue
@@ -331,7 +345,7 @@ class ChildPool:
         """Rerun suspects in isolation, and release the others. In a thread: it has to ask the queue."""
         single = crashes.single_attempt(self._mq, {e.batch.lane.queue for e in found.interrupted})
         again = [b for b, _ in found.interrupted if not (b.once or b.lane.queue in single)]
-        rerun = found.suspects and crashes.still_held(self.run.renewer, again)
+        rerun = found.suspects and again and crashes.still_held(self.run.renewer, again)
         with self.lock:
             for each in found.interrupted:
                 if each.batch not in again:

@@ -159,10 +159,12 @@ class DoneFrame(_Frame):
 
 
 class HungAt(_Frame):
-    """The response to `TimeOut`: where the handler is. The child may be killed before it can report more."""
+    """The response to `TimeOut`: where the handler is. The child may be killed before it can report more.
+    `blocker` describes another job that the event loop is running."""
 
     ticket: int
     raised: Raised | None
+    blocker: str
 
 
 class Skipped(_Frame):
