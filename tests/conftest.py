@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import signal
 import sys
 from pathlib import Path
@@ -34,6 +35,12 @@ def pytest_sessionstart() -> None:
         report(unraisable)
 
     sys.unraisablehook = report_unless_stack_is_full
+
+
+def pytest_collection_finish() -> None:
+    """Otherwise each full collection walks all test items, and pauses every thread of a test."""
+    gc.collect()
+    gc.freeze()
 
 
 def _descend(frames: int) -> None:
