@@ -4,7 +4,6 @@ before it is through."""
 from __future__ import annotations
 
 import threading
-import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -26,8 +25,10 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 
-_GATHER_S: Final = 0.003
+_GATHER_S: Final = 0.005
 """How long the first finished message waits for others, while more are at hand."""
+_ENOUGH: Final = 3 * MAX_BATCH // 4
+"""So many wait no longer: unsettled messages hold up claims."""
 
 
 class Settler:
@@ -54,6 +55,7 @@ class Settler:
         self._canceled: deque[Claim] = deque()
         self._failed: list[Claim] = []
         self._poke = threading.Event()
+        self._gathered = threading.Event()
         self._stopped = False
         self._thread = daemon(self._run, "mqlite settling")
 
@@ -69,6 +71,8 @@ class Settler:
     def put(self, claims: Iterable[Claim]) -> None:
         """Settle each by its `outcome`; they are held for that."""
         self._new.extend(claims)
+        if len(self._new) >= _ENOUGH:
+            self._gathered.set()
         if not self._poke.is_set():
             self._poke.set()
 
@@ -95,7 +99,7 @@ class Settler:
             stopping = self._stopped
             first = self._lanes[self._new[0].queue] if self._new else None
             if first and self._inflight.has_prefetched(first) and not stopping:
-                time.sleep(_GATHER_S)
+                self._gather()
             while self._canceled:
                 self._free_limit(self._canceled.popleft())
             if claims := self._due(everything=stopping):
@@ -107,6 +111,11 @@ class Settler:
                 wait_until(self._clock, retry_at, self._poke)
             else:
                 self._poke.wait()
+
+    def _gather(self) -> None:
+        self._gathered.clear()
+        if len(self._new) < _ENOUGH:
+            self._gathered.wait(_GATHER_S)
 
     def _due(self, *, everything: bool) -> list[Claim]:
         take = self._new.popleft
