@@ -161,7 +161,9 @@ class LocalExecutor:
 
     def timeout_error(self, batch: Batch) -> TimeoutError:
         """Its traceback shows where the handler is now."""
-        if batch.thread or self._tasks is None:
+        if not stacks.can_be_read():
+            stack = None
+        elif batch.thread or self._tasks is None:
             stack = stacks.of_thread(batch.thread)
         else:
             stack = self._tasks.stack(batch)

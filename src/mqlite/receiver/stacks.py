@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import sys
 from collections.abc import Iterator
 from types import FrameType, TracebackType
@@ -13,9 +14,21 @@ from mqlite.receiver.attempts import QueueHandler
 _CALLERS: Final = (QueueHandler.call.__code__, QueueHandler.call_async.__code__)
 
 
+def can_be_read() -> bool:
+    """Without the GIL, reading another thread's frames can crash the interpreter."""
+    return bool(getattr(sys, "_is_gil_enabled", lambda: True)())
+
+
 def of_thread(thread: int) -> TracebackType | None:
     """None if it runs no handler, or is a greenlet."""
-    return _up_to_caller(_outwards(sys._current_frames().get(thread)))
+    collects = gc.isenabled()
+    gc.disable()  # in Python 3.11 a collection during this call can deadlock (gh-106883)
+    try:
+        frame = sys._current_frames().get(thread)
+    finally:
+        if collects:
+            gc.enable()
+    return _up_to_caller(_outwards(frame))
 
 
 def of_waiting_task(task: asyncio.Task[Any]) -> TracebackType | None:
