@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
+from mqlite.activity import HeartbeatReply
 from mqlite.broker.asgi import JSON
 from mqlite.broker.requestlog import Notes
 from mqlite.broker.routes import (
@@ -25,10 +26,12 @@ from mqlite.broker.routes import (
 from mqlite.embedded.core import Core
 from mqlite.embedded.dispatch import dispatch_async, submit
 from mqlite.embedded.receiving import with_due_times
+from mqlite.engine.activity import workers
 from mqlite.engine.messages.receive import ClaimedMessages
 from mqlite.engine.messages.send import SequenceNumbers
 from mqlite.errors import Closed, DedupConflict, MqliteError
 from mqlite.model import MoveResult
+from mqlite.requests.activity import Heartbeat
 from mqlite.requests.base import Request, WatchRequest
 from mqlite.requests.bulk import BulkStep
 from mqlite.requests.keys import CreateKey, RevokeKey
@@ -56,6 +59,8 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
             return rpc.told(seen)
         case Send(results=True):
             return await _send_each(call.core, request)
+        case Heartbeat():
+            return await _heartbeat(call, request)
         case Status():
             return await call.monitoring.status()
         case ObserveRecent():
@@ -78,6 +83,20 @@ def _poll(call: ServerCall, request: Receive | WatchRequest[Any]) -> Awaitable[A
     """Run a request that may wait; the wait ends when the client disconnects."""
     run = partial(dispatch_async, call.core, request, call)
     return call.polls.run(run, call.receive) if request.wait_time_ms > 0 else run()
+
+
+async def _heartbeat(call: ServerCall, request: Heartbeat) -> HeartbeatReply:
+    """The key comes from the call, so that no field of a request can name another one."""
+    report = workers.heartbeat(
+        request.worker,
+        request.sent_at_ms,
+        request.batch,
+        request.samples,
+        draining=request.draining,
+        stopped=request.stopped,
+        key_id=call.key_id,
+    )
+    return await call.core.store.run_async(report)
 
 
 async def _send_each(core: Core, request: Send) -> responses.Sent:

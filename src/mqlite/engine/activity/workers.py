@@ -24,22 +24,31 @@ from mqlite.engine.activity import task_history
 from mqlite.engine.names import check_name
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, POSTPONED, REPEATABLE, Many, Statement, Steps, operation
-from mqlite.errors import InvalidArgument, MessageTooLarge, NotFound
+from mqlite.errors import InvalidArgument, MessageTooLarge, NotFound, PermissionDenied
 
 MAX_LISTED: Final = 10_000
 _MAX_REPORT_BYTES: Final = 4 * 1024 * 1024
 
 REGISTER: Final = Sql.write("""
-    INSERT INTO mqlite_workers (worker_id, started_at, seen_at, counted, drain, stopped, report)
-    VALUES (?1, ?2, ?2, 0, ?3, ?4, ?5)
+    INSERT INTO mqlite_workers (
+        worker_id, key_id, started_at, seen_at, counted, draining, stopped, report)
+    VALUES (?1, ?2, ?3, ?3, 0, ?4, ?5, ?6)
     ON CONFLICT (worker_id) DO UPDATE
-       SET seen_at = excluded.seen_at, drain = mqlite_workers.drain | excluded.drain,
+       SET key_id = excluded.key_id, seen_at = excluded.seen_at, draining = excluded.draining,
            stopped = mqlite_workers.stopped | excluded.stopped, report = excluded.report
+     WHERE coalesce(mqlite_workers.key_id, excluded.key_id) = excluded.key_id
     RETURNING counted, drain
+""")
+"""Returns no row if the worker belongs to another credential."""
+DISOWN: Final = Sql.write("""
+    UPDATE mqlite_workers SET key_id = NULL
+     WHERE worker_id = ?1 AND EXISTS (
+        SELECT 1 FROM mqlite_keys AS k
+         WHERE k.id = mqlite_workers.key_id AND (k.revoked_at > 0 OR k.expires_at BETWEEN 1 AND ?2))
 """)
 SET_COUNTED: Final = Sql.write("UPDATE mqlite_workers SET counted = ? WHERE worker_id = ?")
 SELECT_WORKERS: Final = Sql.no_lock("""
-    SELECT started_at, seen_at, drain, report FROM mqlite_workers
+    SELECT started_at, seen_at, drain | draining, report FROM mqlite_workers
      WHERE stopped = 0 AND seen_at > ? ORDER BY seen_at DESC LIMIT ?
 """)
 DRAIN: Final = Sql.write("""
@@ -58,9 +67,14 @@ def heartbeat(
     *,
     draining: bool,
     stopped: bool,
+    key_id: str = "",
 ) -> Steps[HeartbeatReply]:
     """Store a worker's report, and add its samples unless this batch was added before. The row of a
-    stopped worker stays for a while, for that check. Raises InvalidArgument, MessageTooLarge."""
+    stopped worker stays for a while, for that check.
+
+    A worker belongs to the access key that registered it, until that key is revoked or expires. All
+    other credentials share the empty `key_id`. Raises InvalidArgument, MessageTooLarge,
+    PermissionDenied."""
     if worker is None:
         raise InvalidArgument("worker must be given")
     check_name(worker.id, "worker.id")
@@ -80,8 +94,14 @@ def heartbeat(
     )  # ASCII fits any database
     if len(report) > _MAX_REPORT_BYTES:
         raise MessageTooLarge(f"the report of a worker must be at most {_MAX_REPORT_BYTES} bytes")
-    row = (worker.id, now, int(draining), int(stopped), report)
-    [(counted, drain)] = yield Statement(REGISTER, row)
+    register = Statement(REGISTER, (worker.id, key_id, now, int(draining), int(stopped), report))
+    if not (registered := (yield register)):
+        yield Many(DISOWN, [(worker.id, now)])
+        if not (registered := (yield register)):
+            raise PermissionDenied(
+                f"worker {worker.id!r} was registered with another credential; use a new worker id"
+            )
+    [(counted, drain)] = registered
     if samples and batch > counted:
         yield Many(SET_COUNTED, [(batch, worker.id)])
         yield from task_history.add(samples, now)

@@ -28,7 +28,7 @@ from mqlite.activity import (
     TimeHistogram,
     WorkerReport,
 )
-from mqlite.errors import Closed, MqliteError, Unsupported
+from mqlite.errors import Closed, MqliteError, PermissionDenied, Unsupported
 from mqlite.receiver.attempt_reports import report_of, waited_ms
 from mqlite.receiver.claims import Batch, Claim
 from mqlite.receiver.lanes import WorkerStamp
@@ -56,9 +56,7 @@ class Heartbeats:
         self._mq = mq
         self._clock = clock = mq.clock
         self._host = socket.gethostname().encode(errors="replace").decode()
-        name = "".join(c for c in self._host if c.isascii() and c.isprintable())[:100]
-        id_ = f"{name}:{os.getpid()}:{secrets.token_hex(3)}"
-        self._worker = WorkerStamp(id_, clock.now() - clock.elapsed())
+        self._worker = WorkerStamp(self._new_id(), clock.now() - clock.elapsed())
         self._supported = True
         self._runs: list[Run] = []
         self._live: set[Run] = set()
@@ -69,6 +67,10 @@ class Heartbeats:
         self._batch = 0
         self._stop = threading.Event()
         self._thread = daemon(self._run, "mqlite heartbeats")
+
+    def _new_id(self) -> str:
+        name = "".join(c for c in self._host if c.isascii() and c.isprintable())[:100]
+        return f"{name}:{os.getpid()}:{secrets.token_hex(3)}"
 
     def add(self, run: Run) -> None:
         """Before any of them starts."""
@@ -131,6 +133,9 @@ class Heartbeats:
                 except MqliteError as error:
                     if not failing:  # claims report an outage already
                         log.debug("cannot send a heartbeat: %s", error)
+                    if isinstance(error, PermissionDenied):
+                        # The id belongs to another credential, as after a key rotation.
+                        self._worker.id = self._new_id()
                     told, failing = None, True
             if last:
                 return
