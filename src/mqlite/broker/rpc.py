@@ -1,7 +1,7 @@
 """`/mqlite.v1.<Service>/<Method>`: the operations of the contract, asked of the queue.
 
-Most are answered as the queue answers them. What is refused is refused by the engine, for every
-way in alike.
+Most are answered as the queue answers them. The engine validates requests, for every kind of
+handle alike; only what depends on the caller's credential is checked here.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from mqlite.activity import HeartbeatReply
+from mqlite.broker import celery_access
 from mqlite.broker.asgi import JSON
 from mqlite.broker.requestlog import Notes
 from mqlite.broker.routes import (
@@ -41,6 +42,7 @@ from mqlite.requests.reports import Observe, ObserveRecent, Status
 from mqlite.requests.sending import Send
 from mqlite.requests.settling import Settlement
 from mqlite.requests.topics import CreateTopic, DeleteTopic, PauseTopic, ResumeTopic
+from mqlite.requests.values import SetValue
 from mqlite.stores.futures import Waiter
 from mqlite.wire import responses
 from mqlite.wire.codec import decode, encode
@@ -50,6 +52,7 @@ from mqlite.wire.contract import PREFIX, TABLE, Rpc
 async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec.Struct:
     """Run a request and build its response. Raises the queue's errors, and NoRoom."""
     call.notes = notes(request)
+    celery_access.check(request, call.rights)
     match request:
         case Receive():
             return await _receive(call, request)
@@ -61,6 +64,8 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
             return await _send_each(call.core, request)
         case Heartbeat():
             return await _heartbeat(call, request)
+        case SetValue() if celery_access.is_shared_with_workers(request, call.rights):
+            return rpc.told(await celery_access.set_for_producer(call.core, request))
         case Status():
             return await call.monitoring.status()
         case ObserveRecent():
@@ -165,6 +170,7 @@ def notes(request: Any) -> Notes:
 
 def _begin(call: ServerCall, request: Request[Any], waiter: Waiter) -> bool:
     call.notes = notes(request)
+    celery_access.check(request, call.rights)
     return submit(call.core, request, call, waiter, call.alone)
 
 

@@ -17,6 +17,7 @@ from mqlite.cli.messages import content_options, read_body, read_fields
 from mqlite.cli.output import named, shown
 from mqlite.cli.streams import CommandError
 from mqlite.cli.times import moment, read_time
+from mqlite.errors import PermissionDenied
 from mqlite.jobs import JOB_STATES, MAX_LIMIT, MAX_LISTED, Job, JobState, Limit
 from mqlite.queue import MQ
 
@@ -136,7 +137,11 @@ def _standing(job: Job) -> dict[str, str]:
 def show(session: Session, job_id: str) -> None:
     with session.connect() as mq:
         job = mq.get_job(job_id)
-        workflow = _workflow(mq, job)
+        try:
+            workflow = _workflow(mq, job)
+        except PermissionDenied:  # a `send` key may read a job by its id, but not list jobs
+            workflow = [job]
+            streams.note("other jobs of its workflow are shown only with the permission listen")
     if session.out.json:
         session.out.document(msgspec.to_builtins(job) | {"workflow": workflow})
         return

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 import mqlite
 import postgres
 from mqlite.integrations.celery import transaction
-from mqlite.integrations.celery.routing import ExchangeBinding
+from mqlite.wire.celery import ExchangeBinding
 from patience import PATIENCE_S
 
 from .conftest import until

@@ -7,13 +7,14 @@ import json
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
+from uuid import uuid4
 
 import msgspec
 
 from mqlite.durations import MAX_MS, rfc3339
 from mqlite.engine import catalog
 from mqlite.engine.catalog import Queue, Topic
-from mqlite.engine.ids import message_id_of, uuid_of
+from mqlite.engine.ids import uuid_of
 from mqlite.engine.jobs import job_enqueueing
 from mqlite.engine.messages import publishing, send
 from mqlite.engine.messages.routing import Routes, route
@@ -303,12 +304,12 @@ def _carry_out(
     if held_up is not None:
         return (yield from _record(schedule, at, now, *held_up))
     found: Queue | Topic | None = yield Resolve(schedule.queue)
-    key = f"{schedule.id}:{rfc3339(at)}"
-    message_id = message_id_of(found.uuid if isinstance(found, Topic) else schedule.id, key)
+    # A producer that could predict the id could suppress the run by using that id first.
+    message_id = str(uuid4())
     started = yield from _record(schedule, at, now, "running", message_id)
     fields: dict[str, Any] = msgspec.structs.asdict(schedule.message) | {"message_id": message_id}
     if isinstance(found, Topic):
-        publication = Publication(**fields, idempotency_key=key)
+        publication = Publication(**fields, idempotency_key=f"{schedule.id}:{rfc3339(at)}")
         yield from publishing.publish(
             found.name, [publication], max_bytes=None, routes=routes
         ).start()

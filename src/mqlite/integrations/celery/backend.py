@@ -27,6 +27,7 @@ from mqlite.integrations.celery.database import (
 )
 from mqlite.model import MAX_NAME_BYTES, MAX_WAIT_MS
 from mqlite.values import MAX_KEYS
+from mqlite.wire.celery import DIGEST_PREFIX
 
 if TYPE_CHECKING:
     from mqlite.embedded import Outbox
@@ -100,7 +101,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         text = f"{bytes_to_str(prefix)}{bytes_to_str(id)}{key}"
         if text.isprintable() and len(text.encode()) <= MAX_NAME_BYTES:
             return text
-        return f"celery-{sha256(text.encode(errors='backslashreplace')).hexdigest()}"
+        return DIGEST_PREFIX + sha256(text.encode(errors="backslashreplace")).hexdigest()
 
     def ttl(self, setting: str = "result_expires") -> float | None:
         """The seconds of this expiry setting, which defaults to `result_expires`; None for never."""

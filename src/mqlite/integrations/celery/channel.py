@@ -22,8 +22,9 @@ from mqlite.integrations.celery.database import in_app_transaction, logger
 from mqlite.integrations.celery.fetcher import Fetcher, PrefetchWindow
 from mqlite.integrations.celery.leases import LeaseKeeper, Verdict
 from mqlite.integrations.celery.queues import QueueAdmin, QueueDeclaration
-from mqlite.integrations.celery.routing import EXCHANGE_TYPES, ExchangeBinding, RoutingTable
+from mqlite.integrations.celery.routing import EXCHANGE_TYPES, RoutingTable
 from mqlite.model import MAX_BATCH, ReceiveMode
+from mqlite.wire.celery import ExchangeBinding
 
 if TYPE_CHECKING:
     from mqlite.integrations.celery.transport import KombuTransport
@@ -116,7 +117,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         declared.bindings = self._declared(queue).bindings
         self._transport.declarations[queue] = declared
         if declared.expiring:
-            self._admin.mark(declared)
+            self._mark(declared)
         backlog = 0
         if in_app_transaction():  # the send creates it, on the caller's connection
             self._declared_in_transaction = True
@@ -124,6 +125,11 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             with suppress(PermissionDenied):  # a token may be for sending only
                 backlog = self._admin.ensure(declared)
         return queue_declare_ok_t(queue, backlog, 0)
+
+    def _mark(self, queue: QueueDeclaration) -> None:
+        """A token for sending only cannot make a queue temporary; the queue's worker does that."""
+        with suppress(PermissionDenied):
+            self._admin.mark(queue)
 
     def _declared(self, queue: str) -> QueueDeclaration:
         found = self._transport.declarations.get(queue)
@@ -141,7 +147,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         declared = self._declared(queue)
         declared.bindings.add(binding)
         if declared.auto_delete and binding.exchange_type == "fanout":
-            self._admin.mark(declared)  # without a consumer it would collect broadcasts for ever
+            self._mark(declared)  # without a consumer it would collect broadcasts for ever
         self._routing.add([binding])
 
     def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:

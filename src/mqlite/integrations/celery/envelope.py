@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import math
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any
 
 from kombu.message import Message as KombuMessage
 from kombu.utils import json
 
 from mqlite.model import MAX_PRIORITY, MessageData
-
-_ENVELOPE: Final = "kombu"
-"""The property that holds the encoding, headers and properties of the kombu message."""
+from mqlite.wire.celery import ENVELOPE
 
 
 def send_arguments(message: dict[str, Any], *, low_priority_first: bool) -> dict[str, Any]:
@@ -26,7 +24,7 @@ def send_arguments(message: dict[str, Any], *, low_priority_first: bool) -> dict
         # Not `message_id`: a retry has the same task id, and a dedup window would drop it.
         "correlation_id": str(properties.get("correlation_id") or ""),
         "priority": -priority if low_priority_first else priority,
-        "properties": {_ENVELOPE: json.dumps([message["content-encoding"], headers, properties])},
+        "properties": {ENVELOPE: json.dumps([message["content-encoding"], headers, properties])},
     }
     if "task" in headers:
         # No time to live: the worker must see an expired task, to mark it as revoked.
@@ -48,7 +46,7 @@ def _until(eta: Any) -> int:
 def to_kombu(stored: MessageData, channel: Any, delivery_tag: int) -> Any:
     """A message that kombu did not send gets its properties as headers."""
     try:
-        encoding, headers, properties = json.loads(stored.properties[_ENVELOPE])
+        encoding, headers, properties = json.loads(stored.properties[ENVELOPE])
         delivery_info = properties["delivery_info"]
         delivery_info["redelivered"] = stored.delivery_count > 1
     except (KeyError, TypeError, ValueError):

@@ -14,17 +14,17 @@ from msgspec.structs import asdict
 
 from mqlite.errors import NotFound, QueueChanged
 from mqlite.integrations.celery.database import SharedDatabase, logger
-from mqlite.integrations.celery.routing import ExchangeBinding, RoutingTable
+from mqlite.integrations.celery.routing import RoutingTable
 from mqlite.model import MAX_BATCH, MAX_PEEK, QueueConfig, QueueSettings
 from mqlite.requests.base import run
 from mqlite.requests.queues import CreateQueue, create_queue
 from mqlite.requests.settings import ConfigFields
 from mqlite.runtime.threads import daemon
 from mqlite.values import MAX_KEYS
+from mqlite.wire.celery import IN_USE_PREFIX, ExchangeBinding
 
 _ARGUMENTS: Final = ("x-expires", "x-message-ttl", "x-max-priority", "x-queue-type", "x-queue-mode")
 """The last three need nothing here."""
-_IN_USE: Final = "kombu/in-use/"
 
 
 @dataclass(eq=False)
@@ -199,4 +199,4 @@ class QueueAdmin:
 
 
 def _mark_key(name: str) -> str:
-    return _IN_USE + sha256(name.encode()).hexdigest()[:32]
+    return IN_USE_PREFIX + sha256(name.encode()).hexdigest()[:32]

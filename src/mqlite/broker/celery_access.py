@@ -1,0 +1,210 @@
+"""Restricts writes to Celery's results, routes and command queues.
+
+Workers have `manage`, and may write all of these. A `send` key may write what a producer writes, and
+a `listen` key nothing. The data is recognized by its name alone, so that it is also protected before
+it exists, and whichever release of the integration writes it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final, Literal
+
+import msgspec
+
+from mqlite.broker.auth import Rights
+from mqlite.embedded.core import Core
+from mqlite.embedded.dispatch import dispatch_async
+from mqlite.errors import PermissionDenied, VersionConflict
+from mqlite.model import OutMessage
+from mqlite.requests.base import Request
+from mqlite.requests.jobs import Enqueue
+from mqlite.requests.sending import Send
+from mqlite.requests.values import AppendItem, DeleteValues, GetValues, SetValue
+from mqlite.values import StoredValue
+from mqlite.wire.celery import (
+    DIGEST_PREFIX,
+    ENVELOPE,
+    IN_USE_PREFIX,
+    ROUTES_KEY,
+    CeleryRoutes,
+    ExchangeBinding,
+)
+
+_Kind = Literal["result", "group", "chord", "routing"]
+
+_BACKEND_KEYS: Final[dict[_Kind, re.Pattern[str]]] = {
+    # Celery ends a `global_keyprefix` with one of these four characters.
+    "result": re.compile(r"(?<![^:_.-])celery-task-meta-"),
+    "group": re.compile(r"(?<![^:_.-])celery-taskset-meta-"),
+    "chord": re.compile(r"(?<![^:_.-])chord-unlock-"),
+}
+_DIGEST_KEY: Final = re.compile(DIGEST_PREFIX + "[0-9a-f]{64}")
+_ROUTING_KEY: Final = re.compile(f"{ROUTES_KEY}|{IN_USE_PREFIX}[0-9a-f]{{32}}")
+_COMMAND_QUEUE: Final = re.compile(r"\.pidbox\.[0-9a-f]{8}\Z")
+_PRODUCER_COMMANDS: Final = ("revoke", "revoke_by_stamped_headers")
+_DECODERS: Final[dict[tuple[str, str], Callable[[bytes], Any]]] = {
+    ("application/json", "utf-8"): msgspec.json.decode,
+    ("application/x-msgpack", "binary"): msgspec.msgpack.decode,
+}
+"""By kombu's content type and encoding."""
+_UNREADABLE: Final = (msgspec.DecodeError, ValueError, TypeError, RecursionError)
+
+
+def check(request: Request[Any], rights: Rights) -> None:
+    """Raises PermissionDenied. `set_for_producer` checks the rest."""
+    if "manage" in rights:
+        return
+    match request:
+        case Send() if _COMMAND_QUEUE.search(request.queue):
+            for message in request.messages:
+                _check_command(request.queue, message)
+        case Enqueue():
+            for job in request.jobs:
+                if _COMMAND_QUEUE.search(job.queue):
+                    _check_command(job.queue, job.message)
+        case SetValue() if kinds := _kinds(request.key):
+            _check_write(request.key, rights, by_producer=_producer_sets(kinds, request.data))
+        case AppendItem() if _kinds(request.key):
+            _check_write(request.key, rights, by_producer=False)
+        case DeleteValues():
+            for key in request.keys:
+                if kinds := _kinds(key):
+                    _check_write(key, rights, by_producer=not kinds.isdisjoint(("result", "group")))
+
+
+def _kinds(key: str) -> set[_Kind]:
+    """What a key may hold; nothing for a user's own. A digest, or a prefix or id that contains one
+    of Celery's own prefixes, leaves several possibilities."""
+    if _ROUTING_KEY.fullmatch(key):
+        return {"routing"}
+    if _DIGEST_KEY.fullmatch(key):
+        return {*_BACKEND_KEYS}
+    return {kind for kind, pattern in _BACKEND_KEYS.items() if pattern.search(key)}
+
+
+def _producer_sets(kinds: set[_Kind], data: bytes) -> bool:
+    """A producer stores groups and the sizes of chords. Under a key that may also be a result's, the
+    data must be one of those, which Celery cannot read as a result."""
+    if kinds in ({"group"}, {"routing"}):
+        return True
+    return ("chord" in kinds and data.isdigit()) or ("group" in kinds and _is_group(data))
+
+
+def _is_group(data: bytes) -> bool:
+    for decode in _DECODERS.values():
+        with suppress(*_UNREADABLE):
+            if isinstance(found := decode(data), dict) and found.keys() == {"result"}:
+                return True
+    return False
+
+
+def _check_write(key: str, rights: Rights, *, by_producer: bool) -> None:
+    if not by_producer:
+        raise _reserved(key, "manage")
+    if "send" not in rights:
+        raise _reserved(key, "send")
+
+
+def _reserved(key: str, needed: str) -> PermissionDenied:
+    text = f"the key {key[:255]!r} is reserved for Celery; this write needs the permission {needed}"
+    if needed == "manage" and len(_kinds(key)) > 1:
+        text += " (to save a group with send, use a short, plain global_keyprefix)"
+    return PermissionDenied(text)
+
+
+def _check_command(queue: str, message: OutMessage) -> None:
+    # A worker that accepts pickle runs any sender's code, so there is nothing left to protect.
+    if message.content_type == "application/x-python-serialize":
+        return
+    with suppress(KeyError, *_UNREADABLE):
+        encoding, headers, _ = msgspec.json.decode(message.properties[ENVELOPE])
+        command = _DECODERS[message.content_type, encoding](message.body)
+        if "compression" not in headers and command["method"] in _PRODUCER_COMMANDS:
+            return
+    raise PermissionDenied(
+        f"the queue {queue[:255]!r} takes Celery's remote-control commands; all but revoke need the"
+        " permission manage"
+    )
+
+
+def is_shared_with_workers(request: SetValue, rights: Rights) -> bool:
+    """Whether it depends on the stored value what this caller may write."""
+    return "manage" not in rights and (
+        "routing" in (kinds := _kinds(request.key)) or len(kinds) > 1
+    )
+
+
+async def set_for_producer(core: Core, request: SetValue) -> int:
+    """Write a value that `is_shared_with_workers`, unless that would undo a worker's write; returns
+    its version. Raises PermissionDenied, and what `set_value` raises."""
+    key = request.key
+    while True:
+        found: list[StoredValue] = await dispatch_async(core, GetValues(keys=[key]))
+        stored = found[0] if found else StoredValue(key, 0, b"", 0, 0)
+        if request.if_version not in (None, stored.version):
+            raise VersionConflict(
+                f"key {key!r} has version {stored.version}, not {request.if_version}"
+            )
+        if key == ROUTES_KEY:
+            _check_routes(request, stored.data or b"{}", core.max_message_bytes)
+        elif _ROUTING_KEY.fullmatch(key):
+            if request.data or request.ttl_ms <= 0:
+                raise _reserved(key, "manage")
+            if stored.expires_at_ms > core.clock.now() + request.ttl_ms:
+                return stored.version  # an earlier expiry would have a queue deleted while in use
+        elif stored.data and not _producer_sets(_kinds(key), stored.data):
+            raise _reserved(key, "manage")
+        with suppress(VersionConflict):
+            checked = msgspec.structs.replace(request, if_version=stored.version)
+            written: int = await dispatch_async(core, checked)
+            return written
+
+
+def _check_routes(request: SetValue, stored: bytes, max_bytes: int) -> None:
+    # Half of the value's size is kept for workers, which cannot start without their own bindings.
+    if not request.ttl_ms and len(request.data) <= max_bytes // 2:
+        with suppress(*_UNREADABLE):
+            old = msgspec.json.decode(stored, type=CeleryRoutes)
+            new = msgspec.json.decode(request.data, type=CeleryRoutes)
+            [added] = new.bindings - old.bindings
+            if new == CeleryRoutes(old.bindings | {added}, old.temporary):
+                _check_binding(added, old)
+                return
+    raise PermissionDenied(
+        "the permission send only adds a binding to Celery's routes; this change needs manage"
+    )
+
+
+def _check_binding(added: ExchangeBinding, routes: CeleryRoutes) -> None:
+    """Like a subscription, a binding must not copy messages that go to another queue. Direct
+    bindings may overlap: Celery gives queues the same one by default, and sends to them by name."""
+    for other in routes.bindings:
+        if (
+            other.exchange == added.exchange
+            and other.queue != added.queue
+            and {other.exchange_type, added.exchange_type} != {"direct"}
+            and _may_overlap(other, added)
+        ):
+            raise PermissionDenied(
+                f"binding queue {added.queue[:255]!r} would copy messages of queue {other.queue!r},"
+                " which needs the permission manage; start the new queue's worker first"
+            )
+
+
+def _may_overlap(one: ExchangeBinding, other: ExchangeBinding) -> bool:
+    """False only if no routing key matches both."""
+    if "fanout" in (one.exchange_type, other.exchange_type):
+        return True
+    left, right = one.pattern.split("."), other.pattern.split(".")
+    if "#" not in (*left, *right) and len(left) != len(right):
+        return False
+    for pairs in (zip(left, right, strict=False), zip(left[::-1], right[::-1], strict=False)):
+        for words in pairs:
+            if "#" in words:
+                break
+            if "*" not in words and words[0] != words[1]:
+                return False
+    return True

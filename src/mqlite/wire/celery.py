@@ -1,0 +1,47 @@
+"""The names and formats in which Celery's data is stored. The integration writes them, and a broker
+reads them to decide which permission a write needs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+
+ROUTES_KEY: Final = "kombu/routing"
+IN_USE_PREFIX: Final = "kombu/in-use/"
+"""With a digest of its name, the key of the value that keeps a temporary queue."""
+DIGEST_PREFIX: Final = "celery-"
+"""With its digest, replaces a key of the result backend that is too long or not printable."""
+ENVELOPE: Final = "kombu"
+"""The property that holds the encoding, headers and properties of the kombu message."""
+
+
+class ExchangeBinding(NamedTuple):
+    exchange: str
+    exchange_type: str
+    pattern: str
+    queue: str
+
+    def matches(self, routing_key: str) -> bool:
+        if self.exchange_type == "topic":
+            return _words_match(self.pattern.split("."), routing_key.split("."))
+        return self.exchange_type == "fanout" or self.pattern == routing_key
+
+
+def _words_match(pattern: Sequence[str], words: Sequence[str]) -> bool:
+    """`*` stands for one word, and `#` for any number."""
+    consumed = {0}
+    for part in pattern:
+        if part == "#":
+            consumed = {*range(min(consumed), len(words) + 1)}
+        else:
+            consumed = {n + 1 for n in consumed if n < len(words) and part in ("*", words[n])}
+        if not consumed:
+            return False
+    return len(words) in consumed
+
+
+class CeleryRoutes(msgspec.Struct, frozen=True):
+    bindings: frozenset[ExchangeBinding] = frozenset()
+    temporary: frozenset[str] = frozenset()
