@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Final, TypeGuard
 
 from mqlite.errors import InvalidArgument
@@ -11,6 +14,9 @@ from mqlite.runtime.text_input import unwrapped
 
 _SERVER_URL: Final = re.compile(r"(postgres(?:ql)?)(\+\w+)?://|(libsql|https?)://", re.IGNORECASE)
 _UNEXPANDED: Final = r"\$\{[^}]*\}|[:/=]\$[A-Z_][A-Z0-9_]*(?:[:@&]|$)"
+
+base_directory: Final = ContextVar("mqlite_directory", default="")
+"""What a relative database name refers to; empty for the current directory."""
 
 
 def on_server(database: str | os.PathLike[str]) -> TypeGuard[str]:
@@ -42,3 +48,21 @@ def normalized(database: str) -> str:
     if scheme[2] == "+asyncpg":
         rest = re.sub(r"(?<=[?&])ssl=(?!true)", "sslmode=", rest)
     return f"{(scheme[1] or scheme[3]).lower()}://{rest}"
+
+
+def current_directory() -> str:
+    """For `relative_to`. Empty if the directory has been deleted."""
+    try:
+        return os.getcwd()
+    except OSError:
+        return ""
+
+
+@contextmanager
+def relative_to(directory: str) -> Iterator[None]:
+    """In the block, a relative database name refers to this directory, and not to the current one."""
+    token = base_directory.set(directory)
+    try:
+        yield
+    finally:
+        base_directory.reset(token)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast
 
 import mqlite
 from mqlite.errors import Closed, InvalidArgument, OutcomeUnknown, Unavailable
+from mqlite.integrations.celery.directories import anchor_paths
 from mqlite.integrations.celery.settings import DatabaseAddress, handle_options
 from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.runtime import forks
@@ -122,3 +123,4 @@ def close_databases() -> None:
 # A child must not renew, settle or delete what its parent holds.
 forks.on_fork(_databases.clear)
 forks.before_patch(close_databases)
+anchor_paths()

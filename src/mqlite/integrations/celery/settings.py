@@ -6,14 +6,17 @@ import os
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
+from functools import cache
+from pathlib import Path
 from typing import Any, Final
-from urllib.parse import parse_qs, unquote
+from urllib.parse import parse_qs, quote, unquote
 
 from celery.exceptions import ImproperlyConfigured
 
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.text_input import unwrapped
+from mqlite.stores.urls import base_directory, current_directory
 from mqlite.transport.endpoint import parse_endpoint
 
 _EXAMPLES: Final = (
@@ -21,6 +24,7 @@ _EXAMPLES: Final = (
     " or mqlite+https://token@host"
 )
 _POSTGRES: Final = re.compile(r"postgres(ql)?(\+\w+)?")
+_FILE: Final = re.compile(r"(mqlite\+sqlite:///)(?!:memory:)([^?;]+)", re.IGNORECASE)
 _SECRET_PARAMETER: Final = re.compile(r"([?&][^=&]*(?:pass|token|secret|%)[^=&]*=).*", re.I | re.S)
 _HANDLE_OPTIONS: Final = {
     "sqlite": ("max_message_bytes", "synchronous"),
@@ -98,7 +102,25 @@ def _file(rest: str) -> DatabaseAddress:
         )
     if "?" in rest:
         raise ImproperlyConfigured("a mqlite+sqlite URL takes no query; use the transport options")
-    return DatabaseAddress("sqlite", os.path.abspath(os.path.expanduser(path)))
+    return DatabaseAddress("sqlite", _absolute(path, base_directory.get() or current_directory()))
+
+
+@cache  # all connections of a process must agree, whatever files appear later
+def _absolute(path: str, directory: str) -> str:
+    from mqlite.stores.sqlite.location import anchored
+
+    try:
+        return os.fspath(anchored(Path(path), directory))
+    except InvalidArgument:  # opening reports it
+        return os.path.abspath(os.path.join(directory, os.path.expanduser(path)))
+
+
+def absolute_url(url: str, directory: str) -> str:
+    """The URL, with a relative SQLite path resolved against the directory."""
+    found = _FILE.fullmatch(unwrapped(url))
+    if found is None or os.path.isabs(path := unquote(found[2])):
+        return url
+    return found[1] + quote(_absolute(path, directory), safe="/:\\")
 
 
 def _broker(scheme: str, rest: str) -> DatabaseAddress:

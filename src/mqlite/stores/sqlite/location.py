@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import sys
@@ -14,6 +15,7 @@ from urllib.parse import parse_qs, quote, unquote
 
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.text_input import QUOTES, is_placeholder, unwrapped
+from mqlite.stores.urls import base_directory, relative_to
 
 # Two characters at least: one is a drive letter.
 _SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):")
@@ -96,6 +98,24 @@ def parse_location(database: str | os.PathLike[str]) -> SqliteLocation:
     return existing or meant
 
 
+def anchored(database: str | os.PathLike[str], directory: str) -> str | os.PathLike[str]:
+    """The absolute path of a file that was named while `directory` was current; a database in memory
+    is returned unchanged. Raises InvalidArgument.
+
+    Version 0.2.0 resolved the name at its first use. So if the file exists only relative to the
+    current directory, it may hold waiting jobs, and is used."""
+    with relative_to(directory):
+        meant = parse_location(database).path
+    if meant is None:
+        return database
+    with suppress(InvalidArgument):
+        if not meant.exists() and (found := parse_location(database).path) and found.exists():
+            text = "using the existing %s, because %s does not exist; give an absolute path"
+            logging.getLogger("mqlite").warning(text, found, meant)
+            return found
+    return meant
+
+
 def _parse(text: str, is_text: bool, file: Callable[[str], SqliteLocation]) -> SqliteLocation:
     """`is_text`: it was not given as a path object, so it may be a URL."""
     if not text or "\0" in text:
@@ -153,7 +173,7 @@ def _typed_file(text: str) -> SqliteLocation:
 
 def _file(text: str) -> SqliteLocation:
     try:
-        path = Path(os.path.realpath(text)) if text else None
+        path = Path(os.path.realpath(os.path.join(base_directory.get(), text))) if text else None
         if path is None:
             raise InvalidArgument(f"{text!r} names no file: {_ACCEPTED}")
         with suppress(FileNotFoundError, NotADirectoryError):
