@@ -61,7 +61,7 @@ def load(arguments: WorkerArguments) -> Application:
     elif isinstance(found, MQ | AsyncMQ):
         application = Application(found.workers, lambda: found)
     elif hasattr(type(found), "_worker_setup"):
-        application = Application(*found._worker_setup())
+        application = Application(*found._worker_setup(arguments.endpoint, arguments.token))
         max_running = max_running or concurrency
         concurrency = concurrency or max_running
     else:

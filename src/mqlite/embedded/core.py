@@ -36,6 +36,7 @@ from mqlite.stores.factory import open_store
 from mqlite.stores.futures import Waiter
 from mqlite.stores.plan_driver import Stop, drive, drive_async
 from mqlite.stores.store import Store
+from mqlite.stores.urls import on_server
 
 T = TypeVar("T")
 
@@ -104,6 +105,11 @@ class Core:
         )
         retain_runs_ms = to_ms(options.get("retain_runs", "30d"), "retain_runs")
         visit = checks.flag(options.get("visit", False), "visit")
+        if options.get("share") is False and on_server(database):
+            logger = options.get("logger") or logging.getLogger("mqlite")
+            logger.warning(
+                "share=False has no effect on a database server; it keeps no process out"
+            )
         store = open_store(
             database,
             clock=options.get("clock"),

@@ -22,10 +22,11 @@ from mqlite.receiver.outcomes import (
     Outcome,
     Reject,
 )
-from mqlite.receiver.payloads import is_async, preparing_for
+from mqlite.receiver.payloads import preparing_for
 from mqlite.receiver.replies import reply_of
 from mqlite.receiver.reports import HANDLER_FAILED, log
 from mqlite.receiver.routes import Route, Router
+from mqlite.receiver.signatures import is_async
 from mqlite.receiver.tracebacks import raised
 from mqlite.requests import checks
 
@@ -89,7 +90,7 @@ class QueueHandler:
             if not self._around:
                 return decide(handler(*given) if given else None)
             result = None
-            with self._hooks(messages):
+            with self._hooks(batch, messages):
                 result = handler(*given) if given else None
             return decide(result)
         except BaseException as error:
@@ -105,7 +106,7 @@ class QueueHandler:
             if not self._around:
                 return decide((await handler(*given)) if given else None)
             result = None
-            with self._hooks(messages):
+            with self._hooks(batch, messages):
                 result = (await handler(*given)) if given else None
             return decide(result)
         except BaseException as error:
@@ -122,8 +123,10 @@ class QueueHandler:
         route = batch.claims[0].route
         return self._handler if route is None else route.handler, messages
 
-    def _hooks(self, messages: list[BaseMessage]) -> ExitStack:
+    def _hooks(self, batch: Batch, messages: list[BaseMessage]) -> ExitStack:
         with ExitStack() as stack:
+            if (route := batch.claims[0].route) is not None and route.scope is not None:
+                stack.enter_context(route.scope(messages[0]))
             for hook in self._around:
                 stack.enter_context(hook(messages if self.lane.settings.batch else messages[0]))
             return stack.pop_all()

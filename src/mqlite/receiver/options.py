@@ -12,8 +12,8 @@ from mqlite.api.messages import BaseMessage
 from mqlite.durations import Duration, to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.model import MAX_BATCH
-from mqlite.receiver.payloads import is_async
 from mqlite.receiver.reports import OnError
+from mqlite.receiver.signatures import is_async
 from mqlite.requests import checks
 from mqlite.runtime.text_input import unwrapped
 

@@ -11,9 +11,11 @@ import msgspec
 
 from mqlite.api.messages import BaseMessage
 from mqlite.errors import InvalidArgument
+from mqlite.model import MAX_SEND_BYTES
 from mqlite.receiver.outcomes import Decided, Handler, InvalidPayload, judge
 from mqlite.receiver.signatures import (
     POSITIONAL,
+    is_generator,
     may_be_message,
     parameters,
     resolved,
@@ -29,10 +31,10 @@ which it returns or raises what is decided of each message."""
 Prepare = Callable[[Sequence[BaseMessage]], Prepared]
 
 
-def is_async(handler: Handler) -> bool:
-    """Whether a call of it has to be awaited."""
-    called = type(handler).__call__ if callable(handler) else None
-    return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(called)
+def body_limit(mq: Any) -> int:
+    """The largest body that a handle, a transaction or an outbox accepts, as far as it knows."""
+    limited = getattr(mq, "core", None) or getattr(mq, "_sender", None)
+    return getattr(limited, "max_message_bytes", MAX_SEND_BYTES)
 
 
 def preparing_for(handler: Handler, kind: Any = None, batch: int = 0) -> Prepare:
@@ -62,7 +64,7 @@ def _hooked(prepare: Prepare, messages: Sequence[BaseMessage]) -> Prepared:
 def _preparing_for(handler: Handler, kind: Any, batch: int) -> Prepare:
     if not callable(handler):
         raise InvalidArgument(f"handler must be a function, got {type(handler).__name__}")
-    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+    if is_generator(handler):
         raise InvalidArgument("handler must not be a generator: calling it would do nothing")
     needed = _needed(handler, 1 if kind is None else 2)
     if kind is None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
+from contextlib import AbstractContextManager
+from typing import Any, NamedTuple
 
 from mqlite.api.messages import BaseMessage
 from mqlite.receiver.outcomes import Handler, Outcome
@@ -21,6 +22,8 @@ class Route(NamedTuple):
     """Decides the outcome of a failed attempt: an exception, a timeout or a crash."""
     max_attempts: int = 0
     """For display; 0 for that of the queue."""
+    scope: Callable[[Any], AbstractContextManager[object]] | None = None
+    """Entered with the message before the `around_job` hooks, if there are any."""
 
 
 Router = Callable[[BaseMessage], Route]

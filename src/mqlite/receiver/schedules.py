@@ -14,8 +14,15 @@ from msgspec.structs import replace
 from mqlite.api.messages import BaseMessage
 from mqlite.errors import InvalidArgument, NameConflict, VersionConflict
 from mqlite.receiver.outcomes import Handler
-from mqlite.receiver.payloads import check_takes_message, is_async, preparing_for
-from mqlite.receiver.signatures import POSITIONAL, may_be_message, parameters, resolved
+from mqlite.receiver.payloads import check_takes_message, preparing_for
+from mqlite.receiver.signatures import (
+    POSITIONAL,
+    is_async,
+    is_generator,
+    may_be_message,
+    parameters,
+    resolved,
+)
 from mqlite.requests.base import READ_CLOCK, Asking
 from mqlite.requests.queues import ListQueues, create_queue
 from mqlite.requests.schedules import CreateSchedule, ListSchedules, UpdateSchedule
@@ -75,8 +82,7 @@ def cron_handler(function: Handler) -> Handler:
 
 def _takes_message(function: Handler) -> bool:
     """Not if its first parameter is an option, as in `def cleanup(dry_run=False)`."""
-    generates = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
-    if generates or not inspect.isfunction(function):
+    if is_generator(function) or not inspect.isfunction(function):
         return True
     declared = parameters(function)
     if required := [p for p in declared if p.kind in POSITIONAL and p.default is p.empty]:

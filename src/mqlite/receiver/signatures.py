@@ -5,24 +5,147 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
-from types import SimpleNamespace, UnionType
+from inspect import Parameter, Signature
+from types import MethodType, SimpleNamespace, UnionType
 from typing import Any, Final, Union, get_args, get_origin, get_type_hints
 
 from mqlite.api.messages import BaseMessage
 from mqlite.receiver.outcomes import Handler
 
-POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+SUPPLIED: Final = object()
+"""The default of a parameter that a decorator may supply."""
 
-signature_of: Callable[[Handler], inspect.Signature] = inspect.signature
+declared_signature: Callable[..., Signature] = inspect.signature
 if sys.version_info >= (3, 14):
     from annotationlib import Format
 
     # A lazy annotation may name something that is imported only for type checkers.
-    signature_of = partial(inspect.signature, annotation_format=Format.FORWARDREF)
+    declared_signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
 
 
-def parameters(handler: Handler) -> list[inspect.Parameter]:
+def _inner(handler: Any) -> Any:
+    """What a partial, a method, a wrapper or a callable object calls; None for anything else."""
+    if isinstance(handler, partial):
+        return handler.func
+    if type(handler) is MethodType:
+        return handler.__func__
+    if hasattr(handler, "__wrapped__"):
+        return handler.__wrapped__
+    call = type(handler).__call__ if callable(handler) else None
+    return MethodType(call, handler) if inspect.isfunction(call) else None
+
+
+def is_wrapped(handler: Any) -> bool:
+    """Whether a decorator sees its arguments, and so how they are passed."""
+    return handler is not None and (hasattr(handler, "__wrapped__") or is_wrapped(_inner(handler)))
+
+
+def _returns(handler: Any, test: Callable[[Any], bool]) -> bool:
+    """Whether a call returns the result of a function for which `test` is true."""
+    if test(handler) or (callable(handler) and test(type(handler).__call__)):
+        return True
+    if (inner := _inner(handler)) is None or not _returns(inner, test):
+        return False
+    if isinstance(handler, partial | MethodType) or not hasattr(handler, "__wrapped__"):
+        return True
+    from mqlite.receiver.wrappers import forwarding
+
+    return bool((passed := forwarding(handler)) and passed.returns_result)
+
+
+def is_async(handler: Handler) -> bool:
+    """Whether its result must be awaited."""
+    return _returns(handler, inspect.iscoroutinefunction)
+
+
+def is_generator(handler: Handler) -> bool:
+    """Whether a call only creates a generator, sync or async."""
+    return _returns(handler, inspect.isgeneratorfunction) or _returns(
+        handler, inspect.isasyncgenfunction
+    )
+
+
+def signature_of(handler: Any, *, lenient: bool = False) -> Signature:
+    """The parameters that a caller fills, after what its decorators supply or consume. With
+    `lenient`, all are optional under a decorator that may supply any of them. Raises TypeError and
+    ValueError, as `inspect.signature` does."""
+    declared = declared_signature(handler)
+    if not is_wrapped(handler):
+        return declared
+    inner = _inner(handler)
+    stated = getattr(handler, "__signature__", None)
+    if stated is not None and stated is not getattr(inner, "__signature__", None):
+        return declared
+
+    def stand_in() -> None: ...
+
+    vars(stand_in)["__signature__"] = signature = signature_of(inner, lenient=lenient)
+    if isinstance(handler, partial):
+        return declared_signature(partial(stand_in, *handler.args, **handler.keywords))
+    if type(handler) is MethodType:
+        return declared_signature(MethodType(stand_in, handler.__self__))
+    if not hasattr(handler, "__wrapped__") or hasattr(type(handler), "cache_info"):
+        return signature
+    return _through(handler, signature, lenient)
+
+
+def _through(wrapper: Any, inner: Signature, lenient: bool) -> Signature:
+    """The signature of a wrapper whose `__wrapped__` has the signature `inner`."""
+    from mqlite.receiver.wrappers import Forwarding, code_of, forwarding
+
+    code = code_of(wrapper)
+    own = [*declared_signature(code or _takes_all, follow_wrapped=False).parameters.values()]
+    kinds = {each.kind for each in own}
+    named = [each for each in own if each.kind in (*POSITIONAL, Parameter.KEYWORD_ONLY)]
+    leading = tuple(each.name for each in named if each.kind in POSITIONAL)
+    passed = forwarding(wrapper) or Forwarding(leading)
+    slots = [each.name for each in inner.parameters.values() if each.kind in POSITIONAL]
+    filled = dict(zip(slots, passed.positional, strict=False)) | dict(passed.keywords)
+
+    # `wraps` has replaced the wrapper's annotations, so a parameter gets that of the one it fills.
+    fills = {variable: name for name, variable in filled.items()}
+    found: dict[str, Parameter] = {}
+    for each in named:
+        target = inner.parameters.get(fills.get(each.name, each.name))
+        found[each.name] = each.replace(annotation=target.annotation if target else each.empty)
+
+    takes_args, takes_kwargs = Parameter.VAR_POSITIONAL in kinds, Parameter.VAR_KEYWORD in kinds
+    for each in inner.parameters.values():
+        if each.name in filled or each.name in found:
+            # What follows a parameter that is passed by keyword must be passed by keyword too.
+            takes_args &= each.name in slots[: len(passed.positional)] or each.name not in slots
+            continue
+        kind = each.kind
+        if kind is Parameter.POSITIONAL_OR_KEYWORD and not takes_args:
+            kind = Parameter.KEYWORD_ONLY
+        if takes_kwargs if kind >= Parameter.KEYWORD_ONLY else takes_args:
+            supplied = each.name in passed.optional or (lenient and not passed.certain)
+            found[each.name] = (_optional(each) if supplied else each).replace(kind=kind)
+    for name in passed.consumed:
+        with suppress(ValueError):  # a key that is no identifier
+            found.setdefault(name, Parameter(name, Parameter.KEYWORD_ONLY, default=SUPPLIED))
+
+    ordered = sorted(found.values(), key=lambda each: each.kind)
+    for place, each in enumerate(ordered[1:], 1):
+        if each.kind in POSITIONAL and ordered[place - 1].default is not each.empty:
+            ordered[place] = _optional(each)  # Python allows no required one after a default
+    return inner.replace(parameters=ordered)
+
+
+def _takes_all(*args: Any, **kwargs: Any) -> None:
+    """Stands in for a wrapper that is not written in Python."""
+
+
+def _optional(parameter: Parameter) -> Parameter:
+    variadic = parameter.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+    required = parameter.default is parameter.empty and not variadic
+    return parameter.replace(default=SUPPLIED) if required else parameter
+
+
+def parameters(handler: Handler) -> list[Parameter]:
     """Its parameters; none for a callable without a signature, as some builtins are."""
     try:
         return [*signature_of(handler).parameters.values()]
@@ -33,14 +156,11 @@ def parameters(handler: Handler) -> list[inspect.Parameter]:
 def resolved(handler: Handler, annotation: Any, *, extras: bool = False) -> Any:
     """The type that one annotation of the handler names; `Any` if it is missing or unknown at run
     time. The handler's other annotations need not resolve. `extras` keeps `Annotated`."""
-    if annotation is inspect.Parameter.empty:
+    if annotation is Parameter.empty:
         return Any
-    while isinstance(handler, partial):
-        handler = handler.func
-    function = inspect.unwrap(handler)
-    names = getattr(function, "__globals__", None) or getattr(
-        type(function).__call__, "__globals__", {}
-    )
+    while (inner := _inner(handler)) is not None:
+        handler = inner
+    names = getattr(handler, "__globals__", {})
     try:
         holder = SimpleNamespace(__annotations__={"it": annotation})
         return get_type_hints(holder, names, include_extras=extras)["it"]
@@ -51,7 +171,7 @@ def resolved(handler: Handler, annotation: Any, *, extras: bool = False) -> Any:
 def returned(handler: Handler) -> Any:
     """The type that it is declared to return; `Any` if that is unknown."""
     try:
-        return resolved(handler, signature_of(handler).return_annotation)
+        return resolved(handler, declared_signature(handler).return_annotation)
     except (TypeError, ValueError):
         return Any
 

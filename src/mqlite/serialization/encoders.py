@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from mqlite.errors import InvalidArgument
+from mqlite.errors import InvalidArgument, MessageTooLarge
 from mqlite.serialization.decoders import misfit
 
 _MASK: Final = b"**********"
@@ -26,11 +26,19 @@ def to_json(value: Any, field: str = "json") -> bytes:
         raise InvalidArgument(f"{field} cannot be encoded: {error}") from None
 
 
-def to_json_for(decode: Callable[[bytes], Any], value: Any, *, exact: bool = False) -> msgspec.Raw:
-    """The value as JSON for a handler that reads it with `decode`. Raises InvalidArgument if the
-    handler would reject it or get a different value. With `exact`, also if it would get
+def check_size(size: int, limit: int) -> None:
+    """Raises MessageTooLarge. Call it before `checked_json`: decoded values take many times the
+    memory of their JSON."""
+    if size > limit:
+        raise MessageTooLarge(f"body is {size} bytes, the limit is {limit} bytes")
+
+
+def checked_json(
+    decode: Callable[[bytes], Any], value: Any, data: bytes, *, exact: bool = False
+) -> msgspec.Raw:
+    """`data`, the value's JSON, for a handler that reads it with `decode`. Raises InvalidArgument if
+    the handler would reject it or get a different value. With `exact`, also if it would get
     plain JSON or another class in place of an object."""
-    data = to_json(value)
     try:
         received = decode(data)
     except Exception as error:  # validators are the user's code

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from importlib import import_module
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from mqlite.api.messages import BaseMessage
 from mqlite.durations import Duration
@@ -18,9 +17,9 @@ from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.frontend.lifecycle_hooks import Hooks
 from mqlite.receiver.options import MAX_CONCURRENCY, RunOptions, read_options
 from mqlite.receiver.outcomes import H
-from mqlite.receiver.payloads import is_async
 from mqlite.receiver.reports import log
 from mqlite.receiver.routes import Route
+from mqlite.receiver.signatures import is_async, is_generator, signature_of
 from mqlite.requests import checks, jobs
 from mqlite.requests.base import Asking
 from mqlite.requests.queues import list_queues
@@ -29,8 +28,15 @@ from mqlite.tasks import periodic
 from mqlite.tasks.arguments import UnknownParameter
 from mqlite.tasks.connection import AppConnection, AppLocation, create_queues
 from mqlite.tasks.execution import DEFAULT_UNKNOWN_WAIT, UnknownTasks, route_of
-from mqlite.tasks.names import default_name
-from mqlite.tasks.options import DEFAULT_QUEUE, AppOptions, TaskBehavior, TaskOptions
+from mqlite.tasks.names import Declaration, default_name
+from mqlite.tasks.options import (
+    DEFAULT_QUEUE,
+    AppOptions,
+    TaskBehavior,
+    TaskOptions,
+    warn,
+    warn_of_unused,
+)
 from mqlite.tasks.rules import TaskRules
 from mqlite.tasks.task import PreparedJob, Task, TaskJob
 
@@ -39,6 +45,12 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 V = TypeVar("V")
+
+_APPLIED_BY_NAME: Final = (
+    *("retries", "retry_on", "backoff", "max_backoff", "timeout"),
+    *("cron", "every", "timezone"),
+)
+"""The options that do not travel with a job: workers look them up by the task's name."""
 
 
 class DeclareTask(Protocol):
@@ -57,14 +69,15 @@ class App:
 
     `location` is a SQLite file, a `postgresql://` or `libsql://` URL, a broker's URL (with its
     `token`), an open sync handle, or a function that opens one. By default it is MQLITE_ENDPOINT,
-    else MQLITE_DB, else `mq.db`. Nothing is opened before the first use.
+    else MQLITE_DB, else `mq.db`. Nothing is opened before the first use, but a relative path refers to
+    the current directory of this call.
 
     - `concurrency`: how many tasks each worker process runs concurrently.
     - `queues`: queues to run in addition to those that tasks name; as a mapping, with their weights.
       With `strict_order`, workers empty them in this order instead of sharing slots by weight.
     - `include`: modules with further tasks, which workers import.
     - `unknown_wait`: how long a job waits for a worker that knows its task.
-    - `schema`: the broker's PostgreSQL schema, for enqueueing in a transaction.
+    - `schema`: the PostgreSQL schema of the tables; with a broker, for enqueueing in a transaction.
 
     Other options are defaults for `task`. Raises InvalidArgument.
     """
@@ -90,12 +103,16 @@ class App:
         self._unknown = UnknownTasks(unknown_wait, "unknown_wait")
         self._queues = dict.fromkeys(_name(q, "queue") for q in checks.collection(queues, "queues"))
         self._tasks: dict[str, Task[..., Any, Any]] = {}
+        self._declarations: dict[str, tuple[Declaration, Mapping[str, Any]]] = {}
         self._routes: dict[str, Route] = {}
         self._concurrency = checks.integer(concurrency, "concurrency", 1, MAX_CONCURRENCY)
         self._strict_order = checks.flag(strict_order, "strict_order")
         self._weights: dict[str, int] = {**queues} if isinstance(queues, Mapping) else {}
         for queue, weight in self._weights.items():
             read_options(queue, {"weight": weight})
+        if strict_order and len({*self._weights.values()}) > 1:
+            warn("the weights of queues have no effect with strict_order")
+        warn_of_unused(defaults)
         self._hooks = Hooks()
         self._running: Workers | None = None
 
@@ -128,6 +145,9 @@ class App:
 
         Raises InvalidArgument."""
         checks.check_known(options, TaskOptions, "option")
+        warn_of_unused(options)
+        if "timezone" in options and "cron" not in options:
+            warn("timezone has no effect without cron")
         merged = cast(TaskOptions, {**self._defaults, **options})
         if function is None:
             return lambda function: self._declare(function, merged)
@@ -234,13 +254,17 @@ class App:
                 f"a task must be a function, got {type(function).__name__}; options are keywords, as"
                 " in task(name=...)"
             )
-        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        if is_generator(function):
             raise InvalidArgument("a task must not be a generator: calling it would do nothing")
-        name = _name(options["name"] if "name" in options else default_name(function), "name")
-        if name in self._tasks and not _redefines(function, self._tasks[name].function):
+        try:
+            signature_of(function)
+        except (TypeError, ValueError) as error:
             raise InvalidArgument(
-                f"there is already a task {name!r}; give one of them another name="
-            )
+                f"cannot read the parameters of this task ({error}); call it from a plain function"
+            ) from None
+        name = _name(options["name"] if "name" in options else default_name(function), "name")
+        declaration = Declaration(function)
+        self._check_free(name, declaration, options)
         queue = _name(options.get("queue", DEFAULT_QUEUE), "queue")
         priority = checks.integer(
             options.get("priority", 0), "priority", -MAX_PRIORITY, MAX_PRIORITY
@@ -251,7 +275,7 @@ class App:
 
         def call(message: Any) -> Any:
             try:
-                args, kwargs = task._arguments.decode(message.body)
+                args, kwargs = task._arguments.decode(message.body, message.properties)
             except UnknownParameter as error:
                 raise self._unknown.outcome(message, str(error)) from None
             return function(*args, **kwargs)
@@ -260,8 +284,26 @@ class App:
             task._rules, call, is_async=is_async(function), decode=self._decode_result
         )
         self._tasks[name] = task
+        self._declarations[name] = declaration, options
         self._queues[queue] = None
         return task
+
+    def _check_free(self, name: str, declaration: Declaration, options: Mapping[str, Any]) -> None:
+        """Raises InvalidArgument if jobs of another callable have this name."""
+        if name not in self._declarations:
+            return
+        earlier, its_options = self._declarations[name]
+        if declaration.replaces(earlier):
+            return
+        if not declaration.is_same(earlier):
+            raise InvalidArgument(
+                f"there is already a task {name!r}; give one of them another name="
+            )
+        if changed := [key for key in _APPLIED_BY_NAME if options.get(key) != its_options.get(key)]:
+            warn(
+                f"task {name!r} is declared again with another {changed[0]}, which now applies to all"
+                " its jobs; to keep both, give one of them another name="
+            )
 
     def _workers(self) -> Workers:
         from mqlite.tasks.workers import TaskWorkers  # a program that only enqueues needs none
@@ -283,10 +325,9 @@ class App:
             workers.route(queue, self._route, uses_loop=uses_loop, **options)
         return workers
 
-    def _worker_setup(self) -> tuple[Workers, Callable[[], MQ] | None]:
-        """For `mqlite worker`. Without a location, its flags and environment choose one."""
-        connection = self._connection
-        return self._workers(), None if connection.location is None else connection.open
+    def _worker_setup(self, endpoint: str, token: str) -> tuple[Workers, Callable[[], MQ] | None]:
+        """For `mqlite worker`, with the broker and token of its flags and environment."""
+        return self._workers(), self._connection.opener(endpoint, token)
 
     def _start(self, mq: MQ | AsyncMQ) -> Asking[None]:
         self._connection.adopt(mq)
@@ -345,12 +386,3 @@ def _name(name: str, field: str) -> str:
 
 def _wanted(calls: Iterable[OutJob]) -> list[OutJob]:
     return cast(jobs.Enqueue, jobs.enqueue_batch(calls)).jobs
-
-
-def _redefines(new: Any, old: Any) -> bool:
-    """Whether a module was loaded again: reloaded, or run as a script and also imported."""
-    try:
-        same = default_name(new) == default_name(old)
-    except InvalidArgument:
-        return False
-    return same and "<locals>" not in new.__qualname__

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
+from itertools import chain, repeat
 from pathlib import Path
 from types import UnionType
 from typing import Any, Final, NamedTuple, Union, get_args, get_origin
@@ -12,13 +14,26 @@ from typing import Any, Final, NamedTuple, Union, get_args, get_origin
 import msgspec
 
 from mqlite.errors import InvalidArgument
+from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.receiver.outcomes import InvalidPayload
-from mqlite.receiver.signatures import resolved, returned, signature_of
+from mqlite.receiver.signatures import (
+    POSITIONAL,
+    declared_signature,
+    is_wrapped,
+    resolved,
+    returned,
+    signature_of,
+)
 from mqlite.runtime.text_input import without_bom
 from mqlite.serialization.decoders import annotation_decoder, misfit
-from mqlite.serialization.encoders import to_json_for
+from mqlite.serialization.encoders import check_size, checked_json, to_json
 
 Decode = Callable[[bytes], Any]
+_Call = tuple[tuple[Any, ...], dict[str, Any]]
+
+POSITIONAL_COUNT: Final = "mqlite.positional"
+"""The property that says how many arguments of a decorated task were passed by position. The body
+stores them by name, but a wrapper that reads `args` or `kwargs` sees the difference."""
 
 _UNANNOTATED: Final = (
     "; without an annotation that resolves at run time, only plain JSON is accepted"
@@ -47,74 +62,42 @@ class _ParameterCodec(NamedTuple):
 
 
 class Arguments:
-    """The parameters of one task. Annotations are read at first use, when their names exist."""
+    """The arguments and the result of one task."""
 
     def __init__(self, task: str, function: Callable[..., Any]) -> None:
         self._task = task
         self._function = function
-        self._signature = signature_of(function)
-        self._parameters = self._signature.parameters
-        self._codecs: dict[str, _ParameterCodec] = {}
-        by_kind = {each.kind: each.name for each in self._parameters.values()}
-        self._var_args = by_kind.get(inspect.Parameter.VAR_POSITIONAL)
-        self._var_kwargs = by_kind.get(inspect.Parameter.VAR_KEYWORD)
-        ordinary = by_kind.keys() <= {inspect.Parameter.POSITIONAL_OR_KEYWORD}
-        self._names = [*self._parameters] if ordinary else None
-        """Where these are given in order, `Signature.bind` is not needed, which is slow."""
+        self._wrapped = is_wrapped(function)
+        self._called = _Parameters(task, function, signature_of(function, lenient=True))
+        self._declared = _Parameters(task, function, declared_signature(function))
 
-    def encode(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
-        """Stores arguments by name where Python allows, so that parameters can be added anywhere.
-        Raises TypeError as the call would, and InvalidArgument for a value that would not arrive."""
-        if (
-            (names := self._names) is not None
-            and names[len(args) :] == [*kwargs]
-            and len(args) <= len(names)
-        ):
-            values = zip(names, (*args, *kwargs.values()), strict=True)
-            return msgspec.json.encode(TaskBody(kwargs={n: self._encoded(n, v) for n, v in values}))
-        try:
-            given = self._signature.bind(*args, **kwargs).arguments
-        except TypeError as error:
-            raise TypeError(f"{self._task}(): {error}") from None
-        body = TaskBody()
-        by_position = self._var_args in given
-        for name, value in given.items():
-            parameter = self._parameters[name]
-            if name == self._var_args:
-                body.args += [self._encoded(name, each) for each in value]
-            elif name == self._var_kwargs:
-                body.kwargs |= {key: self._encoded(name, each, key) for key, each in value.items()}
-            elif parameter.kind is parameter.POSITIONAL_ONLY or (
-                by_position and parameter.kind is parameter.POSITIONAL_OR_KEYWORD
-            ):
-                body.args.append(self._encoded(name, value))
-            else:
-                body.kwargs[name] = self._encoded(name, value)
-        return msgspec.json.encode(body)
+    def encode(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], limit: Callable[[], int]
+    ) -> tuple[bytes, dict[str, str]]:
+        """The body and the properties of the message. `limit` returns the largest body. Raises
+        TypeError as the call would, MessageTooLarge, and InvalidArgument for a value that would not
+        arrive."""
+        body = self._called.encode(args, kwargs, limit)
+        return body, {POSITIONAL_COUNT: str(len(args))} if self._wrapped else {}
 
-    def decode(self, data: bytes) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    def decode(self, data: bytes, properties: dict[str, str]) -> _Call:
         """Raises InvalidPayload and UnknownParameter, neither of which quotes a value."""
         try:
             body = _read_body(without_bom(data) or b"{}")
         except _UNREADABLE as error:
             raise InvalidPayload(misfit(error)) from None
-        if not body.args and [*body.kwargs] == self._names:
-            return tuple(map(self._decoded, body.kwargs, body.kwargs.values())), {}
-        if not self._var_kwargs and (unknown := body.kwargs.keys() - self._parameters.keys()):
-            raise UnknownParameter(f"task {self._task!r} has no parameter {min(unknown)[:100]!r}")
-        try:
-            bound = self._signature.bind(*body.args, **body.kwargs)
-        except TypeError as error:
-            raise InvalidPayload(f"{self._task}(): {error}") from None
-        given = bound.arguments
-        for name, raw in given.items():
-            if name == self._var_args:
-                given[name] = tuple(self._decoded(name, each) for each in raw)
-            elif name == self._var_kwargs:
-                given[name] = {key: self._decoded(name, each) for key, each in raw.items()}
-            else:
-                given[name] = self._decoded(name, raw)
-        return bound.args, bound.kwargs
+        count = properties.pop(POSITIONAL_COUNT, "")
+        if not self._wrapped:
+            return self._called.decode(body)
+        if count.isdecimal() and len(count) < 10:
+            return self._called.decode_as_called(body, int(count))
+        if not body.args:
+            # Version 0.2.0 named arguments after the innermost function, and passed them by position.
+            with suppress(InvalidPayload, UnknownParameter, InvalidArgument):
+                args, kwargs = self._declared.decode(body)
+                if self._called.accepts(args, kwargs):
+                    return args, kwargs
+        return self._called.decode_as_called(body, len(body.args))
 
     @cached_property
     def _result_decoder(self) -> Decode | None:
@@ -131,21 +114,121 @@ class Arguments:
         try:
             return self._result_decoder(msgspec.json.encode(result))
         except _UNREADABLE as error:
+            if self._wrapped:
+                return result  # the annotation is the inner function's, not the wrapper's
             raise InvalidArgument(
                 f"the result of {self._task} is not of its return type: {misfit(error)}"
             ) from None
 
-    def _encoded(self, name: str, value: Any, key: str = "") -> msgspec.Raw:
-        if value is None and self._parameters[name].default is None:
-            return msgspec.Raw(b"null")
-        decode, exact, annotated = self._codec(name)
+
+class _Parameters:
+    """One signature of a task. Annotations are read at first use, when their names exist."""
+
+    def __init__(
+        self, task: str, function: Callable[..., Any], signature: inspect.Signature
+    ) -> None:
+        self._task = task
+        self._function = function
+        self._signature = signature
+        self._parameters = signature.parameters
+        self._codecs: dict[str, _ParameterCodec] = {}
+        by_kind = {each.kind: each.name for each in self._parameters.values()}
+        self._var_args = by_kind.get(inspect.Parameter.VAR_POSITIONAL, "")
+        self._var_kwargs = by_kind.get(inspect.Parameter.VAR_KEYWORD, "")
+        self._positional = [p.name for p in self._parameters.values() if p.kind in POSITIONAL]
+        self._keywords = {
+            each.name
+            for each in self._parameters.values()
+            if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)
+        }
+        ordinary = by_kind.keys() <= {inspect.Parameter.POSITIONAL_OR_KEYWORD}
+        self._names = [*self._parameters] if ordinary else None
+        """Where these are given in order, `Signature.bind` is not needed, which is slow."""
+
+    def accepts(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
         try:
-            return to_json_for(decode, value, exact=exact)
+            self._signature.bind(*args, **kwargs)
+        except TypeError:
+            return False
+        return True
+
+    def encode(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], limit: Callable[[], int]
+    ) -> bytes:
+        """Stores arguments by name where Python allows, so that parameters can be added anywhere."""
+        names = self._names
+        if names is None or names[len(args) :] != [*kwargs] or len(args) > len(names):
+            try:
+                self._signature.bind(*args, **kwargs)
+            except TypeError as error:
+                raise TypeError(f"{self._task}(): {error}") from None
+        by_position = len(args) > len(self._positional)
+        # Each is a parameter, the key in the body (None for a position) and the value.
+        given = [
+            (name, name if name in self._keywords and not by_position else None, value)
+            for name, value in zip(self._places(), args, strict=False)
+        ]
+        given += [(self._parameter_of(key), key, value) for key, value in kwargs.items()]
+        encoded = [self._json(*each) for each in given]
+        if (size := sum(map(len, encoded))) > MAX_MESSAGE_BYTES:
+            check_size(size, limit())
+        body = TaskBody()
+        for (name, key, value), data in zip(given, encoded, strict=True):
+            if key is None:
+                body.args.append(self._checked(name, key, value, data))
+            else:
+                body.kwargs[key] = self._checked(name, key, value, data)
+        return msgspec.json.encode(body)
+
+    def decode(self, body: TaskBody) -> _Call:
+        """The call with as many arguments by position as possible."""
+        if not body.args and [*body.kwargs] == self._names:
+            return tuple(map(self._decoded, body.kwargs, body.kwargs.values())), {}
+        args, kwargs = self.decode_as_called(body, 0)
+        bound = self._signature.bind(*args, **kwargs)
+        return bound.args, bound.kwargs
+
+    def decode_as_called(self, body: TaskBody, count: int) -> _Call:
+        """The call with `count` arguments by position, unless the parameters have changed since."""
+        if not self._var_kwargs and (unknown := body.kwargs.keys() - self._parameters.keys()):
+            raise UnknownParameter(f"task {self._task!r} has no parameter {min(unknown)[:100]!r}")
+        try:
+            self._signature.bind(*body.args, **body.kwargs)
+        except TypeError as error:
+            raise InvalidPayload(f"{self._task}(): {error}") from None
+        args = [*map(self._decoded, self._places(), body.args)]
+        kwargs = {k: self._decoded(self._parameter_of(k), raw) for k, raw in body.kwargs.items()}
+        for name in self._positional[len(args) : count]:
+            if name not in kwargs or name not in self._keywords:
+                break
+            args.append(kwargs.pop(name))
+        return tuple(args), kwargs
+
+    def _places(self) -> Iterator[str]:
+        """The parameter of each positional argument."""
+        return chain(self._positional, repeat(self._var_args))
+
+    def _parameter_of(self, keyword: str) -> str:
+        return keyword if keyword in self._keywords else self._var_kwargs
+
+    def _json(self, name: str, key: str | None, value: Any) -> bytes:
+        try:
+            return to_json(value)
         except InvalidArgument as error:
-            hint = "" if annotated else _UNANNOTATED
-            raise InvalidArgument(
-                f"argument {key or name!r} of {self._task}: {error}{hint}"
-            ) from None
+            raise self._refusal(name, key, error) from None
+
+    def _checked(self, name: str, key: str | None, value: Any, data: bytes) -> msgspec.Raw:
+        if value is None and self._parameters[name].default is None:
+            return msgspec.Raw(data)
+        codec = self._codec(name)
+        try:
+            return checked_json(codec.decode, value, data, exact=codec.exact)
+        except InvalidArgument as error:
+            raise self._refusal(name, key, error) from None
+
+    def _refusal(self, name: str, key: str | None, error: Exception) -> InvalidArgument:
+        hint = "" if self._codec(name).annotated else _UNANNOTATED
+        return InvalidArgument(f"argument {key or name!r} of {self._task}: {error}{hint}")
 
     def _decoded(self, name: str, raw: msgspec.Raw) -> Any:
         data = bytes(raw)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import re
 import threading
-from collections.abc import AsyncGenerator, Callable, Collection
+from collections.abc import AsyncGenerator, Callable, Collection, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, TypeVar
+from urllib.parse import parse_qs
 
 import mqlite
 from mqlite.api.operations import AsyncSending
@@ -16,20 +18,26 @@ from mqlite.errors import InvalidArgument, NotFound, PermissionDenied
 from mqlite.jobs import Job, OutJob
 from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.queue import MQ, AsyncMQ
-from mqlite.requests import jobs, queues
+from mqlite.receiver.payloads import body_limit
+from mqlite.receiver.reports import log
+from mqlite.requests import checks, jobs, queues
 from mqlite.requests.base import Asked, Asking, run, run_async
 from mqlite.runtime import forks
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.text_input import unwrapped
+from mqlite.stores.factory import packages_of_postgres
 from mqlite.stores.transactions.orm import is_async, on_postgres
-from mqlite.stores.urls import on_server
+from mqlite.stores.urls import current_directory, normalized, on_libsql, on_server, relative_to
 from mqlite.tasks.execution import QUEUE_SETTINGS
+from mqlite.tasks.options import warn
 from mqlite.transport.endpoint import same_endpoint
+from mqlite.wire.codec import MAX_REQUEST_BYTES
 
 T = TypeVar("T")
 
 AppLocation = str | os.PathLike[str] | MQ | Callable[[], MQ] | None
 
+_PUBLIC: Final = "public"
 _BROKER: Final = re.compile(r"(https?|mqlites?)://", re.IGNORECASE)
 
 
@@ -44,7 +52,7 @@ def create_queues(names: Collection[str]) -> Asking[None]:
 class AppConnection:
     """Safe to share between threads, event loops and forked processes."""
 
-    def __init__(self, location: AppLocation, token: str = "", schema: str = "public") -> None:
+    def __init__(self, location: AppLocation, token: str = "", schema: str = _PUBLIC) -> None:
         """Raises InvalidArgument."""
         if not (
             location is None or callable(location) or isinstance(location, str | os.PathLike | MQ)
@@ -56,9 +64,15 @@ class AppConnection:
         self.location = location
         self._token = token
         self._schema = schema
+        self._directory = current_directory()
+        self._resolved: dict[object, str | os.PathLike[str]] = {}
         self._mq: MQ | None = location if isinstance(location, MQ) else None
         self._locks: dict[object, threading.Lock] = {}
         self._async: dict[object, tuple[AsyncMQ, AsyncGenerator[None] | None]] = {}
+        checks.text(schema, "schema")
+        if location is not None:
+            for problem in self._unused_options(self._mq):
+                warn(problem)
 
     @property
     def mq(self) -> MQ:
@@ -81,21 +95,74 @@ class AppConnection:
         if isinstance(location, MQ):
             return location.blocking()
         if callable(location):
-            opened = location()
+            with relative_to(self._directory):
+                opened = location()
             if not isinstance(opened, MQ):
                 raise InvalidArgument(
                     f"the location must return a sync handle, got {type(opened).__name__}"
                 )
+            if problem := self._unused_schema(opened):
+                log.warning("%s", problem)
             return opened
         if endpoint := self._endpoint():
             ambient = same_endpoint(endpoint, _variable("MQLITE_ENDPOINT"))
             token = self._token or (_variable("MQLITE_TOKEN") if ambient else "")
             return mqlite.connect(endpoint, token=token)
+        return self._open_database()
+
+    def _open_database(self) -> MQ:
+        if self.location is None:
+            for problem in self._unused_options(None):
+                log.warning("%s", problem)
         return mqlite.open(
             self._database(),
             synchronous=_variable("MQLITE_SYNC").upper() or "NORMAL",
             max_message_bytes=_max_message_bytes(),
         )
+
+    def opener(self, endpoint: str, token: str) -> Callable[[], MQ] | None:
+        """How a worker opens the queue, given the broker and token of its command. None if the app
+        adds nothing to the command's flags and environment."""
+        if self.location is not None:
+            if endpoint and not same_endpoint(endpoint, self._endpoint()):
+                log.warning(
+                    "the app has its own location; --endpoint and MQLITE_ENDPOINT are ignored"
+                )
+            return self.open
+        if endpoint:
+            own = self._token and not token
+            return partial(mqlite.connect, endpoint, token=self._token) if own else None
+        plain = self._schema == _PUBLIC and not self._token
+        return None if plain and self._directory == current_directory() else self._open_database
+
+    def body_limit(self) -> int:
+        """The largest body that may be accepted. A broker's own limit is not known here."""
+        if self._mq is None and not callable(self.location):
+            return MAX_REQUEST_BYTES if self._endpoint() else _max_message_bytes()
+        return MAX_REQUEST_BYTES if isinstance(self.mq, mqlite.Client) else body_limit(self.mq)
+
+    def _unused_options(self, mq: MQ | None) -> Iterator[str]:
+        """Why `token` or `schema` has no effect on this location."""
+        if self._token and not self._endpoint():
+            yield (
+                "token has no effect, because the app's location is not a broker's URL; a libSQL"
+                " token belongs in the URL, as authToken"
+            )
+        if mq is not None:
+            yield from filter(None, [self._unused_schema(mq)])
+        elif self._schema != _PUBLIC and not (callable(self.location) or self._endpoint()):
+            database = self._named_database()
+            if not on_server(database) or on_libsql(database):
+                yield "schema has no effect, because the app's database is not PostgreSQL"
+            elif _schema_in(database) not in ("", self._schema):
+                yield "schema has no effect, because the URL names another schema"
+
+    def _unused_schema(self, mq: MQ) -> str:
+        if self._schema == _PUBLIC or not isinstance(mq, mqlite.Embedded):
+            return ""
+        if getattr(mq.opened.location, "schema", "") == self._schema:
+            return ""
+        return "schema has no effect on a handle that you open; put ?schema= in its URL"
 
     def close(self) -> None:
         """Close what it has opened; the next use opens it again."""
@@ -150,12 +217,11 @@ class AppConnection:
     def _joined(self, on: Any) -> Any:
         if _is_handle(on):
             return on
-        if self._mq is None and not callable(self.location) and not self._endpoint():
-            database = self._database()
-            if not (on_server(database) or on_postgres(on)):
-                from mqlite.embedded.joined import first_outbox
+        unopened = self._mq is None and not callable(self.location) and not self._endpoint()
+        if unopened and not (on_server(self._named_database()) or on_postgres(on)):
+            from mqlite.embedded.joined import first_outbox
 
-                return first_outbox(on, database, lambda: self.mq, _max_message_bytes())
+            return first_outbox(on, self._database(), lambda: self.mq, _max_message_bytes())
         if join := getattr(self.mq, "join", None):
             return join(on)
         return mqlite.outbox(on, schema=self._schema)
@@ -167,10 +233,30 @@ class AppConnection:
         is_broker = isinstance(self.location, str) and _BROKER.match(unwrapped(self.location))
         return str(self.location) if is_broker else ""
 
-    def _database(self) -> str | os.PathLike[str]:
+    def _named_database(self) -> str | os.PathLike[str]:
         if isinstance(self.location, str | os.PathLike):
             return self.location
         return os.environ.get("MQLITE_DB") or "file:./mq.db"
+
+    def _database(self) -> str | os.PathLike[str]:
+        """An absolute path, or a URL with the app's schema. It stays the same after `close`."""
+        named = self._named_database()
+        key = os.fspath(named)
+        if key not in self._resolved:
+            self._resolved[key] = self._resolve(named)
+        return self._resolved[key]
+
+    def _resolve(self, database: str | os.PathLike[str]) -> str | os.PathLike[str]:
+        if not on_server(database):
+            from mqlite.stores.sqlite.location import anchored
+
+            return anchored(database, self._directory)
+        if self._schema == _PUBLIC or on_libsql(database) or _schema_in(database):
+            return database
+        with packages_of_postgres():
+            from mqlite.stores.postgres.earlier_schema import with_schema
+
+        return with_schema(normalized(database), self._schema)
 
     async def async_handle(self) -> AsyncMQ:
         mq = self._mq or await asyncio.to_thread(lambda: self.mq)
@@ -205,9 +291,17 @@ def _is_awaited(on: Any) -> bool:
     return isinstance(on, AsyncSending) if _is_handle(on) else is_async(on)
 
 
+def _schema_in(url: str) -> str:
+    return parse_qs(unwrapped(url).rpartition("?")[2]).get("schema", [""])[-1]
+
+
 def _max_message_bytes() -> int:
-    size = _variable("MQLITE_MAX_MESSAGE_BYTES")
-    return (size.isdecimal() and int(size)) or MAX_MESSAGE_BYTES
+    text = _variable("MQLITE_MAX_MESSAGE_BYTES")
+    with suppress(ValueError):
+        if (size := int(text or MAX_MESSAGE_BYTES)) > 0:
+            return size
+    log.warning("MQLITE_MAX_MESSAGE_BYTES is ignored: %r is not a positive whole number", text)
+    return MAX_MESSAGE_BYTES
 
 
 def _variable(name: str) -> str:

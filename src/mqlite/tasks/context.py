@@ -105,10 +105,27 @@ class TaskContext:
 
 
 _CALLED_DIRECTLY: Final = TaskContext()
-running: Final[ContextVar[TaskContext]] = ContextVar("mqlite_task")
+_running: Final[ContextVar[TaskContext]] = ContextVar("mqlite_task")
+
+
+class TaskScope:
+    """Makes `current_task` describe a message. A task shares the context of its hooks."""
+
+    def __init__(
+        self, message: Any, max_attempts: int = 1, decode: DecodeResult = lambda job: job.result
+    ) -> None:
+        outer = current_task()
+        shared = outer.message is message
+        self._context = outer if shared else TaskContext(message, max_attempts, decode)
+
+    def __enter__(self) -> None:
+        self._token = _running.set(self._context)
+
+    def __exit__(self, *_: object) -> None:
+        _running.reset(self._token)
 
 
 def current_task() -> TaskContext:
-    """The context of the task that is running. In a function that was called directly, its `id` is
-    empty and progress is ignored."""
-    return running.get(_CALLED_DIRECTLY)
+    """The context of the task that is running, also in its `around_job` hooks. In a function that was
+    called directly, its `id` is empty and progress is ignored."""
+    return _running.get(_CALLED_DIRECTLY)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from inspect import isawaitable
+from types import CoroutineType
 from typing import Any, Final
 
 from mqlite.api.messages import BaseMessage
@@ -11,7 +13,8 @@ from mqlite.model import QueueSettings
 from mqlite.receiver.outcomes import Abandon, Handler, Outcome, Reject, Release
 from mqlite.receiver.reports import log
 from mqlite.receiver.routes import Route
-from mqlite.tasks.context import DecodeResult, TaskContext, running
+from mqlite.runtime.lazy_imports import asyncio
+from mqlite.tasks.context import DecodeResult, TaskScope
 from mqlite.tasks.retries import MAX_ATTEMPTS
 from mqlite.tasks.rules import TaskRules
 
@@ -42,32 +45,42 @@ def route_of(
     def checked(message: BaseMessage, result: Any) -> Any:
         return retry.requested(message, result) if isinstance(result, Abandon) else result
 
+    def scope(message: Any) -> TaskScope:
+        return TaskScope(message, retry.attempts, decode)
+
     def handler(message: Any) -> Any:
         retry.admit(message)
-        token = running.set(TaskContext(message, retry.attempts, decode))
-        try:
-            return checked(message, call(message))
-        except Abandon as request:
-            raise retry.requested(message, request) from request.__cause__
-        finally:
-            running.reset(token)
+        with scope(message):
+            try:
+                result = call(message)
+                if isinstance(result, CoroutineType):
+                    # A lambda or a wrapper has returned it, which the declaration did not show.
+                    result = asyncio.run(result)
+                return checked(message, result)
+            except Abandon as request:
+                raise retry.requested(message, request) from request.__cause__
 
     async def async_handler(message: Any) -> Any:
         retry.admit(message)
-        token = running.set(TaskContext(message, retry.attempts, decode))
-        try:
-            return checked(message, await call(message))
-        except Abandon as request:
-            raise retry.requested(message, request) from request.__cause__
-        finally:
-            running.reset(token)
+        with scope(message):
+            try:
+                result = call(message)
+                # A wrapper may return without calling the coroutine function, as a cache does.
+                return checked(message, await result if isawaitable(result) else result)
+            except Abandon as request:
+                raise retry.requested(message, request) from request.__cause__
+
+    def on_failure(message: BaseMessage, error: BaseException) -> Outcome:
+        with scope(message):  # for the functions given as `retry_on` and `backoff`
+            return (failed or retry.failed)(message, error)
 
     return Route(
         async_handler if is_async else handler,
         timeout_ms=rules.timeout_ms,
         repeatable=retry.most_starts > 1,
-        failed=failed or retry.failed,
+        failed=on_failure,
         max_attempts=retry.attempts,
+        scope=scope,
     )
 
 
@@ -92,4 +105,4 @@ class UnknownTasks:
         return Release(pause / 1000)
 
     def route(self, problem: str) -> Route:
-        return Route(lambda message: self.outcome(message, problem))
+        return Route(lambda message: self.outcome(message, problem), scope=TaskScope)

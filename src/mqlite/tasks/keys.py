@@ -6,17 +6,20 @@ import hashlib
 import re
 from collections.abc import Callable, Mapping, Sequence
 from string import Formatter
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from mqlite.errors import InvalidArgument
 from mqlite.jobs import Limit
 from mqlite.model import MAX_NAME_BYTES
-from mqlite.receiver.signatures import signature_of
+from mqlite.receiver.signatures import SUPPLIED, signature_of
 from mqlite.requests import jobs
 from mqlite.serialization.encoders import canonical_json
-from mqlite.tasks.options import TaskBehavior
+from mqlite.tasks.options import TaskBehavior, warn
+
+_PLACEHOLDER: Final = re.compile(r"(?:\$|%\(|\{|<)\s*(\w+)")
+"""A variable in the syntax of any common template language."""
 
 
 def storable(key: str) -> str:
@@ -33,7 +36,7 @@ class TaskKeys:
     def __init__(self, task: str, function: Callable[..., Any], options: TaskBehavior) -> None:
         """Raises InvalidArgument."""
         self._task = task
-        self._signature = signature_of(function)
+        self._signature = signature_of(function, lenient=True)
         self._unique = unique = options.get("unique", False) or bool(options.get("debounce"))
         limit = options.get("limit")
         self._limit = jobs.limit(task, concurrency=limit) if isinstance(limit, int) else limit
@@ -44,11 +47,31 @@ class TaskKeys:
                 f"unique must be True, a template such as '{{user_id}}' or a function, got {unique!r}"
             )
         if isinstance(self._limit, Limit):
-            self._check_template(self._limit.key, "limit")
+            if self._limit is limit:
+                self._check_template(self._limit.key, "limit")
         elif not (self._limit is None or callable(self._limit)):
             raise InvalidArgument(
                 f"limit must be a number, made by mqlite.limit, or a function, got {limit!r}"
             )
+
+    def check_literal(self, options: Mapping[str, Any]) -> None:
+        """Warn of a key for `using` that was meant as a template."""
+        limit = options.get("limit")
+        keys = {"unique": options.get("unique"), "limit": getattr(limit, "key", None)}
+        for option, key in keys.items():
+            if isinstance(key, str) and (name := self._named_parameter(key)):
+                warn(
+                    f"the {option} key given to using() names the parameter {name!r} of"
+                    f" {self._task}, but it is not a template; pass the value itself"
+                )
+
+    def _named_parameter(self, key: str) -> str:
+        """The parameter that a constant key was probably meant to stand for, or an empty string."""
+        parameters = self._signature.parameters
+        words = [re.sub(r"[.\[].*", "", word) for word in re.findall(r"\w[\w.\[\]]*", key)]
+        if words and all(word in parameters for word in words):
+            return words[0]
+        return next((name for name in _PLACEHOLDER.findall(key) if name in parameters), "")
 
     def scoped(self, key: str) -> str:
         """A unique key belongs to a queue, which tasks share."""
@@ -94,8 +117,9 @@ class TaskKeys:
     ) -> str:
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
+        known = {name: value for name, value in bound.arguments.items() if value is not SUPPLIED}
         try:
-            return template.format_map(bound.arguments)
+            return template.format_map(known)
         except (AttributeError, LookupError, TypeError, ValueError) as error:
             raise InvalidArgument(
                 f"{option} of {self._task}: cannot fill in {template!r}: {error!r}"
@@ -108,6 +132,11 @@ class TaskKeys:
             raise InvalidArgument(
                 f"{option} {template!r} is not a valid template: {error}"
             ) from None
+        if not fields and (name := self._named_parameter(template)):
+            warn(
+                f"{option} {template!r} of {self._task} is one constant key for all calls; for a key"
+                f" per {name}, write '{{{name}}}'"
+            )
         for field in fields:
             if re.split(r"[.\[]", field)[0] not in self._signature.parameters:
                 known = ", ".join(self._signature.parameters) or "none"

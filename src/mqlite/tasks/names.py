@@ -1,11 +1,14 @@
-"""The default name of a task, which is the same in every process."""
+"""The default name of a task, which is the same in every process, and who may reuse a name."""
 
 from __future__ import annotations
 
+import inspect
+import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from types import FrameType
+from typing import Any, NamedTuple
 
 from mqlite.errors import InvalidArgument
 from mqlite.receiver.schedules import module_of
@@ -33,3 +36,61 @@ def _packages(function: Callable[..., Any]) -> list[str]:
             break
         names.insert(0, folder.name)
     return names
+
+
+class _ModuleRun(NamedTuple):
+    """One execution of a module. A reload keeps the namespace, but replaces the spec."""
+
+    namespace: dict[str, Any]
+    spec: object
+
+    @classmethod
+    def of(cls, namespace: dict[str, Any]) -> _ModuleRun:
+        return cls(namespace, namespace.get("__spec__"))
+
+    def repeats(self, earlier: _ModuleRun) -> bool:
+        """Whether the module was reloaded, or run as a script and also imported."""
+        if self.namespace is earlier.namespace:
+            return self.spec is not earlier.spec
+        return self._origin() == earlier._origin() != ""
+
+    def _origin(self) -> str:
+        file = self.namespace.get("__file__")
+        return os.path.realpath(file) if file else str(self.namespace.get("__name__", ""))
+
+
+class Declaration:
+    """A callable, and the module executions that defined it and declared it as a task."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self._function = function
+        inner = inspect.unwrap(function)
+        self._code = getattr(inner, "__code__", None)
+        self._defined = _ModuleRun.of(getattr(inner, "__globals__", {}))
+        frame: FrameType | None = sys._getframe()
+        while frame is not None and frame.f_code.co_name != "<module>":
+            frame = frame.f_back
+        self._declared = _ModuleRun.of(frame.f_globals if frame else {})
+        self._statement = frame and frame.f_code
+
+    def is_same(self, earlier: Declaration) -> bool:
+        """Whether it is the same callable. A bound method is a new object at each access."""
+        new, old = self._function, earlier._function
+        return new is old or (inspect.ismethod(new) and new == old)
+
+    def replaces(self, earlier: Declaration) -> bool:
+        """Whether it is a newer version of the same code, and not a second task."""
+        if self._declared.repeats(earlier._declared):
+            return True
+        if self._code is earlier._code or _name_of(self._code) != _name_of(earlier._code):
+            return False
+        # An interactive session compiles each input separately, and runs it in one namespace.
+        entered_again = (
+            self._defined.namespace is earlier._defined.namespace is self._declared.namespace
+            and self._statement is not earlier._statement
+        )
+        return entered_again or self._defined.repeats(earlier._defined)
+
+
+def _name_of(code: Any) -> str:
+    return getattr(code, "co_qualname", "")

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import os
+import sys
+import warnings
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Protocol, TypedDict
 
 from mqlite.durations import Duration, When
@@ -11,6 +14,22 @@ from mqlite.jobs import Limit
 DEFAULT_QUEUE: Final = "default"
 
 RetryOn = type[BaseException] | tuple[type[BaseException], ...] | Callable[[BaseException], bool]
+
+_PACKAGE: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
+
+
+def warn(text: str) -> None:
+    """Warn of an option that does not do what it seems to, at the user's line that gave it."""
+    level, frame = 1, sys._getframe()
+    while frame.f_back is not None and frame.f_code.co_filename.startswith(_PACKAGE):
+        level, frame = level + 1, frame.f_back
+    warnings.warn(text, stacklevel=level)
+
+
+def warn_of_unused(options: Mapping[str, Any]) -> None:
+    """For options that were given in one call."""
+    if callable(options.get("backoff")) and options.get("max_backoff") is not None:
+        warn("max_backoff has no effect on a backoff function; limit the pause in the function")
 
 
 class HasId(Protocol):

@@ -55,7 +55,7 @@ class TaskRules:
         self.name = name
         self.retry = RetryPolicy(options, spare_crashes)
         self.timeout_ms = checks.positive_ms(options.get("timeout"), "timeout")
-        self._keys = TaskKeys(name, function, options)
+        self.keys = TaskKeys(name, function, options)
         self._declared: dict[str, Any] = {
             key: value for key, value in options.items() if key in ("ttl", "retain", "debounce")
         }
@@ -65,7 +65,7 @@ class TaskRules:
         if self.cron:
             Cron.parse(self.cron, self._timezone, short_steps=True)
             try:
-                signature_of(function).bind()
+                signature_of(function, lenient=True).bind()
             except TypeError as error:
                 raise InvalidArgument(
                     f"periodic task {name} is called without arguments: {error}"
@@ -78,7 +78,7 @@ class TaskRules:
         if "debounce" not in fields and any(given.get(key) for key in ("at", "delay", "after")):
             given.pop("debounce", None)  # the caller has chosen the time
         if given.get("unique"):
-            given["unique"] = self._keys.scoped(checks.text(given["unique"], "unique"))
+            given["unique"] = self.keys.scoped(checks.text(given["unique"], "unique"))
         if after := given.get("after"):
             several = isinstance(after, Iterable) and not isinstance(after, str)
             given["after"] = [getattr(each, "id", each) for each in (after if several else [after])]
@@ -86,7 +86,7 @@ class TaskRules:
             given["expire_running"] = False
         job = jobs.job(given.pop("queue"), subject=self.name, content_type=_JSON, **given)
         return JobTemplate(
-            job, self._keys, bool(given.get("id")), "unique" in given, "limit" in given
+            job, self.keys, bool(given.get("id")), "unique" in given, "limit" in given
         )
 
     def schedule(self, priority: int, body: bytes = b"{}") -> ScheduleConfig:

@@ -134,12 +134,17 @@ class TaskCaller(Generic[P, V_co]):
                 f"no worker of this app would run queue {options['queue']!r}; list it in"
                 " App(queues=[...])"
             )
+        self._rules.keys.check_literal(options)
         if isinstance(after := options.get("after"), Iterator):
             options["after"] = [*after]  # a later `using` reads it again
         return TaskCaller(self._app, self._rules, self._arguments, {**self._fields, **options}, on)
 
     def _prepare(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> OutJob:
-        return self._template.fill(self._arguments.encode(args, kwargs), args, kwargs)
+        body, properties = self._arguments.encode(args, kwargs, self._app._connection.body_limit)
+        job = self._template.fill(body, args, kwargs)
+        if properties:
+            job.message.properties = job.message.properties | properties
+        return job
 
 
 class Task(TaskCaller[P, V_co], Generic[P, Ret_co, V_co]):

@@ -21,11 +21,12 @@ from mqlite.errors import InvalidArgument
 from mqlite.jobs import Job, OutJob
 from mqlite.model import MessageFields
 from mqlite.receiver.options import ReceiverOptions
+from mqlite.receiver.payloads import body_limit
 from mqlite.receiver.signatures import returned
 from mqlite.requests import jobs, sending
 from mqlite.requests.jobs import JobOptions, JobRef
 from mqlite.serialization.decoders import decoder
-from mqlite.serialization.encoders import to_json_for
+from mqlite.serialization.encoders import check_size, checked_json, to_json
 
 if TYPE_CHECKING:
     from mqlite.api.operations import AsyncBaseMQ, AsyncSending, BaseMQ, Sending
@@ -78,7 +79,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     ) -> Awaitable[int]: ...
     def send(self, mq: Any, value: T, /, **options: Unpack[SendOptions]) -> Any:
         """Send a value to this handler's queue. Takes the options of `mq.send`."""
-        return mq.send(self.queue, json=self._checked(value), **options)
+        return mq.send(self.queue, json=self._checked(value, mq), **options)
 
     @overload
     def send_batch(
@@ -91,7 +92,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     def send_batch(self, mq: Any, values: Iterable[T], /, **options: Any) -> Any:
         """Send several values in one transaction. The options apply to each of them."""
         when = {name: options.pop(name) for name in ("at", "delay", "ttl") if name in options}
-        messages = [sending.message(json=self._checked(value), **options) for value in values]
+        messages = [sending.message(json=self._checked(value, mq), **options) for value in values]
         return mq.send_batch(self.queue, messages, **when)
 
     @overload
@@ -119,7 +120,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     def call(self, mq: Any, value: T, /, **options: Unpack[CallOptions]) -> Any:
         """Send a value and wait for the handler's return value, decoded to its declared return
         type. Takes the options of `mq.call`."""
-        return mq.call(self.queue, json=self._checked(value), type=self._answer, **options)
+        return mq.call(self.queue, json=self._checked(value, mq), type=self._answer, **options)
 
     @overload
     def enqueue(self, mq: Sending, value: T, /, **options: Unpack[JobOptions]) -> Job: ...
@@ -129,11 +130,11 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     ) -> Awaitable[Job]: ...
     def enqueue(self, mq: Any, value: T, /, **options: Unpack[JobOptions]) -> Any:
         """Enqueue a value as a job for this handler. Takes the options of `mq.enqueue`."""
-        return mq.enqueue(self.queue, json=self._checked(value), **options)
+        return mq.enqueue(self.queue, json=self._checked(value, mq), **options)
 
     def job(self, value: T, /, **options: Unpack[JobOptions]) -> OutJob:
         """Create a job for this handler without enqueueing it; see `mqlite.job`."""
-        return jobs.job(self.queue, json=self._checked(value), **options)
+        return jobs.job(self.queue, json=self._checked(value, None), **options)
 
     @overload
     def wait(
@@ -164,8 +165,12 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         `mq.wait_job`."""
         return mq.wait_job(job, timeout=timeout, type=self._answer)
 
-    def _checked(self, value: T) -> Any:
-        return value if self._decode is None else to_json_for(self._decode, value)
+    def _checked(self, value: T, mq: Any) -> Any:
+        if self._decode is None:
+            return value
+        data = to_json(value)
+        check_size(len(data), body_limit(mq))
+        return checked_json(self._decode, value, data)
 
     @cached_property
     def _decode(self) -> Callable[[bytes], Any] | None:

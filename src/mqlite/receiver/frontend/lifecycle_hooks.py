@@ -9,9 +9,8 @@ from contextlib import asynccontextmanager, contextmanager
 from mqlite.errors import InvalidArgument
 from mqlite.receiver.attempts import AroundJob
 from mqlite.receiver.outcomes import Handler
-from mqlite.receiver.payloads import is_async
 from mqlite.receiver.reports import log
-from mqlite.receiver.signatures import signature_of
+from mqlite.receiver.signatures import is_async, is_generator, signature_of
 
 
 class Hooks:
@@ -32,7 +31,7 @@ class Hooks:
         _checked(hook, "around_job", 1)
         if is_async(hook) or inspect.isasyncgenfunction(inspect.unwrap(hook)):
             raise InvalidArgument("around_job takes a plain function, also for async handlers")
-        self.around.append(contextmanager(hook) if inspect.isgeneratorfunction(hook) else hook)
+        self.around.append(contextmanager(hook) if is_generator(hook) else hook)
 
     @property
     def use_loop(self) -> bool:
@@ -78,7 +77,7 @@ def _logged() -> Iterator[None]:
 
 def _checked(hook: Handler, name: str, arguments: int) -> Handler:
     try:
-        signature_of(hook).bind(*[None] * arguments)
+        signature_of(hook, lenient=True).bind(*[None] * arguments)
     except TypeError as error:
         takes = "the message" if arguments else "no arguments"
         raise InvalidArgument(f"{name} needs a function that takes {takes}: {error}") from None

@@ -25,10 +25,11 @@ from mqlite.receiver.frontend.shutdown import Begin, run_together, run_together_
 from mqlite.receiver.lanes import QueueLane
 from mqlite.receiver.options import ReceiverOptions, RunOptions, read_options, read_pool
 from mqlite.receiver.outcomes import H, Handler
-from mqlite.receiver.payloads import annotated_payload, is_async, preparing_for
+from mqlite.receiver.payloads import annotated_payload, preparing_for
 from mqlite.receiver.reports import Counts, log
 from mqlite.receiver.routes import Router
 from mqlite.receiver.schedules import PREFIX, CronFunction, cron_handler, establish, module_of
+from mqlite.receiver.signatures import is_async
 from mqlite.requests import base
 from mqlite.requests.schedules import schedule_config
 from mqlite.schedules import ScheduleSettings

@@ -1,0 +1,195 @@
+"""Reads how a decorator's wrapper calls the function that it wraps.
+
+`functools.wraps` makes a wrapper report the signature of the wrapped function, even if the wrapper
+supplies or consumes arguments. Only its source shows that without running it.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import lru_cache
+from types import CodeType, FunctionType, MethodType
+from typing import Any, Final, NamedTuple
+
+_Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
+
+_READING: Final = ("get", "items", "keys", "values")
+
+
+class Forwarding(NamedTuple):
+    """What a wrapper passes to the wrapped function."""
+
+    positional: tuple[str, ...] = ()
+    """The arguments before `*args`: a variable's name, or empty for any other expression."""
+    keywords: tuple[tuple[str, str], ...] = ()
+    """Each keyword with its variable, likewise."""
+    consumed: tuple[str, ...] = ()
+    """The keywords that it removes from `**kwargs`."""
+    optional: tuple[str, ...] = ()
+    """The keywords that it sets in `**kwargs`."""
+    certain: bool = False
+    """False if it may supply further arguments."""
+    returns_result: bool = False
+    """Whether it returns the function's result as it is, which may be a coroutine."""
+
+
+def code_of(wrapper: Any) -> Any:
+    """What runs when the wrapper is called: itself, or the bound `__call__` of an object."""
+    if type(wrapper) is FunctionType:
+        return wrapper
+    call = type(wrapper).__call__
+    return MethodType(call, wrapper) if type(call) is FunctionType else None
+
+
+def forwarding(wrapper: Any) -> Forwarding | None:
+    """None if the wrapper has no source, or no recognizable call of its `__wrapped__`."""
+    function = code_of(wrapper)
+    definition = function and _definition(function.__code__)
+    if not definition:
+        return None
+    names = _names_of_wrapped(wrapper, function)
+    calls = [
+        (node, arguments)
+        for node in ast.walk(definition)
+        if isinstance(node, ast.Call) and (arguments := _forwarded(node, names)) is not None
+    ]
+    if not calls:
+        return None
+    # Of several calls, as in `if "session" in kwargs`, the fullest shows what callers may omit.
+    call, arguments = max(calls, key=lambda each: len(each[1]) + len(each[0].keywords))
+    always = set.intersection(*({each.arg for each in node.keywords} for node, _ in calls))
+    stars = [n for n, each in enumerate(arguments) if isinstance(each, ast.Starred)]
+    own = definition.args
+    consumed, optional, unchanged = _uses(definition, own.kwarg.arg if own.kwarg else "")
+    spread = [_variable(arguments[n].value) for n in stars]  # type: ignore[attr-defined]
+    spread += [_variable(each.value) for each in call.keywords if each.arg is None]
+    return Forwarding(
+        positional=tuple(map(_variable, arguments[: stars[0]] if stars else arguments)),
+        keywords=tuple(
+            (each.arg, _variable(each.value))
+            for each in call.keywords
+            if each.arg and each.arg in always
+        ),
+        consumed=consumed,
+        optional=(*optional, *(k.arg for k in call.keywords if k.arg and k.arg not in always)),
+        certain=unchanged
+        and spread == [each.arg for each in (own.vararg, own.kwarg) if each]
+        and stars in ([], [len(arguments) - 1])
+        and not (own.vararg and _is_assigned(definition, own.vararg.arg)),
+        returns_result=any(
+            ast.unparse(each.func) in names and _is_returned(definition, each) for each, _ in calls
+        ),
+    )
+
+
+@lru_cache(maxsize=256)
+def _parsed(code: CodeType, file: str) -> _Definition | None:
+    try:
+        lines, first = inspect.getsourcelines(code)
+        # The `if` makes an indented definition valid.
+        indented = lines[0][0].isspace()
+        tree = ast.parse("if 1:\n" * indented + "".join(lines))
+    except Exception:  # the file may be missing, or may have changed since the import
+        return None
+    found = [
+        node
+        for node in ast.walk(tree)
+        if isinstance(node, _Definition) and getattr(node, "name", "<lambda>") == code.co_name
+    ]
+    is_clear = len(found) == 1 and first == code.co_firstlineno
+    return found[0] if is_clear else None
+
+
+def _definition(code: CodeType) -> _Definition | None:
+    return _parsed(code, code.co_filename)  # equal code objects may come from different files
+
+
+def _names_of_wrapped(wrapper: Any, function: Any) -> set[str]:
+    """The expressions by which the wrapper's code can refer to the wrapped function."""
+    code: CodeType = function.__code__
+    visible = {name: function.__globals__.get(name) for name in code.co_names}
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # a variable that is not assigned yet
+            visible[name] = cell.cell_contents
+    if isinstance(function, MethodType) and code.co_argcount:
+        attributes = getattr(wrapper, "__dict__", {})
+        visible |= {f"{code.co_varnames[0]}.{name}": value for name, value in attributes.items()}
+    return {name for name, value in visible.items() if value is wrapper.__wrapped__}
+
+
+def _forwarded(call: ast.Call, names: set[str]) -> list[ast.expr] | None:
+    """The positional arguments in `f(...)`, or in a call such as `to_thread(f, *args)`."""
+    if ast.unparse(call.func) in names:
+        return call.args
+    for place, argument in enumerate(call.args):
+        rest = call.args[place + 1 :]
+        if ast.unparse(argument) in names and any(isinstance(a, ast.Starred) for a in rest):
+            return rest
+    return None
+
+
+def _variable(node: ast.expr) -> str:
+    return node.id if isinstance(node, ast.Name) else ""
+
+
+def _is_assigned(definition: _Definition, name: str) -> bool:
+    return any(
+        isinstance(node, ast.Name) and node.id == name and not isinstance(node.ctx, ast.Load)
+        for node in ast.walk(definition)
+    )
+
+
+def _is_returned(definition: _Definition, call: ast.Call) -> bool:
+    if isinstance(definition, ast.Lambda):
+        return definition.body is call
+    statements = [*_statements(definition)]
+    variables = {
+        _variable(target)
+        for node in statements
+        if isinstance(node, ast.Assign) and node.value is call
+        for target in node.targets
+    }
+    assignments = [n for n in statements if isinstance(n, ast.Name) and type(n.ctx) is ast.Store]
+    once = {name for name in variables if [each.id for each in assignments].count(name) == 1}
+    return any(
+        isinstance(node, ast.Return)
+        and node.value is not None
+        and (node.value is call or _variable(node.value) in once)
+        for node in statements
+    )
+
+
+def _statements(node: ast.AST) -> Iterator[ast.AST]:
+    """The nodes of a function, without those of the functions that it defines."""
+    for child in ast.iter_child_nodes(node):
+        if not isinstance(child, _Definition):
+            yield child
+            yield from _statements(child)
+
+
+def _uses(definition: _Definition, kwargs: str) -> tuple[tuple[str, ...], tuple[str, ...], bool]:
+    """The keys of `**kwargs` that it removes, those that it sets, and whether it
+    certainly sets no others."""
+    consumed, optional, unchanged = [], [], True
+    parents = {child: node for node in ast.walk(definition) for child in ast.iter_child_nodes(node)}
+    for node, parent in parents.items():
+        if not (isinstance(node, ast.Name) and node.id == kwargs):
+            continue
+        key, sets = None, False
+        if isinstance(parent, ast.Subscript):
+            key, sets = parent.slice, isinstance(parent.ctx, ast.Store)
+        elif isinstance(parent, ast.Attribute):
+            key = next(iter(getattr(parents[parent], "args", ())), None)
+            sets = parent.attr not in (*_READING, "pop")
+        elif not isinstance(parent, ast.Compare | ast.FormattedValue):
+            sets = not (isinstance(parent, ast.keyword) and parent.arg is None)
+        if not (isinstance(key, ast.Constant) and isinstance(key.value, str)):
+            unchanged &= not sets
+        elif sets:
+            optional.append(key.value)
+        elif getattr(parent, "attr", "") == "pop" or type(getattr(parent, "ctx", 0)) is ast.Del:
+            consumed.append(key.value)
+    return tuple(consumed), tuple(optional), unchanged

@@ -1,0 +1,65 @@
+"""Applies the `schema` option of an app, which version 0.2.0 ignored for a database URL."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from typing import Final
+
+import psycopg
+
+from mqlite.stores.postgres import failures
+from mqlite.stores.postgres.connections import Connection, check_schema, connect, parse_location
+from mqlite.stores.postgres.schema import tables
+from mqlite.stores.store import WAIT_S
+
+_LAST_MIGRATION: Final = 12
+"""That of version 0.2.0."""
+_SELECT_APPLIED: Final = "SELECT version, applied_at FROM public.mqlite_ledger"
+_SELECT_MESSAGE: Final = "SELECT 1 FROM public.mqlite_messages LIMIT 1"
+
+_log: Final = logging.getLogger("mqlite")
+
+
+def with_schema(url: str, schema: str) -> str:
+    """The URL of the schema. If that has no tables, but an earlier version has created them in
+    `public`, the URL is returned unchanged. Raises InvalidArgument, Unavailable."""
+    check_schema(schema)
+    public = parse_location(url)
+    wanted = f"{url}{'&' if _has_query(url) else '?'}schema={schema}"
+    try:
+        with connect(public, WAIT_S) as connection:
+            if "mqlite_ledger" not in tables(connection, public) or not _is_earlier(connection):
+                return wanted
+            if not tables(connection, replace(public, schema=schema)):
+                _log.warning(
+                    "using the tables that an earlier version created in schema public, and not"
+                    " schema %s; move them with `mqlite copy`, or put ?schema=%s in the URL to start"
+                    " empty",
+                    *(schema, schema),
+                )
+                return url
+            if connection.execute(_SELECT_MESSAGE).fetchall():
+                _log.warning(
+                    "using schema %s, but schema public also holds messages, which this app does not"
+                    " run; put ?schema= in the URL to choose one",
+                    schema,
+                )
+    except psycopg.errors.InsufficientPrivilege:
+        pass  # tables that this role cannot read were never this app's
+    except psycopg.Error as error:
+        failures.reraise(error)
+    return wanted
+
+
+def _has_query(url: str) -> bool:
+    """A password may contain a question mark."""
+    rest = url.partition("://")[2]
+    credentials, at, place = rest.partition("@")
+    return "?" in (place if at and "/" not in credentials else rest)
+
+
+def _is_earlier(connection: Connection) -> bool:
+    """A new schema gets all its migrations at one time, so a later one shows who created it."""
+    applied = {row[0]: row[1] for row in connection.execute(_SELECT_APPLIED)}
+    return bool(applied.get(_LAST_MIGRATION + 1) != applied.get(1))
