@@ -29,6 +29,7 @@ from psycopg.types.numeric import Int8Dumper
 from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument
 from mqlite.runtime import forks
+from mqlite.stores.transactions.orm import unproxied
 
 CONNECTIONS: Final = 8
 _OWN: Final = ("schema", "connections")
@@ -170,13 +171,15 @@ def connect(
     if forks.patched("select"):
         _wait_cooperatively()
     parameters.update(location.parameters, client_encoding="UTF8")
-    connection = (psycopg.Connection if flushed else _Unflushed).connect(
+    opened = (psycopg.Connection if flushed else _Unflushed).connect(
         **parameters,
         autocommit=True,
-        cursor_factory=RawCursor,
         context=ADAPTERS,
         prepare_threshold=5 if location.prepares else None,
     )
+    # Tracing tools add a proxy or a cursor class, and would record every poll of an idle queue.
+    connection: Connection = unproxied(opened)
+    connection.cursor_factory = RawCursor
     connection.isolation_level = IsolationLevel.READ_COMMITTED
     return connection
 

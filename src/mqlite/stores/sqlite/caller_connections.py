@@ -9,12 +9,12 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
-from weakref import WeakValueDictionary
+from weakref import WeakSet, WeakValueDictionary
 
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.interrupts import pass_over
 from mqlite.runtime.lazy_imports import asyncio
-from mqlite.stores.transactions.orm import Unwrapped, packages_of, unsupported, unwrap
+from mqlite.stores.transactions.orm import Unwrapped, packages_of, unproxied, unsupported, unwrap
 
 T = TypeVar("T")
 
@@ -66,7 +66,7 @@ def recognise(connection: Any) -> Caller:
     found = unwrap(connection)
     alchemy = found.orm == "SQLAlchemy"
     if alchemy and "aiosqlite" in packages_of(found.driver):
-        found = found._replace(driver=found.driver._conn)
+        found = found._replace(driver=unproxied(found.driver._conn))
     if not isinstance(found.driver, sqlite3.Connection):
         raise unsupported(found.driver, _SUPPORTED)
     if alchemy and found.driver.isolation_level is not None:
@@ -100,7 +100,7 @@ async def recognise_async(connection: Any) -> tuple[Any, Caller]:
     """The aiosqlite connection that is, or is inside of, one whose methods are awaited; and what
     `recognise` says of it. Raises InvalidArgument."""
     if "aiosqlite" in packages_of(connection):
-        return connection, Caller(Unwrapped(connection._conn))
+        return connection, Caller(Unwrapped(unproxied(connection._conn)))
     if hasattr(connection, "get_bind"):
         connection = await connection.connection()
     caller = await connection.run_sync(recognise)
@@ -111,7 +111,7 @@ def post(driver: Any, work: Callable[[sqlite3.Connection], T]) -> asyncio.Future
     """Have an aiosqlite connection's own thread do this, after all that was asked of it before. There is
     no public way; SQLAlchemy takes the same."""
     answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-    driver._tx.put_nowait((answer, partial(work, driver._conn)))
+    driver._tx.put_nowait((answer, partial(work, unproxied(driver._conn))))
     return answer
 
 
@@ -157,13 +157,14 @@ def same_file(caller: Caller, path: Path) -> None:
 
 class Known:
     """What is known of a connection of a caller's, or an engine: whether it was prepared. `lock` is
-    held by whoever works on it."""
+    held by whoever works on it. `cursors` are its `BufferedCursor`s that may have unread rows."""
 
-    __slots__ = ("__weakref__", "lock", "prepared")
+    __slots__ = ("__weakref__", "cursors", "lock", "prepared")
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
         self.prepared = False
+        self.cursors: WeakSet[Any] = WeakSet()
 
     def __call__(self) -> None:
         """Callable only so that it can be registered with a connection: see `remember`."""

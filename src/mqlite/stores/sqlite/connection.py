@@ -115,10 +115,10 @@ def open_second(location: SqliteLocation) -> sqlite3.Connection:
     return connection
 
 
-def patiently(call: Callable[[], T]) -> T:
+def patiently(call: Callable[[], T], seconds: float | None = None) -> T:
     """What `call` answers; another connection may hold it up for some seconds. For opening
     only: it cannot be cancelled. Raises sqlite3.Error."""
-    until = monotonic() + _OPEN_S
+    until = monotonic() + (seconds or _OPEN_S)
     while True:
         try:
             return call()
@@ -150,7 +150,8 @@ def pragma(connection: sqlite3.Connection, name: str) -> Any:
 
 
 def _connect(database: str, *, uri: bool = True) -> sqlite3.Connection:
-    return sqlite3.connect(
+    # Tracing tools wrap `sqlite3.connect`, and would record every poll of an idle queue.
+    return sqlite3.Connection(
         database,
         uri=uri,
         timeout=SLICE_S,

@@ -1,4 +1,5 @@
-"""Finds the driver's connection inside a SQLAlchemy or Django connection, without importing either."""
+"""Finds the driver's connection inside a SQLAlchemy or Django connection, or a tracing proxy,
+without importing any of these libraries."""
 
 from __future__ import annotations
 
@@ -35,6 +36,7 @@ class Unwrapped(NamedTuple):
 def unwrap(connection: Any, wait: Callable[[Any], Any] = lambda result: result) -> Unwrapped:
     """Unwrap a SQLAlchemy `Connection` or `Session`, or a Django connection; anything else is taken
     for a driver's connection. `wait` resolves what async SQLAlchemy's methods return."""
+    connection = unproxied(connection)
     packages = packages_of(connection)
     if "sqlalchemy" in packages:
         if hasattr(connection, "get_bind"):
@@ -46,24 +48,32 @@ def unwrap(connection: Any, wait: Callable[[Any], Any] = lambda result: result) 
             return Unwrapped(driver_of(sync), "SQLAlchemy", connection, sync.get_transaction())
     elif "django" in packages and hasattr(connection, "ensure_connection"):
         connection.ensure_connection()
-        return Unwrapped(connection.connection, "Django", connection)
+        return Unwrapped(unproxied(connection.connection), "Django", connection)
     return Unwrapped(connection)
 
 
 def driver_of(connection: Any) -> Any:
     """The driver's connection inside a sync SQLAlchemy `Connection`."""
     pooled = connection.connection.dbapi_connection
-    return getattr(pooled, "driver_connection", pooled)
+    return unproxied(getattr(pooled, "driver_connection", pooled))
+
+
+def unproxied(connection: Any) -> Any:
+    """The object inside any proxies, such as those of OpenTelemetry and Datadog. A proxy passes
+    `isinstance`, but the C code of `sqlite3` refuses it, and its statements would be traced."""
+    while connection.__class__ is not type(connection) and hasattr(connection, "__wrapped__"):
+        connection = connection.__wrapped__
+    return connection
 
 
 def packages_of(connection: object) -> set[str]:
     """The top-level packages of the connection's class and its base classes."""
-    return {kind.__module__.partition(".")[0] for kind in type(connection).__mro__}
+    return {kind.__module__.partition(".")[0] for kind in type(unproxied(connection)).__mro__}
 
 
 def is_async(connection: object) -> bool:
     """Whether the connection's methods are awaited."""
-    kind = type(connection)
+    kind = type(unproxied(connection))
     return (
         hasattr(kind, "__aenter__")
         or kind.__module__.startswith("sqlalchemy.ext.asyncio")  # `async_scoped_session` has none

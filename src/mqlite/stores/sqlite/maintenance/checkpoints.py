@@ -36,6 +36,9 @@ RECLAIM_PAGES: Final = 256
 _CHUNK_PAGES: Final = 512
 _RETRY_S: Final = 1.0
 _CROWDED_BYTES: Final = 4 * CHECKPOINT_BYTES
+_LONG_COPY_BYTES: Final = 8 * CHECKPOINT_BYTES
+"""From this size on, most of the log is copied before the write lock is taken. Otherwise an
+application's write could time out behind the checkpoint."""
 _SYNC_FILE_RANGE_WRITE: Final = 2
 _UNDER_WAY_MS: Final = 250
 READERS_S: Final = 0.05
@@ -150,6 +153,8 @@ class Housekeeper:
         # Nobody can write or reset the log while the writer connection holds this:
         # that is what makes a second connection safe on a SQLite with the WAL-reset bug.
         try:
+            if has_reached(self._log, _LONG_COPY_BYTES):
+                checkpoint_without_lock(self._connection, self._second)
             self._committer.begin(monotonic() + wait_s)
             written = self._committer.written
             copy = partial(self._second.execute, "PRAGMA wal_checkpoint(PASSIVE)")
@@ -303,6 +308,24 @@ class Housekeeper:
                 raise
             free: int = pragma(self._connection, "freelist_count")
             return free
+
+
+def checkpoint_without_lock(
+    guard: sqlite3.Connection, second: sqlite3.Connection
+) -> tuple[int, int]:
+    """Copy committed frames into the file while other connections write. Returns how many frames
+    the log has, and how many of them are copied. Raises sqlite3.Error.
+
+    SQLite's WAL-reset bug needs a writer to reset the log during a checkpoint that copies. A snapshot
+    on `guard` excludes that: it either prevents the reset or, if the whole log is already copied,
+    prevents the copying."""
+    try:
+        guard.execute("BEGIN")
+        guard.execute("PRAGMA schema_version").fetchall()
+        _, frames, copied = second.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+    finally:
+        guard.rollback()
+    return frames, copied
 
 
 def _now() -> int:

@@ -7,7 +7,6 @@ takes the lock then.
 
 from __future__ import annotations
 
-import re
 import sqlite3
 from contextlib import suppress
 from typing import Any, Final
@@ -20,21 +19,14 @@ from mqlite.stores.sqlite.caller_connections import (
     remember,
     remember_engine,
 )
-from mqlite.stores.sqlite.transactions import outbox
+from mqlite.stores.sqlite.transactions import django_setup, outbox
+from mqlite.stores.sqlite.transactions.buffered_cursor import BufferedCursor, buffer_open_reads
+from mqlite.stores.sqlite.transactions.statement_kinds import WRITES, only_reads
 from mqlite.stores.transactions.orm import driver_of, packages_of
 
 BUSY_TIMEOUT_MS: Final = 5000
 
 _INCREMENTAL: Final = 2
-_BEGIN: Final = "BEGIN IMMEDIATE"
-_WRITES: Final = re.compile(
-    r"(?:\s|--[^\n]*\n|/\*.*?\*/)*"
-    r"(?:INSERT|REPLACE|UPDATE|DELETE|CREATE|ALTER|DROP|SAVEPOINT"
-    r"|WITH\b.*\b(?:INSERT|UPDATE|DELETE|REPLACE\s+INTO))\b",
-    re.IGNORECASE | re.DOTALL,
-)
-"""What belongs into a transaction. A savepoint does, since most are there to write in."""
-_SETS: Final = re.compile(r"\s*PRAGMA\b.*=", re.IGNORECASE | re.DOTALL)
 
 
 def configure(connection: Any) -> None:
@@ -46,9 +38,15 @@ def configure(connection: Any) -> None:
         post(connection, _prepare)
     elif "django" in packages:
         _prepare(recognise(connection).connection)
-        _configure_django(connection)
+        django_setup.install(connection, "first_write", explicit=True)
     else:
         _prepare(recognise(connection).connection)
+
+
+def configure_for_app(connection: Any, lock: django_setup.LockMode) -> None:
+    """Set up a Django connection for mqlite's Django app. A call of `configure` takes precedence."""
+    _prepare(recognise(connection).connection)
+    django_setup.install(connection, lock, explicit=False)
 
 
 def _prepare(connection: Any) -> None:
@@ -106,48 +104,32 @@ def _connected(connection: Any) -> None:
 def _before_statement(
     connection: Any, cursor: Any, statement: str, parameters: Any, context: Any, many: bool
 ) -> None:
-    outbox.bound_logs()
     driver = driver_of(connection)
-    if driver.in_transaction or driver.isolation_level is None:
+    if driver.in_transaction:
         return
-    locks = getattr(context.invoked_statement, "_for_update_arg", None)
-    if locks is not None or _WRITES.match(statement):
-        connection.exec_driver_sql(_BEGIN)
+    locks = getattr(context.invoked_statement, "_for_update_arg", None) is not None
+    if locks or not only_reads(statement):
+        if isinstance(driver, sqlite3.Connection):
+            buffer_open_reads(driver)
+            outbox.bound_logs()
+        else:  # an event loop must not wait for the disk
+            outbox.bound_logs(in_background=True)
+    if driver.isolation_level is not None and (locks or WRITES.match(statement)):
+        connection.exec_driver_sql("BEGIN IMMEDIATE")
 
 
 def _after_statement(
     connection: Any, cursor: Any, statement: str, parameters: Any, context: Any, many: bool
 ) -> None:
     """While rows are left to be read, the connection sees the file as it was, and cannot write once
-    somebody else has. So all are read at once, unless they are asked for in parts."""
+    another connection has. So all are read immediately or, if they are requested in parts, before the
+    next write."""
     from sqlalchemy.engine.cursor import FullyBufferedCursorFetchStrategy
 
     driver = driver_of(connection)
-    in_parts = {"yield_per", "stream_results"} & context.execution_options.keys()
-    if (
-        isinstance(driver, sqlite3.Connection)  # aiosqlite's rows are read at once as they are
-        and cursor.description
-        and not driver.in_transaction
-        and not in_parts
-    ):
+    if not (isinstance(driver, sqlite3.Connection) and cursor.description):
+        return  # SQLAlchemy buffers the rows of aiosqlite itself
+    if {"yield_per", "stream_results"} & context.execution_options.keys():
+        context.cursor = BufferedCursor(cursor, driver)
+    elif not driver.in_transaction:
         context.cursor_fetch_strategy = FullyBufferedCursorFetchStrategy(cursor)
-
-
-def _configure_django(connection: Any) -> None:
-    if _django in connection.execute_wrappers:
-        return
-    if not getattr(connection, "transaction_mode", None):
-        connection._start_transaction_under_autocommit = lambda: None
-    # Not the last: whoever else adds one for a while removes that by its place.
-    connection.execute_wrappers.insert(0, _django)
-
-
-def _django(execute: Any, sql: str, parameters: Any, many: bool, context: Any) -> Any:
-    connection = context["connection"]
-    outbox.bound_logs()
-    waits = not (connection.autocommit or connection.connection.in_transaction)
-    waits = waits and not getattr(connection, "transaction_mode", None)
-    # In a transaction some settings are refused, which Django relies upon.
-    if waits and (_WRITES.match(sql) or _SETS.match(sql)):
-        execute(_BEGIN, None, False, context)
-    return execute(sql, parameters, many, context)

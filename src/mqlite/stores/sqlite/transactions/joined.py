@@ -34,13 +34,14 @@ from mqlite.stores.sqlite.failures import unavailable
 from mqlite.stores.sqlite.processes.access import refuse_other_log
 from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.stores.sqlite.transactions import outbox
+from mqlite.stores.sqlite.transactions.buffered_cursor import buffer_open_reads
 from mqlite.stores.store import AsyncJoinedTransaction
 from mqlite.stores.transactions.orm import is_async, no_transaction
 
 T = TypeVar("T")
 
 INSERT_EFFECTS: Final = "INSERT INTO mqlite_effects (effects) VALUES (?)"
-_TAKE_WRITE_LOCK: Final = "DELETE FROM main.mqlite_meta WHERE 0"
+TAKE_WRITE_LOCK: Final = "DELETE FROM main.mqlite_meta WHERE 0"
 _SELECT_SCHEMA_VERSION: Final = f"""
     SELECT CAST(value AS BLOB), EXISTS (SELECT 1 FROM main.sqlite_master WHERE name = '{UNFINISHED}')
       FROM main.mqlite_meta WHERE key = 'schema_version'
@@ -72,6 +73,8 @@ class SqliteJoined:
         self._caller.check()
         try:
             with remember(self._connection).lock:
+                if not self._connection.in_transaction:
+                    buffer_open_reads(self._connection)
                 result = with_text(self._connection, str, lambda: self._run(operation))
         except sqlite3.Error as error:
             raise _explained(error, self._caller.library) from error
@@ -113,7 +116,7 @@ class SqliteJoined:
             cursor.execute("SAVEPOINT mqlite_joined")
             # After a deferred BEGIN our own first read would fix a snapshot that another
             # connection's commit makes unwritable; a first write waits for the lock instead.
-            cursor.execute(_TAKE_WRITE_LOCK)
+            cursor.execute(TAKE_WRITE_LOCK)
             result = runner.run(operation)
             told = runner.take_effects()
             if told:
@@ -222,7 +225,7 @@ def check_schema(caller: Caller) -> None:
     cursor = sqlite3.Cursor(caller.connection)
     try:
         if caller.connection.in_transaction:
-            _patiently(cursor, lambda: cursor.execute(_TAKE_WRITE_LOCK))
+            _patiently(cursor, lambda: cursor.execute(TAKE_WRITE_LOCK))
         row = cursor.execute(_SELECT_SCHEMA_VERSION).fetchone()
     except sqlite3.OperationalError as error:
         meaning = _explained(error, caller.library)

@@ -5,63 +5,91 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing, suppress
-from functools import partial
 from pathlib import Path
 from time import monotonic
 from typing import Final
 
 from mqlite.runtime.interrupts import Elsewhere
-from mqlite.stores.sqlite.caller_connections import Caller
+from mqlite.stores.sqlite.caller_connections import Caller, remember
 from mqlite.stores.sqlite.connection import open_second, patiently
 from mqlite.stores.sqlite.fork_safety import no_fork
 from mqlite.stores.sqlite.location import SqliteLocation, log_of
-from mqlite.stores.sqlite.maintenance.checkpoints import CHECKPOINT_BYTES, has_reached
+from mqlite.stores.sqlite.maintenance.checkpoints import (
+    CHECKPOINT_BYTES,
+    checkpoint_without_lock,
+    has_reached,
+)
 from mqlite.stores.sqlite.processes.wakeups import announce_outbox
 
 _UNATTENDED_BYTES: Final = 3 * CHECKPOINT_BYTES
+_OUTRUN_BYTES: Final = 2 * _UNATTENDED_BYTES
 _EVERY_S: Final = 0.05
+_STALLED_S: Final = 1.0
 _MOST_FILES: Final = 16
 
-_look_at: Final[dict[Path, float]] = {}
-"""For the files whose checkpoints callers leave to us, when to look at the log again."""
+_attended: Final[dict[Path, _Log]] = {}
 
 
 def wrote(caller: Caller) -> None:
     """Have receivers look for the commit of a send."""
     announce_outbox(caller.file)
     attend_to(caller.file)
-    bound_logs()
+    if caller.library == "sqlite3" or not remember(caller.connection).prepared:
+        bound_logs(in_background=True)  # no hook runs between this connection's transactions
 
 
 def attend_to(database: Path) -> None:
     """Include the file in `bound_logs`."""
-    if database not in _look_at:
-        if len(_look_at) >= _MOST_FILES:
-            _look_at.pop(next(iter(_look_at.copy())), None)
-        _look_at[database] = 0
+    if database not in _attended:
+        if len(_attended) >= _MOST_FILES:
+            _attended.pop(next(iter(_attended.copy())), None)
+        _attended[database] = _Log(database)
 
 
-def bound_logs() -> None:
-    """Checkpoint the write-ahead logs that have grown because no process with threads runs."""
+def bound_logs(*, in_background: bool = False) -> None:
+    """Checkpoint the write-ahead logs that have grown because no process with threads runs. Call it
+    between transactions, so that the next one resets the log, or else `in_background`."""
     now = monotonic()
-    for database, at in _look_at.copy().items():
-        if now >= at:
-            _look_at[database] = now + _EVERY_S
-            if has_reached(log_of(database), _UNATTENDED_BYTES):
-                # In a thread that ends with it: it needs the write lock, which the caller may have.
-                _look_at[database] = now + 1
-                Elsewhere(partial(_checkpoint, database)).start()
+    for log in _attended.copy().values():
+        if now >= log.check_at:
+            log.check_at = now + _EVERY_S
+            if has_reached(log_of(log.database), _UNATTENDED_BYTES):
+                log.check_at = now + _STALLED_S
+                if in_background:
+                    Elsewhere(log.checkpoint).start()
+                else:
+                    log.checkpoint()
 
 
-def _checkpoint(database: Path) -> None:
-    location = SqliteLocation(database)
-    with (
-        no_fork(),
-        suppress(sqlite3.Error),
-        closing(open_second(location)) as first,
-        closing(open_second(location)) as second,
-    ):
-        first.execute("PRAGMA busy_timeout = 1")  # a longer one backs off, and misses the gaps
-        patiently(lambda: first.execute("BEGIN IMMEDIATE"))  # see `Housekeeper` for why
-        second.execute("PRAGMA wal_checkpoint(PASSIVE)")
-        _look_at[database] = monotonic() + _EVERY_S
+class _Log:
+    """The write-ahead log of a file whose checkpoints callers leave to us."""
+
+    def __init__(self, database: Path) -> None:
+        self.database = database
+        self.check_at = 0.0
+        self._copied = -1
+
+    def checkpoint(self) -> None:
+        """Avoids the write lock, because SQLite fails a statement that needs it during a read."""
+        location = SqliteLocation(self.database)
+        with (
+            no_fork(),
+            suppress(sqlite3.Error),
+            closing(open_second(location)) as first,
+            closing(open_second(location)) as second,
+        ):
+            earlier_frames, _ = checkpoint_without_lock(first, second)
+            frames, copied = checkpoint_without_lock(first, second)
+            # Writers keep appending, and no reader stays open across their commits.
+            outrun = frames > earlier_frames >= 0 and copied >= earlier_frames
+            if outrun and has_reached(log_of(self.database), _OUTRUN_BYTES):
+                _checkpoint_with_lock(first, second)
+            if copied != self._copied:
+                self._copied, self.check_at = copied, monotonic() + _EVERY_S
+
+
+def _checkpoint_with_lock(first: sqlite3.Connection, second: sqlite3.Connection) -> None:
+    """Only a pause of all writers lets the log be reset."""
+    first.execute("PRAGMA busy_timeout = 1")  # a longer one backs off, and misses the gaps
+    patiently(lambda: first.execute("BEGIN IMMEDIATE"), _STALLED_S)
+    second.execute("PRAGMA wal_checkpoint(PASSIVE)")

@@ -1,0 +1,26 @@
+"""Classifies an application's SQL statements by their first keyword."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+_COMMENTS: Final = r"(?:\s|--[^\n]*\n|/\*.*?\*/)*+"
+_FLAGS: Final = re.IGNORECASE | re.DOTALL
+
+WRITES: Final = re.compile(
+    _COMMENTS + r"(?:INSERT|REPLACE|UPDATE|DELETE|CREATE|ALTER|DROP|SAVEPOINT"
+    r"|WITH\b.*\b(?:INSERT|UPDATE|DELETE|REPLACE\s+INTO))\b",
+    _FLAGS,
+)
+"""What belongs in a transaction. A savepoint does, since most are there to write in."""
+SETS_PRAGMA: Final = re.compile(r"\s*PRAGMA\b.*=", _FLAGS)
+CONTROLS_TRANSACTION: Final = re.compile(
+    _COMMENTS + r"(?:BEGIN|SAVEPOINT|RELEASE|ROLLBACK|COMMIT|END)\b", _FLAGS
+)
+_QUERIES: Final = re.compile(_COMMENTS + r"(?:SELECT|VALUES|WITH|EXPLAIN)\b", _FLAGS)
+
+
+def only_reads(sql: str) -> bool:
+    """Whether the statement is certain not to write or begin a transaction."""
+    return bool(_QUERIES.match(sql)) and not WRITES.match(sql)
