@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from django.apps import AppConfig
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 from django.db.backends.signals import connection_created
-from django.db.models.signals import post_migrate
+from django.db.models.signals import post_migrate, pre_migrate
 
-import mqlite
-from mqlite.integrations.django.backend import MqliteBackend
-from mqlite.integrations.django.compat import task_backends
-from mqlite.integrations.django.database import is_supported
+from mqlite.integrations.django.backend import all_backends, backends_in
+from mqlite.integrations.django.checks import check_settings
+from mqlite.integrations.django.database import file_of, is_supported, make_absolute
 from mqlite.stores.sqlite.caller_connections import remember_engine
+from mqlite.stores.sqlite.transactions.connection_setup import configure_for_app
 
 
 class MqliteConfig(AppConfig):  # type: ignore[misc]  # Django has no types
@@ -23,24 +27,46 @@ class MqliteConfig(AppConfig):  # type: ignore[misc]  # Django has no types
     def ready(self) -> None:
         connection_created.connect(_configure)
         remember_engine(self)  # or an idle worker takes the commits of requests for unprepared ones
+        # Migrations and other apps' `post_migrate` receivers may enqueue. `flush` sends only the latter.
+        pre_migrate.connect(_migrate, sender=self)
         post_migrate.connect(_migrate, sender=self)
+        checks.register(check_settings)
+        with suppress(ImproperlyConfigured):  # the checks and the first use report it
+            _adopt_databases()
 
 
-def _backends_on(connection: Any) -> list[MqliteBackend]:
-    """None in memory, so that tests which enqueue nothing need no file."""
-    ours = [each for each in task_backends.all() if isinstance(each, MqliteBackend)]
-    return [
-        each
-        for each in ours
-        if each.config.database == connection.alias and is_supported(connection)
-    ]
+def _adopt_databases() -> None:
+    """A file that does not exist yet gets its absolute path at the first connection instead."""
+    for backend in all_backends():
+        if (file := _file_in(backend.config.database)) and file.exists():
+            for settings in connections.settings.values():
+                if settings["NAME"] and file_of(settings).resolve() == file:
+                    make_absolute(settings)
+    for connection in connections.all(initialized_only=True):
+        if connection.connection is not None:  # an earlier app has made a query at startup
+            _configure(connection)
+
+
+def _file_in(alias: str) -> Path | None:
+    """The resolved path of the database, if it is a SQLite file."""
+    if alias in connections and connections[alias].vendor == "sqlite":
+        connection = connections[alias]
+        return file_of(connection.settings_dict).resolve() if is_supported(connection) else None
+    return None
 
 
 def _configure(connection: Any, **_: Any) -> None:
-    if _backends_on(connection):
-        mqlite.configure(connection)
+    """Workers also affect the connections of a second alias for the same file."""
+    if connection.vendor != "sqlite" or not is_supported(connection):
+        return
+    file = file_of(connection.settings_dict).resolve()
+    for backend in all_backends():
+        if backend.config.database == connection.alias or _file_in(backend.config.database) == file:
+            make_absolute(connection.settings_dict)
+            configure_for_app(connection, backend.config.sqlite_lock)
+            return
 
 
 def _migrate(using: str, **_: Any) -> None:
-    for backend in _backends_on(connections[using]):
+    for backend in backends_in(connections[using]):
         backend.open().close()

@@ -19,8 +19,15 @@ from django.utils.module_loading import module_has_submodule
 import mqlite
 from mqlite.api.messages import BaseMessage
 from mqlite.integrations.django import database, execution, options, results
-from mqlite.integrations.django.compat import BaseTaskBackend, base, exceptions, signals
+from mqlite.integrations.django.compat import (
+    BaseTaskBackend,
+    base,
+    exceptions,
+    signals,
+    task_backends,
+)
 from mqlite.integrations.django.results import TaskCall, TaskRecord
+from mqlite.model import QueueInfo
 from mqlite.receiver.options import ReceiverOptions, read_options
 from mqlite.receiver.routes import Route
 from mqlite.requests.base import Asking
@@ -28,6 +35,7 @@ from mqlite.requests.checks import positive_ms
 from mqlite.requests.queues import create_queue
 from mqlite.requests.settings import stored as stored_settings
 from mqlite.runtime.safe_logging import get_logger
+from mqlite.stores.sqlite.transactions.django_setup import LockMode
 from mqlite.tasks import periodic
 from mqlite.tasks.execution import DEFAULT_UNKNOWN_WAIT, QUEUE_SETTINGS, UnknownTasks, route_of
 from mqlite.tasks.retries import MAX_ATTEMPTS
@@ -49,6 +57,7 @@ class BackendOptions(msgspec.Struct, rename="upper", forbid_unknown_fields=True)
     unknown_wait: Any = DEFAULT_UNKNOWN_WAIT
     queue: dict[str, Any] = {}
     worker: dict[str, Any] = {}
+    sqlite_lock: LockMode = "first_query"
 
 
 class MqliteBackend(BaseTaskBackend):
@@ -76,8 +85,13 @@ class MqliteBackend(BaseTaskBackend):
             read_options(alias, cast(ReceiverOptions, self.config.worker))
         except mqlite.InvalidArgument as error:
             raise ImproperlyConfigured(f"OPTIONS of {where}: {error}") from None
-        if not self.queues:
-            raise ImproperlyConfigured(f"QUEUES of {where} must name the queues to create")
+        if {"batch", "type"} & self.config.worker.keys():
+            raise ImproperlyConfigured(f"WORKER of {where} cannot have batch or type")
+        self._queue_settings: Any = QUEUE_SETTINGS | self.config.queue
+        if not self.queues or isinstance(params.get("QUEUES"), str):
+            raise ImproperlyConfigured(
+                f"QUEUES of {where} must name the queues to create, in a list"
+            )
         if self.config.queue.get("max_delivery_count", self.config.attempts) < self.config.attempts:
             raise ImproperlyConfigured(f"max_delivery_count of {where} must be at least ATTEMPTS")
 
@@ -89,7 +103,11 @@ class MqliteBackend(BaseTaskBackend):
         """In the caller's transaction, if there is one: workers see the task with its commit, and
         never after a rollback. Raises TypeError or ValueError for arguments that are not JSON."""
         self.validate_task(task)
-        results.find_task(task.module_path)  # as the worker will
+        if not _is_same(results.find_task(task.module_path).func, task.func):
+            raise mqlite.InvalidArgument(
+                f"{task.module_path} names another task, which a worker would run instead; give "
+                "each function its own name"
+            )
         due = task.run_after
         call = TaskCall(results.as_json(args), results.as_json(kwargs), int(task.priority), due)
         at = timezone.make_aware(due) if due and timezone.is_naive(due) else due
@@ -98,7 +116,7 @@ class MqliteBackend(BaseTaskBackend):
         )
         wanted = template.fill(msgspec.json.encode(call), call.args, call.kwargs)
         with (
-            database.advising_migrate(mqlite.NotFound, mqlite.SchemaMismatch),
+            database.advising_migrate(self.config.database, mqlite.NotFound, mqlite.SchemaMismatch),
             database.in_transaction(self.config.database) as connection,
         ):
             outbox: mqlite.Outbox = mqlite.outbox(connection, schema=self.config.schema)
@@ -121,20 +139,32 @@ class MqliteBackend(BaseTaskBackend):
         from mqlite.tasks.workers import TaskWorkers
 
         config = self.config
-        settings: Any = QUEUE_SETTINGS | config.queue
         run_options: Any = {"prefetch": 0} | config.worker  # short and long tasks share a queue
         with database.advising_commit(config.database), ExitStack() as on_failure:
             mq = mqlite.open(database.location(config.database, config.schema))
             on_failure.callback(mq.close)
             mq.workers = TaskWorkers(self._establish)
-            present = {each.name: msgspec.structs.asdict(each.config) for each in mq.list_queues()}
+            # Without a write if possible: a task may hold the lock of a SQLite file for long.
+            for queue in self._outdated(mq.list_queues()):
+                mq.create_queue(queue, **self._queue_settings)
             for queue in sorted(self.queues):
-                # Without a write if possible: a task may hold the lock of a SQLite file for long.
-                if not stored_settings(settings).items() <= present.get(queue, {}).items():
-                    mq.create_queue(queue, **settings)
                 mq.workers.route(queue, self._route, uses_loop=False, **run_options)
             on_failure.pop_all()
         return mq
+
+    def _needs_migration(self) -> bool:
+        """Whether `open` would create or update a table or queue."""
+        try:
+            present = database.read_queues(self.config.database, self.config.schema)
+        except mqlite.SchemaMismatch:
+            return True
+        return bool(self._outdated(present))
+
+    def _outdated(self, present: list[QueueInfo]) -> list[str]:
+        """The names in QUEUES that are missing, or have other settings."""
+        found = {each.name: msgspec.structs.asdict(each.config) for each in present}
+        wanted = stored_settings(self._queue_settings).items()
+        return [name for name in sorted(self.queues) if not wanted <= found.get(name, {}).items()]
 
     def run_task(self, message: mqlite.Delivery) -> Any:
         """A handler that runs the task which a message names."""
@@ -190,6 +220,23 @@ class MqliteBackend(BaseTaskBackend):
         module, _, name = path.rpartition(".")
         task = getattr(sys.modules.get(module), name, None)
         return isinstance(task, base.Task) and task.backend == self.alias
+
+
+def all_backends() -> list[MqliteBackend]:
+    """The mqlite backends in TASKS. Raises ImproperlyConfigured."""
+    return [each for each in task_backends.all() if isinstance(each, MqliteBackend)]
+
+
+def backends_in(connection: Any) -> list[MqliteBackend]:
+    """Those whose DATABASE this is. None in memory, so that tests which enqueue nothing need no file."""
+    found = [each for each in all_backends() if each.config.database == connection.alias]
+    return found if found and database.is_supported(connection) else []
+
+
+def _is_same(found: Any, enqueued: Any) -> bool:
+    """Reloading a module makes new functions from the same code."""
+    found_code, code = (getattr(each, "__code__", each) for each in (found, enqueued))
+    return found is enqueued or (found_code == code and not enqueued.__closure__)
 
 
 def _reject(problem: str, _: object) -> mqlite.Reject:

@@ -3,25 +3,40 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from contextlib import contextmanager, nullcontext
-from typing import Any
-from urllib.parse import quote, urlencode
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final, TypeVar
+from urllib.parse import quote, urlencode, urlsplit
+from urllib.request import url2pathname
 
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections, transaction
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from mqlite.activity import JobAttempt
 from mqlite.clock import SystemClock
 from mqlite.engine.activity import timeline
+from mqlite.engine.admin import queues
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.messages import browse
+from mqlite.engine.migrations import migrations
 from mqlite.engine.names import check_name
-from mqlite.engine.steps import Steps, operation
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import Operation, Statement, Steps, operation
 from mqlite.errors import InvalidArgument, MqliteError, NotFound, SchemaMismatch, Unavailable
 from mqlite.jobs import Job
-from mqlite.model import MessageData
+from mqlite.model import MessageData, QueueInfo
 from mqlite.stores import factory
+from mqlite.stores.sqlite.caller_connections import main_file
+from mqlite.stores.sqlite.connection import open_reader
+from mqlite.stores.sqlite.fork_safety import no_fork
+from mqlite.stores.sqlite.location import SqliteLocation
+from mqlite.stores.sqlite.transactions import django_setup
 from mqlite.stores.store import AsyncJoinedTransaction
+from mqlite.stores.transactions.orm import unproxied
+
+T = TypeVar("T")
+
+_COUNT_MIGRATIONS: Final = Sql.no_lock("SELECT count(*) FROM mqlite_ledger")
 
 StoredJob = tuple[Job, MessageData | None, list[JobAttempt]]
 """A job, its message while it has one, and its attempts if one may have failed."""
@@ -41,10 +56,26 @@ def _connection(alias: str) -> Any:
     return connections[alias]
 
 
+def file_of(settings: dict[str, Any]) -> Path:
+    """The file that the settings of a SQLite database name, as a path or a `file:` URI."""
+    name = str(settings["NAME"])
+    return Path(url2pathname(urlsplit(name).path) if name.startswith("file:") else name)
+
+
+def make_absolute(settings: dict[str, Any]) -> None:
+    """Django reconnects after each request and task, so after `chdir` a relative NAME of a SQLite
+    file would mean another database than the one that holds the queue."""
+    name, file = str(settings["NAME"]), file_of(settings)
+    if name and not file.is_absolute():
+        file, query = file.absolute(), urlsplit(name).query
+        settings["NAME"] = f"{file.as_uri()}?{query}" if name.startswith("file:") else str(file)
+
+
 def location(alias: str, schema: str) -> str:
     """What `mqlite.open` takes for this database; it may hold a password."""
     connection = _connection(alias)
     if connection.vendor == "sqlite":
+        make_absolute(connection.settings_dict)
         return str(connection.settings_dict["NAME"])
     with factory.packages_of_postgres():
         from psycopg import pq
@@ -62,18 +93,72 @@ def in_transaction(alias: str) -> Generator[Any]:
     """The connection, in the caller's transaction or else in one for the block."""
     connection = _connection(alias)
     connection.validate_no_broken_transaction()
-    with transaction.atomic(alias) if connection.get_autocommit() else nullcontext():
+    if connection.get_autocommit():
+        with _read_committed(connection), transaction.atomic(alias):
+            yield connection
+    else:
         yield connection
 
 
 @contextmanager
-def advising_migrate(*kinds: type[MqliteError]) -> Generator[None]:
-    """Where tables or a queue are missing, as these errors say, mqlite's own advice knows nothing of
-    Django."""
+def _read_committed(connection: Any) -> Generator[None]:
+    """On PostgreSQL, a transaction that only mqlite uses need not have the project's level."""
+    if connection.vendor != "postgresql":
+        yield
+        return
+    with factory.packages_of_postgres():
+        from psycopg import Error, IsolationLevel
+
+    driver = connection.connection
+    level = driver.isolation_level
+    with suppress(Error):  # Django reports a broken connection when the transaction begins
+        driver.isolation_level = IsolationLevel.READ_COMMITTED
+    try:
+        yield
+    finally:
+        with suppress(Error):
+            driver.isolation_level = level
+
+
+@contextmanager
+def _for_reading(alias: str) -> Generator[Any]:
+    """A connection that sees what the caller has enqueued, and what workers have committed."""
+    connection = _connection(alias)
+    if connection.vendor != "sqlite":
+        with in_transaction(alias):
+            yield connection
+        return
+    connection.validate_no_broken_transaction()
+    connection.ensure_connection()
+    if django_setup.is_unwritten_transaction(connection):
+        # A read in that transaction would take the write lock, which stops the workers.
+        file = SqliteLocation(main_file(unproxied(connection.connection)))
+        with no_fork(), closing(open_reader(file)) as reader:
+            yield reader
+    else:
+        yield connection
+
+
+def blocks_writers(alias: str) -> bool:
+    """Whether this thread is in an `atomic` block that may hold the lock of a SQLite file."""
+    connection = connections[alias]
+    return bool(
+        connection.vendor == "sqlite"
+        and connection.in_atomic_block
+        and connection.connection.in_transaction
+    )
+
+
+@contextmanager
+def advising_migrate(alias: str, *kinds: type[MqliteError]) -> Generator[None]:
+    """Adds Django's remedy to errors about missing tables or queues."""
     try:
         yield
     except kinds as error:
-        error.add_note("With Django, `manage.py migrate` creates mqlite's tables and the QUEUES.")
+        flag = "" if alias == DEFAULT_DB_ALIAS else f" --database {alias}"
+        error.add_note(
+            f"With Django, `manage.py migrate{flag}` creates mqlite's tables and the QUEUES."
+        )
         raise
 
 
@@ -95,10 +180,28 @@ def read_job(alias: str, schema: str, job_id: str) -> StoredJob:
         check_name(job_id, "id")
     except InvalidArgument as error:
         raise NotFound(str(error)) from None
-    with advising_migrate(SchemaMismatch), in_transaction(alias) as connection:
+    with advising_migrate(alias, SchemaMismatch):
+        return _read(alias, schema, _read_job(job_id))
+
+
+def read_queues(alias: str, schema: str) -> list[QueueInfo]:
+    """Changes nothing. Raises SchemaMismatch if the tables are missing or not up to date."""
+    return _read(alias, schema, _read_queues())
+
+
+def _read(alias: str, schema: str, read: Operation[T]) -> T:
+    with _for_reading(alias) as connection:
         joined = factory.join(connection, SystemClock(), schema)
         assert not isinstance(joined, AsyncJoinedTransaction)
-        return joined.run(_read_job(job_id))
+        return joined.run(read)
+
+
+@operation(reads=True)
+def _read_queues() -> Steps[list[QueueInfo]]:
+    [(applied,)] = yield Statement(_COUNT_MIGRATIONS)
+    if applied < len(migrations()):
+        raise SchemaMismatch("mqlite's tables are from an earlier version")
+    return (yield from queues.list_queues().start())
 
 
 @operation(reads=True)

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import os
 import socket
+from contextlib import suppress
 from traceback import format_exception
 from typing import Any, Final
 
 import msgspec
-from django.db import close_old_connections, reset_queries
+from django.db import close_old_connections, connections, reset_queries
 
 import mqlite
-from mqlite.integrations.django import results
+from mqlite.integrations.django import database, results
 from mqlite.integrations.django.compat import base, signals
 from mqlite.integrations.django.results import TaskAttempt, TaskRecord
 from mqlite.jobs import JobState
 from mqlite.receiver.outcomes import InvalidPayload
 from mqlite.requests.checks import result as encode_result
+from mqlite.requests.jobs import report_progress
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.tasks.retries import RetryPolicy, describe
 
@@ -27,10 +29,40 @@ def run_task(backend: Any, retry: RetryPolicy, message: mqlite.Delivery) -> None
     """Database connections are closed as around a request."""
     reset_queries()
     close_old_connections()
+    _ProgressAfterCommit(backend.config.database, message).install(mqlite.current_task())
     try:
         _Execution(backend, retry, message).run()
     finally:
         close_old_connections()
+
+
+class _ProgressAfterCommit:
+    """Inside `atomic` on SQLite, a progress report would wait for the task's own lock. So the latest
+    one is stored after the commit."""
+
+    def __init__(self, alias: str, message: mqlite.Delivery) -> None:
+        self._alias = alias
+        self._message = message
+
+    def install(self, context: mqlite.TaskContext) -> None:
+        vars(context)["report_progress"] = self._report
+
+    def _report(self, progress: float, note: str = "") -> None:
+        message = self._message
+        if not database.blocks_writers(self._alias):
+            message.report_progress(progress, note)
+            return
+        report_progress(message.queue, *message.lease, progress, note)  # checks the arguments
+        if message.lost:
+            raise mqlite.LockLost("the task was canceled, has timed out, or has lost its lease")
+        self._latest = progress, note
+        connection = connections[self._alias]
+        if all(callback != self._store for _, callback, _ in connection.run_on_commit):
+            connection.on_commit(self._store)
+
+    def _store(self) -> None:
+        with suppress(mqlite.LockLost, mqlite.Unavailable):  # the block itself has succeeded
+            self._message.report_progress(*self._latest)
 
 
 class _Execution:

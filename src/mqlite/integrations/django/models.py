@@ -1,1 +1,1 @@
-"""There are none, but Django sends `post_migrate` only for apps that have this module."""
+"""There are none, but Django sends `pre_migrate` and `post_migrate` only for apps that have this module."""

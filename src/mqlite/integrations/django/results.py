@@ -112,7 +112,7 @@ def find_task(path: str) -> base.Task[..., Any]:
 def task_result(backend: str, job: Job, record: TaskRecord) -> base.TaskResult[Any]:
     """Raises ImportError, msgspec.DecodeError."""
     call = record.call
-    attempt = msgspec.json.decode(job.note, type=TaskAttempt) if job.note else None
+    attempt = _attempt_of(job)
     started_at = _time(attempt.started_at_ms if attempt else 0)
     workers = [_UNKNOWN_WORKER] * job.attempts
     if attempt:
@@ -137,10 +137,19 @@ def task_result(backend: str, job: Job, record: TaskRecord) -> base.TaskResult[A
     return result
 
 
+def _attempt_of(job: Job) -> TaskAttempt | None:
+    """None before an attempt, and once the task has replaced the note by reporting progress."""
+    try:
+        return msgspec.json.decode(job.note, type=TaskAttempt)
+    except msgspec.DecodeError:
+        return None
+
+
 def _status(job: Job) -> base.TaskResultStatus:
     if job.finished:
         return base.TaskResultStatus("SUCCESSFUL" if job.state == "completed" else "FAILED")
-    return base.TaskResultStatus("RUNNING" if job.state == "running" and job.note else "READY")
+    started = job.state == "running" and (job.note or job.progress)
+    return base.TaskResultStatus("RUNNING" if started else "READY")
 
 
 def _task_error(text: str) -> base.TaskError:

@@ -9,8 +9,7 @@ from django.conf import settings
 
 import mqlite
 from mqlite.cli.streams import CommandError
-from mqlite.integrations.django.backend import MqliteBackend
-from mqlite.integrations.django.compat import task_backends
+from mqlite.integrations.django.backend import all_backends
 
 
 def __getattr__(alias: str) -> mqlite.Embedded:
@@ -18,7 +17,7 @@ def __getattr__(alias: str) -> mqlite.Embedded:
         raise AttributeError(alias)
     if not apps.ready:
         django.setup()
-    ours = {each.alias: each for each in task_backends.all() if isinstance(each, MqliteBackend)}
+    ours = {each.alias: each for each in all_backends()}
     if alias not in ours:
         known = ", ".join(ours) or "none"
         raise CommandError(f"TASKS has no mqlite backend named {alias!r}; it has: {known}")

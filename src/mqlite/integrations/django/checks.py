@@ -1,0 +1,65 @@
+"""System checks for settings in TASKS that would have no effect.
+
+They are warnings, because one settings file often serves SQLite in development and PostgreSQL in
+production.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import combinations
+from typing import Any, Final
+
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
+
+from mqlite.integrations.django.backend import MqliteBackend, all_backends
+from mqlite.integrations.django.compat import task_backends
+
+_KEYS: Final = ("BACKEND", "QUEUES", "OPTIONS")
+
+
+def check_settings(**_: Any) -> list[checks.CheckMessage]:
+    try:
+        backends = all_backends()
+        problems = [problem for backend in backends for problem in _ignored(backend)]
+    except ImproperlyConfigured as error:
+        return [checks.Error(str(error), id="mqlite.E002")]
+    for first, second in combinations(backends, 2):
+        problems += _conflicts(first, second)
+    return [checks.Warning(problem, id="mqlite.W001") for problem in problems]
+
+
+def _ignored(backend: MqliteBackend) -> Iterator[str]:
+    where, alias = f"TASKS[{backend.alias!r}]", backend.config.database
+    for key in task_backends.settings[backend.alias]:
+        if key not in _KEYS:
+            yield f"{key!r} in {where} has no effect; its keys are {', '.join(_KEYS)}"
+    if "retry_delay" in backend.config.worker:
+        yield f"retry_delay in WORKER of {where} has no effect; set retry_initial_delay in QUEUE"
+    if alias not in connections:
+        yield f"DATABASE of {where} is {alias!r}, which is not in DATABASES"
+        return
+    connection = connections[alias]
+    if connection.vendor == "sqlite" and backend.config.schema != "public":
+        yield f"SCHEMA of {where} has no effect on SQLite"
+    if "SQLITE_LOCK" in backend.options:
+        if connection.vendor != "sqlite":
+            yield f"SQLITE_LOCK of {where} has no effect on {connection.display_name}"
+        elif connection.settings_dict["OPTIONS"].get("transaction_mode"):
+            yield f"SQLITE_LOCK of {where} has no effect, since {alias!r} has a transaction_mode"
+
+
+def _conflicts(first: MqliteBackend, second: MqliteBackend) -> Iterator[str]:
+    if first.config.database != second.config.database:
+        return
+    both = f"TASKS[{first.alias!r}] and TASKS[{second.alias!r}]"
+    if first.config.sqlite_lock != second.config.sqlite_lock:
+        yield f"{both} share a database but not SQLITE_LOCK; that of the first applies"
+    shared = ", ".join(sorted(first.queues & second.queues))
+    if shared and first.config.schema == second.config.schema and first.config != second.config:
+        yield (
+            f"{both} share the queues {shared} but not their OPTIONS; a worker applies its own to "
+            "the tasks of both, so give them different QUEUES"
+        )
