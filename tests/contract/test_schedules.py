@@ -9,6 +9,8 @@ import pytest
 import mqlite
 from contract.looks import DAY, HOUR, MINUTE, SECOND
 from contract.ways import World
+from mqlite.durations import rfc3339
+from mqlite.engine.ids import message_id_of
 from mqlite.queue import MQ
 from mqlite.requests.schedules import CreateSchedule
 from mqlite.schedules import RunJob, ScheduleConfig
@@ -240,6 +242,23 @@ def test_a_topic_delivers_to_all_its_subscriptions(world: World, mq: MQ) -> None
     assert statuses(mq) == ["running"]
     second.reject()
     assert statuses(mq) == ["completed"]
+
+
+@pytest.mark.parametrize("way", ["sync"])
+def test_a_producer_cannot_suppress_a_run_by_taking_its_id(world: World, mq: MQ) -> None:
+    mq.create_queue("deduplicated", dedup_window="1d")
+    config = ScheduleConfig(name="jobs", cron=HOURLY, job=RunJob())
+    made = [
+        mq.do(CreateSchedule(queue="reports", schedule=config)),
+        mq.create_schedule("messages", queue="deduplicated", cron=HOURLY),
+        mq.create_schedule("publications", queue="events", cron=HOURLY),
+    ]
+    keys = [f"{each.id}:{rfc3339(each.next_run_at_ms)}" for each in made]
+    mq.enqueue("reports", id=message_id_of(made[0].id, keys[0]))
+    mq.send("deduplicated", message_id=message_id_of(made[1].id, keys[1]))
+    mq.publish("events", "other", idempotency_key=keys[2])
+    world.later(HOUR)
+    assert [mq.stats(name).total for name in ("reports", "deduplicated", "a")] == [2, 2, 2]
 
 
 def test_a_run_that_cannot_take_place_has_failed_and_the_next_one_comes(

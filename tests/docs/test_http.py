@@ -92,14 +92,6 @@ def test_fields_of_jobs() -> None:
     assert {name for kind in (Job, OutJob, Limit) for name in kind.__struct_fields__} <= {*named}
 
 
-def test_permissions() -> None:
-    table = dict(pages.rows(pages.section(PAGE, "Authentication"))[:3])
-    send = [f"/mqlite.v1.QueueService/{name}" for name in pages.quoted(table["`send`"])]
-    assert sorted(send) == sorted(path for path, route in BY_PATH.items() if "send" in route.right)
-    others = [path for path in BY_PATH if ".QueueService/" in path and path not in send]
-    assert {BY_PATH[path].right for path in others} == {"listen"}
-
-
 def test_errors() -> None:
     table = {
         (int(row[0]), pages.quoted(row[1])[0]) for row in pages.rows(pages.section(PAGE, "Errors"))

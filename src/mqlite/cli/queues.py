@@ -27,6 +27,7 @@ from mqlite.cli.messages import description_options, read_body, read_fields
 from mqlite.cli.output import age, quoted, shown
 from mqlite.cli.streams import refusal
 from mqlite.durations import parse_duration
+from mqlite.errors import PermissionDenied
 from mqlite.model import (
     EXTENSION_SETTINGS,
     FilterTest,
@@ -159,7 +160,11 @@ def list_queues(session: Session, watch: bool | None) -> None:
     with session.connect() as mq:
         if session.out.json:
             counts = {each.queue: asdict(each) for each in mq.list_stats()}
-            found = [listed(queue) | counts.get(queue.name, {}) for queue in mq.list_queues()]
+            try:
+                found = [listed(queue) | counts.get(queue.name, {}) for queue in mq.list_queues()]
+            except PermissionDenied:  # a monitor token may read counts, but not settings
+                found = [{"name": name} | each for name, each in counts.items()]
+                streams.note("settings are shown only with the permission manage")
             for each in found:
                 each.pop("queue", None)
             session.out.rows(found, str, none="")

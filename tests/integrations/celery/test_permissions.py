@@ -10,10 +10,12 @@ from kombu import Exchange, Queue
 
 import mqlite
 from mqlite import PermissionDenied
+from mqlite.broker.celery_access import _may_overlap
+from mqlite.integrations.celery.queues import _mark_key
 from mqlite.wire.celery import ExchangeBinding
 from patience import PATIENCE_S
 
-from .conftest import TOKEN, until
+from .conftest import TOKEN
 from .tasks import make_app
 
 ROUTES = "kombu/routing"
@@ -150,8 +152,6 @@ def test_a_producer_only_adds_bindings_that_copy_no_messages(keyed):
 
 
 def test_bindings_that_share_a_routing_key_are_taken_for_overlapping():
-    from mqlite.broker.celery_access import _may_overlap
-
     def texts(words):
         return [".".join(each) for size in (1, 2, 3) for each in product(words, repeat=size)]
 
@@ -166,9 +166,8 @@ def test_bindings_that_share_a_routing_key_are_taken_for_overlapping():
 
 
 def test_a_producer_cannot_have_a_queue_deleted(keyed):
-    from mqlite.integrations.celery.queues import _mark_key
-
-    broker, producer = (broker := keyed()), broker.app("send")
+    broker = keyed()
+    producer = broker.app("send")
     broker.declare(broker.site.app, Queue("brief", expires=3600))
     broker.mq.create_queue("lasting")
     for name in ("brief", "lasting"):
@@ -225,6 +224,5 @@ def test_a_producer_sends_chords_to_a_worker(keyed, prefix):
     header = [add.s(0, 1) | group(add.s(1), add.s(2)), add.s([4], [5])]
     nested = chord(header, add.s([]), app=producer).delay()
     assert nested.get(timeout=PATIENCE_S) == [[2, 3], [4, 5]]
-    until(lambda: flat.parent.ready())
     flat.forget()
     assert producer.AsyncResult(flat.id).state == "PENDING"
