@@ -1,5 +1,5 @@
 """A libSQL server for the tests: Hrana over HTTP, with batons that are good once, and streams that
-expire.
+expire. Its limits and errors are those that were observed on sqld 0.24.33.
 
 Behind it are SQLite, for tests of what happens on the way; or Turso, which is started with
 `--sync-server`. That answers single requests only, for all its clients on one connection, knows neither
@@ -10,6 +10,7 @@ made up for here.
 from __future__ import annotations
 
 import json
+import math
 import secrets
 import socket
 import sqlite3
@@ -35,6 +36,10 @@ _BUSY_S = 5.0
 _SILENT_S = 20.0
 _ANSWER_BYTES = 10_000_000
 _ROW_BYTES = 5_000_000
+_PARAMETERS = 32_766
+_TIMED_OUT = {"message": "Transaction timed out", "code": "TRANSACTION_TIMEOUT"}
+_NO_NAMESPACE = b"""{"error": "Namespace `default` doesn't exist"}"""
+_READ_ONLY = b'{"error": "Authorization forbidden: Current session doesn\'t have Write permission"}'
 _TOO_LARGE = {"message": "Response is too large", "code": "RESPONSE_TOO_LARGE"}
 _LIMITS = {
     "OVER (ROWS UNBOUNDED PRECEDING)": "OVER (ORDER BY seq)",
@@ -64,11 +69,15 @@ class _Listening(ThreadingTCPServer):
 class HranaServer:
     """Answers `/v2/pipeline`. What tests may change: `delay_s`, added to each round trip; `token`, the
     only one that is let in; `base_url`, where it wants to be asked next; `interfere`, which is given every answer's bytes, and answers those that are
-    sent before the connection is cut, or None."""
+    sent before the connection is cut, or None; `shutting_down`; `read_only`, as the token may be;
+    `transaction_s`, after which a transaction is rolled back if another one begins."""
 
     def __init__(self, connect: Callable[[], Session]) -> None:
         self.delay_s = 0.0
         self.token = ""
+        self.shutting_down = self.read_only = False
+        self.transaction_s = _BUSY_S
+        self._began: dict[Session, float] = {}
         self.base_url: str | None = None
         self.interfere: Callable[[bytes], bytes | None] = lambda answer: None
         self.asked: list[list[str]] = []
@@ -99,6 +108,9 @@ class HranaServer:
                     status, answer = 401, b'{"error": "Unauthorized"}'
                 elif head[b"POST"] != "/v2/pipeline HTTP/1.1":
                     status, answer = 404, b""
+                elif server.shutting_down:
+                    server.expire()
+                    status, answer = 404, _NO_NAMESPACE
                 else:
                     status, answer = server.pipeline(json.loads(body))
                 start = f"HTTP/1.1 {status} Said\r\nContent-Length: {len(answer)}\r\n\r\n"
@@ -124,6 +136,13 @@ class HranaServer:
 
     def pipeline(self, body: Json) -> tuple[int, bytes]:
         """The status and the body of an answer."""
+        batches = [each["batch"]["steps"] for each in body["requests"] if "batch" in each]
+        statements = [step["stmt"] for steps in batches for step in steps]
+        if not all(_is_valid(value) for each in statements for value in each.get("args", ())):
+            return 400, b"Could not deserialize JSON request body"  # the baton stays unused
+        writes = bool(statements) and statements[0]["sql"] == "BEGIN IMMEDIATE"
+        if writes:
+            self._time_out_transactions()
         baton = body.get("baton")
         if baton is None:
             session: Session | None = self._connect()
@@ -133,6 +152,10 @@ class HranaServer:
                 error = {"message": "The stream has expired due to inactivity"}
                 return 400, json.dumps(error | {"code": "STREAM_EXPIRED"}).encode()
         assert session is not None
+        began = self._began.pop(session, time.monotonic() if writes else math.inf)
+        if self.read_only and any(each["sql"].lstrip().startswith(_CHANGES) for each in statements):
+            session.close()
+            return 403, _READ_ONLY
         results = []
         for request in body["requests"]:
             if request["type"] == "close":
@@ -151,9 +174,16 @@ class HranaServer:
         following = None
         if session is not None:
             following = secrets.token_hex(8)
-            self._streams[following] = session
+            self._streams[following], self._began[session] = session, began
         found = {"baton": following, "base_url": self.base_url, "results": results}
         return 200, json.dumps(found).encode()
+
+    def _time_out_transactions(self) -> None:
+        for baton, session in self._streams.copy().items():
+            old = self._began.get(session, math.inf) <= time.monotonic() - self.transaction_s
+            if old and self._streams.pop(baton, None):
+                session.close()
+                self._streams[baton] = _TimedOut()
 
     def expire(self) -> None:
         """Every stream has been idle for too long."""
@@ -163,6 +193,26 @@ class HranaServer:
     def close(self) -> None:
         self.stop_listening()
         self.expire()
+
+
+class _TimedOut:
+    """What is left of a session whose transaction the server has rolled back."""
+
+    def batch(self, steps: list[Json]) -> Json:
+        return {"step_results": [None] * len(steps), "step_errors": [_TIMED_OUT] * len(steps)}
+
+    def close(self) -> None:
+        pass
+
+
+def _is_valid(value: Json) -> bool:
+    if value["type"] == "integer":
+        return -(2**63) <= int(value["value"]) < 2**63
+    return value["type"] != "float" or value["value"] is not None
+
+
+class _InvalidArgumentsError(Exception):
+    pass
 
 
 class SqliteSession:
@@ -175,6 +225,7 @@ class SqliteSession:
         self._connection.execute("PRAGMA journal_mode = WAL")
         self._connection.execute("PRAGMA synchronous = OFF")
         self._connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, _ROW_BYTES)
+        self._connection.setlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER, _PARAMETERS)
 
     def batch(self, steps: list[Json]) -> Json:
         results: list[Json | None] = []
@@ -188,6 +239,9 @@ class SqliteSession:
                     size += len(json.dumps(result, ensure_ascii=False).encode())
                     if size > _ANSWER_BYTES:
                         result, error = None, _TOO_LARGE
+                except (_InvalidArgumentsError, sqlite3.ProgrammingError):
+                    message = "Arguments do not match SQL parameters"
+                    error = {"message": message, "code": "ARGS_INVALID"}
                 except sqlite3.Error as raised:
                     code = raised.sqlite_errorname.partition("_")[2].partition("_")[0]
                     error = {"message": str(raised), "code": f"SQLITE_{code}"}
@@ -198,6 +252,10 @@ class SqliteSession:
     def _run(self, statement: Json) -> Json:
         named = {each["name"]: _value(each["value"]) for each in statement.get("named_args", ())}
         given = named or [_value(each) for each in statement.get("args", ())]
+        for value in named.values() or given:
+            encoded = value.encode() if isinstance(value, str) else value
+            if isinstance(encoded, bytes) and len(encoded) > _ROW_BYTES:
+                raise _InvalidArgumentsError
         cursor = self._connection.execute(statement["sql"], given)
         rows = cursor.fetchall()
         return {
@@ -233,6 +291,8 @@ def _json(value: Any) -> Json:
         return {"type": "null"}
     if isinstance(value, bytes):
         return {"type": "blob", "base64": b64encode(value).decode().rstrip("=")}
+    if isinstance(value, float) and math.isinf(value):
+        return {"type": "float", "value": None}
     kinds = {int: "integer", float: "float", str: "text"}
     return {"type": kinds[type(value)], "value": str(value) if type(value) is int else value}
 

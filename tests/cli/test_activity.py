@@ -104,9 +104,8 @@ def test_the_console_runs_beside_an_application(store: str, database: Path):
                         nobody.list_workers()
                     with mqlite.connect(url, token=token) as client:
                         assert client.retry_matching(queue="q") == 1
-                        if store == "libsql":
-                            with pytest.raises(mqlite.Unsupported, match="owns the database"):
-                                client.pause_queue("q")
+                        client.create_queue("new")
+                    assert mq.stats("new").total == 0
                     held.complete()
                     assert [message.text for message in mq.receive("q")] == ["dead"]
                 finally:

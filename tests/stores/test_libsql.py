@@ -265,8 +265,8 @@ def test_leases_left_behind_end_once_though_that_is_not_acknowledged(
     server: HranaServer, mq: mqlite.Embedded
 ) -> None:
     mq.receive("q")
-    mq.close()
     cut_commit(server)
+    mq.close()
     with mqlite.open(server.url, clock=ManualClock()) as again:
         assert again.receive("q")[0].delivery_count == 2
 

@@ -125,6 +125,7 @@ def embedded(name: str | None = None, /, **options: Unpack[OpenOptions]) -> Iter
     """The database of MQLITE_DB, open until the block ends. What it cannot do then because of
     its file is told with the name of that."""
     with closing(open_embedded(name, **options)) as mq:
+        mq.core.store.leaves_leases = True  # a later command settles what this one has received
         try:
             yield mq
         except Unavailable as error:

@@ -81,10 +81,8 @@ class Core:
         self.recent = RecentCounts(self.clock, self.drive)
         self._keeps_past = False
         self._stops: set[Callable[[], object]] = set()
-        store.visiting = visit and store.sole_owner
-        if store.sole_owner and not visit:
-            self.drive(sweeps.recover())
-        store.maintain_with(() if store.visiting else sweeps.passes(bounds, retain_runs_ms))
+        visiting = store.leaves_leases = visit and store.visitable
+        store.maintain_with(() if visiting else sweeps.passes(bounds, retain_runs_ms))
 
     @classmethod
     def open(cls, database: str | os.PathLike[str], options: OpenOptions) -> Core:

@@ -252,8 +252,7 @@ def open_queue(
     - `logger`: where to log; `logging.getLogger("mqlite")` by default.
     - `share`: whether other processes can open the file; true by default, unless there is a
       `clock`.
-    - `visit`: on libSQL, where another process owns the database, leave its leases, maintenance and
-      queues alone.
+    - `visit`: on libSQL, run no maintenance in this process, so that a read-only token suffices.
 
     Any number of processes on the machine may open a file, and each writes to it directly, with its
     own options. Raises DatabaseLocked if another process does not share it, SchemaMismatch,

@@ -26,6 +26,7 @@ _EARLY: Final = 0.95
 """A pass may run after this part of its period, so that those of one period share a wake-up."""
 _CALLER_S: Final = 1.0
 _LONG_S: Final = 0.05
+_RETRY_MS: Final = 1000
 _DEFERRED_MS: Final = 100
 _DEFERRED_CADENCE: Final = 5
 _URGENT_MS: Final = 1000
@@ -34,7 +35,7 @@ _URGENT_MS: Final = 1000
 
 class Maintenance:
     """The passes of one store, in their order. A failing pass is reported, and
-    tried again at its cadence."""
+    tried again at its cadence, or within a second if its work can fall due."""
 
     def __init__(
         self,
@@ -122,9 +123,11 @@ class Maintenance:
         if since >= every_ms * _EARLY / 1000 or each.name in self._asked:
             return 0
         cadence = int(every_ms - since * 1000) + 1
-        earliest = UNKNOWN if each.due is None else self._deadlines.earliest(each.due)
-        if earliest == UNKNOWN:
+        if each.due is None:
             return cadence
+        earliest = self._deadlines.earliest(each.due)
+        if earliest == UNKNOWN:  # the pass has failed, so its work may be overdue
+            return min(cadence, int(_RETRY_MS - since * 1000))
         gap = int((_MIN_GAP_S - since) * 1000)
         return min(cadence, max(earliest + _DEFERRED_MS * defers - self._clock.now(), gap))
 

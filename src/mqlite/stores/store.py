@@ -63,10 +63,10 @@ class Store(ABC):
     """
 
     schema_version: Final = SCHEMA_VERSION
-    visiting = False
-    """Another process is the sole owner, and this one must not disturb it."""
-    sole_owner: ClassVar[bool] = False
-    """Whether only one process uses the database, so that opening reclaims all earlier leases."""
+    visitable: ClassVar[bool] = False
+    """Whether a process that opens it with `visit` runs no maintenance, so that it need not write."""
+    leaves_leases = False
+    """Whether closing must leave this process's leases to run out, on a store that would end them."""
     merges: ClassVar[bool] = False
     """Whether it combines concurrent operations into one: see `Operation.merge`."""
     names: Names

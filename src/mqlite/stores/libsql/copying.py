@@ -5,16 +5,19 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
+from functools import partial
 from itertools import chain
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
+from mqlite.activity import DEAD_AFTER_MS
 from mqlite.clock import SystemClock
 from mqlite.engine.sizes import octets
 from mqlite.engine.steps import Row
-from mqlite.errors import InvalidArgument, SchemaMismatch, Unavailable
+from mqlite.errors import DatabaseLocked, InvalidArgument, SchemaMismatch, Unavailable
 from mqlite.stores.libsql import schema
-from mqlite.stores.libsql.failures import LOST, row_too_large, too_much, translated
+from mqlite.stores.libsql.clock import SERVER_TIME
+from mqlite.stores.libsql.failures import LOST, open_patiently, row_too_large, too_much, translated
 from mqlite.stores.libsql.hrana import Query, Server, Stream
 from mqlite.stores.libsql.location import LibsqlLocation, parse_location
 from mqlite.stores.sqlite.admin.copying import SqliteSide
@@ -28,6 +31,10 @@ _PARAMETERS: Final = 30_000
 _FETCH_ROWS: Final = 2_000
 _FETCH_BYTES: Final = 4 * 1024 * 1024
 """A server answers 10 MB at most, in which blobs take a third more."""
+_WORKERS_MIGRATION: Final = 11
+_ANY_WORKER: Final = f"""
+    SELECT 1 FROM mqlite_workers WHERE stopped = 0 AND abs(seen_at - {SERVER_TIME}) < ? LIMIT 1
+"""
 
 
 class LibsqlSide(SqliteSide):
@@ -97,8 +104,15 @@ def source(database: str) -> Iterator[LibsqlSide]:
     """A queue that no program should have open."""
     with _connected(database) as (location, server):
         side = LibsqlSide(location, server)
-        if not schema.check(server, location, monotonic() + _PATIENCE_S):
+        deadline = monotonic() + _PATIENCE_S
+        ledger = open_patiently(lambda: schema.check(server, location, deadline), deadline)
+        if not ledger:
             raise SchemaMismatch(f"{location} holds no queue")
+        if len(ledger) >= _WORKERS_MIGRATION and side.execute(_ANY_WORKER, (DEAD_AFTER_MS,)):
+            raise DatabaseLocked(
+                f"a worker is running on {location}: stop it, or wait {DEAD_AFTER_MS // 1000} s "
+                "if it was killed"
+            )
         yield side
 
 
@@ -107,7 +121,8 @@ def target(database: str) -> Iterator[LibsqlSide]:
     """A database, with its tables made where there are none."""
     with _connected(database) as (location, server):
         deadline = monotonic() + _PATIENCE_S
-        schema.migrate(server, location, SystemClock().now(), deadline, unfinished=True)
+        migrate = partial(schema.migrate, server, location, SystemClock().now(), deadline)
+        open_patiently(lambda: migrate(unfinished=True), deadline)
         yield LibsqlSide(location, server)
 
 

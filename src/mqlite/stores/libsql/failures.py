@@ -4,15 +4,19 @@ is told. What statements say are errors of sqlite3, as with a file."""
 from __future__ import annotations
 
 import sqlite3
-from typing import Final, NoReturn
+from collections.abc import Callable
+from typing import Final, NoReturn, TypeVar
 
 from mqlite.errors import InvalidArgument, MessageTooLarge, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.observation.faults import ServerFailure
 from mqlite.stores.libsql.location import TOKEN
-from mqlite.stores.remote import Unacknowledged
+from mqlite.stores.remote import Unacknowledged, patiently
 from mqlite.stores.sqlite.failures import is_busy, unavailable
 
+T = TypeVar("T")
+
 _PAUSE_S: Final = 0.04
+_RESTART_PAUSE_S: Final = 0.25
 _CODES: Final = {
     "TRANSACTION_TIMEOUT": sqlite3.SQLITE_BUSY,
     "TRANSACTION_BUSY": sqlite3.SQLITE_BUSY,
@@ -21,6 +25,7 @@ _CODES: Final = {
 }
 """The server's own, by what a file would say."""
 _BROKER: Final = "if it is a broker, use mqlite.connect or MQLITE_ENDPOINT"
+_DENIED: Final = (401, 403)
 _BUSY: Final = ("database is locked", "database table is locked", "database is busy")
 
 
@@ -40,6 +45,11 @@ class Refused(ServerFailure):
         super().__init__(message)
         self.status: int = status
         self.kept = kept
+
+
+class NoDatabase(Refused):
+    """The server does not have the database. sqld also says so while it shuts down, and a proxy may
+    while the server behind it restarts."""
 
 
 LOST: Final = (Unreachable, Unheard, Refused)
@@ -67,9 +77,29 @@ def pause_after(error: Exception) -> float | None:
         isinstance(error, sqlite3.Error) and is_busy(error)
     ):
         return _PAUSE_S
-    if isinstance(error, Refused) and (error.kept or error.status == 429):
-        return _PAUSE_S
-    return None
+    if isinstance(error, NoDatabase):
+        return _RESTART_PAUSE_S
+    if not isinstance(error, Refused) or error.status in _DENIED:
+        return None
+    return _PAUSE_S if error.kept or error.status == 429 else None
+
+
+def open_patiently(
+    work: Callable[[], T], deadline: float, retried: Callable[[], None] = lambda: None
+) -> T:
+    """`patiently` for the first requests, when a missing database can mean a wrong address. Raises
+    InvalidArgument for that: immediately, unless the response is sqld's."""
+
+    def pause(error: Exception) -> float | None:
+        foreign = isinstance(error, NoDatabase) and "Namespace" not in str(error)
+        return None if foreign else pause_after(error)
+
+    try:
+        return patiently(work, deadline, retried, pause)
+    except NoDatabase as error:
+        if error.status != 404 or "`default`" in str(error):  # every running sqld has that one
+            raise
+        raise InvalidArgument(f"there is no libSQL database at this address; {_BROKER}") from error
 
 
 def too_much(error: BaseException) -> bool:
@@ -81,9 +111,12 @@ def row_too_large(error: BaseException) -> bool:
     return getattr(error, "sqlite_errorname", None) == "SQLITE_TOOBIG"
 
 
-def reraise(error: BaseException) -> NoReturn:
-    """Raise what a caller is told: the error itself where it is not the database's."""
+def reraise(error: BaseException, *, callers_sql: bool = False) -> NoReturn:
+    """Raise what a caller is told: the error itself where it is not the database's. Only the
+    caller's own SQL raises errors of sqlite3."""
     found = translated(error)
+    if found is None and isinstance(error, sqlite3.Error) and not callers_sql:
+        found = Unavailable(f"the database server refuses a statement ({error})", reason="storage")
     if found is None:
         raise error
     raise found from error
@@ -106,12 +139,16 @@ def translated(error: BaseException) -> MqliteError | None:
         )
     if not isinstance(error, Refused):
         return None
-    if error.status in (401, 403):
+    if error.status in _DENIED:
         return Unavailable(
             f"the database server refuses the token of {TOKEN}; {_BROKER}", reason="storage"
         )
-    if error.status == 404:
-        return InvalidArgument(f"there is no libSQL database at this address; {_BROKER}")
+    if isinstance(error, NoDatabase):
+        return Unavailable(
+            f"the database server is restarting, or no longer has the database ({error})",
+            reason="storage",
+            retry_after=1,
+        )
     return Unavailable(f"the database server refuses the request ({error})", reason="storage")
 
 

@@ -6,6 +6,7 @@ which is good for the next request only.
 
 from __future__ import annotations
 
+import math
 import ssl
 import threading
 import time
@@ -22,7 +23,14 @@ import msgspec
 from mqlite import __version__
 from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument
-from mqlite.stores.libsql.failures import Refused, Unheard, Unreachable, statement_error
+from mqlite.integers import MAX_INT64
+from mqlite.stores.libsql.failures import (
+    NoDatabase,
+    Refused,
+    Unheard,
+    Unreachable,
+    statement_error,
+)
 from mqlite.stores.libsql.location import LibsqlLocation
 from mqlite.transport.http import (
     AttemptResult,
@@ -43,6 +51,8 @@ _PAUSE_S: Final = 0.04
 _CLOSE: Final = {"type": "close"}
 _REASON_CHARS: Final = 500
 _EXPIRED: Final = "STREAM_EXPIRED"
+_SHUT_DOWN: Final = "Namespace store has shutdown"
+_PARAMETER_BYTES: Final = 5_000_000
 _ELSEWHERE: Final = "; it redirects to another host, to which the token is not sent"
 
 
@@ -53,6 +63,8 @@ class Query(NamedTuple):
     params: Sequence[Any] | Mapping[str, Any] = ()
     rows: bool = True
     """Whether anybody wants them."""
+    raises: type[Exception] | None = None
+    """Raised instead of the statement's own error."""
 
 
 class _Value(msgspec.Struct):
@@ -224,13 +236,13 @@ class Stream:
             steps.append({"stmt": {"sql": undo, "want_rows": False}, "condition": failed})
         batch = self._send([{"type": "batch", "batch": {"steps": steps}}], deadline, last=last)[0]
         if batch.error is not None:
-            raise _failure(batch.error)
+            raise _failure(batch.error, asked)
         if batch.response is None or batch.response.result is None:
             raise Unheard("invalid libSQL response; check the database URL")
         found = batch.response.result
-        for error in found.step_errors[: len(asked)]:
+        for query, error in zip(asked, found.step_errors, strict=False):
             if error is not None:
-                raise _failure(error)
+                raise query.raises() if query.raises else _failure(error, [query])
         answers = [answer for answer in found.step_results[: len(asked)] if answer is not None]
         if len(answers) != len(asked):
             raise Unheard("invalid libSQL response; check the database URL")
@@ -246,11 +258,20 @@ class Stream:
     ) -> list[_Result]:
         if self.open and self._baton is None:
             raise Refused(200, "it has ended the transaction", kept=True)
-        baton, self._baton = self._baton, None  # whatever comes of it, it is used
-        body = {"baton": baton, "requests": [*requests, _CLOSE] if last else requests}
-        answer = self._server.post(self._base, _encode_json(body), deadline)
+        baton = self._baton
+        try:
+            body = _encode_json(
+                {"baton": baton, "requests": [*requests, _CLOSE] if last else requests}
+            )
+        except UnicodeEncodeError:
+            raise InvalidArgument("a text with a lone surrogate cannot be stored") from None
+        self._baton = None  # whatever comes of it, it is used
+        answer = self._server.post(self._base, body, deadline)
         if answer.status != 200:
-            raise _refusal(answer, kept=baton is not None, hint=_ELSEWHERE * self._declined)
+            refusal = _refusal(answer, kept=baton is not None, hint=_ELSEWHERE * self._declined)
+            if requests and isinstance(refusal, Refused):
+                self._baton = baton  # for `close`: the transaction may still hold the write lock
+            raise refusal
         try:
             pipeline = _pipelines.decode(answer.body)
         except (msgspec.DecodeError, RecursionError):
@@ -272,18 +293,39 @@ def _refusal(answer: Response, *, kept: bool, hint: str) -> Exception:
     try:
         error = _errors.decode(answer.body)
     except (msgspec.DecodeError, RecursionError):
-        error = _Error()
+        error = _Error(_plain_text(answer.body))
     if error.code and error.code.startswith("SQL"):
         return _failure(error)
     status = f"HTTP status {answer.status}"
     said = (error.message or error.error)[:_REASON_CHARS]
+    if answer.status == 404 or said == _SHUT_DOWN:
+        return NoDatabase(answer.status, (said or status) + hint, kept=kept)
     if answer.status >= 500 and error.code != _EXPIRED:
         return Unheard(f"{status}: {said}" if said else status)
     return Refused(answer.status, (said or status) + hint, kept=kept)
 
 
-def _failure(error: _Error) -> Exception:
-    return statement_error(error.code or "", error.message)
+def _plain_text(body: bytes) -> str:
+    """sqld explains a protocol error in one line of text. A proxy's page is left out."""
+    text = body[:_REASON_CHARS].decode(errors="replace").strip()
+    return text if text.isprintable() and not text.startswith(("<", "{", "[")) else ""
+
+
+def _failure(error: _Error, queries: Sequence[Query] = ()) -> Exception:
+    code = error.code or ""
+    # sqld has the same code for a parameter over its size limit as for a missing one.
+    if code == "ARGS_INVALID" and ("too big" in error.message or any(map(_oversized, queries))):
+        code = "SQLITE_TOOBIG"
+    return statement_error(code, error.message)
+
+
+def _oversized(query: Query) -> bool:
+    values = query.params.values() if isinstance(query.params, Mapping) else query.params
+    return any(
+        len(each.encode() if isinstance(each, str) else each) > _PARAMETER_BYTES
+        for each in values
+        if isinstance(each, str | bytes | bytearray | memoryview)
+    )
 
 
 def _statement(asked: Query) -> dict[str, Any]:
@@ -303,10 +345,16 @@ def _encode(value: Any) -> dict[str, Any]:
     if isinstance(value, str):
         return {"type": "text", "value": str.__str__(value)}  # msgspec encodes no subclass
     if isinstance(value, int):
+        if not -MAX_INT64 - 1 <= value <= MAX_INT64:
+            raise InvalidArgument("an integer beyond 64 bits cannot be stored")
         return {"type": "integer", "value": str(int(value))}
     if isinstance(value, bytes | bytearray | memoryview):
-        return {"type": "blob", "base64": b64encode(value).decode().rstrip("=")}
+        return {"type": "blob", "base64": b64encode(bytes(value)).decode().rstrip("=")}
     if isinstance(value, float):
+        if math.isnan(value):  # SQLite stores it as NULL
+            return {"type": "null"}
+        if math.isinf(value):
+            raise InvalidArgument("libSQL's protocol cannot send an infinite number")
         return {"type": "float", "value": float(value)}
     raise InvalidArgument(f"a value of type {type(value).__name__} cannot be stored")
 
@@ -319,5 +367,9 @@ def _decode(value: _Value) -> Any:
     if value.type == "blob":
         return b64decode(value.base64 + "=" * (-len(value.base64) % 4))
     if value.type == "float":
+        if value.value is None:  # sqld returns this for both signs
+            raise InvalidArgument(
+                "libSQL's protocol cannot return an infinite number: cast it to TEXT"
+            )
         return float(value.value)
     return None

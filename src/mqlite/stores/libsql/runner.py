@@ -7,18 +7,17 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache
 from itertools import chain
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 from mqlite.clock import Clock
-from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.messages import receive, renew
 from mqlite.engine.sizes import PORTION_BYTES, utf8_bytes
 from mqlite.engine.state import lease_expiry
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
-    Changed,
+    Holder,
     Insert,
     Last,
     Many,
@@ -28,13 +27,15 @@ from mqlite.engine.steps import (
     Statement,
     key_column,
 )
-from mqlite.errors import InvalidArgument, MessageTooLarge
+from mqlite.errors import InvalidArgument, MessageTooLarge, MqliteError
 from mqlite.stores.driver import Driver, know_nothing
+from mqlite.stores.libsql import signals
 from mqlite.stores.libsql.failures import LOST, Unheard, unknown
 from mqlite.stores.libsql.hrana import Query, QueryResult, Server, Stream
+from mqlite.stores.libsql.name_cache import LibsqlNames, TransactionNames
 from mqlite.stores.libsql.text_lists import with_plain_lists
-from mqlite.stores.name_cache import NameCache, Names
-from mqlite.stores.remote import MustBeAlone
+
+T = TypeVar("T")
 
 _ROWS: Final = 500
 """In one INSERT: a statement takes 32,766 parameters."""
@@ -69,26 +70,6 @@ _TEXT_BYTES: Final = 1024 * 1024
 """Of a row, as JSON. Those of a message and of its payload fit into one answer, with the body."""
 
 
-class WritersNames:
-    """A read-only view of the writers' cache. Readers must not add to it: what they read may
-    already be outdated."""
-
-    def __init__(self, names: Names) -> None:
-        self._names = names
-
-    def known(self, name: str) -> Queue | Topic | None:
-        return self._names.known(name)
-
-    def known_queue(self, id_: int) -> Queue | None:
-        return self._names.known_queue(id_)
-
-    def remember(self, found: Queue | Topic) -> None:
-        pass
-
-    def changed(self, name: str) -> None:
-        pass
-
-
 class LibsqlRunner(Driver):
     """Runs one operation, or all of a caller's transaction.
 
@@ -100,32 +81,54 @@ class LibsqlRunner(Driver):
         self,
         server: Server,
         clock: Clock,
-        names: NameCache,
+        names: LibsqlNames,
         deadline: float,
         earliest: Callable[[str], int] = know_nothing,
         *,
         operation: Operation[Any] | None = None,
-        alone: bool = False,
+        holder: Callable[[], str] = str,
+        cached: bool = True,
         most: int = 0,
     ) -> None:
         """`most` is given after a response or a row was too large. The operation then claims no
-        more messages than that, and reads no more rows at a time."""
+        more messages than that, and reads no more rows at a time. Without `cached` it reads names
+        from the database, and cannot raise OutdatedNames."""
+        self.claims = False
+        """Whether it has tried to claim several messages."""
         self._most = most
         self._taken = 0
         self.most_rows = 0
         """The most rows that a statement has asked for, of those that can ask for fewer."""
         self._reads = operation is not None and operation.reads
-        super().__init__(clock, WritersNames(names) if self._reads else names, earliest)
+        self.names = TransactionNames(names, reads=self._reads, cached=cached)
+        super().__init__(clock, self.names, earliest)
+        self._answers[Holder] = lambda _: holder()
         self.repeatable = operation is not None and operation.repeatable
         self._held = operation is None
-        self._alone = alone
+        self._sent = False
+        self._recorded_effects = 0
         self._deadline = deadline
         self._stream = Stream(server)
         self._waiting: list[Query] = []
 
     def open(self) -> None:
         """Begin a transaction for a caller."""
-        self._stream.ask([_BEGIN], self._deadline)
+        self._send([_BEGIN], [])
+
+    def run_and_commit(self, operation: Operation[T]) -> T:
+        """Raises OutdatedNames also where the operation has ended without a statement, as a claim
+        from a paused queue does."""
+        try:
+            result = self.run(operation)
+        except MqliteError:
+            self._check_names()
+            raise
+        self.finish()
+        return result
+
+    def _check_names(self) -> None:
+        if self.names.unchecked and (self._reads or not self._sent):  # never after a commit
+            self._send([], [], last=True)
 
     def has_ended(self) -> bool:
         """Whether nothing is open any more after an error: some roll back more than their statement."""
@@ -145,6 +148,12 @@ class LibsqlRunner(Driver):
         """Commit what is not committed yet. Raises OutcomeUnknown where the answer is lost."""
         if self._waiting or self._stream.open:
             self._ask([], commit=True)
+        self._check_names()
+        if late := signals.recording(self.effects[self._recorded_effects :]):
+            # They followed the last statement. Without them, callers wait until their poll ends.
+            with suppress(sqlite3.Error, *LOST):
+                self._stream.ask(late, self._deadline, last=True)
+        self.names.committed()
 
     def abort(self) -> None:
         """Roll back what is open. Where the server does not hear it, it does so by itself."""
@@ -188,19 +197,36 @@ class LibsqlRunner(Driver):
         self._waiting = []
         if self._reads and not self._most:
             if len(asked) == 1:
-                return self._stream.ask(asked, self._deadline, last=True)
-            every = [_READ, *asked, _COMMIT]
-            return self._stream.ask(every, self._deadline, undo=_ROLLBACK, last=True)[1:-1]
-        if not (self._held or self._stream.open):
-            before.insert(0, _READ if self._reads else _BEGIN)
+                return self._send([], asked, last=True)
+            return self._send([_READ], [*asked, _COMMIT], undo=_ROLLBACK, last=True)[:-1]
+        begin = [] if self._held or self._stream.open else [_READ if self._reads else _BEGIN]
         if not commit:
-            return self._stream.ask([*before, *asked], self._deadline)[len(before) :]
-        every = [*before, *asked, _COMMIT]
+            return self._send(begin, [*before, *asked])[len(before) :]
+        self._recorded_effects = len(self.effects)
+        ending = [*self.names.before_commit(), *signals.recording(self.effects), _COMMIT]
         try:
-            answers = self._stream.ask(every, self._deadline, undo=_ROLLBACK, last=True)
+            answers = self._send(begin, [*before, *asked, *ending], undo=_ROLLBACK, last=True)
         except Unheard as error:
             raise unknown(error, repeatable=self.repeatable) from None
-        return answers[len(before) : -1]
+        return answers[len(before) : -len(ending)]
+
+    def _send(
+        self,
+        begin: Sequence[Query],
+        queries: Sequence[Query],
+        *,
+        undo: str = "",
+        last: bool = False,
+    ) -> list[QueryResult]:
+        """One round trip, in which the versions of names and schema are checked after `begin`. Returns
+        the results of `queries`."""
+        check = self.names.check(commits=last)
+        self._sent = True
+        every = [*begin, *check, *queries]
+        answers = self._stream.ask(every, self._deadline, undo=undo, last=last)[len(begin) :]
+        if check:
+            self.names.checked(answers.pop(0).rows()[0])
+        return answers
 
     def _query(self, step: Statement) -> Query:
         """A statement, which asks for no more than the server answers at once."""
@@ -208,7 +234,7 @@ class LibsqlRunner(Driver):
             *which, number, size = step.params
             if self._most:
                 number = min(number, self._most - self._taken)
-            self.most_rows = max(self.most_rows, number)
+            self.claims, self.most_rows = True, max(self.most_rows, number)
             return Query(step.sql.text, (*which, number, min(size, PORTION_BYTES)))
         if _is_divisible(step.sql):
             self.most_rows = max(self.most_rows, self._most or 2 * _FIRST_PAGE)
@@ -267,11 +293,6 @@ class LibsqlRunner(Driver):
             return _keys(self._ask(_inserts(last), commit=True))
         [answer] = self._ask([self._query(last)], commit=True)
         return answer.rows()
-
-    def _changed(self, step: Changed) -> None:
-        if not self._alone:
-            raise MustBeAlone
-        super()._changed(step)
 
 
 def _is_divisible(sql: Sql) -> bool:

@@ -33,9 +33,19 @@ def migrate(
 ) -> tuple[Migration, ...]:
     """Apply what is missing, all of it in one transaction; answers which. An `unfinished` copy may be
     opened to end it. Raises SchemaMismatch, and what `Stream.ask` raises."""
-    todo = not_applied(check(server, location, deadline, unfinished=unfinished), location)
-    if todo:
-        Stream(server).ask([*_steps(todo, now)], deadline, undo="ROLLBACK", last=True)
+
+    def missing() -> tuple[Migration, ...]:
+        return not_applied(check(server, location, deadline, unfinished=unfinished), location)
+
+    todo = missing()
+    while todo:
+        try:
+            Stream(server).ask([*_steps(todo, now)], deadline, undo="ROLLBACK", last=True)
+            break
+        except sqlite3.Error:
+            tried, todo = todo, missing()  # another process may have migrated meanwhile
+            if todo == tried:
+                raise
     return todo
 
 
@@ -60,9 +70,10 @@ def _steps(todo: tuple[Migration, ...], now: int) -> Iterator[Query]:
     yield Query("BEGIN IMMEDIATE", rows=False)
     yield from _statements(migration_ledger.BOOKS)
     for each in todo:
-        yield from _statements(each.script)
+        # The ledger comes first: its key keeps a script from running twice.
         row = (each.version, each.name, each.checksum, now)
         yield Query(migration_ledger.INSERT_APPLIED, row, rows=False)
+        yield from _statements(each.script)
     yield Query(migration_ledger.INSERT_VERSION, (SCHEMA_VERSION,), rows=False)
     yield Query("COMMIT", rows=False)
 

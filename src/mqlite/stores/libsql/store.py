@@ -1,28 +1,42 @@
-"""The store on a remote libSQL database, which one process uses at a time."""
+"""The store on a remote libSQL database, which any number of processes share."""
 
 from __future__ import annotations
 
 import logging
+import os
 import sqlite3
 from collections.abc import Sequence
+from contextlib import suppress
 from time import monotonic, perf_counter
 from typing import Any, Final, NoReturn, TypeVar
 
-from mqlite.clock import Clock, SystemClock
+from mqlite.clock import Clock
+from mqlite.engine.migrations import Migration
+from mqlite.engine.state import lease_expiry
 from mqlite.engine.steps import Operation, Pass
-from mqlite.errors import InvalidArgument, OutcomeUnknown, Unsupported
+from mqlite.errors import InvalidArgument, MqliteError, OutcomeUnknown, Unsupported
 from mqlite.observation.schema import Pool
 from mqlite.stores.futures import Ticket, TransactionTurn
 from mqlite.stores.libsql import schema
-from mqlite.stores.libsql.failures import LOST, pause_after, reraise, too_much, translated
+from mqlite.stores.libsql.clock import LibsqlClock
+from mqlite.stores.libsql.failures import (
+    LOST,
+    open_patiently,
+    pause_after,
+    reraise,
+    row_too_large,
+    too_much,
+    translated,
+)
 from mqlite.stores.libsql.hrana import Query, Server, Stream
 from mqlite.stores.libsql.location import LibsqlLocation, parse_location
+from mqlite.stores.libsql.name_cache import LibsqlNames, OutdatedNames
 from mqlite.stores.libsql.runner import LibsqlRunner
 from mqlite.stores.libsql.transactions import LibsqlTransaction
+from mqlite.stores.libsql.watcher import Watcher
 from mqlite.stores.libsql.write_lock import Gate
 from mqlite.stores.maintenance import Maintenance
-from mqlite.stores.name_cache import NameCache
-from mqlite.stores.remote import MustBeAlone, RemoteStore, patiently
+from mqlite.stores.remote import RemoteStore, patiently
 from mqlite.stores.store import WAIT_S, Probe, parse_synchronous
 from mqlite.stores.thread_pool import Line
 
@@ -36,7 +50,8 @@ _SHARE: Final = 0.1
 """The fraction of a round trip that a batch waits for more operations."""
 _PAUSE_S: Final = 0.005
 _LOOK_MS: Final = 60_000
-"""Between two looks for what may have fallen due unnoticed."""
+"""The shortest period of a maintenance pass. The watcher reports work that falls due."""
+_CLOSE_S: Final = 1.0
 _SELECT_SIZE: Final = Query(
     "SELECT page_count * page_size FROM pragma_page_count(), pragma_page_size()"
 )
@@ -46,9 +61,9 @@ class LibsqlStore(RemoteStore):
     """The `Store` on a libSQL server. Each operation is a transaction of its own; the server runs one
     at a time."""
 
-    sole_owner = True
+    visitable = True
     location: LibsqlLocation
-    names: NameCache
+    names: LibsqlNames
 
     def __init__(
         self,
@@ -62,27 +77,45 @@ class LibsqlStore(RemoteStore):
         a commit is the server decides. With a `clock` no background thread runs: see `maintain`.
         Raises InvalidArgument, SchemaMismatch, Unavailable."""
         parse_synchronous(synchronous)
-        super().__init__(parse_location(database), NameCache(), clock, SystemClock(), logger)
+        self._server_clock = LibsqlClock()
+        super().__init__(parse_location(database), LibsqlNames(), clock, self._server_clock, logger)
         self.server = Server(self.location)
         self.server.on_retry = self._meter.retried
         deadline = monotonic() + WAIT_S
         try:
-            self.migrated = patiently(
-                lambda: schema.migrate(self.server, self.location, self.clock.now(), deadline),
-                deadline,
-                self._meter.retried,
-                pause_after,
+            self.migrated = open_patiently(
+                lambda: self._migrate(deadline), deadline, self._meter.retried
             )
         except Exception as error:
             self.server.close()
             reraise(error)
         self._gate = Gate()
-        self._alone: set[str] = set()
-        """Operations that were found to change names: the next time they are alone at once."""
+        self._holder = os.urandom(4).hex()
+        self._has_claimed = False
+        self._watcher = Watcher(
+            self.server, self._server_clock, self.names, self.waiters, self.deadlines, self._logger
+        )
         self._line = Line(
             self._run, _WRITERS, _SETTLING, lambda: min(_SHARE * self.server.latest_s, _PAUSE_S)
         )
         self._reading = Line(self._run, _READERS, 0)
+
+    def _migrate(self, deadline: float) -> Sequence[Migration]:
+        applied = schema.migrate(self.server, self.location, self.clock.now(), deadline)
+        self._set_clock(deadline)
+        return applied
+
+    def _set_clock(self, deadline: float) -> None:
+        if self._background and self._server_clock.doubtful:
+            self._server_clock.measure(self.server, deadline)
+
+    def _start_threads(self) -> None:
+        self._watcher.start()
+        super()._start_threads()
+
+    def catch_up(self) -> None:
+        super().catch_up()
+        self._watcher.attend()
 
     def _line_of(self, ticket: Ticket) -> Line:
         reads = ticket.operation is not None and ticket.operation.reads
@@ -92,23 +125,11 @@ class LibsqlStore(RemoteStore):
         """The operation in a transaction of its own; again where it cannot have been carried out."""
 
         def run() -> T:
+            self._set_clock(deadline)
             if operation.reads:
                 return self._run_once(operation, deadline)
-            if self.visiting:
-                self.names.clear()  # the owner may have changed them
-            if operation.name not in self._alone:
-                try:
-                    with self._gate.shared(deadline):
-                        return self._run_once(operation, deadline)
-                except MustBeAlone:
-                    if self.visiting:
-                        raise Unsupported(
-                            "on libSQL only the process that owns the database can change queues and"
-                            " topics: use its broker"
-                        ) from None
-                    self._alone.add(operation.name)
-            with self._gate.alone(deadline):
-                return self._run_once(operation, deadline, alone=True)
+            with self._gate.shared(deadline):
+                return self._run_once(operation, deadline)
 
         try:
             return patiently(run, deadline, self._meter.retried, pause_after)
@@ -116,7 +137,7 @@ class LibsqlStore(RemoteStore):
             reraise(error)
 
     def _run_once(
-        self, operation: Operation[T], deadline: float, *, alone: bool = False, most: int = 0
+        self, operation: Operation[T], deadline: float, *, cached: bool = True, most: int = 0
     ) -> T:
         runner = LibsqlRunner(
             self.server,
@@ -125,46 +146,61 @@ class LibsqlStore(RemoteStore):
             deadline,
             self.deadlines.earliest,
             operation=operation,
-            alone=alone,
+            holder=self._mark,
+            cached=cached,
             most=most,
         )
-        version = self.names.version
         try:
-            result = runner.run(operation)
-            runner.finish()
+            result = runner.run_and_commit(operation)
         except BaseException as error:
-            if alone and self.names.version != version:
-                self.names.clear()
             runner.abort()
+            if isinstance(error, OutdatedNames):
+                self.names.forget()
+                return self._run_once(operation, deadline, cached=False, most=most)
             if isinstance(error, OutcomeUnknown) and (operation.size or operation.settles):
                 # Messages may have arrived or come back, for now or for later.
                 self.deadlines.doubt(self.clock.now())
                 self.waiters.wake()
-            if too_much(error) and runner.most_rows > 1:
-                return self._run_once(operation, deadline, alone=alone, most=runner.most_rows // 2)
+            # Fewer messages make a row smaller only if it is the record of a receive attempt.
+            divisible = runner.most_rows > 1 and (runner.claims or not row_too_large(error))
+            if too_much(error) and divisible:
+                return self._run_once(
+                    operation, deadline, cached=cached, most=runner.most_rows // 2
+                )
             raise
         self.tell(runner.take_effects())
         recheck = getattr(result, "recheck", None)
         return result if recheck is None else recheck(self.clock.now())
 
+    def _mark(self) -> str:
+        """What marks the leases that are taken on this store."""
+        self._has_claimed = True
+        return self._holder
+
     def _begin(self) -> LibsqlTransaction:
         deadline = monotonic() + WAIT_S
         turn = TransactionTurn(self._gate.lock)
+
+        def begin() -> LibsqlRunner:
+            self._set_clock(deadline)
+            runner = LibsqlRunner(self.server, self.clock, self.names, deadline, holder=self._mark)
+            try:
+                runner.open()
+            except BaseException:
+                runner.abort()
+                raise
+            return runner
+
         try:
             self._gate.take(turn, deadline)
-            runner = LibsqlRunner(self.server, self.clock, self.names, deadline, alone=True)
-            patiently(runner.open, deadline, self._meter.retried, pause_after)
+            runner = patiently(begin, deadline, self._meter.retried, pause_after)
         except BaseException as error:
             turn.give_back()
             reraise(error)
         return LibsqlTransaction(self, runner, turn)
 
     def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
-        # Who alone writes knows what falls due; each look is a round trip.
-        seldom = [
-            each._replace(every_ms=max(each.every_ms, _LOOK_MS)) if each.due else each
-            for each in passes
-        ]
+        seldom = [each._replace(every_ms=max(each.every_ms, _LOOK_MS)) for each in passes]
         return super()._maintained_by(seldom)
 
     def join(self, connection: Any) -> NoReturn:
@@ -207,6 +243,16 @@ class LibsqlStore(RemoteStore):
     def _drain(self, timeout: float) -> None:
         self._line.finish(timeout)
         self._reading.finish(timeout)
+        if self._has_claimed and not self.leaves_leases:
+            self._end_leases()
+
+    def _end_leases(self) -> None:
+        """End the leases of this store's own receivers. If that fails, they run out."""
+        recover = lease_expiry.recover(self._holder)
+        with suppress(MqliteError):
+            while self._run(recover, monotonic() + _CLOSE_S, False) >= lease_expiry.CHUNK:
+                pass
 
     def _release(self) -> None:
+        self._watcher.stop()
         self.server.close()

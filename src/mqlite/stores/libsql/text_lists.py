@@ -1,23 +1,67 @@
-"""Turso's `json_each` does not decode escapes, and in an IN it takes texts such as "12" for numbers."""
+"""Rewrites the JSON lists of texts that a server would misread or refuse.
+
+Turso's `json_each` does not decode escapes, and in an IN it takes texts such as "12" for numbers. sqld
+refuses a parameter over 5 MB, and a statement with more than 32,766 parameters. So each text gets a
+prefix and percent escapes, which SQL removes again, and a long list is split into a few parameters.
+"""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-_LIST: Final = "IN (SELECT value FROM json_each(?))"
+_LIST: Final = re.compile(r"json_each\(\?\)(?!\s+AS\b)")
 _MISREAD: Final = re.compile(r'\\|"[-+.\deE ]+"')
+_ESCAPED: Final = re.compile(r'[\x00-\x1f"\\%]')
+_PART_CHARS: Final = 1_000_000
+"""A character takes up to four bytes."""
+_NESTED: Final = 12
+"""The most calls of `replace` inside each other: the stack of SQLite's parser is small."""
 
 
 def with_plain_lists(sql: str, params: Sequence[Any]) -> tuple[str, Sequence[Any]]:
-    """The statement, with a parameter for each text of a list that would be misread."""
-    at = len(sql)
-    while (at := sql.rfind(_LIST, 0, at)) >= 0:
-        index = sql.count("?", 0, at)
-        if _MISREAD.search(params[index]):
-            texts = json.loads(params[index])
-            sql = f"{sql[:at]}IN ({', '.join('?' * len(texts))}){sql[at + len(_LIST) :]}"
-            params = (*params[:index], *texts, *params[index + 1 :])
+    """An equivalent statement, with its parameters."""
+    if "json_each(?)" not in sql:
+        return sql, params
+    rewritten = False
+    for found in reversed([*_LIST.finditer(sql)]):
+        index = sql.count("?", 0, found.start())
+        listed = params[index]
+        if listed.startswith('["') and (len(listed) > _PART_CHARS or _MISREAD.search(listed)):
+            table, parts = _table_of(json.loads(listed))
+            sql = f"{sql[: found.start()]}({table}) AS texts{sql[found.end() :]}"
+            params, rewritten = (*params[:index], *parts, *params[index + 1 :]), True
+    if rewritten:  # in a correlated subquery, Turso finds the column only by its full name
+        sql = sql.replace("line = value", "line = texts.value")
     return sql, params
+
+
+def _table_of(texts: Sequence[str]) -> tuple[str, list[str]]:
+    """A query that returns the texts as `value`, and its parameters."""
+    codes: set[int] = set()
+
+    def escape(found: re.Match[str]) -> str:
+        codes.add(ord(found[0]))
+        return f"%{ord(found[0]):02x}"
+
+    parts = [*_parts([f'"/{_ESCAPED.sub(escape, text)}"' for text in texts])]
+    table = " UNION ALL ".join(["SELECT substr(value, 2) AS value FROM json_each(?)"] * len(parts))
+    ordered = sorted(codes, key=lambda code: code == ord("%"))
+    for at in range(0, len(ordered), _NESTED):
+        value = "value"
+        for code in ordered[at : at + _NESTED]:
+            value = f"replace({value}, '%{code:02x}', char({code}))"
+        table = f"SELECT {value} AS value FROM ({table})"
+    return table, parts
+
+
+def _parts(items: Sequence[str]) -> Iterator[str]:
+    first = size = 0
+    for at, item in enumerate(items):
+        if size and size + len(item) > _PART_CHARS:
+            yield f"[{','.join(items[first:at])}]"
+            first, size = at, 0
+        size += len(item) + 1
+    yield f"[{','.join(items[first:])}]"

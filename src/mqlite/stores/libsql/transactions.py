@@ -55,7 +55,6 @@ class LibsqlTransaction(BackendTransaction):
         super().__init__(store, store.recorder.storage)
         self._runner = runner
         self._turn = turn
-        self._version = store.names.version
         self.give_back = turn.give_back
 
     @property
@@ -67,16 +66,15 @@ class LibsqlTransaction(BackendTransaction):
         self._runner.until(monotonic() + WAIT_S)
 
     def _run(self, operation: Operation[T]) -> T:
-        runner, names = self._runner, self.store.names
-        mark, version = len(runner.effects), names.version
+        runner = self._runner
+        mark = len(runner.effects)
         runner.later(_SAVE)
         try:
             result = runner.run(operation)
             runner.settle(_RELEASE)
         except BaseException as error:
             del runner.effects[mark:]
-            if names.version != version:
-                names.clear()
+            runner.names.undone()
             runner.undo(_SAVE, _UNDO, _RELEASE)
             self._refuse(error)
         return result
@@ -91,11 +89,11 @@ class LibsqlTransaction(BackendTransaction):
 
     def _query(self, sql: str, rows: Iterable[Parameters]) -> LibsqlCursor:
         if "rollback" in sql.lower():
-            self.store.names.clear()
+            self._runner.names.undone()
         try:
             answers = self._runner.ask([Query(sql, row) for row in rows])
         except BaseException as error:
-            self._refuse(error)
+            self._refuse(error, callers_sql=True)
         last = answers[-1] if answers else QueryResult()
         last.affected_row_count = sum(each.affected_row_count for each in answers)
         return LibsqlCursor(last)
@@ -108,20 +106,18 @@ class LibsqlTransaction(BackendTransaction):
 
     def _commit_failed(self, error: BaseException) -> NoReturn:
         self.rollback()
-        reraise(error)
+        reraise(error, callers_sql=True)  # a deferred constraint fails here
 
     def _publish(self, effects: Sequence[Effect]) -> None:
         self.store.tell(effects)
 
     def _rollback(self) -> None:
-        if self.store.names.version != self._version:
-            self.store.names.clear()
         self._runner.abort()
 
-    def _refuse(self, error: BaseException) -> NoReturn:
+    def _refuse(self, error: BaseException, *, callers_sql: bool = False) -> NoReturn:
         """Raise the error. If it ended the transaction, roll back: the next statement would autocommit."""
         if isinstance(error, LOST) or (
             isinstance(error, sqlite3.Error) and self._runner.has_ended()
         ):
             self.rollback()
-        reraise(error)
+        reraise(error, callers_sql=callers_sql)

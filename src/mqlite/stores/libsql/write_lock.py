@@ -13,9 +13,9 @@ from mqlite.stores.futures import Turn
 
 
 class Gate:
-    """Operations rely on what names stand for, so who changes that is alone, as is a caller's
-    transaction. Whoever holds `lock` keeps others from coming in. Raises Unavailable at the deadline
-    (monotonic seconds)."""
+    """A caller's transaction keeps this process's other writers out. They wait here, because the server
+    ends a transaction that another writer waits for. Whoever holds `lock` keeps others from coming in.
+    Raises Unavailable at the deadline (monotonic seconds)."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
@@ -40,24 +40,11 @@ class Gate:
                 self._inside -= 1
                 self._left.notify_all()
 
-    @contextmanager
-    def alone(self, deadline: float) -> Iterator[None]:
-        """For the block nobody else is inside."""
-        self._take(deadline)
-        try:
-            self._empty(deadline)
-            yield
-        finally:
-            self.lock.release()
-
     def take(self, turn: Turn, deadline: float) -> None:
         """Be alone until the turn, one with the lock, is given back. Interrupted, it may be held."""
         (turn.held,) = map(self.lock.acquire, (True,), (max(0.0, deadline - monotonic()),))
         if not turn.held:
             raise _locked()
-        self._empty(deadline)
-
-    def _empty(self, deadline: float) -> None:
         with self._left:
             if not self._left.wait_for(lambda: not self._inside, max(0.0, deadline - monotonic())):
                 raise _locked()

@@ -1,0 +1,49 @@
+"""The server's time, so that machines whose clocks differ can share leases and schedules."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from mqlite.clock import SystemClock
+from mqlite.stores.libsql.hrana import Query, QueryResult, Server, Stream
+
+SERVER_TIME: Final = "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
+"""SQL: epoch milliseconds."""
+_SELECT_TIME: Final = Query(f"SELECT {SERVER_TIME}")
+_ROUNDING_MS: Final = 2
+_JUMP_S: Final = 0.5
+
+
+class LibsqlClock(SystemClock):
+    """This machine's wall time, corrected by its last measured difference from the server's. It does
+    not count on monotonically, because that clock can stand still while a serverless host sleeps."""
+
+    def __init__(self) -> None:
+        self._ahead_ms = 0
+        self._origin = float("inf")
+
+    def now(self) -> int:
+        return super().now() + self._ahead_ms
+
+    @property
+    def doubtful(self) -> bool:
+        """Whether the difference is unknown, or this machine's clock has jumped since it was measured."""
+        return abs(time.time() - time.monotonic() - self._origin) > _JUMP_S
+
+    def measure(
+        self, server: Server, deadline: float, queries: Sequence[Query] = ()
+    ) -> list[QueryResult]:
+        """Read the server's time, and return the results of `queries`, which share the round trip.
+        Raises what `Stream.ask` raises."""
+        origin = time.time() - time.monotonic()
+        before = super().now()
+        clock, *results = Stream(server).ask([_SELECT_TIME, *queries], deadline, last=True)
+        [(there,)] = clock.rows()
+        least, most = there - super().now(), there - before
+        # A slow response must not replace a better estimate that agrees with it.
+        if not least - _ROUNDING_MS <= self._ahead_ms <= most + _ROUNDING_MS:
+            self._ahead_ms = (least + most) // 2
+        self._origin = origin
+        return results

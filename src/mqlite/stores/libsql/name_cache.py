@@ -1,0 +1,134 @@
+"""The cache of queues and topics. Any process may change them, so the server checks the cache's version
+in the same round trip as the statements that rely on it."""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+from mqlite.engine.catalog import Queue, Topic
+from mqlite.engine.migrations import migrations
+from mqlite.engine.steps import Row
+from mqlite.errors import SchemaMismatch
+from mqlite.stores.libsql.hrana import Query
+from mqlite.stores.name_cache import NameCache
+from mqlite.stores.sqlite.name_cache import CATALOG_VERSION, SET_VERSION
+
+_MIGRATION: Final = "(SELECT max(version) FROM mqlite_ledger)"
+SELECT_VERSIONS: Final = Query(f"SELECT {CATALOG_VERSION}, {_MIGRATION}")
+_CHECK_VERSIONS: Final = f"""
+    SELECT json(CASE WHEN {CATALOG_VERSION} = ? AND {_MIGRATION} = ? THEN '0' ELSE 'outdated' END)
+"""
+"""Fails on malformed JSON if a version differs, which keeps the rest of its batch from running."""
+
+
+class OutdatedNames(Exception):
+    """The operation has relied on an outdated cache. Nothing was written, and it has to run again."""
+
+
+class NamesAtVersion(NameCache):
+    """The names at one version of the catalog; None stands for no version, and stays empty."""
+
+    def __init__(self, catalog: str | None) -> None:
+        super().__init__()
+        self.catalog = catalog
+
+    def successor(self) -> NamesAtVersion:
+        """A copy under a new version, for a transaction that changes names."""
+        copy = NamesAtVersion(os.urandom(7).hex())
+        for found in self._by_name.copy().values():
+            copy.remember(found)
+        return copy
+
+
+class LibsqlNames:
+    """The cache of the version that this process has seen last."""
+
+    def __init__(self) -> None:
+        self.latest = NamesAtVersion(None)
+
+    def at(self, catalog: str, migration: int) -> NamesAtVersion:
+        """The cache for the result of `SELECT_VERSIONS`. Raises SchemaMismatch."""
+        if migration > migrations()[-1].version:
+            raise SchemaMismatch(
+                "a newer version of mqlite has migrated the database: upgrade this process"
+            )
+        cache = self.latest
+        if cache.catalog != catalog:
+            cache = self.latest = NamesAtVersion(catalog)
+        return cache
+
+    def forget(self) -> None:
+        self.latest = NamesAtVersion(None)
+
+    def known(self, name: str) -> Queue | Topic | None:
+        return self.latest.known(name)
+
+    def known_queue(self, id_: int) -> Queue | None:
+        return self.latest.known_queue(id_)
+
+    def remember(self, found: Queue | Topic) -> None:
+        """Only a transaction knows to which version a name belongs."""
+
+    def changed(self, name: str) -> None:
+        self.latest.changed(name)
+
+
+class TransactionNames:
+    """The names as one transaction sees them. Its changes stay private until it has committed."""
+
+    def __init__(self, shared: LibsqlNames, *, reads: bool, cached: bool) -> None:
+        self._shared = shared
+        self._reads = reads
+        self._cache = shared.latest if cached else NamesAtVersion(None)
+        self._used = self._checked = self._changed = False
+
+    def known(self, name: str) -> Queue | Topic | None:
+        found = self._cache.known(name)
+        self._used |= found is not None
+        return found
+
+    def known_queue(self, id_: int) -> Queue | None:
+        found = self._cache.known_queue(id_)
+        self._used |= found is not None
+        return found
+
+    def remember(self, found: Queue | Topic) -> None:
+        # The statements of a read share no snapshot, so their version is not known.
+        if not self._reads:
+            self._cache.remember(found)
+
+    def changed(self, name: str) -> None:
+        if not self._changed:
+            self._cache, self._changed = self._cache.successor(), True
+        self._cache.changed(name)
+
+    def undone(self) -> None:
+        """A part of the transaction was rolled back, perhaps with changes of names."""
+        if self._changed:
+            self._cache.clear()
+
+    @property
+    def unchecked(self) -> bool:
+        """Whether a cached name was used, and the server has not confirmed the version yet."""
+        return self._used and not self._checked
+
+    def check(self, *, commits: bool) -> list[Query]:
+        """What has to precede the next statements. Pass the row of its result to `checked`."""
+        if self.unchecked:
+            versions = (self._cache.catalog, migrations()[-1].version)
+            return [Query(_CHECK_VERSIONS, versions, raises=OutdatedNames)]
+        return [] if self._checked or self._reads or commits else [SELECT_VERSIONS]
+
+    def checked(self, row: Row) -> None:
+        """Raises SchemaMismatch."""
+        if not self._used:
+            self._cache = self._shared.at(*row)
+        self._checked = True
+
+    def before_commit(self) -> list[Query]:
+        return [Query(SET_VERSION.text, (self._cache.catalog,), rows=False)] * self._changed
+
+    def committed(self) -> None:
+        if self._changed:
+            self._shared.latest = self._cache

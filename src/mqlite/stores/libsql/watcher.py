@@ -1,0 +1,200 @@
+"""Polls the server for what other processes have done, because libSQL has no notifications.
+
+A poll reads the state itself, so it also makes up for a lost response, an outage or a process that has
+died. Turso bills by rows read: while nothing is ready, a poll reads a few rows, whatever the number of
+queues and messages.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import sqlite3
+from collections.abc import Sequence
+from time import monotonic
+from typing import Final
+
+from mqlite.engine.steps import (
+    ACTIVATION_DUE,
+    EXPIRY_DUE,
+    LOCK_DUE,
+    RUN_DUE,
+    SLOT_DUE,
+    Row,
+    Signal,
+)
+from mqlite.errors import MqliteError
+from mqlite.runtime.interrupts import InterruptibleEvent, Log
+from mqlite.runtime.threads import daemon
+from mqlite.stores.deadlines import Deadlines
+from mqlite.stores.libsql.clock import LibsqlClock
+from mqlite.stores.libsql.failures import LOST, translated
+from mqlite.stores.libsql.hrana import Query, Server, Stream
+from mqlite.stores.libsql.name_cache import SELECT_VERSIONS, LibsqlNames
+from mqlite.stores.libsql.signals import SignalReader
+from mqlite.stores.waiters import Waiters
+
+_SHORTEST_S: Final = 0.05
+_LONGEST_S: Final = 0.5
+_BACKOFF: Final = 0.25
+"""While a caller waits, the pause between polls is this fraction of the time without news."""
+_DEADLINES_S: Final = 1.0
+_SENDER_S: Final = 10.0
+"""Between the polls of a process that has only sent so far."""
+_STOP_S: Final = 1.0
+_QUEUED_RUN_MS: Final = 1000
+
+_READY: Final = "state = 'active' AND head = 1"
+SELECT_READY: Final = f"""
+    SELECT q.id FROM mqlite_queues AS q
+     WHERE q.id IN (SELECT value FROM json_each(CASE WHEN EXISTS (
+                SELECT 1 FROM mqlite_messages WHERE queue_id >= ? AND queue_id <= ? AND {_READY})
+            THEN ? ELSE '[]' END))
+       AND q.paused = 0
+       AND (SELECT m.seq FROM mqlite_messages AS m WHERE m.queue_id = q.id AND {_READY}
+             ORDER BY m.priority DESC, m.sort_at, m.seq LIMIT 1) IS NOT NULL
+       AND coalesce((
+            SELECT t.paused FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
+             WHERE s.queue_id = q.id), 0) = 0
+"""
+"""The CASE saves a row for each queue while all of them are empty."""
+_EARLIEST: Final = (
+    (LOCK_DUE, "locked_until", "mqlite_messages WHERE state = 'locked'"),
+    (ACTIVATION_DUE, "visible_at", "mqlite_messages WHERE state = 'scheduled'"),
+    (EXPIRY_DUE, "expires_at", "mqlite_messages WHERE expires_at > 0 AND state <> 'dead_lettered'"),
+    (RUN_DUE, "next_run_at", "mqlite_schedules WHERE paused = 0 AND next_run_at > 0"),
+    (SLOT_DUE, "free_at", "mqlite_slots WHERE free_at IS NOT NULL"),
+)
+SELECT_DEADLINES: Final = Query(
+    "SELECT EXISTS (SELECT 1 FROM mqlite_runs WHERE status = 'queued'), "
+    + ", ".join(f"(SELECT {at} FROM {rows} ORDER BY {at} LIMIT 1)" for _, at, rows in _EARLIEST)
+)
+
+
+class Watcher:
+    """Wakes the callers that wait in this process, and keeps its deadlines, names and clock current."""
+
+    def __init__(
+        self,
+        server: Server,
+        clock: LibsqlClock,
+        names: LibsqlNames,
+        waiters: Waiters,
+        deadlines: Deadlines,
+        logger: logging.Logger | Log,
+    ) -> None:
+        self._server = server
+        self._clock = clock
+        self._names = names
+        self._waiters = waiters
+        self._deadlines = deadlines
+        self._logger = logger
+        self._signals = SignalReader()
+        self._catalog: str | None = None
+        self._awaited: set[int] = set()
+        self._ready: set[int] = set()
+        self._period_s = _SENDER_S
+        self._polled = self._refreshed = self._news = monotonic()
+        self._failing = self._stopped = False
+        self._poke = InterruptibleEvent()
+        self._thread = daemon(self._run, "mqlite-watcher")
+
+    def start(self) -> None:
+        self._waiters.on_wait = self._on_wait
+        self._thread.start()
+
+    def attend(self) -> None:
+        """This process does more than send, so it depends on timely maintenance."""
+        if self._period_s != _DEADLINES_S:
+            self._period_s = _DEADLINES_S
+            self._poke.set()
+
+    def stop(self) -> None:
+        self._stopped = True
+        self._poke.set()
+        if self._thread.ident is not None:
+            self._thread.join(_STOP_S)
+
+    def _on_wait(self, channel: int) -> None:
+        """A long poll that is merely renewed is no news."""
+        if channel not in self._awaited:
+            self._news = monotonic()
+        self._poke.set()
+
+    def _run(self) -> None:
+        try:
+            while True:
+                self._poke.clear()
+                if self._stopped:
+                    return
+                if (pause := self._next_poll() - monotonic()) > 0:
+                    self._poke.wait(pause)
+                else:
+                    self._try_poll()
+        finally:
+            self._server.close()  # the store may have closed the others during a slow poll
+
+    def _next_poll(self) -> float:
+        if self._failing:
+            return self._polled + _DEADLINES_S
+        refresh = self._refreshed + self._period_s
+        if not self._waiters.queues():
+            return refresh
+        pause = min(max((self._polled - self._news) * _BACKOFF, _SHORTEST_S), _LONGEST_S)
+        return min(self._polled + pause, refresh)
+
+    def _try_poll(self) -> None:
+        try:
+            self._poll()
+            self._failing = False
+        except (sqlite3.Error, MqliteError, *LOST) as error:
+            if not (self._failing or self._stopped):
+                self._logger.warning(
+                    "cannot poll the database; retrying: %s", translated(error) or error
+                )
+            self._failing = True
+        self._polled = monotonic()
+
+    def _poll(self) -> None:
+        self._awaited = {*self._waiters.queues()}
+        queues = sorted(id_ for id_ in self._awaited if id_ < Signal.FIRST)
+        queries = [self._signals.query()]
+        if queues:
+            queries.append(Query(SELECT_READY, (queues[0], queues[-1], json.dumps(queues))))
+        if monotonic() >= self._refreshed + self._period_s:
+            queries += [SELECT_VERSIONS, SELECT_DEADLINES]
+            *results, versions, earliest = self._clock.measure(self._server, monotonic(), queries)
+            self._note_versions(*versions.rows()[0])
+            self._note_deadlines(*earliest.rows()[0])
+            self._refreshed = monotonic()
+        else:
+            results = Stream(self._server).ask(queries, monotonic(), last=True)
+        self._wake_signaled(results[0].rows())
+        self._wake_receivers({id_ for (id_,) in results[1].rows()} if queues else set())
+
+    def _note_versions(self, catalog: str, migration: int) -> None:
+        self._names.at(catalog, migration)
+        if catalog != self._catalog:  # an awaited queue may have been paused or deleted
+            self._catalog = catalog
+            self._waiters.wake()
+
+    def _note_deadlines(self, queued_runs: int, *times: int | None) -> None:
+        for (kind, _, _), at in zip(_EARLIEST, times, strict=True):
+            if at is not None:
+                self._deadlines.note(kind, max(at, 1))  # 0 would mean that it is unknown
+        if queued_runs:
+            self._deadlines.note(RUN_DUE, self._clock.now() + _QUEUED_RUN_MS)
+
+    def _wake_signaled(self, rows: Sequence[Row]) -> None:
+        signaled = self._signals.read(rows)
+        for channel in self._waiters.queues():
+            if channel >= Signal.FIRST and (signaled is None or channel in signaled):
+                self._news = monotonic()
+                self._waiters.wake_all(channel)
+
+    def _wake_receivers(self, ready: set[int]) -> None:
+        if ready - self._ready:
+            self._news = monotonic()
+        self._ready = ready
+        for queue_id in ready:
+            self._waiters.look(queue_id)
