@@ -97,6 +97,7 @@ class TransactionNames:
         # The statements of a read share no snapshot, so their version is not known.
         if not self._reads:
             self._cache.remember(found)
+            self._used = True
 
     def changed(self, name: str) -> None:
         if not self._changed:
@@ -113,8 +114,10 @@ class TransactionNames:
         """Whether a cached name was used, and the server has not confirmed the version yet."""
         return self._used and not self._checked
 
-    def check(self, *, commits: bool) -> list[Query]:
+    def check(self, *, begins: bool, commits: bool) -> list[Query]:
         """What has to precede the next statements. Pass the row of its result to `checked`."""
+        if begins and not self._reads:  # a settlement may go on in a second transaction
+            self._checked = False
         if self.unchecked:
             versions = (self._cache.catalog, migrations()[-1].version)
             return [Query(_CHECK_VERSIONS, versions, raises=OutdatedNames)]

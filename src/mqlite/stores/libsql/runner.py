@@ -220,7 +220,7 @@ class LibsqlRunner(Driver):
     ) -> list[QueryResult]:
         """One round trip, in which the versions of names and schema are checked after `begin`. Returns
         the results of `queries`."""
-        check = self.names.check(commits=last)
+        check = self.names.check(begins=bool(begin), commits=last)
         self._sent = True
         every = [*begin, *check, *queries]
         answers = self._stream.ask(every, self._deadline, undo=undo, last=last)[len(begin) :]

@@ -1,4 +1,4 @@
-"""Rewrites the JSON lists of texts that a server would misread or refuse.
+"""Rewrites the JSON lists that a server would misread or refuse.
 
 Turso's `json_each` does not decode escapes, and in an IN it takes texts such as "12" for numbers. sqld
 refuses a parameter over 5 MB, and a statement with more than 32,766 parameters. So each text gets a
@@ -30,15 +30,19 @@ def with_plain_lists(sql: str, params: Sequence[Any]) -> tuple[str, Sequence[Any
         index = sql.count("?", 0, found.start())
         listed = params[index]
         if listed.startswith('["') and (len(listed) > _PART_CHARS or _MISREAD.search(listed)):
-            table, parts = _table_of(json.loads(listed))
-            sql = f"{sql[: found.start()]}({table}) AS texts{sql[found.end() :]}"
-            params, rewritten = (*params[:index], *parts, *params[index + 1 :]), True
+            table, parts = _table_of_texts(json.loads(listed))
+        elif len(listed) > _PART_CHARS and listed[1].isdigit():
+            table, parts = _table_of("value", listed[1:-1].split(","))
+        else:
+            continue
+        sql = f"{sql[: found.start()]}({table}) AS texts{sql[found.end() :]}"
+        params, rewritten = (*params[:index], *parts, *params[index + 1 :]), True
     if rewritten:  # in a correlated subquery, Turso finds the column only by its full name
         sql = sql.replace("line = value", "line = texts.value")
     return sql, params
 
 
-def _table_of(texts: Sequence[str]) -> tuple[str, list[str]]:
+def _table_of_texts(texts: Sequence[str]) -> tuple[str, list[str]]:
     """A query that returns the texts as `value`, and its parameters."""
     codes: set[int] = set()
 
@@ -46,8 +50,8 @@ def _table_of(texts: Sequence[str]) -> tuple[str, list[str]]:
         codes.add(ord(found[0]))
         return f"%{ord(found[0]):02x}"
 
-    parts = [*_parts([f'"/{_ESCAPED.sub(escape, text)}"' for text in texts])]
-    table = " UNION ALL ".join(["SELECT substr(value, 2) AS value FROM json_each(?)"] * len(parts))
+    items = [f'"/{_ESCAPED.sub(escape, text)}"' for text in texts]
+    table, parts = _table_of("substr(value, 2)", items)
     ordered = sorted(codes, key=lambda code: code == ord("%"))
     for at in range(0, len(ordered), _NESTED):
         value = "value"
@@ -55,6 +59,11 @@ def _table_of(texts: Sequence[str]) -> tuple[str, list[str]]:
             value = f"replace({value}, '%{code:02x}', char({code}))"
         table = f"SELECT {value} AS value FROM ({table})"
     return table, parts
+
+
+def _table_of(value: str, items: Sequence[str]) -> tuple[str, list[str]]:
+    parts = [*_parts(items)]
+    return " UNION ALL ".join([f"SELECT {value} AS value FROM json_each(?)"] * len(parts)), parts
 
 
 def _parts(items: Sequence[str]) -> Iterator[str]:

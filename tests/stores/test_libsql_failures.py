@@ -1,0 +1,164 @@
+"""What sqld does when it restarts, refuses a token or meets one of its limits."""
+
+from __future__ import annotations
+
+import math
+import random
+import sqlite3
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import libsql
+import mqlite
+from libsql import HranaServer
+from mqlite.clock import ManualClock
+from mqlite.engine.messages.send import send
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def server(path: Path) -> Iterator[HranaServer]:
+    with libsql.sqlite_server(path) as server:
+        yield server
+
+
+@pytest.fixture
+def mq(server: HranaServer) -> Iterator[mqlite.Embedded]:
+    with mqlite.open(server.url, clock=ManualClock(), max_message_bytes=10_000_000) as mq:
+        mq.create_queue("q", dedup_window="1h")
+        yield mq
+
+
+def restart_after(server: HranaServer, responses: int) -> None:
+    """The server shuts down after so many responses, and is back after one refusal."""
+    states = iter([each == responses for each in range(1, responses + 1)])
+    server.shutting_down = not responses
+
+    def switch(_: bytes) -> None:
+        server.shutting_down = next(states, False)
+
+    server.interfere = switch
+
+
+@pytest.mark.parametrize("responses", range(3))
+def test_a_restart_is_waited_for(server: HranaServer, mq: mqlite.Embedded, responses: int):
+    restart_after(server, responses)
+    mq.send("q", "once")
+    restart_after(server, responses)
+    with mqlite.open(server.url, clock=ManualClock()) as other:
+        assert other.stats("q").active == 1
+
+
+def test_a_long_restart_is_a_transient_error(server: HranaServer, mq: mqlite.Embedded, monkeypatch):
+    monkeypatch.setattr("mqlite.stores.libsql.store.WAIT_S", 0.1)
+    server.shutting_down = True
+    with pytest.raises(mqlite.Unavailable, match="restarting"):
+        mq.core.store.run(send("q", [mqlite.message("x")], max_bytes=9), timeout=0.1)
+    with pytest.raises(mqlite.Unavailable, match="restarting"):
+        mqlite.open(server.url)
+
+
+def test_a_wrong_address_is_no_restart(server: HranaServer, monkeypatch):
+    monkeypatch.setattr("mqlite.stores.libsql.store.WAIT_S", 0.1)
+    for body in (b"<html>", b"""{"error": "Namespace `shpo` doesn't exist"}"""):
+        response = b"HTTP/1.1 404 Not Found\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+        server.interfere = lambda _, response=response: response
+        with pytest.raises(mqlite.InvalidArgument, match="no libSQL database"):
+            mqlite.open(server.url)
+
+
+def test_a_read_only_token_is_refused_without_a_retry(server: HranaServer, mq: mqlite.Embedded):
+    server.read_only = True
+    responses: list[bytes] = []
+    server.interfere = responses.append
+    with pytest.raises(mqlite.Unavailable, match="refuses the token"):
+        mq.send("q", "x")
+    assert sum(each.startswith(b"HTTP/1.1 403") for each in responses) == 1
+    with mqlite.open(server.url, visit=True) as visitor:
+        assert visitor.stats("q").total == 0
+
+
+def test_a_transaction_that_another_process_waits_for_is_gone_whole(server, mq: mqlite.Embedded):
+    def write() -> None:
+        with mq.transaction() as tx:
+            tx.send("q", "never")
+            server.transaction_s = 0
+            other.send("q", "kept")
+
+    with mqlite.open(server.url, clock=ManualClock()) as other, pytest.raises(mqlite.Unavailable):
+        write()
+    assert [each.text for each in mq.peek("q")] == ["kept"]
+
+
+def test_values_that_the_protocol_lacks_leave_the_transaction_usable(mq: mqlite.Embedded):
+    with mq.transaction() as tx:
+        for value in (2**63, -(2**63) - 1, math.inf, -math.inf, "\ud800"):
+            with pytest.raises(mqlite.InvalidArgument):
+                tx.execute("SELECT ?", [value])
+        with pytest.raises(mqlite.InvalidArgument, match="infinite"):
+            tx.execute("SELECT 9e999")
+        with pytest.raises(mqlite.MessageTooLarge):
+            tx.execute("SELECT length(?)", [bytes(5_000_001)])
+        edges = (2**63 - 1, -(2**63), math.nan)
+        assert tx.execute("SELECT ?, ?, ?", edges).fetchone() == (*edges[:2], None)
+        tx.send("q", "kept")
+    assert mq.stats("q").active == 1
+
+
+def test_a_protocol_error_is_explained_and_releases_the_lock(server, mq, path: Path, monkeypatch):
+    with pytest.raises(mqlite.Unavailable, match="Could not deserialize"), mq.transaction() as tx:  # noqa: PT012
+        monkeypatch.setattr(libsql, "_is_valid", lambda _: False)
+        tx.execute("SELECT ?", [1])
+    other = sqlite3.connect(path, timeout=0)
+    other.execute("BEGIN IMMEDIATE")
+    other.close()
+
+
+def test_a_failed_statement_of_the_queue_is_no_error_of_sqlite3(server, mq: mqlite.Embedded):
+    libsql.rows(server.url, "DROP TABLE mqlite_dedup")
+    with pytest.raises(mqlite.Unavailable, match="no such table"):
+        mq.send("q", "x")
+    with mq.transaction() as tx, pytest.raises(mqlite.Unavailable, match="no such table"):
+        tx.send("q", "x")
+
+
+def test_a_value_over_the_limit_of_a_row_is_too_large(mq: mqlite.Embedded):
+    for write in (mq.set_value, mq.append_item):
+        with pytest.raises(mqlite.MessageTooLarge):
+            write("key", bytes(6_000_000))
+    assert mq.get_values(["key"]) == {}
+
+
+@pytest.mark.parametrize(("number", "size"), [(33_000, 0), (90, 60_000)])
+def test_long_lists_of_ids_and_groups(mq: mqlite.Embedded, number: int, size: int):
+    names = [str(each).zfill(size) for each in range(number)]
+    batch = [mqlite.message(message_id=name, group_id=name[:size]) for name in names]
+    assert mq.send_batch("q", batch)[-90:] == mq.send_batch("q", batch[-90:])
+    assert mq.stats("q").active == number
+
+
+def test_a_long_list_of_numbers(mq: mqlite.Embedded):
+    seq = mq.send("q", "x", delay="1h")
+    assert mq.deliver_now("q", [*range(2**62, 2**62 + 270_000), seq]) == 1
+
+
+@pytest.mark.parametrize("started", [libsql.sqlite_server, libsql.turso_server])
+def test_any_text_is_an_id_and_a_group(started, path: Path):
+    chosen = random.Random(1)
+    pieces = [*map(chr, range(32)), *'"\\%/ é😀1.e-', "%22", "%25"]
+    names = [*{"".join(chosen.choices(pieces, k=chosen.randint(1, 4))): 0 for _ in range(150)}]
+    with started(path) as server, mqlite.open(server.url, clock=ManualClock()) as mq:
+        mq.create_queue("q", dedup_window="1h", ordering_mode="group_fifo")
+        for body in "aab":
+            batch = [
+                mqlite.message(body, message_id=n + body * (body == "b"), group_id=n) for n in names
+            ]
+            mq.send_batch("q", batch)
+        for body in "ab":
+            got = mq.receive("q", max_messages=256)
+            assert [(each.text, each.group_id) for each in got] == [(body, n) for n in names]
+            mq.complete_batch("q", got)
+        assert mq.stats("q").total == 0
