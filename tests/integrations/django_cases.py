@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from datetime import datetime, timedelta
+from functools import wraps
 from typing import Any
 
 import pytest
@@ -213,6 +214,11 @@ class Cases(SimpleTestCase):
             backend = MqliteBackend("other", {"OPTIONS": {"SCHEMA": "unmigrated"}})
             with pytest.raises(mqlite.SchemaMismatch, match=r"manage\.py migrate"):
                 backend.get_result("any")
+
+    def test_a_task_is_refused_if_its_path_names_another(self) -> None:
+        impostor = base.task(wraps(note.func)(lambda: None))
+        with pytest.raises(mqlite.InvalidArgument, match="names another task"):
+            impostor.enqueue()
 
     def test_a_task_outlives_two_workers(self) -> None:
         for lost, status in ((2, "SUCCESSFUL"), (3, "FAILED")):

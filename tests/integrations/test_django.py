@@ -3,15 +3,18 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 import postgres
+from patience import PATIENCE_S
 
 SQLITE = {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db"}
 SETTINGS = """
@@ -23,20 +26,65 @@ TASKS = {
     }
 }
 """
+REPEATABLE_READ = 3
+APPS = {
+    "early/__init__.py": "",
+    "early/models.py": """
+from django.db.models.signals import post_migrate
+from mqlite.integrations.django.compat import base
+
+@base.task
+def index(): ...
+
+def enqueue(**_):
+    print("enqueued", index.enqueue().status)
+
+post_migrate.connect(enqueue)
+""",
+    "late/management/commands/migrate.py": """
+from django.core.management.commands import migrate
+
+class Command(migrate.Command):
+    def handle(self, **options):
+        print("the project's own command")
+        super().handle(**options)
+""",
+}
+
+
+def environment() -> dict[str, str]:
+    tests = str(Path(__file__).parents[1])
+    return os.environ | {"PYTHONPATH": tests, "DJANGO_SETTINGS_MODULE": "settings"}
+
+
+def python(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, *words]
+    ran = subprocess.run(command, cwd=folder, env=environment(), capture_output=True, text=True)
+    print(ran.stdout, ran.stderr)
+    return ran
+
+
+def manage(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
+    return python(folder, "-m", "django", *words)
+
+
+def write_settings(folder: Path, databases: dict[str, Any], more: str = "") -> None:
+    (folder / "settings.py").write_text(f"{SETTINGS}DATABASES = {databases}\n{more}")
 
 
 def run_cases(folder: Path, database: dict[str, Any], *flags: str) -> str:
-    (folder / "settings.py").write_text(f"{SETTINGS}DATABASES = {{'default': {database}}}")
-    command = [sys.executable, "-m", "django", "test", "--settings=settings", "--noinput", *flags]
-    ran = subprocess.run(
-        [*command, "integrations.django_cases"],
-        cwd=folder,
-        env=os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])},
-        capture_output=True,
-        text=True,
-    )
-    print(ran.stderr)
-    return ran.stderr
+    write_settings(folder, {"default": database})
+    return manage(folder, "test", "--noinput", *flags, "integrations.django_cases").stderr
+
+
+def on_postgresql(**options: Any) -> dict[str, Any]:
+    server = conninfo_to_dict(postgres.server())
+    return {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": server.pop("dbname"),
+        "PASSWORD": server.pop("password", "p&ss @/word"),
+        "OPTIONS": server | {"assume_role": server["user"]} | options,
+    }
 
 
 def test_the_backend_on_a_file(tmp_path: Path) -> None:
@@ -44,14 +92,59 @@ def test_the_backend_on_a_file(tmp_path: Path) -> None:
 
 
 def test_the_backend_on_postgresql(tmp_path: Path) -> None:
-    server = conninfo_to_dict(postgres.server())
-    database = {
-        "ENGINE": "django.db.backends.postgresql",
-        "NAME": server.pop("dbname"),
-        "PASSWORD": server.pop("password", "p&ss @/word"),
-        "OPTIONS": server | {"assume_role": server["user"]},
+    assert "\nOK\n" in run_cases(tmp_path, on_postgresql())
+
+
+def test_transactions_and_loops_on_a_file(tmp_path: Path) -> None:
+    databases = {
+        "default": SQLITE | {"TEST": {"NAME": "test.db"}},
+        "same_file": SQLITE | {"TEST": {"MIRROR": "default"}},
     }
-    assert "\nOK\n" in run_cases(tmp_path, database)
+    write_settings(tmp_path, databases)
+    assert "\nOK\n" in manage(tmp_path, "test", "integrations.django_sqlite_cases").stderr
+
+
+def test_interleavings_next_to_a_busy_worker_give_results_that_are_possible_without_mqlite(
+    tmp_path: Path,
+) -> None:
+    options = {"timeout": PATIENCE_S, "init_command": "PRAGMA synchronous = OFF"}
+    database = SQLITE | {"OPTIONS": options}
+    write_settings(tmp_path, {"default": database, "plain": database | {"NAME": "plain.db"}})
+    assert manage(tmp_path, "migrate").returncode == 0
+    seeds = os.environ.get("MQLITE_TEST_SEEDS", "40")
+    command = [sys.executable, "-m", "django", "mqlite_worker", "--in-process", "--log-level=error"]
+    with subprocess.Popen(command, cwd=tmp_path, env=environment()) as worker:
+        try:
+            ran = python(tmp_path, "-c", f"from integrations.differential import *; main({seeds})")
+        finally:
+            worker.kill()
+    found = json.loads(ran.stdout)
+    assert (found["impossible"], found["failed with"]) == ([], 0)
+
+
+@pytest.mark.parametrize("database", ["file", "postgres"])
+def test_migrate_creates_the_queue_first_and_check_notices_what_is_missing(
+    tmp_path: Path, database: str
+) -> None:
+    more = "INSTALLED_APPS = ['early', 'mqlite.integrations.django', 'late']\n"
+    if database == "file":
+        write_settings(tmp_path, {"default": SQLITE}, more)
+    else:
+        schema = postgres.fresh_schema().rpartition("=")[2]
+        more += f"TASKS['default']['OPTIONS'] = {{'SCHEMA': '{schema}'}}"
+        write_settings(tmp_path, {"default": on_postgresql(isolation_level=REPEATABLE_READ)}, more)
+    for name, text in APPS.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+
+    checked = manage(tmp_path, "migrate", "--check")
+    assert (checked.returncode, "are missing" in checked.stderr) == (1, True)
+    migrated = manage(tmp_path, "migrate")
+    assert ("enqueued READY" in migrated.stdout, "the project's" in migrated.stdout) == (True, True)
+    assert manage(tmp_path, "migrate", "--check").returncode == 0
+    with (tmp_path / "settings.py").open("a") as settings:
+        settings.write("\nTASKS['default']['QUEUES'] += ['new']")
+    assert manage(tmp_path, "migrate", "--check").returncode == 1
 
 
 def test_a_database_in_memory_is_migrated_and_says_what_tasks_need(tmp_path: Path) -> None:

@@ -1,0 +1,96 @@
+"""With no worker, mqlite bounds the write-ahead log without failing the application's statements."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+import mqlite
+from mqlite.stores.sqlite.connection import open_second
+from mqlite.stores.sqlite.location import SqliteLocation, log_of
+from mqlite.stores.sqlite.maintenance.checkpoints import checkpoint_without_lock
+from mqlite.stores.sqlite.transactions import outbox
+from patience import eventually
+
+from .modes import alchemy_caller, django_caller
+
+LIMIT = 200_000
+INSERT = "INSERT INTO rows VALUES (zeroblob(20000))"
+
+
+@pytest.fixture
+def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setattr(outbox, "_attended", {})
+    monkeypatch.setattr(outbox, "_UNATTENDED_BYTES", LIMIT)
+    monkeypatch.setattr(outbox, "_OUTRUN_BYTES", 2 * LIMIT)
+    monkeypatch.setattr(outbox, "_EVERY_S", 0)
+    monkeypatch.setattr(outbox, "_STALLED_S", 0)
+    path = tmp_path / "unattended.db"
+    with mqlite.open(path) as mq, mq.transaction() as tx:
+        tx.execute("CREATE TABLE rows (data)")
+    with mqlite.open(path) as mq:
+        mq.create_queue("q")
+    return path
+
+
+@pytest.mark.parametrize("library", ["django", "sqlalchemy"])
+def test_transactions_that_read_first_succeed_and_the_log_stays_small(
+    file: Path, resources: ExitStack, library: str
+) -> None:
+    if library == "django":
+        caller = django_caller(file, resources, configured=True, transaction_mode="DEFERRED")
+    else:
+        caller = alchemy_caller(file, resources, configured=True)
+    for _ in range(25):
+        with caller.transaction():
+            caller.execute("SELECT count(*) FROM rows")
+            caller.execute(INSERT)
+            caller.outbox().send("q", b"x")
+    assert log_of(file).stat().st_size < 2 * LIMIT
+
+
+@pytest.mark.slow
+def test_a_sqlite3_loop_that_sends_is_not_failed_and_its_log_is_reset_afterwards(
+    file: Path,
+) -> None:
+    def salt() -> bytes:
+        return log_of(file).read_bytes()[16:24]
+
+    def send() -> None:
+        with connection:
+            connection.execute(INSERT)
+            mqlite.outbox(connection).send("q", b"x")
+
+    with closing(sqlite3.connect(file)) as connection:
+        mqlite.configure(connection)
+        connection.execute("PRAGMA synchronous = OFF")
+        with connection:
+            connection.executemany("INSERT INTO rows VALUES (?)", [(n,) for n in range(100)])
+        for _ in connection.execute("SELECT data FROM rows LIMIT 100"):
+            send()
+        before = salt()
+        eventually(lambda: send() or salt() != before)
+
+
+def test_a_checkpoint_without_the_lock_lets_writers_continue_but_not_reset_the_log(
+    file: Path, resources: ExitStack
+) -> None:
+    """A reset during the copy is what SQLite's WAL-reset bug needs."""
+    guard, second, writer = (
+        resources.enter_context(closing(open_second(SqliteLocation(file)))) for _ in range(3)
+    )
+
+    class Overtaken:
+        def execute(self, sql: str) -> sqlite3.Cursor:
+            writer.execute(sql).fetchall()
+            writer.execute(INSERT)
+            return second.execute(sql)
+
+    writer.execute(INSERT)
+    header = log_of(file).read_bytes()[:32]
+    frames, copied = checkpoint_without_lock(guard, Overtaken())
+    assert 0 < copied < frames
+    assert log_of(file).read_bytes()[:32] == header
