@@ -13,7 +13,7 @@ from mqlite.stores.sqlite.connection import open_second
 from mqlite.stores.sqlite.location import SqliteLocation, log_of
 from mqlite.stores.sqlite.maintenance.checkpoints import checkpoint_without_lock
 from mqlite.stores.sqlite.transactions import outbox
-from patience import eventually
+from patience import PATIENCE_S, eventually
 
 from .modes import alchemy_caller, django_caller
 
@@ -26,13 +26,15 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(outbox, "_attended", {})
     monkeypatch.setattr(outbox, "_UNATTENDED_BYTES", LIMIT)
     monkeypatch.setattr(outbox, "_OUTRUN_BYTES", 2 * LIMIT)
+    monkeypatch.setattr(outbox, "_OWN_CHECKPOINT_PAGES", LIMIT // 4096)
+    monkeypatch.setattr(outbox, "_SHARED_S", float("inf"))
     monkeypatch.setattr(outbox, "_EVERY_S", 0)
     monkeypatch.setattr(outbox, "_STALLED_S", 0)
     path = tmp_path / "unattended.db"
-    with mqlite.open(path) as mq, mq.transaction() as tx:
-        tx.execute("CREATE TABLE rows (data)")
-    with mqlite.open(path) as mq:
+    with mqlite.open(path, synchronous="OFF") as mq:
         mq.create_queue("q")
+        with mq.transaction() as tx:
+            tx.execute("CREATE TABLE rows (data)")
     return path
 
 
@@ -52,27 +54,41 @@ def test_transactions_that_read_first_succeed_and_the_log_stays_small(
     assert log_of(file).stat().st_size < 2 * LIMIT
 
 
-@pytest.mark.slow
-def test_a_sqlite3_loop_that_sends_is_not_failed_and_its_log_is_reset_afterwards(
-    file: Path,
+def send(connection: sqlite3.Connection) -> None:
+    with connection:
+        connection.execute(INSERT)
+        mqlite.outbox(connection).send("q", b"x")
+
+
+def connect(file: Path, resources: ExitStack) -> sqlite3.Connection:
+    connection = resources.enter_context(closing(sqlite3.connect(file, timeout=PATIENCE_S)))
+    mqlite.configure(connection)
+    connection.execute("PRAGMA synchronous = OFF")
+    return connection
+
+
+def test_a_sqlite3_loop_that_sends_succeeds_and_the_log_stays_small(
+    file: Path, resources: ExitStack
+) -> None:
+    connection = connect(file, resources)
+    for _ in range(15):
+        for _ in connection.execute("SELECT name FROM sqlite_master LIMIT 2"):
+            send(connection)
+    assert log_of(file).stat().st_size < 2 * LIMIT
+
+
+def test_with_a_second_writer_no_connection_checkpoints_but_the_log_is_reset(
+    file: Path, resources: ExitStack
 ) -> None:
     def salt() -> bytes:
         return log_of(file).read_bytes()[16:24]
 
-    def send() -> None:
-        with connection:
-            connection.execute(INSERT)
-            mqlite.outbox(connection).send("q", b"x")
-
-    with closing(sqlite3.connect(file)) as connection:
-        mqlite.configure(connection)
-        connection.execute("PRAGMA synchronous = OFF")
-        with connection:
-            connection.executemany("INSERT INTO rows VALUES (?)", [(n,) for n in range(100)])
-        for _ in connection.execute("SELECT data FROM rows LIMIT 100"):
-            send()
-        before = salt()
-        eventually(lambda: send() or salt() != before)
+    both = first, second = connect(file, resources), connect(file, resources)
+    for connection in (*[first] * 10, second, first, second):
+        send(connection)
+    assert [each.execute("PRAGMA wal_autocheckpoint").fetchone() for each in both] == [(0,), (0,)]
+    before = salt()
+    eventually(lambda: send(first) or send(second) or salt() != before)
 
 
 def test_a_checkpoint_without_the_lock_lets_writers_continue_but_not_reset_the_log(

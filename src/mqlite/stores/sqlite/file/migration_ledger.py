@@ -106,7 +106,7 @@ def digest_of(found: Mapping[str, str], applied: int) -> str:
 @cache
 def expected_schema(version: int) -> dict[str, str]:
     """Our tables and indexes after the first `version` migrations."""
-    connection = sqlite3.connect(":memory:", isolation_level=None)
+    connection = sqlite3.Connection(":memory:", isolation_level=None)
     try:
         connection.executescript(BOOKS)
         for migration in migrations()[:version]:

@@ -45,7 +45,7 @@ def check_library() -> None:
         raise SchemaMismatch(
             f"this Python uses SQLite {version}, the queue needs {needed} or later (STRICT tables)"
         )
-    connection = sqlite3.connect(":memory:")
+    connection = sqlite3.Connection(":memory:")
     try:
         connection.execute("SELECT json('{}')")
     except sqlite3.OperationalError:
@@ -65,7 +65,7 @@ def check_file(location: SqliteLocation, *, unfinished: bool = False, in_use: bo
         return
     try:
         uri = location.uri(mode="ro") if in_use else _reading(location, path)
-        connection = sqlite3.connect(uri, uri=True, isolation_level=None)
+        connection = sqlite3.Connection(uri, uri=True, isolation_level=None)
         try:
             _check(connection, path, unfinished)
         finally:

@@ -121,7 +121,7 @@ class SqliteJoined:
             told = runner.take_effects()
             if told:
                 text = effects.encode(told)
-                if not cursor.execute("PRAGMA wal_autocheckpoint").fetchone()[0]:
+                if outbox.leaves_checkpoints(self._connection):
                     text = PREPARED + text
                 cursor.execute(INSERT_EFFECTS, (text,))
         except BaseException:

@@ -8,9 +8,10 @@ from contextlib import closing, suppress
 from pathlib import Path
 from time import monotonic
 from typing import Final
+from weakref import WeakKeyDictionary
 
 from mqlite.runtime.interrupts import Elsewhere
-from mqlite.stores.sqlite.caller_connections import Caller, remember
+from mqlite.stores.sqlite.caller_connections import Caller, Known, remember
 from mqlite.stores.sqlite.connection import open_second, patiently
 from mqlite.stores.sqlite.fork_safety import no_fork
 from mqlite.stores.sqlite.location import SqliteLocation, log_of
@@ -27,15 +28,62 @@ _EVERY_S: Final = 0.05
 _STALLED_S: Final = 1.0
 _MOST_FILES: Final = 16
 
+_OWN_CHECKPOINT_PAGES: Final = _UNATTENDED_BYTES // 4096
+_SHARED_S: Final = 10.0
+"""How long after another connection's commit a sender is not taken for the only writer."""
+
 _attended: Final[dict[Path, _Log]] = {}
+_senders: Final[WeakKeyDictionary[Known, _Sender]] = WeakKeyDictionary()
 
 
 def wrote(caller: Caller) -> None:
     """Have receivers look for the commit of a send."""
     announce_outbox(caller.file)
-    attend_to(caller.file)
-    if caller.library == "sqlite3" or not remember(caller.connection).prepared:
-        bound_logs(in_background=True)  # no hook runs between this connection's transactions
+    known = remember(caller.connection)
+    if known.prepared and caller.library != "sqlite3":
+        attend_to(caller.file)  # the ORM's hook calls `bound_logs` between transactions
+        return
+    with known.lock:
+        if leaves_checkpoints(caller.connection):
+            _senders.setdefault(known, _Sender()).bound_log(caller)
+
+
+def leaves_checkpoints(connection: sqlite3.Connection) -> bool:
+    """Whether mqlite decides when this connection's writes are checkpointed."""
+    return _pragma(connection, "wal_autocheckpoint") in (0, _OWN_CHECKPOINT_PAGES)
+
+
+class _Sender:
+    """A connection on which mqlite runs only inside transactions, where no checkpoint can finish.
+
+    A checkpoint in another thread would have to take the write lock to catch up with it, and SQLite
+    fails a statement that needs the lock during a read. So the file's only writer checkpoints in its
+    own commits. That is safe, because the WAL-reset bug needs a second writer.
+    """
+
+    def __init__(self) -> None:
+        self._version: int | None = None
+        self._shared_until = self._check_at = 0.0
+
+    def bound_log(self, caller: Caller) -> None:
+        connection, now = caller.connection, monotonic()
+        version = _pragma(connection, "data_version")
+        if self._version not in (None, version):
+            self._shared_until = now + _SHARED_S
+            _pragma(connection, "wal_autocheckpoint = 0")
+        self._version = version
+        if now < self._shared_until:
+            attend_to(caller.file)
+            bound_logs(in_background=True)
+        elif now >= self._check_at:
+            self._check_at = now + _EVERY_S
+            if has_reached(log_of(caller.file), _UNATTENDED_BYTES):
+                _pragma(connection, f"wal_autocheckpoint = {_OWN_CHECKPOINT_PAGES}")
+
+
+def _pragma(connection: sqlite3.Connection, text: str) -> int:
+    [(value,)] = sqlite3.Cursor(connection).execute(f"PRAGMA {text}")
+    return int(value)
 
 
 def attend_to(database: Path) -> None:
