@@ -234,7 +234,9 @@ def interleave(alias, program, seed):
 
 
 def possible_without_mqlite(program):
-    parts = [n for n, (each, *_) in enumerate(program) for _ in range(1 + (each is session_withdraw))]
+    parts = [
+        n for n, (each, *_) in enumerate(program) for _ in range(1 + (each is session_withdraw))
+    ]
     for order in sorted(set(permutations(parts))):
         reset(PLAIN)
         steps = [operation(PLAIN, *arguments) for operation, *arguments in program]

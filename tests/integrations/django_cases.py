@@ -237,6 +237,8 @@ class Cases(SimpleTestCase):
         for value, error in ((object(), TypeError), (float("nan"), ValueError)):
             with pytest.raises(error):
                 note.enqueue(value)
+        with pytest.raises(mqlite.MessageTooLarge):  # before normalizing, which refuses a set
+            note.enqueue("x" * 3_000_000, {1})
         done = self.worked(note.enqueue("x" * 100_000))
         assert (seen, done.return_value, done.args) == (["x" * 100_000], 1, [])
 

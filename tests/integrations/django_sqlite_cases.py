@@ -15,6 +15,7 @@ import pytest
 from django.conf import settings
 from django.contrib.auth.models import Group
 from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
 from django.db import OperationalError, connection, connections, transaction
 from django.test import SimpleTestCase
 
@@ -208,7 +209,10 @@ class Cases(SimpleTestCase):
         def problems(**backends: Any) -> str:
             tasks = {alias: settings.TASKS["default"] | own for alias, own in backends.items()}
             with self.settings(TASKS=tasks):
-                return "\n".join(each.msg for each in checks.run_checks())
+                try:
+                    return "\n".join(each.msg for each in checks.run_checks())
+                except ImproperlyConfigured as error:  # from Django's own check, since 6.0
+                    return str(error)
 
         lazy = {"OPTIONS": {"SQLITE_LOCK": "first_write"}}
         assert problems(default=lazy) == ""

@@ -174,7 +174,13 @@ with mq:
     mq.create_queue("q")
     mq.create_queue("idle")
     sent = {}
-    for way in (with_driver, with_sqlalchemy, with_django, with_async_driver, with_async_sqlalchemy):
+    for way in (
+        with_driver,
+        with_sqlalchemy,
+        with_django,
+        with_async_driver,
+        with_async_sqlalchemy,
+    ):
         if running := way():
             asyncio.run(running)
         sent[way.__name__] = [len(mq.receive(queue, max_messages=9)) for queue in ("q", "default")]

@@ -27,7 +27,7 @@ from mqlite.integrations.django.compat import (
     task_backends,
 )
 from mqlite.integrations.django.results import TaskCall, TaskRecord
-from mqlite.model import QueueInfo
+from mqlite.model import MAX_MESSAGE_BYTES, QueueInfo
 from mqlite.receiver.options import ReceiverOptions, read_options
 from mqlite.receiver.routes import Route
 from mqlite.requests.base import Asking
@@ -35,7 +35,8 @@ from mqlite.requests.checks import positive_ms
 from mqlite.requests.queues import create_queue
 from mqlite.requests.settings import stored as stored_settings
 from mqlite.runtime.safe_logging import get_logger
-from mqlite.stores.sqlite.transactions.django_setup import LockMode
+from mqlite.serialization.encoders import check_size
+from mqlite.stores.sqlite.transactions.django_setup import AtomicLock
 from mqlite.tasks import periodic
 from mqlite.tasks.execution import DEFAULT_UNKNOWN_WAIT, QUEUE_SETTINGS, UnknownTasks, route_of
 from mqlite.tasks.retries import MAX_ATTEMPTS
@@ -57,7 +58,7 @@ class BackendOptions(msgspec.Struct, rename="upper", forbid_unknown_fields=True)
     unknown_wait: Any = DEFAULT_UNKNOWN_WAIT
     queue: dict[str, Any] = {}
     worker: dict[str, Any] = {}
-    sqlite_lock: LockMode = "first_query"
+    sqlite_lock: AtomicLock = "first_query"
 
 
 class MqliteBackend(BaseTaskBackend):
@@ -108,6 +109,7 @@ class MqliteBackend(BaseTaskBackend):
                 f"{task.module_path} names another task, which a worker would run instead; give "
                 "each function its own name"
             )
+        _refuse_oversized(args, kwargs)
         due = task.run_after
         call = TaskCall(results.as_json(args), results.as_json(kwargs), int(task.priority), due)
         at = timezone.make_aware(due) if due and timezone.is_naive(due) else due
@@ -231,6 +233,17 @@ def backends_in(connection: Any) -> list[MqliteBackend]:
     """Those whose DATABASE this is. None in memory, so that tests which enqueue nothing need no file."""
     found = [each for each in all_backends() if each.config.database == connection.alias]
     return found if found and database.is_supported(connection) else []
+
+
+def _refuse_oversized(args: Any, kwargs: Any) -> None:
+    """Normalizing the arguments takes many times the memory of their JSON. The exact limit is applied
+    afterwards, because Django encodes some types differently."""
+    try:
+        size = len(msgspec.json.encode((args, kwargs)))
+    except (TypeError, ValueError, OverflowError):
+        return  # Django decides which types are accepted
+    if size > 2 * MAX_MESSAGE_BYTES:
+        check_size(size, MAX_MESSAGE_BYTES)
 
 
 def _is_same(found: Any, enqueued: Any) -> bool:

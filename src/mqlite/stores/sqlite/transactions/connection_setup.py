@@ -43,7 +43,7 @@ def configure(connection: Any) -> None:
         _prepare(recognise(connection).connection)
 
 
-def configure_for_app(connection: Any, lock: django_setup.LockMode) -> None:
+def configure_for_app(connection: Any, lock: django_setup.AtomicLock) -> None:
     """Set up a Django connection for mqlite's Django app. A call of `configure` takes precedence."""
     _prepare(recognise(connection).connection)
     django_setup.install(connection, lock, explicit=False)

@@ -29,7 +29,7 @@ from mqlite.stores.sqlite.transactions.statement_kinds import (
 )
 from mqlite.stores.transactions.orm import unproxied
 
-LockMode = Literal["first_query", "first_write"]
+AtomicLock = Literal["first_query", "first_write"]
 
 _log: Final = get_logger("mqlite")
 
@@ -38,7 +38,7 @@ class _Locking:
     """An execute wrapper for one of Django's connection objects, which outlives reconnects."""
 
     def __init__(self) -> None:
-        self.mode: LockMode = "first_query"
+        self.mode: AtomicLock = "first_query"
         self.explicit = False
         self.for_update = False
         """Whether the next statement was compiled from `select_for_update`."""
@@ -46,7 +46,7 @@ class _Locking:
         """The driver's `total_changes` before the current transaction."""
         self._lock_pending = False
 
-    def mode_of(self, connection: Any) -> LockMode | None:
+    def mode_of(self, connection: Any) -> AtomicLock | None:
         return None if getattr(connection, "transaction_mode", None) else self.mode
 
     def __call__(self, execute: Any, sql: str, parameters: Any, many: bool, context: Any) -> Any:
@@ -90,7 +90,7 @@ class _Locking:
         self._lock_pending = False
 
 
-def install(connection: Any, mode: LockMode, *, explicit: bool) -> None:
+def install(connection: Any, mode: AtomicLock, *, explicit: bool) -> None:
     """May be called repeatedly. An `explicit` mode is replaced only by another explicit one."""
     locking = _locking_of(connection)
     if locking is None:
@@ -138,4 +138,5 @@ def _noting_for_update(compiler: type) -> type:
                 locking.for_update = True
             return super().as_sql(*args, **kwargs)
 
+    SQLCompiler.__qualname__ = compiler.__qualname__  # for its repr
     return SQLCompiler

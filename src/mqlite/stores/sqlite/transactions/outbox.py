@@ -32,8 +32,8 @@ _OWN_CHECKPOINT_PAGES: Final = _UNATTENDED_BYTES // 4096
 _SHARED_S: Final = 10.0
 """How long after another connection's commit a sender is not taken for the only writer."""
 
-_attended: Final[dict[Path, _Log]] = {}
-_senders: Final[WeakKeyDictionary[Known, _Sender]] = WeakKeyDictionary()
+_attended: Final[dict[Path, _UnattendedLog]] = {}
+_senders: Final[WeakKeyDictionary[Known, _PlainSender]] = WeakKeyDictionary()
 
 
 def wrote(caller: Caller) -> None:
@@ -45,7 +45,7 @@ def wrote(caller: Caller) -> None:
         return
     with known.lock:
         if leaves_checkpoints(caller.connection):
-            _senders.setdefault(known, _Sender()).bound_log(caller)
+            _senders.setdefault(known, _PlainSender()).bound_log(caller)
 
 
 def leaves_checkpoints(connection: sqlite3.Connection) -> bool:
@@ -53,7 +53,7 @@ def leaves_checkpoints(connection: sqlite3.Connection) -> bool:
     return _pragma(connection, "wal_autocheckpoint") in (0, _OWN_CHECKPOINT_PAGES)
 
 
-class _Sender:
+class _PlainSender:
     """A connection on which mqlite runs only inside transactions, where no checkpoint can finish.
 
     A checkpoint in another thread would have to take the write lock to catch up with it, and SQLite
@@ -91,7 +91,7 @@ def attend_to(database: Path) -> None:
     if database not in _attended:
         if len(_attended) >= _MOST_FILES:
             _attended.pop(next(iter(_attended.copy())), None)
-        _attended[database] = _Log(database)
+        _attended[database] = _UnattendedLog(database)
 
 
 def bound_logs(*, in_background: bool = False) -> None:
@@ -109,7 +109,7 @@ def bound_logs(*, in_background: bool = False) -> None:
                     log.checkpoint()
 
 
-class _Log:
+class _UnattendedLog:
     """The write-ahead log of a file whose checkpoints callers leave to us."""
 
     def __init__(self, database: Path) -> None:
