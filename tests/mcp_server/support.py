@@ -80,7 +80,8 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     "list_keys": {"after_id": "e7" * 16, "limit": 10, "sort": "id_asc"},
     "revoke_key": {"id": "e734810a9f634d75bd8a029c1f7e5062"},
 }
-"""Every tool with every argument that it takes in one call."""
+"""Every tool with every argument that it sends to the broker in one call."""
+NOT_SENT = {"section", "offset", "full"}
 
 
 class Result(NamedTuple):

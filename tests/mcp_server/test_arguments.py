@@ -11,14 +11,14 @@ from client.stub import StubBroker
 from mqlite.mcp.forwarding import Argument
 from mqlite.mcp.tools import TOOLS
 
-from .support import EXAMPLES, Agent
+from .support import EXAMPLES, NOT_SENT, Agent
 
 REQUIRED = [
     (tool.name, argument.name) for tool in TOOLS for argument in tool.arguments if argument.required
 ]
 WRONG: dict[str, list[Any]] = {
     "string": [7, True, None, ["x"], {"x": 1}, "\ud800"],
-    "integer": ["7", 7.0, 7.5, True, None, [7], 2**63, -(2**63)],
+    "integer": ["7", 2.0**60, 7.5, True, None, [7], 2**63, -(2**63)],
     "boolean": ["true", 1, None],
     "array": ["x", '["x"]', 5, {"0": "x"}, None],
 }
@@ -26,7 +26,7 @@ EVERY = [(tool.name, argument) for tool in TOOLS for argument in tool.arguments]
 
 
 def test_the_examples_hold_every_argument() -> None:
-    known = {tool.name: {argument.name for argument in tool.arguments} for tool in TOOLS}
+    known = {tool.name: {argument.name for argument in tool.arguments} - NOT_SENT for tool in TOOLS}
     known["purge"].remove("all")  # max and all mutually exclusive
     assert {name: set(example) for name, example in EXAMPLES.items()} == known
 
@@ -43,6 +43,8 @@ def test_missing(stub: StubBroker, stub_agent: Agent, tool: str, argument: str) 
 @pytest.mark.parametrize(("tool", "argument"), EVERY, ids=lambda part: getattr(part, "name", part))
 def test_mistyped(stub: StubBroker, stub_agent: Agent, tool: str, argument: Argument) -> None:
     for value in WRONG[argument.kind.type]:
+        if value is None and not argument.required:
+            continue
         answer = stub_agent.call(tool, **{**EXAMPLES[tool], argument.name: value})
         assert answer.code == "invalid_argument", value
         assert f" {argument.name} must be " in answer.text, value
@@ -82,7 +84,7 @@ def test_mistyped_items(
         ("list_keys", "sort", "id_asc, created_desc"),
     ],
 )
-@pytest.mark.parametrize("value", ["", "ACTIVE", "dead", "created_asc", "mqk_secret"])
+@pytest.mark.parametrize("value", ["ACTIVE", "dead", "created_asc", "mqk_secret"])
 def test_a_word_of_no_vocabulary(
     stub: StubBroker, stub_agent: Agent, tool: str, argument: str, words: str, value: str
 ) -> None:
@@ -123,3 +125,9 @@ def test_purge_wants_a_bound_or_all(
     assert answer.code == "invalid_argument"
     assert said in answer.text
     assert stub.requests == []
+
+
+def test_null_and_an_empty_choice_count_as_omitted(stub: StubBroker, stub_agent: Agent) -> None:
+    stub_agent.ok("peek", queue="q", state="", max=7.0, expr=None, full=None)
+    assert stub.last.body == {"queue": "q", "max": 7}
+    assert stub_agent.call("purge", queue="q", max=None).code == "invalid_argument"

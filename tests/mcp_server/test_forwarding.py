@@ -12,7 +12,7 @@ from client.stub import NO_PATH, StubBroker
 from mqlite.mcp.tools import TOOLS
 from mqlite.wire.contract import Safety
 
-from .support import EXAMPLES, TOKEN, Agent
+from .support import EXAMPLES, NOT_SENT, TOKEN, Agent
 
 ROUTES = {
     "observe": "AdminService/Observe",
@@ -82,7 +82,7 @@ def test_the_request(stub: StubBroker, stub_agent: Agent, tool: str) -> None:
         (tool.name, argument.name)
         for tool in TOOLS
         for argument in tool.arguments
-        if not argument.required and argument.name != "all"
+        if not argument.required and argument.name not in {"all", *NOT_SENT}
     ],
 )
 def test_what_is_left_out_is_not_sent(

@@ -52,6 +52,14 @@ DOCUMENTED: dict[str, tuple[list[str], list[str]]] = {
     "list_keys": ([], ["after_id", "limit", "sort"]),
     "revoke_key": (["id"], []),
 }
+DOCUMENTED["observe"][1].append("section")
+for paged in (
+    *("observe", "list_stats", "list_queues", "failures", "list_workers", "list_attempts"),
+    *("list_failure_groups", "list_task_stats"),
+):
+    DOCUMENTED[paged][1].extend(["offset", "full"])
+for whole in "receive", "receive_deferred", "peek", "get_job", "list_jobs":
+    DOCUMENTED[whole][1].append("full")
 
 
 READING = (
@@ -110,6 +118,7 @@ def test_arrays_and_closed_vocabularies(listed: dict[str, Tool]) -> None:
     }
     assert narrowed == {
         ("receive_deferred", "seq_numbers"): {"type": "integer"},
+        ("observe", "section"): ["queues", "messages", "storage", "maintenance", "http"],
         ("redrive", "seq_numbers"): {"type": "integer"},
         ("peek", "state"): ["active", "locked", "deferred", "scheduled", "dead_lettered"],
         ("enqueue", "after"): {"type": "string"},

@@ -1,7 +1,7 @@
 """What calling a tool does: check the arguments, ask the broker, answer what it says.
 
-The SDK advertises a schema of the arguments and applies none. Nothing is converted here: an agent
-that misspells an argument or quotes a number is told so.
+The SDK advertises a schema of the arguments and applies none. An agent that misspells an argument
+or quotes a number gets an error.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from msgspec.inspect import type_info
 
 from mqlite.errors import InvalidArgument
 from mqlite.mcp.broker import MAX_SHOWN, BrokerClient, tool_error
+from mqlite.mcp.shortening import SECTIONS, JsonObject, shortened
 from mqlite.requests.base import Request
 from mqlite.requests.checks import json_text
 from mqlite.requests.queues import ListQueues
-from mqlite.wire.contract import BY_REQUEST, Rpc
+from mqlite.wire.contract import BY_REQUEST, Rpc, Safety
 
 Given = Mapping[str, Any]
-JsonObject = dict[str, Any]
 
 _NONE: Final[Mapping[str, Any]] = {}
 _CREATED: Final = "{}\n"
@@ -63,11 +63,12 @@ def tool(
     required: Mapping[str, str] = _NONE,
     optional: Mapping[str, str] = _NONE,
     kinds: Mapping[str, JsonType] = _NONE,
+    shown: Sequence[str] = (),
     **more: Any,
 ) -> Tool:
     """The tool that makes this request of the broker, and is named after it. Each argument is
     described here. It is of the kind of the request's field, or text where there is none, unless
-    `kinds` says more."""
+    `kinds` says more. `shown` are its arguments of `_SHOWN`."""
     asked: Any = type_info(asks)
     known = {field.name: kind_of(field.type) for field in asked.fields} | {**kinds}
     arguments = (
@@ -76,17 +77,34 @@ def tool(
         for name, text in described.items()
     )
     name = re.sub(r"\B([A-Z])", r"_\1", asks.__name__).lower()
-    return Tool(name, BY_REQUEST[asks], about, tuple(arguments), **more)
+    return Tool(
+        name, BY_REQUEST[asks], about, (*arguments, *map(_SHOWN.__getitem__, shown)), **more
+    )
 
 
 async def call(broker: BrokerClient, tool: Tool, given: Given) -> str:
-    """The broker's answer as it stands. Raises ToolError."""
+    """The broker's response, shortened if it is too long. Raises ToolError."""
+    given = _normalized(tool.arguments, given)
     try:
         check(tool.arguments, given)
-        request = tool.request(given)
+        request = tool.request({name: given[name] for name in given if name not in _SHOWN})
     except InvalidArgument as problem:
         raise tool_error(problem.code, str(problem)) from None
-    return await tool.run(broker, tool, request)
+    text = await tool.run(broker, tool, request)
+    return shortened(tool.name, text, given, reads=tool.rpc.safety is Safety.READ)
+
+
+def _normalized(expected: Sequence[Argument], given: Given) -> Given:
+    """Many hosts send null or an empty choice for an argument that the agent left out, and some
+    write every number as a float."""
+    meant = dict(given)
+    for name, kind, _, required in expected:
+        value = given.get(name)
+        if not required and (value is None or (value == "" and kind.accepted)):
+            meant.pop(name, None)
+        elif isinstance(value, float) and value.is_integer() and abs(value) < 2**53:
+            meant[name] = int(value) if kind is INTEGER else value
+    return meant
 
 
 class _Listed(msgspec.Struct):
@@ -217,6 +235,17 @@ class Argument(NamedTuple):
     kind: JsonType
     about: str
     required: bool = True
+
+
+_SHOWN: Final = {
+    name: Argument(name, kind, about, required=False)
+    for name, kind, about in (
+        ("section", one_of(SECTIONS), "Only this part of the snapshot."),
+        ("offset", INTEGER, "Skip this many items, to continue a result that was shortened."),
+        ("full", SWITCH, "true: do not shorten the result, however long it is."),
+    )
+}
+"""The arguments that select from the response. The broker does not get them."""
 
 
 def schema(expected: Sequence[Argument]) -> dict[str, Any]:

@@ -63,6 +63,8 @@ INSTRUCTIONS: Final = (
     "for its result. A received message with a `job_id` is a job: give `complete` its "
     "result.\n"
     "\n"
+    "A long result is shortened: its `omitted` says what is missing, and how to get it.\n"
+    "\n"
     "A tool that fails returns `error:`, a code and a description. After `unavailable` "
     "nothing was\n"
     "done, and the call can be retried. After `outcome_unknown` it may have been done: "
@@ -74,6 +76,9 @@ INSTRUCTIONS: Final = (
 
 _REPEATS: Final = Hints(repeats=True)
 _REMOVES: Final = Hints(destroys=True, repeats=True)
+
+_WHOLE: Final = ("full",)
+_PAGED: Final = ("offset", "full")
 
 _QUEUE: Final = {"queue": "Name of the queue, or of a subscription."}
 _LEASE: Final = {
@@ -98,16 +103,19 @@ TOOLS: Final = (
         " what was done, how long storage took, maintenance, filter failures and HTTP requests."
         " Look at collection.state first: unless it is available, counts are missing, not zero."
         " Needs a monitor or manage credential.",
+        shown=("section", "offset", "full"),
     ),
     tool(
         reports.ListStats,
         "Count the messages of every queue by state, with those that have failed and will "
         "be retried (retrying), the age of the oldest, and what is paused. Start here; "
         "observe returns far more. Needs a monitor or manage credential.",
+        shown=_PAGED,
     ),
     tool(
         queues.ListQueues,
         "List the queues and subscriptions with their settings.",
+        shown=_PAGED,
     ),
     tool(
         queues.CreateQueue,
@@ -145,6 +153,7 @@ TOOLS: Final = (
             "wait_time_ms": "How long to wait for the first message, in milliseconds: 0 (the"
             " default) to 20000.",
         },
+        shown=_WHOLE,
     ),
     tool(
         settling.Complete,
@@ -198,7 +207,8 @@ TOOLS: Final = (
         "Receive and lock deferred messages by their numbers, with new lock tokens. Settle them"
         " like received ones. Numbers that are not deferred are skipped, and so are jobs that are"
         " blocked or limited.",
-        {**_QUEUE, "seq_numbers": "The seq_numbers, at most 256."},
+        {**_QUEUE, "seq_numbers": "The seq_numbers."},
+        shown=_WHOLE,
     ),
     tool(
         receiving.Peek,
@@ -220,12 +230,14 @@ TOOLS: Final = (
             "failure_group": "Only the messages of this group of list_failure_groups.",
         },
         kinds={"state": one_of(STATES), "newest_first": SWITCH, "explain": SWITCH},
+        shown=_WHOLE,
     ),
     tool(
         receiving.Failures,
         "List the failed deliveries of a message with their errors, newest first. Check it "
         "before you redrive a dead letter.",
         {**_QUEUE, "seq_number": "The message's seq_number, as received or peeked."},
+        shown=_PAGED,
     ),
     tool(
         receiving.Stats,
@@ -295,6 +307,7 @@ TOOLS: Final = (
             "wait_time_ms": "How long to wait for its end, in milliseconds: 0 (the default) to"
             " 20000."
         },
+        shown=_WHOLE,
     ),
     tool(
         jobs.ListJobs,
@@ -308,6 +321,7 @@ TOOLS: Final = (
             "limit": "At most this many: 100 by default, up to 1000.",
         },
         kinds={"state": one_of(JOB_STATES)},
+        shown=_WHOLE,
     ),
     tool(
         jobs.CancelJob,
@@ -322,6 +336,7 @@ TOOLS: Final = (
         activity.ListWorkers,
         "List the workers: host, process, version, queues, capacity, memory, last heartbeat, and the"
         " jobs that each runs. A worker is dead after 30 seconds without a heartbeat.",
+        shown=_PAGED,
     ),
     tool(
         activity.DrainWorker,
@@ -335,6 +350,7 @@ TOOLS: Final = (
         "List the attempts of a job or message, oldest first: worker, waiting and running time, error"
         " and traceback. Give either id, or queue and seq_number.",
         optional={**_JOB_ID, **_QUEUE, "seq_number": "The seq_number of a message."},
+        shown=_PAGED,
     ),
     tool(
         activity.ListFailureGroups,
@@ -342,6 +358,7 @@ TOOLS: Final = (
         " group first. Start here to find out what is failing: list_attempts shows the traceback of a"
         " group's seq_number, and bulk_step acts on its id.",
         optional={"queue": "Only of this queue.", "task": "Only of this task."},
+        shown=_PAGED,
     ),
     tool(
         activity.ListTaskStats,
@@ -351,6 +368,7 @@ TOOLS: Final = (
             "queue": "Only of this queue.",
             "window_ms": "The window in milliseconds: an hour by default, up to 7 days.",
         },
+        shown=_PAGED,
     ),
     tool(
         bulk.BulkStep,

@@ -1,0 +1,169 @@
+"""Shortens a result so that it fits into an agent's context, and says what was left out."""
+
+from __future__ import annotations
+
+import json
+from bisect import bisect_left
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from mqlite.model import QueueConfig
+
+MAX_RESULT: Final = 48_000
+"""In characters. Common hosts refuse a result of more than 25,000 tokens."""
+SECTIONS: Final = ("queues", "messages", "storage", "maintenance", "http")
+
+JsonObject = dict[str, Any]
+
+_BUDGET: Final = MAX_RESULT - 1_500  # the rest is for the notes
+_FIELD_LENGTHS: Final = (40_000, 16_000, 4_000, 1_000)
+"""Multiples of four, so that the start of a base64 body can be decoded."""
+_ONE_ITEM: Final = ("get_job", "cancel_job")
+"""Their response is the item itself, and not an object that holds items."""
+_FULL: Final = "call again with full: true"
+_PEEK: Final = "call peek with the message's seq_number as from_seq, max: 1 and full: true"
+_GET_JOB: Final = "call get_job with full: true"
+_WHOLE_FIELD: Final = {
+    **dict.fromkeys(("receive", "receive_deferred", "peek"), _PEEK),
+    **dict.fromkeys(("enqueue", "cancel_job", "list_jobs"), _GET_JOB),
+}
+_CURSORS: Final[dict[str, Callable[[JsonObject, JsonObject], tuple[str, Any]]]] = {
+    "peek": lambda last, following: ("from_seq", following["seq_number"]),
+    "list_jobs": lambda last, following: ("before_seq", last["seq_number"]),
+    "list_keys": lambda last, following: ("after_id", last["id"]),
+}
+"""The argument that continues between two items, for the tools that have one."""
+
+
+def shortened(tool: str, text: str, shown: Mapping[str, Any], *, reads: bool) -> str:
+    """The broker's response, unchanged if it fits. `shown` has the arguments `full`, `offset` and
+    `section`. Only a tool that `reads` loses items: a received message must keep its lock token."""
+    full, offset, section = shown.get("full"), max(shown.get("offset", 0), 0), shown.get("section")
+    if not (offset or section) and (full or len(text) <= MAX_RESULT):
+        return text
+    result: JsonObject = json.loads(text)
+    notes: list[str] = []
+    if section:
+        result = {name: result.get(name) for name in ("collection", section)}
+    if tool == "observe" and not full:
+        result = _without_zeros(result)
+        notes.append("counters that are zero, and histogram buckets; give a section and full: true")
+    listed = (section or "queues") if tool == "observe" else _longest_list(result)
+    if offset and isinstance(result.get(listed), list):
+        result[listed] = result[listed][offset:]
+    if full:
+        return _written(result)
+    if tool == "list_queues" and not _fits(result):
+        result[listed] = [*map(_without_defaults, result[listed])]
+        notes.append(f"settings that have their default; {_FULL}")
+    if tool == "observe" and not section and not _fits(result) and result.get("messages"):
+        _drop_items(result, "messages", least=0)
+        kept = len(result["messages"])
+        notes.append(f'messages after the first {kept}; give section: "messages", offset: {kept}')
+    result = _cut_fields(tool, result, notes)
+    if (
+        reads
+        and tool not in _ONE_ITEM
+        and not _fits(result)
+        and isinstance(result.get(listed), list)
+    ):
+        notes += _page(tool, result, listed, offset)
+    return _written(result | {"omitted": notes} if notes else result)
+
+
+def _written(value: Any) -> str:
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+
+
+def _fits(result: JsonObject) -> bool:
+    return len(_written(result)) <= _BUDGET
+
+
+def _longest_list(result: JsonObject) -> str:
+    lengths = {name: len(value) for name, value in result.items() if isinstance(value, list)}
+    return max(lengths, key=lengths.__getitem__, default="")
+
+
+def _without_zeros(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {name: _without_zeros(each) for name, each in value.items() if name != "buckets"}
+    if isinstance(value, list):
+        return [_without_zeros(each) for each in value if not _is_zero(each)]
+    return value
+
+
+def _is_zero(row: Any) -> bool:
+    if not isinstance(row, dict):
+        return False
+    counted = row["duration_seconds"] if "rpc" in row and "count" not in row else row
+    return bool(counted.get("count") == 0 and not row.get("retries"))
+
+
+def _without_defaults(queue: JsonObject) -> JsonObject:
+    defaults = msgspec.structs.asdict(QueueConfig())
+    return {k: value for k, value in queue.items() if k not in defaults or defaults[k] != value}
+
+
+def _cut_fields(tool: str, result: JsonObject, notes: list[str]) -> JsonObject:
+    """Cut the long fields of its items, as little as possible. A cut field gets another name, so that
+    it cannot be taken for the whole value."""
+    if _fits(result):
+        return result
+    names: set[str] = set()
+
+    def cut(value: Any, length: int) -> Any:
+        if isinstance(value, list):
+            return [cut(each, length) for each in value]
+        if not isinstance(value, dict):
+            return value
+        item = {}
+        for name, field in value.items():
+            text = field if isinstance(field, str) else _written(field)
+            if len(text if text is not field else _written(text)) <= length:
+                item[name] = field
+                continue
+            names.add(name)
+            start = text[:length]
+            while len(_written(start)) > length + 2:  # an escaped character takes up to six
+                start = start[: len(start) // 2]
+            item[f"{name}_truncated"] = start
+        return item
+
+    # The long fields of a snapshot are lists of counters, which are worth more than further queues.
+    for length in (16_000,) if tool == "observe" else _FIELD_LENGTHS:
+        if tool in _ONE_ITEM:
+            shorter: JsonObject = cut(result, length)
+        else:
+            shorter = {name: cut(value, length) for name, value in result.items()}
+        if _fits(shorter):
+            break
+    if names:
+        notes.append(
+            f"the end of long fields ({', '.join(sorted(names))}), whose start is in NAME_truncated;"
+            f" {_WHOLE_FIELD.get(tool, _FULL)}"
+        )
+    return shorter
+
+
+def _drop_items(result: JsonObject, listed: str, least: int) -> None:
+    items = result[listed]
+    too_many = bisect_left(
+        range(len(items) + 1), True, key=lambda n: not _fits(result | {listed: items[:n]})
+    )
+    result[listed] = items[: max(too_many - 1, least)]
+
+
+def _page(tool: str, result: JsonObject, listed: str, offset: int) -> list[str]:
+    items = result[listed]
+    _drop_items(result, listed, least=1)
+    kept = len(result[listed])
+    if kept == len(items):
+        return []
+    argument, value = "offset", offset + kept
+    if tool in _CURSORS:
+        argument, value = _CURSORS[tool](items[kept - 1], items[kept])
+        if tool != "list_jobs":  # the broker's own cursor would skip what was dropped here
+            result[f"next_{argument}"] = value
+    return [f"{len(items) - kept} more {listed}; call again with {argument}: {_written(value)}"]
