@@ -6,6 +6,7 @@ import os
 import shutil
 import subprocess
 import sys
+from base64 import b64encode
 from pathlib import Path
 from typing import Any
 
@@ -144,3 +145,40 @@ def test_a_copied_command_does_the_same(tab: Tab, mq: Embedded, form: str, tmp_p
             reply = Api(url, None).post_to(f"/mqlite.v1.{method}", body)
             assert reply.status == 200, reply.raw
         assert what_is_there(mq) == what_is_there(other)
+
+
+def test_no_command_is_offered_that_would_send_another_message(tab: Tab) -> None:
+    def sent(**message: Any) -> tuple[str, dict[str, Any]]:
+        return "QueueService/Send", {"queue": "q", "messages": [{"body": "eA==", **message}]}
+
+    def scheduled(**more: Any) -> tuple[str, dict[str, Any]]:
+        schedule = {"name": "n", "cron": "0 3 * * *", "message": MESSAGE, **more}
+        return "AdminService/UpdateSchedule", {"queue": "q", "name": "n", "schedule": schedule}
+
+    odd = [{"a=b": "c"}, {" a": "b"}, {"a\x1f": "b"}, {"": "b"}, {"a": "b,c=d"}, {"a": None}, ["a"]]
+    refused = [
+        *(sent(properties=each) for each in odd),
+        sent(body=b64encode(b"\xef\xbb\xbf{}").decode(), content_type="application/JSON"),
+        sent(body=b64encode(b"x" * 140_000).decode()),
+        sent(a_later_field="x"),
+        scheduled(job={"retain_ms": 5}),
+        scheduled(clock_change="once"),
+        ("AdminService/BulkStep", {"action": "delete", "properties": {"a": "b,c=d"}}),
+        ("AdminService/BulkStep", {"action": "delete", "states": ["failed", "queued"]}),
+    ]
+    offered = [sent(properties={"a b": " c=d "}), scheduled()]
+    large = sent(body=b64encode(b"x" * 140_000).decode())
+    *commands, as_curl = tab.page.evaluate(
+        """async (steps) => {
+            const main = document.querySelector("script[type=module]").src;
+            const { mqlite, curl } = await import(main.replace("main.js", "commands.js"));
+            const requests = steps.map(([method, body]) => ({method, body}));
+            return [...requests.slice(0, -1).map(mqlite), curl(requests.at(-1))];
+        }""",
+        [*refused, *offered, large],
+    )
+    assert [each is None for each in commands] == [True] * len(refused) + [False] * len(offered)
+    Api(tab.url, None).post("CreateQueue", {"name": "q"})
+    subprocess.run(["bash"], input=as_curl, text=True, check=True, capture_output=True)
+    [message] = Api(tab.url, None).post("Peek", {"queue": "q"}).json["messages"]
+    assert message["body"] == large[1]["messages"][0]["body"]

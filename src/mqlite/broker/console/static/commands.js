@@ -16,18 +16,29 @@ function quote(word) {
   return `'${text.replace(CONTROLS, (found) => `'$'${escaped(found)}''`)}'`;
 }
 
+// Linux refuses to start a program with an argument of 128 KiB.
+const isTooLong = (word) => new TextEncoder().encode(word).length >= 128 * 1024 - 1;
+
 /** As curl. The token is taken from the environment, and stays out of the list of processes. */
 export function curl({ method, body }) {
-  const call = `curl -sS -d ${quote(JSON.stringify(body))} ${quote(address(`mqlite.v1.${method}`))}`;
+  const json = JSON.stringify(body);
+  const data = isTooLong(json) ? `@<(printf %s ${quote(json)})` : quote(json);
+  const call = `curl -sS -d ${data} ${quote(address(`mqlite.v1.${method}`))}`;
   return session.token ? `${call} -H @- <<< "Authorization: Bearer $MQLITE_TOKEN"` : call;
 }
+
+/** The value of a flag that no command line can express. */
+const IMPOSSIBLE = Symbol();
+
+// No argument can hold NUL or a lone surrogate.
+const isPossible = (word) => word !== IMPOSSIBLE && !/[\0\p{Cs}]/u.test(word) && !isTooLong(word);
 
 /** As a command of `mqlite`; null where there is none that does the same. */
 export function mqlite({ method, body }) {
   const command = COMMANDS[method.split("/")[1]]?.(body);
   if (!command) return null;
   const [name, words, given = {}] = command;
-  if ([...words, ...Object.values(given)].some((word) => String(word).includes("\0"))) return null;
+  if (![...words, ...Object.values(given)].every(isPossible)) return null;
   const flags = Object.entries(given)
     .filter(([, value]) => value || value === 0)
     .flatMap(([flag, value]) => (value === true ? `--${flag}` : [`--${flag}`, quote(value)]));
@@ -38,7 +49,20 @@ export function mqlite({ method, body }) {
 const lasting = (ms) => (ms > 0 ? writeDuration(ms) : ms);
 const moment = (ms) => ms && new Date(ms).toISOString();
 
-const pairs = (properties = {}) => Object.entries(properties).map((pair) => pair.join("=")).join(",");
+// The command splits at commas and at the first "=", and trims keys.
+const isPlain = ([key, value]) =>
+  typeof value === "string" && !value.includes(",") && !/^$|[,=]|^[\s\x1c-\x1f\x85]|[\s\x1c-\x1f\x85]$/.test(key);
+
+function pairs(properties = {}) {
+  if (typeof properties !== "object" || Array.isArray(properties)) return IMPOSSIBLE;
+  const entries = Object.entries(properties ?? {});
+  return entries.every(isPlain) ? entries.map((pair) => pair.join("=")).join(",") : IMPOSSIBLE;
+}
+
+/** Whether an object says nothing beyond these fields. */
+const hasOnly = (object, ...names) => Object.entries(object).every(([name, value]) => !value || names.includes(name));
+
+const CONTENT = ["body", "group_id", "subject", "correlation_id", "reply_to", "content_type", "priority", "properties"];
 
 const content = (message) => ({
   group: message.group_id,
@@ -50,24 +74,25 @@ const content = (message) => ({
   prop: pairs(message.properties),
 });
 
-// One message whose body and properties a command line can hold.
-function told(messages) {
+// One message that a command line can hold, given flags for these further fields.
+function told(messages, ...more) {
   const [message] = messages;
+  if (messages.length !== 1 || !hasOnly(message, ...CONTENT, ...more)) return null;
   const text = textOf(message.body);
-  const odd = text === null || text === "-";
-  const commas = Object.entries(message.properties ?? {}).some((pair) => /,/.test(pair.join("")));
-  return messages.length === 1 && !odd && !commas ? [text, message] : null;
+  // The command reads "-" from standard input, and drops the byte order mark of JSON.
+  const changed = text === "-" || (text?.startsWith("\ufeff") && /json/i.test(message.content_type));
+  return text === null || changed ? null : [text, message];
 }
 
 function send({ queue, messages, scheduled_enqueue_time_ms: due, ttl_ms }) {
-  const [text, message] = told(messages) ?? [null];
+  const [text, message] = told(messages, "message_id") ?? [null];
   if (text === null) return null;
   const more = { ...content(message), "message-id": message.message_id };
   return [due ? "schedule" : "send", [queue, text], { at: moment(due), ...more, ttl: lasting(ttl_ms) }];
 }
 
 function publish({ topic, messages }) {
-  const [text, message] = told(messages) ?? [null];
+  const [text, message] = told(messages, "idempotency_key", "delay_ms", "scheduled_at_ms") ?? [null];
   if (text === null) return null;
   const due = message.delay_ms ? writeDuration(message.delay_ms) : moment(message.scheduled_at_ms);
   return ["publish", [topic, text], { key: message.idempotency_key, at: due, ...content(message) }];
@@ -103,7 +128,8 @@ function settings(config) {
 function scheduled({ queue, schedule, version }) {
   const { name, cron, timezone, message = {} } = schedule;
   const [text] = told([message]) ?? [null];
-  if (text === null) return null;
+  const known = ["name", "cron", "timezone", "message", "misfire_policy", "misfire_grace_ms", "overlap_policy"];
+  if (text === null || !hasOnly(schedule, ...known)) return null;
   const times = { queue, version, cron, timezone, misfire: schedule.misfire_policy };
   const policy = { "misfire-grace": lasting(schedule.misfire_grace_ms), overlap: schedule.overlap_policy };
   return [[name, ...(text ? [text] : [])], { ...times, ...policy, ...content(message) }];
@@ -152,7 +178,7 @@ const COMMANDS = {
   BulkStep: ({ action, queue, group, task, error, states = [], jobs_only, workflow, message_id, group_id, properties, expr }) => [
     `bulk ${action}`,
     [],
-    { queue, group, task, error, state: states[0], "jobs-only": jobs_only, workflow, "message-id": message_id, "group-id": group_id, prop: pairs(properties), expr },
+    { queue, group, task, error, state: states.length > 1 ? IMPOSSIBLE : states[0], "jobs-only": jobs_only, workflow, "message-id": message_id, "group-id": group_id, prop: pairs(properties), expr },
   ],
   DrainWorker: ({ id }) => ["workers drain", [id]],
   CancelJob: ({ id, reason }) => ["jobs cancel", [id], { reason }],
