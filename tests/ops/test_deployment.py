@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import subprocess
+import sys
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -12,6 +14,7 @@ from typing import Any
 import pytest
 import yaml
 
+import mqlite
 from mqlite.broker.discovery import HEALTH_PATH, READY_PATH
 from mqlite.broker.limits import Timeouts
 from mqlite.cli.serve import DEFAULT_ADDR
@@ -70,8 +73,21 @@ def instructions() -> list[tuple[str, str]]:
 def test_the_image_listens_where_it_says() -> None:
     last = dict(instructions())
     assert int(last["EXPOSE"]) == PORT
-    assert last["CMD"] == f'["serve", "--addr", ":{PORT}"]'
-    assert f"http://127.0.0.1:{PORT}{HEALTH_PATH}" in last["HEALTHCHECK"]
+    assert last["CMD"] == '["serve"]'  # a flag would override MQLITE_ADDR
+    assert f"':{PORT}'" in last["HEALTHCHECK"]
+
+
+@pytest.mark.slow
+def test_the_health_check_follows_the_address() -> None:
+    [check] = re.findall(r"CMD (\[.*\])", dict(instructions())["HEALTHCHECK"])
+
+    def status(address: str) -> int:
+        command = [sys.executable, *json.loads(check)[1:]]
+        return subprocess.run(command, env={"MQLITE_ADDR": address}, check=False).returncode
+
+    with mqlite.open(":memory:") as mq, mq.serving(tokens="off") as url:
+        port = url.rpartition(":")[2]
+        assert [status(f"{host}:{port}") for host in ("", "0.0.0.0", "localhost")] == [0, 0, 0]
 
 
 def test_the_image_does_not_run_as_root_and_keeps_its_data_in_the_volume() -> None:

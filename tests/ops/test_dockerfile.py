@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from mqlite import __version__
-from ops.test_deployment import PORT, ROOT, instructions
+from ops.test_deployment import ROOT, instructions
 
 INSTALLED = "/opt/mqlite"
 OFFLINE = re.compile(r"NewConnectionError|NameResolutionError|ConnectTimeout|ProxyError")
@@ -60,10 +60,16 @@ def test_what_is_built_starts_answers_its_health_check_and_can_install_no_more(
     last = dict(instructions())
     [program], arguments = json.loads(last["ENTRYPOINT"]), json.loads(last["CMD"])
     [check] = re.findall(r"CMD (\[.*\])", last["HEALTHCHECK"])
-    listen = [word.replace(f":{PORT}", "127.0.0.1:0") for word in arguments]
-    environment = {"PATH": f"{installed}/bin", "MQLITE_DB": f"file:{tmp_path}/mq.db"}
+    environment = {
+        "PATH": f"{installed}/bin",
+        "MQLITE_DB": f"file:{tmp_path}/mq.db",
+        "MQLITE_ADDR": "127.0.0.1:0",
+    }
     with subprocess.Popen(
-        [installed / "bin" / program, *listen], env=environment, stderr=subprocess.PIPE, text=True
+        [installed / "bin" / program, *arguments],
+        env=environment,
+        stderr=subprocess.PIPE,
+        text=True,
     ) as broker:
         try:
             assert broker.stderr is not None
@@ -72,11 +78,12 @@ def test_what_is_built_starts_answers_its_health_check_and_can_install_no_more(
                 said.append(broker.stderr.readline())
                 assert said[-1], "".join(said)
             url = said[-1].split()[1]
-            python, *words = [
-                word.replace(f"http://127.0.0.1:{PORT}", url) for word in json.loads(check)
-            ]
+            python, *words = json.loads(check)
             health = subprocess.run(
-                [installed / "bin" / python, *words], capture_output=True, text=True
+                [installed / "bin" / python, *words],
+                env={"MQLITE_ADDR": url.removeprefix("http://")},
+                capture_output=True,
+                text=True,
             )
             assert health.returncode == 0, health.stderr
         finally:
