@@ -77,7 +77,7 @@ def test_a_refusal_says_neither_challenge_nor_token(shared_url: str) -> None:
         ("GET", "/ui/", 200),
         ("HEAD", "/ui/", 200),
         ("POST", "/ui/", 401),
-        ("GET", "/ui/console.css", 401),
+        ("GET", "/ui/console.css", 404),
         ("GET", "/uixyz", 401),
         ("GET", "/metrics", 401),
         ("GET", "/nope", 401),

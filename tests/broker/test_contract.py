@@ -319,7 +319,12 @@ def test_status(api: Api) -> None:
     [
         ("CreateQueue", {"name": "x", "config": {"kind": "topic"}}, 400, "invalid_argument"),
         ("CreateQueue", {"name": "x", "config": {"ordering_mode": "no"}}, 400, "invalid_argument"),
-        ("CreateQueue", {"name": "x", "config": {"dedup_window_ms": -1}}, 400, "invalid_argument"),
+        (
+            "CreateQueue",
+            {"name": "x", "config": {"retain_completed_ms": -1}},
+            400,
+            "invalid_argument",
+        ),
         ("CreateQueue", {"name": "a\x00"}, 400, "invalid_argument"),
         ("CreateQueue", {"name": "é" * 128}, 400, "invalid_argument"),
         ("Subscribe", {"topic": "", "name": "s"}, 400, "invalid_argument"),
@@ -327,7 +332,7 @@ def test_status(api: Api) -> None:
         ("Purge", {"queue": "q", "older_than_ms": -1}, 400, "invalid_argument"),
         ("Redrive", {"queue": "q", "rate_per_sec": -1}, 400, "invalid_argument"),
         ("RenewBatch", {"queue": "q", "messages": [{}] * 513}, 400, "invalid_argument"),
-        ("ReceiveDeferred", {"queue": "q", "seq_numbers": [1] * 257}, 400, "invalid_argument"),
+        ("ReceiveDeferred", {"queue": "q", "seq_numbers": [1] * 10_001}, 400, "invalid_argument"),
         ("Schedule", {"queue": "q", "scheduled_enqueue_time_ms": 1}, 400, "invalid_argument"),
         ("Send", {"queue": "grouped", "messages": [{}]}, 400, "group_required"),
         ("Send", {"queue": "no"}, 404, "not_found"),
@@ -481,3 +486,18 @@ def test_what_nobody_foresaw_is_logged_and_not_told(
     (logged,) = [record for record in caplog.records if record.name == "mqlite.broker"]
     assert logged.exc_info is not None
     assert logged.exc_info[0] is ZeroDivisionError
+
+
+def test_negative_settings_mean_what_they_mean_upstream(api: Api) -> None:
+    meant = {
+        "lock_duration_ms": 30_000,
+        "max_delivery_count": 10,
+        "default_ttl_ms": 0,
+        "dedup_window_ms": 0,
+        **dict.fromkeys(("dlq_max_age_ms", "dlq_max_count", "dlq_max_bytes"), -1),
+    }
+    for name, config in ("a", dict.fromkeys(meant, -5)), ("b", {"max_delivery_count": 2**40}):
+        assert api.post("CreateQueue", {"name": name, "config": config}).status == 200
+    listed = {each["name"]: each for each in api.post("ListQueues", {}).json["queues"]}
+    assert {name: listed["a"][name] for name in meant} == meant
+    assert listed["b"]["max_delivery_count"] == 2**31 - 1

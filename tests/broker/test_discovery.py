@@ -118,6 +118,7 @@ def test_the_card(shared_url: str) -> None:
         "docs",
         "endpoints",
         "health",
+        "ui",
     ]
     assert found["description"].count("\n") == 0
     del found["description"]
@@ -127,6 +128,7 @@ def test_the_card(shared_url: str) -> None:
         "status": "ok",
         "auth": "bearer",
         "docs": DOCS_URL,
+        "ui": "/ui",
         "endpoints": ENDPOINTS,
         "health": "/healthz",
     }
@@ -150,3 +152,11 @@ def test_head_answers_without_a_body(shared_url: str) -> None:
 
 def test_no_answer_names_the_server(shared_url: str) -> None:
     assert "server" not in card(shared_url).headers
+
+
+def test_without_the_console_the_card_has_no_ui() -> None:
+    with mqlite.open(":memory:") as mq, mq.serving(tokens=["secret"], ui=False) as url:
+        assert "ui" not in card(url).json
+        for path in "/ui", "/ui/", "/ui/main.js":
+            reply = Api(url, None).request("GET", path)
+            assert (reply.status, reply.code) == (404, "not_found")

@@ -86,7 +86,7 @@ def test_what_is_open_and_what_is_not(host: str) -> None:
 
 def test_the_cards_paths_resolve_against_the_origin(host: str) -> None:
     card = Api(host, None).request("GET", "/mq/").json
-    assert card["health"] == "/mq/healthz"
+    assert (card["health"], card["ui"]) == ("/mq/healthz", "/mq/ui")
     assert card["endpoints"][0] == "/mq/mqlite.v1.QueueService/Send"
 
 

@@ -161,7 +161,7 @@ def test_the_page_says_why_a_key_has_no_effect() -> None:
         ("maintenance: {processed_retention: 0s}", "maintenance.processed_retention must be"),
         ("maintenance: {schedule_run_retention: 0s}", "maintenance.schedule_run_retention must be"),
         ("maintenance: {dead_letter_retention: 0s}", "maintenance.dead_letter_retention must be"),
-        ("metric: {enable: 2}", "metric.enable must be true or false"),
+        ("metric: {enable: 2}", "metric.enable must be true, false or anonymous"),
         ("metric: {enabled: true}", "metric has no key 'enabled'; its keys are enable"),
         ("etcd: {path: etcdb}", "the file has no key 'etcd'; its keys are http, logging, sqlite,"),
         ("? [http]\n: 1", "the file has no key of this kind"),
@@ -253,7 +253,10 @@ def test_a_flag_goes_before_the_environment_and_that_before_the_file(
 
 def test_an_error_names_the_key_that_is_to_blame(cli: Run, write: Write) -> None:
     file = write("{http: {tokens: off}, sqlite: {db_name: q.db}, metric: {enable: true}}")
-    refused = "error: metric.enable needs authentication, but http.tokens is off\n"
+    refused = (
+        "error: metric.enable needs authentication, but http.tokens is off; to serve metrics to"
+        " every caller, set metric.enable to anonymous\n"
+    )
     assert cli("serve", "--config", file) == (1, "", refused)
 
 

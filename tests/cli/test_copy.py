@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import os
 import pty
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -47,3 +49,12 @@ def test_a_file_in_use_is_refused(mq: mqlite.Embedded, database: Path, cli: Run)
     refused = cli("copy", str(database), str(database.with_name("new.db")))
     assert refused.code == 1
     assert "already open" in refused.err
+
+
+def test_it_names_the_tables_that_it_leaves_behind(filled: Path, cli: Run) -> None:
+    with closing(sqlite3.connect(filled)) as db:
+        db.executescript('CREATE TABLE orders (n); CREATE TABLE "mqlite_notes" (n)')
+    target = filled.with_name("new.db")
+    assert cli("copy", str(filled), str(target)).out.endswith("not copied: mqlite_notes, orders\n")
+    again = cli("copy", str(filled), str(target), "--output", "json")
+    assert json.loads(again.out)["left_behind"] == ["mqlite_notes", "orders"]

@@ -256,7 +256,7 @@ def test_it_says_where_the_console_is_if_there_is_one(
     with broker() as (_, printed):
         url = url_of(printed)
         assert (f"console: {url}/ui/\n" in printed) == (setting != "off")
-        assert Api(url, None).request("GET", "/ui/").status == (401 if setting == "off" else 200)
+        assert Api(url, None).request("GET", "/ui/").status == (404 if setting == "off" else 200)
 
 
 @pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGINT])

@@ -231,7 +231,7 @@ REFUSED: dict[str, list[tuple[str, Call]]] = {
         ("renewals overflow", lambda mq: mq.renew_batch("q", [(TOO_BIG, NOBODY)])),
     ],
     "seq_numbers": [
-        ("257", lambda mq: mq.receive_deferred("q", range(257))),
+        ("10,001", lambda mq: mq.receive_deferred("q", range(10_001))),
         ("text", lambda mq: mq.receive_deferred("q", ["1"])),
         ("overflow", lambda mq: mq.receive_deferred("q", [TOO_BIG])),
         ("one number", lambda mq: mq.receive_deferred("q", 5)),

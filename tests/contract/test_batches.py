@@ -263,8 +263,12 @@ def test_receive_deferred_stops_at_32_mib_but_not_before_the_first(mq: MQ) -> No
     assert counts(mq, "q") == {"locked": 32, "deferred": 2}
 
 
-def test_receive_deferred_takes_256_numbers_and_refuses_257(mq: MQ) -> None:
+def test_receive_deferred_takes_10000_numbers_and_refuses_more(mq: MQ) -> None:
     mq.create_queue("q")
-    assert mq.receive_deferred("q", range(1, 257)) == []
-    with pytest.raises(mqlite.InvalidArgument, match="256"):
-        mq.receive_deferred("q", range(1, 258))
+    sent = mq.send_batch("q", [b"x"] * 300)
+    for _ in range(2):
+        for message in mq.receive("q", max_messages=150):
+            message.defer()
+    assert [each.seq_number for each in mq.receive_deferred("q", range(1, 10_001))] == sent
+    with pytest.raises(mqlite.InvalidArgument, match="10000"):
+        mq.receive_deferred("q", range(1, 10_002))

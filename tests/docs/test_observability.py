@@ -19,6 +19,7 @@ from mqlite.observation.vocabulary import (
     TASKS,
     Category,
 )
+from observation.test_blockqueue_metrics import OF_PROCESS
 from observation.test_metrics import DOCUMENTED, OURS
 from observation.test_task_metrics import FAMILIES
 
@@ -75,7 +76,12 @@ def test_every_family_is_named_with_its_labels() -> None:
         for family in pages.quoted(families):
             words = pages.quoted(labels.partition(":")[0])
             found[family] = set(words)
-    assert found == {name: labels for name, (_, labels) in (DOCUMENTED | OURS).items()} | FAMILIES
+    assert (
+        found
+        == {name: labels for name, (_, labels) in (DOCUMENTED | OURS).items()}
+        | FAMILIES
+        | OF_PROCESS
+    )
 
 
 def test_every_name_in_a_line_of_a_request_is_explained() -> None:

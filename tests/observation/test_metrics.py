@@ -77,6 +77,7 @@ OURS = {
     "mqlite_storage_sends_refused": (GAUGE, set()),
     "mqlite_storage_wal_size_bytes": (GAUGE, set()),
     "mqlite_storage_free_pages": (GAUGE, set()),
+    "mqlite_maintenance_healthy": (GAUGE, {"task"}),
     "mqlite_maintenance_lag_seconds": (GAUGE, {"task"}),
 }
 

@@ -15,6 +15,7 @@ FAMILIES = {
     "mqlite_task_attempts_total": {"queue", "task", "outcome"},
     "mqlite_task_waiting_seconds": {"queue", "task"},
     "mqlite_task_running_seconds": {"queue", "task"},
+    "mqlite_schedule_runs": {"status"},
     "mqlite_workers": {"state"},
 }
 
@@ -55,5 +56,5 @@ def test_labels_are_bounded(reopen):
     mq = reopen()
     mq.create_queue("q")
     mq.enqueue_batch([mqlite.job("q", subject=f"order {n}") for n in range(500)])
-    queued = {key[1:3]: n for key, n in scrape(mq).items() if key[-1] == "queued"}
+    queued = {key[1:3]: n for key, n in scrape(mq).items() if key[3:] == ("queued",)}
     assert (len(queued), sum(queued.values())) == (101, 500)

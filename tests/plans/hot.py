@@ -398,6 +398,7 @@ _QUEUED: Final = "while runs are queued, of which a schedule has at most a hundr
 _REORDER: Final = "reconfiguring across the strict boundary rewrites every live row on purpose"
 
 COLD: Final[dict[str, str]] = {
+    "run_counts.COUNT_RECENT": "once a scrape, the runs of the last hour by their indexes",
     "runs.SELECT_AHEAD": "once a minute, one row of each schedule and its latest run",
     "browse.COUNT_QUEUES": _ONCE,
     "browse.COUNT_SUBSCRIPTIONS": _ONCE,

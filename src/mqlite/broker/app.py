@@ -29,7 +29,7 @@ from mqlite.broker.auth import Authenticator, CredentialRefused, ManagedKeys, To
 from mqlite.broker.budget import RequestBudget, Share
 from mqlite.broker.crossorigin import Cors, CrossOriginProtection
 from mqlite.broker.limits import Limits
-from mqlite.broker.monitoring import OK, Monitoring
+from mqlite.broker.monitoring import OK, MetricsSetting, Monitoring
 from mqlite.broker.polls import Polls
 from mqlite.broker.requestlog import Notes, RequestLog
 from mqlite.broker.rest import contract as rest
@@ -42,8 +42,9 @@ from mqlite.broker.routes import (
     ServerCall,
 )
 from mqlite.durations import Duration, to_ms
-from mqlite.errors import Closed, MqliteError, PermissionDenied, Unsupported
+from mqlite.errors import Closed, MqliteError, NotFound, PermissionDenied, Unsupported
 from mqlite.runtime.safe_logging import get_logger
+from mqlite.wire.responses import NO_SUCH_PATH
 
 if TYPE_CHECKING:
     from mqlite.embedded.core import Core
@@ -71,7 +72,7 @@ class Broker:
         monitor_tokens: Sequence[str] = (),
         cors: str | None = None,
         limits: Limits | None = None,
-        metrics: bool = False,
+        metrics: MetricsSetting = False,
         ui: bool = True,
         allowed_hosts: Sequence[str] = (),
         retain_completed: Duration = RETAINED_MS / 1000,
@@ -171,13 +172,18 @@ class Broker:
         if call.route is None and self._ui and (page := console.page_for(call.path, call.scope)):
             call.quiet = True
             return page
+        if call.route is None and console.is_page_request(call.path, call.scope):
+            call.notes += ("code", NotFound.code)
+            return self._first.refusal(NotFound(f"{NO_SUCH_PATH}: {call.path}"), call.path)
         rights = self.auth.identify(call.path, call.scope["headers"])
         if isinstance(rights, bytes):
             rights, call.key_id = await self.keys.look_up(rights)
         call.rights, call.admitted = rights, time.perf_counter()
         route = call.route
         if route is None:
-            return await discovery.answer(call, auth=self.auth.on, stopping=self.stopping)
+            return await discovery.answer(
+                call, auth=self.auth.on, ui=self._ui, stopping=self.stopping
+            )
         share = self.admit(call, route)
         body = await call.body(share, self.limits.request_bytes) if route.takes_body else b""
         return await self._perform(call, route, route.read(body))

@@ -6,6 +6,7 @@ from __future__ import annotations
 from typing import Final
 
 from mqlite import __version__
+from mqlite.broker import console
 from mqlite.broker.asgi import TEXT, Header, prefix_of
 from mqlite.broker.auth import EXEMPT, denial
 from mqlite.broker.monitoring import METRICS_PATH, METRICS_TYPE
@@ -25,12 +26,12 @@ OPENAPI: Final[Header] = (b"content-type", b"application/vnd.oai.openapi+json;ve
 HEALTHY: Final = b"ok"
 
 
-async def answer(call: ServerCall, *, auth: bool, stopping: bool) -> HttpResponse:
+async def answer(call: ServerCall, *, auth: bool, ui: bool, stopping: bool) -> HttpResponse:
     """Raises NotFound for what is nothing at all, and what makes the broker unready."""
     monitoring = call.monitoring
     if call.path == "/":
         prefix = call.scope.get("root_path", "").rstrip("/")
-        return HttpResponse(200, _card(auth, METRICS_PATH if monitoring.metrics else None, prefix))
+        return HttpResponse(200, _card(prefix, auth=auth, ui=ui, metrics=monitoring.metrics))
     if call.path == METRICS_PATH and monitoring.metrics:
         if "observe" not in call.rights:
             raise PermissionDenied(denial("observe", call.rights))
@@ -51,7 +52,7 @@ async def answer(call: ServerCall, *, auth: bool, stopping: bool) -> HttpRespons
     raise NotFound(f"{NO_SUCH_PATH}: {call.path}")
 
 
-def _card(auth: bool, metrics: str | None, prefix: str) -> bytes:
+def _card(prefix: str, *, auth: bool, ui: bool, metrics: bool) -> bytes:
     """The discovery card. Its paths resolve against the origin that served it, so under a
     mount they carry the prefix."""
     return encode(
@@ -64,6 +65,7 @@ def _card(auth: bool, metrics: str | None, prefix: str) -> bytes:
             docs=DOCS_URL,
             endpoints=[prefix + path for path in BY_PATH],
             health=prefix + HEALTH_PATH,
-            metrics=None if metrics is None else prefix + metrics,
+            ui=prefix + console.ROOT if ui else None,
+            metrics=prefix + METRICS_PATH if metrics else None,
         )
     )

@@ -41,19 +41,20 @@ def counter(name: str, text: str, labels: Labels, samples: LabelledValues) -> li
 def histogram(
     name: str, text: str, labels: Labels, samples: Iterable[tuple[Labels, Histogram]]
 ) -> list[str]:
-    """The same for durations in buckets, with at least one label."""
+    """The same for values in buckets."""
     lines = _head("histogram", name, text)
     pattern = _pattern(labels)
     for values, found in samples:
         pairs = pattern % tuple(map(_escaped, values))
+        before, braced = (f"{pairs},", f"{{{pairs}}}") if pairs else ("", "")
         lines += [
-            f'{name}_bucket{{{pairs},le="{bucket.le:g}"}} {bucket.count}'
+            f'{name}_bucket{{{before}le="{bucket.le:g}"}} {bucket.count}'
             for bucket in found.buckets
         ]
         lines += [
-            f'{name}_bucket{{{pairs},le="+Inf"}} {found.count}',
-            f"{name}_count{{{pairs}}} {found.count}",
-            f"{name}_sum{{{pairs}}} {found.sum}",
+            f'{name}_bucket{{{before}le="+Inf"}} {found.count}',
+            f"{name}_count{braced} {found.count}",
+            f"{name}_sum{braced} {found.sum}",
         ]
     return lines
 

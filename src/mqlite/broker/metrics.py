@@ -6,7 +6,7 @@ does not have is left out, never zero.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from mqlite.broker import task_metrics
 from mqlite.broker.exposition import counter, gauge, histogram, written
@@ -26,9 +26,15 @@ from mqlite.observation.schema import (
 Families = Iterator[list[str]]
 
 
-def exposition(observation: Observation, tasks: task_metrics.TaskReadings | None = None) -> bytes:
-    """Text exposition 0.0.4."""
-    return written([*_families(observation), *(task_metrics.families(tasks) if tasks else ())])
+def exposition(
+    observation: Observation,
+    tasks: task_metrics.TaskReadings | None = None,
+    more: Iterable[list[str]] = (),
+) -> bytes:
+    """Text exposition 0.0.4, followed by `more` families."""
+    return written(
+        [*_families(observation), *(task_metrics.families(tasks) if tasks else ()), *more]
+    )
 
 
 def _families(found: Observation) -> Families:
@@ -291,6 +297,15 @@ def _maintenance(tasks: list[MaintenanceTask]) -> Families:
         "When a pass last succeeded, in Unix time; 0 before the first.",
         ("task",),
         [((each.task,), each.last_success_at_ms / 1000) for each in tasks],
+    )
+    yield gauge(
+        "mqlite_maintenance_healthy",
+        "0 from a failed pass of the task until the next successful one, else 1.",
+        ("task",),
+        [
+            ((each.task,), not (each.diagnostics and each.diagnostics.consecutive_failures))
+            for each in tasks
+        ],
     )
     lags = [((each.task,), each.lag_seconds) for each in tasks if each.lag_seconds is not None]
     if lags:

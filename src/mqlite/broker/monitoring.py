@@ -6,12 +6,12 @@ import asyncio
 import time
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 
 from mqlite import __version__, errors
-from mqlite.broker import metrics as prometheus, task_metrics
+from mqlite.broker import metrics as prometheus, publish_metrics, task_metrics
 from mqlite.broker.asgi import Header
 from mqlite.broker.auth import EXEMPT, MONITOR, CredentialRefused, Rights
 from mqlite.broker.exposition import CONTENT_TYPE
@@ -31,6 +31,8 @@ METRICS_PATH: Final = "/metrics"
 METRICS_TYPE: Final[Header] = (b"content-type", CONTENT_TYPE)
 OK: Final = "ok"
 
+MetricsSetting = bool | Literal["anonymous"]
+
 
 class Monitoring:
     """Counts the requests of one broker, and observes its queue. Belongs to the event loop."""
@@ -42,13 +44,21 @@ class Monitoring:
         more: Iterable[str],
         *,
         auth: bool,
-        metrics: bool,
+        metrics: MetricsSetting,
     ) -> None:
         """`labels` and `more` are those of the operations, see `RequestMeter`. Raises
-        InvalidArgument for metrics without authentication."""
-        if metrics and not auth:
-            raise InvalidArgument("metrics needs authentication, which is off")
-        self.metrics = metrics
+        InvalidArgument if `metrics` does not match the authentication."""
+        if metrics == "anonymous" and auth:
+            raise InvalidArgument(
+                "metrics='anonymous' is for a broker without authentication; pass metrics=True, and"
+                " scrape with a monitor token"
+            )
+        if metrics and metrics != "anonymous" and not auth:
+            raise InvalidArgument(
+                "metrics needs authentication, which is off; to serve them to every caller, pass"
+                " metrics='anonymous'"
+            )
+        self.metrics = bool(metrics)
         self._meter = RequestMeter(labels, (OK, *_codes()), more)
         self._core = core
         self._auth = auth
@@ -94,7 +104,9 @@ class Monitoring:
         if found.queues is not None:
             with suppress(MqliteError):  # a failing database must not take the counters along
                 tasks = await self._core.drive_async(task_metrics.read(self._core))
-        return await asyncio.to_thread(prometheus.exposition, found, tasks)
+        return await asyncio.to_thread(
+            prometheus.exposition, found, tasks, publish_metrics.families(self._core)
+        )
 
     def _access(self, rights: Rights) -> Access:
         if not self._auth:

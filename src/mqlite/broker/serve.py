@@ -9,7 +9,8 @@ Access keys are let in beside them. The options:
   addresses and `localhost`; `*` for every one, where something before it looks at them.
 - `limits`: what is admitted at once, see `Limits`.
 - `ui`: serve the console at `/ui`, which it does by default.
-- `metrics`: serve `/metrics` to monitors and administrators.
+- `metrics`: serve `/metrics` to monitors and administrators; with tokens "off" it must be
+  "anonymous", which serves it to every caller.
 - `retain_completed`: for how long subscribers that are made over `/v1` from now on keep finished
   deliveries, a week by default.
 """
@@ -26,6 +27,7 @@ from typing import TYPE_CHECKING, Protocol, TypedDict, Unpack
 from mqlite.broker.app import Broker
 from mqlite.broker.auth import Tokens
 from mqlite.broker.limits import Limits, Timeouts
+from mqlite.broker.monitoring import MetricsSetting
 from mqlite.durations import Duration
 from mqlite.errors import InvalidArgument
 from mqlite.requests.checks import check_known
@@ -44,7 +46,7 @@ class BrokerOptions(TypedDict, total=False):
     cors: str | None
     allowed_hosts: Sequence[str]
     limits: Limits | None
-    metrics: bool
+    metrics: MetricsSetting
     ui: bool
     retain_completed: Duration
 

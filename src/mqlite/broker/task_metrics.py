@@ -1,4 +1,4 @@
-"""The part of `/metrics` on tasks and workers. It is read from the database, so all brokers agree."""
+"""The part of `/metrics` on tasks, workers and schedules, which all brokers read from the database."""
 
 from __future__ import annotations
 
@@ -12,9 +12,11 @@ from mqlite.broker.exposition import counter, gauge, histogram
 from mqlite.embedded.core import Core
 from mqlite.engine.activity import task_counts, task_history, workers
 from mqlite.engine.activity.task_history import TaskKey
+from mqlite.engine.schedules import run_counts
 from mqlite.engine.steps import Plan
 from mqlite.jobs import JOB_STATES
 from mqlite.observation.schema import Bucket, Histogram
+from mqlite.schedules import RunStatus
 
 MAX_LABELED: Final = 100
 """Further tasks are summed up under the labels `(other)`."""
@@ -26,11 +28,13 @@ class TaskReadings(NamedTuple):
     totals: list[TaskSample]
     counts: task_counts.StateCounts
     workers: list[WorkerInfo]
+    runs: dict[str, int]
 
 
 def read(core: Core) -> Plan[TaskReadings]:
     counts, _ = yield from core.recent.get(task_counts.count)
-    return TaskReadings((yield task_history.totals()), counts, (yield workers.list_workers()))
+    totals, listed = (yield task_history.totals()), (yield workers.list_workers())
+    return TaskReadings(totals, counts, listed, (yield run_counts.count_recent()))
 
 
 def families(found: TaskReadings) -> Iterator[list[str]]:
@@ -77,6 +81,12 @@ def families(found: TaskReadings) -> Iterator[list[str]]:
         "Workers, by state.",
         ("state",),
         [((state,), states[state]) for state in get_args(WorkerState)],
+    )
+    yield gauge(
+        "mqlite_schedule_runs",
+        "Runs of schedules that are unfinished or have finished in the last hour.",
+        ("status",),
+        [((status,), found.runs.get(status, 0)) for status in get_args(RunStatus)],
     )
 
 

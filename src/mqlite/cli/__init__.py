@@ -266,6 +266,8 @@ def _failed(message: str, detail: str = "") -> int:
 def _unknown(name: str) -> int:
     if name.startswith("-"):
         streams.error(f"the command comes before its flags, got {name!r}")
+    elif name == "http":  # BlockQueue's command
+        streams.error("unknown command 'http'; use 'mqlite serve --config FILE' to run a broker")
     else:
         streams.error(f"unknown command {name!r}{streams.nearest(name, COMMANDS)}")
     streams.note("'mqlite help' lists the commands")

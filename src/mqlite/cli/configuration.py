@@ -70,6 +70,10 @@ _BY_TYPE: Final = {
     str: Rule("text", str),
     bool: Rule("true or false", lambda text: _SWITCH[text.strip().lower()]),
 }
+_METRICS: Final = Rule(
+    "true, false or anonymous",
+    lambda text: {**_SWITCH, "anonymous": "anonymous"}[text.strip().lower()],
+)
 
 
 def _tokens(text: str) -> str:
@@ -160,7 +164,7 @@ class MaintenanceSection(Section, frozen=True):
 
 
 class MetricSection(Section, frozen=True):
-    enable: bool = False
+    enable: Annotated[bool | str, _METRICS] = False
 
 
 class Configuration(Section, frozen=True):

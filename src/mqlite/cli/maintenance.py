@@ -13,7 +13,7 @@ import mqlite
 from mqlite.cli import streams
 from mqlite.cli.command import OneOf, command, flag, option, positional, store_command
 from mqlite.cli.connect import Session, database, embedded
-from mqlite.cli.output import FORMS, Output, Progress
+from mqlite.cli.output import FORMS, Output, Progress, shown
 from mqlite.cli.settings import CONFIG, read_settings
 from mqlite.cli.streams import CommandError
 from mqlite.stores.urls import on_server
@@ -151,11 +151,15 @@ def copy(source: str, target: str, output: str) -> None:
         done = copy_queue(source, target, progress.show)
     rows = {name.removeprefix("mqlite_"): count for name, count in done.rows.items()}
     out = Output(output)
+    left = done.left_behind
     if out.json:
-        out.document({"action": "copy", "from": done.source, "to": done.target, "rows": rows})
+        copied = {"action": "copy", "from": done.source, "to": done.target, "rows": rows}
+        out.document(copied | ({"left_behind": left} if left else {}))
         return
     held = ", ".join(f"{name} {count}" for name, count in rows.items() if count)
-    out.ok(f"{done.source} -> {done.target}: every row is equal ({held or 'there is none'})")
+    equal = "every row of the queue is equal" if left else "every row is equal"
+    behind = f"; not copied: {', '.join(map(shown, left))}" if left else ""
+    out.ok(f"{done.source} -> {done.target}: {equal} ({held or 'there is none'}){behind}")
 
 
 @store_command(

@@ -12,9 +12,9 @@ from msgspec.structs import asdict, fields
 from mqlite.cli import streams
 from mqlite.cli.command import (
     DURATION,
+    Clamped,
     CommandFunction,
     DurationText,
-    Integer,
     OneOf,
     doing,
     flag,
@@ -84,7 +84,7 @@ def _type(name: str, kind: Any) -> Any:
     if name.endswith("_ms"):
         return _DeadLetterAge() if bound else DURATION
     if kind is int:
-        return Integer(-1 if bound else 0)
+        return Clamped(-1 if bound else 0)
     return kind if kind is float else OneOf(*get_args(kind))
 
 
@@ -98,8 +98,11 @@ def _type(name: str, kind: Any) -> Any:
 def create_queue(session: Session, name: str, kind: QueueKind | None, **given: Any) -> None:
     settings = {setting: value for setting, value in given.items() if value is not None}
     for setting in ("dlq_max_age", "dlq_max_count", "dlq_max_bytes"):
-        if str(settings.get(setting)) == _UNBOUNDED:
+        if str(settings.get(setting)).startswith("-"):
             settings[setting] = None
+    for setting in ("lock_duration", "default_ttl", "dedup_window"):
+        if settings.get(setting, "").startswith("-"):  # the Go program reads it as 0
+            settings[setting] = "0s"
     defaults = [each for each in _OWN_DEFAULTS if _is_zero(settings.get(each))]
     with session.connect() as mq:
         there = next((queue for queue in mq.list_queues() if queue.name == name), None)

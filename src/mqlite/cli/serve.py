@@ -24,6 +24,7 @@ from mqlite.requests.checks import bearer_token
 from mqlite.runtime.text_input import unwrapped
 
 if TYPE_CHECKING:
+    from mqlite.broker.monitoring import MetricsSetting
     from mqlite.broker.serve import ServeOptions
     from mqlite.embedded import Embedded
 
@@ -217,12 +218,22 @@ def _port(address: str) -> str:
     return port if port.isdigit() else DEFAULT_ADDR.removeprefix(":")
 
 
-def metrics_setting(flag: bool | None, auth: Auth) -> bool:
-    """Whether to serve /metrics, by precedence."""
+def metrics_setting(flag: bool | None, auth: Auth) -> MetricsSetting:
+    """Whether to serve /metrics, by precedence. Without authentication the variable must allow it."""
+    if flag is not False and (connect.variable("MQLITE_METRICS") or "").lower() == "anonymous":
+        if auth.tokens != "off":
+            raise CommandError(
+                "MQLITE_METRICS is anonymous, but MQLITE_TOKENS is not off; set it to true, and"
+                " scrape with a monitor token"
+            )
+        return "anonymous"
     on = switch("MQLITE_METRICS", default=False) if flag is None else flag
     if on and auth.tokens == "off":
         name = "MQLITE_METRICS" if flag is None else "--metrics"
-        raise CommandError(f"{name} needs authentication, but MQLITE_TOKENS is off")
+        raise CommandError(
+            f"{name} needs authentication, but MQLITE_TOKENS is off; to serve metrics to every"
+            " caller, set MQLITE_METRICS to anonymous"
+        )
     return on
 
 

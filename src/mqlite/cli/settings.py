@@ -94,7 +94,7 @@ class LoadedConfiguration(NamedTuple):
                 f"{section}.durability",
                 "FULL" if durability == "strict" else "NORMAL",
             ),
-            "MQLITE_METRICS": ("metric.enable", "on" if self.said.metric.enable else "off"),
+            "MQLITE_METRICS": ("metric.enable", str(self.said.metric.enable).lower()),
             "MQLITE_DLQ_MAX_AGE": (
                 "maintenance.dead_letter_retention",
                 f"{kept.dead_letter_retention}s",

@@ -23,6 +23,7 @@ from mqlite.engine.messages.send import weight
 from mqlite.engine.steps import Operation, Steps
 from mqlite.errors import Closed, MqliteError, NotFound, OutcomeUnknown, Unavailable
 from mqlite.model import Publication, Published
+from mqlite.observation.publishing import BufferMeter, FlushResult
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import undisturbed
 from mqlite.runtime.lazy_imports import asyncio
@@ -60,12 +61,16 @@ class Admitted(msgspec.Struct, eq=False):
     routes: Routes | None
     size: int
     single: bool = False
+    at: float = msgspec.field(default_factory=monotonic)
 
     def parts(self) -> list[Admitted]:
         """What may be refused without the rest."""
         if not self.single:
             return [self]
-        return [Admitted(self.topic, [each], self.routes, weight([each])) for each in self.messages]
+        return [
+            Admitted(self.topic, [each], self.routes, weight([each]), at=self.at)
+            for each in self.messages
+        ]
 
 
 def _alike(admitted: Admitted) -> tuple[str, int]:
@@ -97,6 +102,7 @@ class BackgroundPublisher:
         ] = {}
         self.messages = 0
         self.bytes = 0
+        self.meter = BufferMeter()
 
     def add(
         self, loop: asyncio.AbstractEventLoop, topic: Topic, message: Publication, waiter: Waiter
@@ -154,6 +160,7 @@ class BackgroundPublisher:
             self.messages, self.bytes = number, whole  # no exception can come before the next call
             if not inline:
                 self._waiting.put(admitted)
+            self.meter.messages["admitted"] += len(messages)
         if inline:
             self._write([admitted])
         return answers
@@ -203,22 +210,28 @@ class BackgroundPublisher:
         """Write these together, or, where that is refused, each by itself."""
         pause = _AGAIN_S
         unknown = False
+        size = sum(len(each.messages) for each in batch)
+        self.meter.oldest = batch[0].at
         while True:
+            began = monotonic()
             try:
                 if unknown and self._is_written(batch):
-                    self._leave(batch)
+                    self._leave(batch, persisted=size)
                 else:
                     self._report(batch, self._store.run(self._operation(batch)))
+                self._flushed("success", size, began)
                 if self._finished:
                     self._give_up_at = monotonic() + _CLOSE_S
                 return
             except (Unavailable, OutcomeUnknown) as error:
+                self._flushed("retry", size, began)
                 unknown = unknown or isinstance(error, OutcomeUnknown)
                 if monotonic() >= self._give_up_at:
                     return
                 time.sleep(pause)
                 pause = min(2 * pause, _MOST_AGAIN_S)
             except Exception as error:
+                self._flushed("failed", size, began)
                 parts = [part for each in batch for part in each.parts()]
                 if len(parts) == 1:
                     self._refused(parts[0], error)
@@ -226,6 +239,10 @@ class BackgroundPublisher:
                 break
         for part in parts:
             self._write([part])
+
+    def _flushed(self, result: FlushResult, size: int, began: float) -> None:
+        with self._lock:
+            self.meter.flushed(result, size, began)
 
     def _is_written(self, batch: Sequence[Admitted]) -> bool:
         """Whether a transaction was carried out of which nobody knew. Messages with a key say nothing
@@ -266,7 +283,14 @@ class BackgroundPublisher:
         return Operation("publish", start, size=sum(each.size for each in batch))
 
     def _report(self, batch: Sequence[Admitted], answers: Sequence[publishing.Answers]) -> None:
-        self._leave(batch)
+        failed = sum(len(each.conflicts) for each in answers)
+        duplicate = sum(
+            bool(published.duplicate) and index not in each.conflicts
+            for each in answers
+            for index, published in enumerate(each)
+        )
+        persisted = sum(len(each.messages) for each in batch) - failed - duplicate
+        self._leave(batch, persisted=persisted, duplicate=duplicate, failed=failed)
         for refused in answers:
             for index in refused.conflicts:
                 LOGGER.warning(
@@ -275,7 +299,7 @@ class BackgroundPublisher:
                 )
 
     def _refused(self, admitted: Admitted, error: Exception) -> None:
-        self._leave([admitted])
+        self._leave([admitted], failed=len(admitted.messages))
         LOGGER.error(
             "%d messages were not published to %r: %s",
             len(admitted.messages),
@@ -283,8 +307,10 @@ class BackgroundPublisher:
             str(error) if isinstance(error, MqliteError) else type(error).__name__,
         )
 
-    def _leave(self, batch: Sequence[Admitted]) -> None:
+    def _leave(self, batch: Sequence[Admitted], **results: int) -> None:
         with self._lock:
+            for result, count in results.items():
+                self.meter.messages[result] += count
             for each in batch:
                 self.messages -= len(each.messages)
                 self.bytes -= each.size

@@ -26,6 +26,8 @@ Tell = Callable[[str], object]
 
 _PASSING: Final = "mqlite_effects"
 """Not copied: pending wake-ups mean nothing in a database that is opened anew."""
+_BOOKKEEPING: Final = (_PASSING, "mqlite_ledger", "mqlite_meta", "mqlite_catalogue")
+"""Ours, and not copied: the target has its own."""
 _CHUNK_ROWS: Final = 5_000
 _CHUNK_BYTES: Final = 8 * 1024 * 1024
 _TELL_EVERY: Final = 1_000
@@ -95,6 +97,9 @@ class Database(Protocol):
         """All of them, or none. Raises InvalidArgument for what this kind of database cannot
         store."""
 
+    def table_names(self) -> list[str]:
+        """All its tables, apart from those of the database system itself."""
+
     def last_number(self, table: CopiedTable) -> int:
         """The highest that any row of the table has had."""
 
@@ -113,11 +118,13 @@ class Kind(Protocol):
 
 
 class Copied(NamedTuple):
-    """What both sides hold now; `rows` says how many were compared, by table."""
+    """What both sides hold now; `rows` says how many were compared, by table. `left_behind` are
+    the tables of the source that are not the queue's."""
 
     source: str
     target: str
     rows: dict[str, int]
+    left_behind: list[str]
 
 
 class _Common(NamedTuple):
@@ -144,6 +151,8 @@ def copy(source: str, target: str, tell: Tell, kind_of: Callable[[str], Kind]) -
             raise SchemaMismatch(
                 f"{old.name} is from an earlier version: upgrade it with 'mqlite migrate'"
             )
+        own = {*_BOOKKEEPING, *(table.name for table in tables())}
+        left_behind = sorted({*old.table_names()} - own)
         with kind_of(target).target(normalized(target)) as new:
             begun, told = _begin(new, old.name), _Source(old, tell)
             if begun:
@@ -157,7 +166,7 @@ def copy(source: str, target: str, tell: Tell, kind_of: Callable[[str], Kind]) -
                     reason="storage",
                 )
             new.execute(_DROP_UNFINISHED)
-        return Copied(old.name, new.name, counts)
+        return Copied(old.name, new.name, counts, left_behind)
 
 
 @cache

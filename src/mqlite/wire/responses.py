@@ -245,4 +245,5 @@ class DiscoveryCard(msgspec.Struct, kw_only=True, omit_defaults=True):
     docs: str
     endpoints: list[str]
     health: str
+    ui: str | None = None
     metrics: str | None = None

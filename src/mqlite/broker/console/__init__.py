@@ -54,6 +54,11 @@ def page_for(path: str, scope: Scope) -> HttpResponse | None:
     return pages().get(path)
 
 
+def is_page_request(path: str, scope: Scope) -> bool:
+    """Whether it asks for something below `/ui`, which needs no token even if it does not exist."""
+    return scope["method"] in ("GET", "HEAD") and f"{path}/".startswith(f"{ROOT}/")
+
+
 @cache
 def pages() -> dict[str, HttpResponse]:
     """The answer for every path that there is. Those of the assets hold a hash of all of them, so

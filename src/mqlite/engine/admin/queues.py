@@ -37,6 +37,7 @@ from mqlite.model import EXTENSION_SETTINGS, SETTING_TYPES, QueueConfig, QueueIn
 
 LONGEST_MS: Final = 2**62
 """Longest duration that can be added to a time without leaving 64 bits."""
+_MOST_DELIVERIES: Final = 2**31 - 1
 
 INSERT_QUEUE: Final = Sql.write(f"""
     INSERT INTO mqlite_queues (name, kind, created_at, updated_at, {", ".join(SETTINGS)})
@@ -79,10 +80,17 @@ def merge_settings(settings: Mapping[str, Any], present: QueueConfig | None) -> 
             merged[name] = getattr(present, name)
     config = QueueConfig(**merged)
     defaults = QueueConfig()
+    # The contract reads a negative value as "default", "off" or "no bound".
     config = msgspec.structs.replace(
         config,
-        lock_duration_ms=config.lock_duration_ms or defaults.lock_duration_ms,
-        max_delivery_count=config.max_delivery_count or defaults.max_delivery_count,
+        lock_duration_ms=max(config.lock_duration_ms, 0) or defaults.lock_duration_ms,
+        max_delivery_count=min(max(config.max_delivery_count, 0), _MOST_DELIVERIES)
+        or defaults.max_delivery_count,
+        default_ttl_ms=max(config.default_ttl_ms, 0),
+        dedup_window_ms=max(config.dedup_window_ms, 0),
+        dlq_max_age_ms=max(config.dlq_max_age_ms, -1),
+        dlq_max_count=max(config.dlq_max_count, -1),
+        dlq_max_bytes=max(config.dlq_max_bytes, -1),
         ordering_mode=config.ordering_mode or defaults.ordering_mode,
     )
     _check_config(config)
@@ -98,7 +106,6 @@ def _check_config(config: QueueConfig) -> None:
             check_range(name, value, 0, LONGEST_MS)
         elif get_origin(kind) is Literal:
             check_choice(name, value, get_args(kind))
-    check_range("max_delivery_count", config.max_delivery_count, 1, 2**31 - 1)
     if not (math.isfinite(config.retry_multiplier) and config.retry_multiplier >= 1):
         raise InvalidArgument(
             f"retry_multiplier must be a finite number of at least 1, got {config.retry_multiplier}"

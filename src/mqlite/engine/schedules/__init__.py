@@ -5,4 +5,4 @@ from typing import TYPE_CHECKING
 from mqlite.runtime.lazy_imports import defer
 
 if not TYPE_CHECKING:
-    __getattr__ = defer(__name__, "runs", "schedules")
+    __getattr__ = defer(__name__, "run_counts", "runs", "schedules")

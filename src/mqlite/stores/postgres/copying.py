@@ -36,6 +36,12 @@ _SELECT_OTHERS: Final = """
      WHERE datname = current_database() AND starts_with(application_name, left($1, 63))
        AND pid <> pg_backend_pid()
 """
+_SELECT_TABLES: Final = """
+    SELECT CASE WHEN schemaname = $1 THEN tablename::text ELSE schemaname || '.' || tablename END
+      FROM pg_tables
+     WHERE schemaname <> 'information_schema' AND NOT starts_with(schemaname, 'pg_')
+       AND (schemaname = $1 OR NOT starts_with(tablename, 'mqlite_'))
+"""
 _SEQUENCE: Final = "pg_get_serial_sequence($1, $2)::regclass"
 
 
@@ -78,6 +84,10 @@ class PostgresSide:
             ) from None
         except psycopg.Error as error:
             reraise(error)
+
+    def table_names(self) -> list[str]:
+        """Those of other schemas are qualified, and other queues are left out."""
+        return [name for (name,) in self._connection.execute(_SELECT_TABLES, (self._schema,))]
 
     def last_number(self, table: CopiedTable) -> int:
         sql = f"SELECT coalesce(pg_sequence_last_value({_SEQUENCE}), 0)"

@@ -25,6 +25,10 @@ if TYPE_CHECKING:
     from mqlite.stores.copying import CopiedTable, Rows
 
 _LOG_PAGES: Final = 1_000
+_SELECT_TABLES: Final = """
+    SELECT name FROM {} WHERE type = 'table' AND substr(name, 1, 7) NOT IN ('sqlite_', 'libsql_')
+       AND substr(name, 1, 16) <> '__turso_internal'
+"""
 _SELECT_LAST: Final = "SELECT seq FROM sqlite_sequence WHERE name = ?"
 _UPDATE_LAST: Final = "UPDATE sqlite_sequence SET seq = ? WHERE name = ?"
 _INSERT_LAST: Final = "INSERT INTO sqlite_sequence (seq, name) VALUES (?, ?)"
@@ -68,6 +72,9 @@ class SqliteSide:
         except sqlite3.IntegrityError as error:
             raise InvalidArgument(f"SQLite cannot store this: {error}") from None
 
+    def table_names(self) -> list[str]:
+        return [name for (name,) in self.execute(_SELECT_TABLES.format("sqlite_master"))]
+
     def last_number(self, table: CopiedTable) -> int:
         found = self.execute(_SELECT_LAST, (table.name,))
         return int(found[0][0] or 0) if found else 0
@@ -76,6 +83,14 @@ class SqliteSide:
         # The table has no key to replace a row by, and Turso deletes nothing from it.
         there = self.execute(_SELECT_LAST, (table.name,))
         self.execute(_UPDATE_LAST if there else _INSERT_LAST, (last, table.name))
+
+
+class _UpstreamSide(SqliteSide):
+    """A file of the Go program."""
+
+    def table_names(self) -> list[str]:
+        found = self.execute(_SELECT_TABLES.format("upstream.sqlite_master"))
+        return [name for (name,) in found if name not in upstream_import.TABLES]
 
 
 @contextmanager
@@ -95,7 +110,7 @@ def source(database: str) -> Iterator[SqliteSide]:
         if foreign:
             upstream_import.translate(connection)
         require_queue(connection, path)
-        yield SqliteSide(path, connection)
+        yield (_UpstreamSide if foreign else SqliteSide)(path, connection)
 
 
 @contextmanager

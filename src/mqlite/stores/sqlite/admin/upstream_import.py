@@ -48,6 +48,12 @@ _HEADS: Final = f"""
      WHERE {_LINE} IS NOT NULL GROUP BY q.rowid, {_LINE};
 """
 
+TABLES: Final = (
+    *("queues", "subscriptions", "messages", "dedup", "settlement_receipts", "receive_attempts"),
+    *("access_keys", "meta"),
+)
+"""The Go program's own."""
+
 
 class _View(NamedTuple):
     """What the columns of a table are, where they are not called the same; those that upstream has

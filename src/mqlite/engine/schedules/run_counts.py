@@ -1,0 +1,23 @@
+"""Counts the recent runs of all schedules, for `/metrics`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import NOW, Statement, Steps, operation
+
+_WINDOW_MS: Final = 3_600_000
+
+COUNT_RECENT: Final = Sql.no_lock("""
+    SELECT status, count(*) FROM mqlite_runs WHERE finished_at > 0 AND finished_at > ? GROUP BY status
+    UNION ALL SELECT 'running', count(*) FROM mqlite_runs WHERE status = 'running'
+    UNION ALL SELECT 'queued', count(*) FROM mqlite_runs WHERE status = 'queued'
+""")
+
+
+@operation(reads=True)
+def count_recent() -> Steps[dict[str, int]]:
+    """The runs that are unfinished or have finished in the last hour, by status."""
+    now: int = yield NOW
+    return dict((yield Statement(COUNT_RECENT, (now - _WINDOW_MS,))))
