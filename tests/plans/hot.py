@@ -31,6 +31,13 @@ HOT: Final[dict[str, list[str]]] = {
     "bulk_actions.SELECT_THESE": ["rowid (rowid=?)"],
     "bulk_actions.SELECT_IN_WORKFLOW": ["rowid (rowid=?)", "mqlite_jobs_id (job_id=?)"],
     "bulk_actions.SELECT_LIVE": ["rowid (rowid=?)"],
+    "bulk_actions.SELECT_QUEUES_FROM": ["rowid (rowid>?)"],
+    "chunks.SELECT_HEAVY": [
+        ROWID,
+        "mqlite_failures_message (seq=?)",
+        "key (job_id=?)",
+        "mqlite_dependencies_after (after_id=?)",
+    ],
     "failure_groups.SELECT_FAILING_QUEUES": [
         "walk mqlite_queues_name",
         "mqlite_messages_dead (queue_id=?)",

@@ -8,21 +8,22 @@ keeps the order of FIFO groups.
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from mqlite.activity import BulkProgress
-from mqlite.engine.catalog import Queue, all_queues, existing_queue
+from mqlite.engine.catalog import Queue, existing_queue
 from mqlite.engine.jobs import job_search
 from mqlite.engine.messages import browse, deadletters
 from mqlite.engine.messages.browse import Wanted
 from mqlite.engine.names import check_choice, check_name
-from mqlite.engine.state import delayed, fifo, job_state, removal
+from mqlite.engine.state import chunks, delayed, fifo, job_state, removal
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Event, Plan, QueueById, Statement, Steps, operation
+from mqlite.engine.steps import Event, Operation, Plan, QueueById, Statement, Steps, operation
 from mqlite.errors import InvalidArgument
 from mqlite.integers import MAX_INT64
 from mqlite.jobs import JOB_STATES, STATE_OF_JOB, JobPage
@@ -36,10 +37,10 @@ _APPLIES_TO: Final[dict[str, Sequence[str]]] = {
     "cancel": ("active", "locked", "deferred", "scheduled"),
     "delete": STATES,
 }
-_STATE_OF_MESSAGE: Final = {
-    **{job: message for message, job in STATE_OF_JOB.items()},
-    "blocked": "deferred",
-    "limited": "deferred",
+_STATES_OF_MESSAGE: Final[dict[str, Sequence[str]]] = {
+    **{job: (message,) for message, job in STATE_OF_JOB.items()},
+    "blocked": ("deferred",),
+    "limited": ("deferred", "active"),
 }
 _FINISHED: Final = ("completed", "failed", "canceled")
 
@@ -47,6 +48,9 @@ SELECT_NEWEST: Final = Sql.no_lock("""
     SELECT (SELECT max(seq) FROM mqlite_messages WHERE seq > 0),
            (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0)
 """)
+SELECT_QUEUES_FROM: Final = Sql.no_lock(
+    "SELECT id, name FROM mqlite_queues WHERE id >= ? AND deleted_at IS NULL ORDER BY id LIMIT ?"
+)
 SELECT_THESE: Final = Sql.for_update(
     f"""
     SELECT {fifo.REF}, state FROM mqlite_messages
@@ -76,8 +80,11 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
         held = message.hold.reason if message.hold else ""
         if self.jobs_only and not message.job_id:
             return False
-        if message.state != "deferred" or not self.states:
+        if message.state not in ("active", "deferred") or not self.states:
             return True
+        if message.state == "active":
+            state_of_job = "limited" if held == "limited" else "queued"
+            return "active" in self.states or state_of_job in self.states
         return held in self.states or (not self.jobs_only and "deferred" in self.states)
 
     def finished_states(self) -> Sequence[str]:
@@ -135,18 +142,17 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
                 yield from _delete_finished(selection, _BulkCursor(at.newest, place, seq), dry_run)
             )
     at = at if at.place > 0 else _BulkCursor(at.newest, 0, 0)
-    queues: list[Queue] = yield _named(selection.queue) if selection.queue else all_queues()
-    queues = sorted((queue for queue in queues if queue.id >= at.place), key=lambda queue: queue.id)
-    asked = {_STATE_OF_MESSAGE.get(state, state) for state in selection.states} or {*STATES}
-    states = [state for state in _APPLIES_TO[action] if state in asked]
+    queues: list[tuple[int, str]] = yield _queues_from(at.place, selection.queue)
+    asked = {each for state in selection.states for each in _STATES_OF_MESSAGE.get(state, [state])}
+    states = [state for state in _APPLIES_TO[action] if state in asked or not asked]
     wanted = replace(selection.wanted, states=states, explained=True)
     examined = count = 0
-    for number, queue in enumerate(queues if states else ()):
+    for number, (queue_id, name) in enumerate(queues if states else ()):
         if count or examined >= CHUNK or number == _QUEUES_PER_STEP:
-            rest = _BulkCursor(at.newest, queue.id, 0)
+            rest = _BulkCursor(at.newest, queue_id, 0)
             return BulkProgress(examined=examined, count=count, cursor=str(rest))
-        first = at.seq if queue.id == at.place else 0
-        page: PeekedMessages = yield from browse.peek(queue.name, wanted, first, CHUNK)
+        first = at.seq if queue_id == at.place else 0
+        page: PeekedMessages = yield from browse.peek(name, wanted, first, CHUNK)
         seqs = [
             message.seq_number
             for message in page
@@ -157,11 +163,10 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
         if seqs and selection.workflow:
             seqs = yield _in_workflow(selection.workflow, seqs)
         examined += page.examined or len(page)
-        count += (
-            (yield _apply(action, queue.id, seqs, states)) if seqs and not dry_run else len(seqs)
-        )
+        apply = partial(_apply, action, queue_id, states)
+        count += len(seqs) if dry_run else (yield from _in_chunks(apply, seqs))
         if 0 < page.next_from_seq <= at.newest:
-            rest = _BulkCursor(at.newest, queue.id, page.next_from_seq)
+            rest = _BulkCursor(at.newest, queue_id, page.next_from_seq)
             return BulkProgress(examined=examined, count=count, cursor=str(rest))
     return BulkProgress(examined=examined, count=count)
 
@@ -175,9 +180,32 @@ def _delete_finished(selection: Selection, at: _BulkCursor, dry_run: bool) -> Pl
         error=selection.wanted.error,
     )
     page: JobPage = yield job_search.find_jobs(search, at.seq or at.newest + 1, CHUNK)
-    count: int = yield _forget({job.seq_number: job.id for job in page.jobs}, dry_run)
+    ids = {job.seq_number: job.id for job in page.jobs}
+    count = yield from _in_chunks(partial(_forget, ids, dry_run), [*ids])
     rest = _BulkCursor(at.newest, at.place + (not page.next_before_seq), page.next_before_seq)
     return BulkProgress(examined=page.examined, count=count, cursor=str(rest))
+
+
+def _in_chunks(change: Callable[[list[int]], Steps[int]], seqs: list[int]) -> Plan[int]:
+    """Apply `change` to all `seqs`, in as many transactions as that needs; returns the sum."""
+
+    def chunk(size: int) -> Operation[tuple[int, int]]:
+        return bulk_chunk(change, seqs[:size])
+
+    total, size = 0, len(seqs)
+    while seqs:
+        (handled, changed), size = yield from chunks.fitting(chunk, size)
+        total, seqs = total + changed, seqs[handled:]
+    return total
+
+
+@operation()
+def bulk_chunk(
+    change: Callable[[list[int]], Steps[int]], seqs: list[int]
+) -> Steps[tuple[int, int]]:
+    """Returns how many of the `seqs` it has handled, and how many of those it has changed."""
+    handled = yield from chunks.affordable(seqs)
+    return handled, (yield from change(seqs[:handled]))
 
 
 @operation(reads=True)
@@ -187,8 +215,12 @@ def _newest() -> Steps[int]:
 
 
 @operation(reads=True)
-def _named(name: str) -> Steps[list[Queue]]:
-    return [(yield from existing_queue(name))]
+def _queues_from(first: int, name: str) -> Steps[list[tuple[int, str]]]:
+    """The ids and names of the queues for one step, and of the one at which the next begins."""
+    if name:
+        queue = yield from existing_queue(name)
+        return [(queue.id, name)] if queue.id >= first else []
+    return [*(yield Statement(SELECT_QUEUES_FROM, (first, _QUEUES_PER_STEP + 1)))]
 
 
 @operation(reads=True)
@@ -197,16 +229,14 @@ def _in_workflow(job_id: str, seqs: Sequence[int]) -> Steps[list[int]]:
     return [seq for (seq,) in (yield Statement(SELECT_IN_WORKFLOW, (json.dumps(seqs), job_id)))]
 
 
-@operation()
-def _forget(jobs: dict[int, str], dry_run: bool) -> Steps[int]:
+def _forget(ids: Mapping[int, str], dry_run: bool, seqs: Sequence[int]) -> Steps[int]:
     """Delete the jobs that have no message; one with a dead letter goes with that."""
-    live = {seq for (seq,) in (yield Statement(SELECT_LIVE, (json.dumps([*jobs]),)))}
-    ids = [id_ for seq, id_ in jobs.items() if seq not in live]
-    return len(ids) if dry_run else (yield from job_state.delete_finished(ids))
+    live = {seq for (seq,) in (yield Statement(SELECT_LIVE, (json.dumps(seqs),)))}
+    gone = [ids[seq] for seq in seqs if seq not in live]
+    return len(gone) if dry_run else (yield from job_state.delete_finished(gone))
 
 
-@operation()
-def _apply(action: str, queue_id: int, seqs: Sequence[int], states: Sequence[str]) -> Steps[int]:
+def _apply(action: str, queue_id: int, states: Sequence[str], seqs: Sequence[int]) -> Steps[int]:
     """Change those of the messages that are still in one of the `states`; returns how many."""
     queue: Queue | None = yield QueueById(queue_id)
     if queue is None:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final, NamedTuple
 
 from mqlite.engine.catalog import Queue, all_queues
-from mqlite.engine.state import removal
+from mqlite.engine.state import chunks, removal
 from mqlite.engine.state.fifo import REF, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Event, Plan, Statement, Steps, operation
@@ -13,6 +14,7 @@ from mqlite.integers import MAX_INT64
 
 CHUNK: Final = 1000
 CHUNKS_PER_PASS: Final = 100
+"""For each queue; smaller chunks count in proportion."""
 
 FIRST_YOUNG: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages
@@ -65,9 +67,11 @@ def retain(engine: Bounds) -> Plan[None]:
         if not any(bounds):
             continue
         last: int = yield find_excess(queue, bounds)
-        for _ in range(CHUNKS_PER_PASS if last else 0):
-            if (yield delete_up_to(queue.id, last)) < CHUNK:
-                break
+        left, size = CHUNKS_PER_PASS * CHUNK if last else 0, CHUNK
+        while left > 0:
+            chunk = partial(delete_up_to, queue.id, last)
+            (deleted, more), size = yield from chunks.fitting(chunk, size)
+            left = left - deleted if more else 0
 
 
 @operation(reads=True)
@@ -92,10 +96,11 @@ def find_excess(queue: Queue, bounds: Bounds) -> Steps[int]:
 
 
 @operation()
-def delete_up_to(queue_id: int, last: int) -> Steps[int]:
-    """Delete a chunk of the oldest dead letters; answers how many."""
-    rows = yield Statement(SELECT_DEAD_UP_TO, (queue_id, last, CHUNK))
-    if rows:
-        yield from removal.remove(queue_id, [MessageRef(*row) for row in rows])
-        yield Event("retention_deleted", queue_id, len(rows))
-    return len(rows)
+def delete_up_to(queue_id: int, last: int, limit: int = CHUNK) -> Steps[tuple[int, bool]]:
+    """Delete a chunk of the oldest dead letters; returns how many, and whether more may follow."""
+    rows = yield Statement(SELECT_DEAD_UP_TO, (queue_id, last, limit))
+    number = yield from chunks.affordable([row[0] for row in rows])
+    if number:
+        yield from removal.remove(queue_id, [MessageRef(*row) for row in rows[:number]])
+        yield Event("retention_deleted", queue_id, number)
+    return number, number < len(rows) or len(rows) == limit

@@ -1,0 +1,59 @@
+"""Sizes the chunks of bulk actions and maintenance, each of which is one transaction.
+
+A chunk must not hold the write lock for long, and must fit into the space that a full disk has left
+for the write-ahead log.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Sequence
+from typing import Final, TypeVar
+
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import Operation, Plan, Statement, Steps
+from mqlite.errors import Unavailable
+
+T = TypeVar("T")
+
+MAX_BYTES: Final = 32 * 1024 * 1024
+MAX_RELATED: Final = 4_000
+"""The most rows of one kind that depend on a chunk: failures, predecessors or followers."""
+_DIVISOR: Final = 4
+
+_THESE: Final = "seq IN (SELECT value FROM json_each(?))"
+_DEPENDENCIES: Final = "mqlite_jobs AS j CROSS JOIN mqlite_dependencies AS d ON d.{} = j.job_id"
+_MEASURES: Final = [
+    *(
+        f"(SELECT coalesce(sum(body_size), 0) FROM {table} WHERE {_THESE}) > {MAX_BYTES}"
+        for table in ("mqlite_messages", "mqlite_finished")
+    ),
+    *(
+        f"(SELECT 1 FROM {rows} WHERE {_THESE} LIMIT 1 OFFSET {MAX_RELATED}) IS NOT NULL"
+        for rows in ("mqlite_failures", *map(_DEPENDENCIES.format, ("job_id", "after_id")))
+    ),
+]
+SELECT_HEAVY: Final = Sql.no_lock(f"SELECT 1 WHERE {' OR '.join(_MEASURES)}")
+
+
+def affordable(seqs: Sequence[int]) -> Steps[int]:
+    """How many of these messages or jobs, counted from the first, one transaction may handle. That
+    is at least one, unless there are none."""
+    number = len(seqs)
+    while number > 1 and (
+        yield Statement(SELECT_HEAVY, [json.dumps(seqs[:number])] * len(_MEASURES))
+    ):
+        number = max(number // _DIVISOR, 1)
+    return number
+
+
+def fitting(chunk: Callable[[int], Operation[T]], size: int) -> Plan[tuple[T, int]]:
+    """Run the chunk of this size, or on a full disk a smaller one that fits. Returns its result and
+    its size, with which the caller should continue."""
+    while True:
+        try:
+            return (yield chunk(size)), size
+        except Unavailable as error:
+            if error.reason != "disk_full" or size == 1:
+                raise
+        size = max(size // _DIVISOR, 1)
