@@ -101,6 +101,7 @@ def all_but_sends_goes_on() -> None:
             mq.renew("q", messages[-1].seq_number, messages[-1].lock_token)
         for message in messages[50:100]:
             mq.reject("q", message.seq_number, message.lock_token)
+        fill()  # SQLite has cut the long log of the batch since
         clock.advance(3600 * 1000)
         mq.maintain()
         stats = mq.stats("q")
@@ -114,7 +115,7 @@ def all_but_sends_goes_on() -> None:
         mq.delete_queue("other")
 
 
-def results_and_descriptions_leave_the_reserve() -> None:
+def results_and_descriptions_leave_half_of_the_reserve() -> None:
     result = "x" * 60_000
     with opened() as mq:
         mq.create_queue("jobs")
@@ -123,14 +124,14 @@ def results_and_descriptions_leave_the_reserve() -> None:
         large = mq.enqueue("large", result * 2)
         sent = full(mq)
         held = [each for _ in range(4) for each in mq.receive("jobs", max_messages=250)]
-        for message in held[:400]:
-            assert refused(partial(message.complete, result=result))
-        assert refused(lambda: mq.complete_batch("jobs", held[:100], results=[result] * 100))
-        for message in held[:400]:
+        assert refused(lambda: mq.complete_batch("jobs", held[:300], results=[result] * 300))
+        left = [each for each in held[:400] if refused(partial(each.complete, result=result))]
+        assert 50 < len(left) < 350  # the others have used the log and half of the reserve
+        for message in left:
             message.complete(result="small")
         for message in held[400:]:
             message.reject("why", result)
-        assert mq.peek("jobs")[0].dead_letter_description.endswith("[truncated]")
+        assert mq.peek("jobs", newest_first=True)[0].dead_letter_description.endswith("[truncated]")
         mq.receive("large")[0].complete(result=result)
         assert mq.get_job(large).result == result
         assert drain(mq) == sent
@@ -184,7 +185,7 @@ if __name__ == "__main__":
             consumers_go_on,
             sends_come_back_by_what_was_drained,
             all_but_sends_goes_on,
-            results_and_descriptions_leave_the_reserve,
+            results_and_descriptions_leave_half_of_the_reserve,
             a_crash_can_be_mended,
             large_messages_can_be_drained,
             a_limit_of_file_sizes_is_a_full_disk,

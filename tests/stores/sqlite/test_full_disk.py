@@ -1,4 +1,4 @@
-"""On a full disk consumers can drain the queue."""
+"""On a full disk consumers can drain the queue, and finished jobs can be deleted."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from smalldisk import on_small_disk
         "consumers_go_on",
         "sends_come_back_by_what_was_drained",
         "all_but_sends_goes_on",
-        "results_and_descriptions_leave_the_reserve",
+        "results_and_descriptions_leave_half_of_the_reserve",
         "a_crash_can_be_mended",
         "large_messages_can_be_drained",
         "a_limit_of_file_sizes_is_a_full_disk",
@@ -28,5 +28,31 @@ def test_on_a_full_disk(tmp_path: Path, scenario: str) -> None:
     program = [sys.executable, str(Path(__file__).with_name("filling.py")), str(disk), scenario]
     ended = subprocess.run(
         [*on_small_disk(disk, 64), *program], capture_output=True, text=True, check=False
+    )
+    assert ended.returncode == 0, ended.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("limit", "ending", "size", "way_out"),
+    [
+        ("file size", "result", 200, "api"),
+        ("disk", "result", 250, "api after a crash"),
+        ("disk", "result", 20_000, "command"),
+        ("disk", "rejection", 16_000, "api after a crash"),
+        ("disk", "retry", 2_000, "api"),
+    ],
+)
+def test_what_workers_have_stored_on_a_full_disk_can_be_deleted(
+    tmp_path: Path, limit: str, ending: str, size: int, way_out: str
+) -> None:
+    disk = tmp_path / "disk"
+    program = [sys.executable, str(Path(__file__).with_name("filling_with_jobs.py")), str(disk)]
+    prefix = on_small_disk(disk, 3 if limit == "disk" else 64)
+    ended = subprocess.run(
+        [*prefix, *program, limit, ending, str(size), way_out],
+        capture_output=True,
+        text=True,
+        check=False,
     )
     assert ended.returncode == 0, ended.stderr

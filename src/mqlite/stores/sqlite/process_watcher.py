@@ -13,7 +13,7 @@ from typing import Final
 from mqlite.clock import Clock
 from mqlite.engine.state import lease_expiry
 from mqlite.engine.steps import Operation, Signal
-from mqlite.errors import MqliteError
+from mqlite.errors import MqliteError, Unavailable
 from mqlite.runtime.threads import daemon
 from mqlite.stores.deadlines import Deadlines
 from mqlite.stores.sqlite import external_commits as foreign_commits
@@ -90,8 +90,17 @@ class Watch:
         if thorough or now >= self._holders_at:
             self._holders_at = now + _HOLDERS_S
             for mark in self._membership.dead_holders(thorough=self._thread is None):
-                while self._run(lease_expiry.recover(mark), deadline) >= lease_expiry.CHUNK:
-                    pass
+                self.recover(mark, deadline)
+
+    def recover(self, mark: str, deadline: float) -> None:
+        """Reclaim the leases of an ended process, or without a `mark` of all processes. On a full
+        disk they are left to expire, because the queue must open for anything to be deleted."""
+        try:
+            while self._run(lease_expiry.recover(mark), deadline) >= lease_expiry.CHUNK:
+                pass
+        except Unavailable as error:
+            if error.reason != "disk_full":
+                raise
 
     def _collect(self, deadline: float) -> None:
         sole = not self._membership.board.numbers[board.JOINED]

@@ -13,7 +13,6 @@ from time import monotonic, perf_counter
 from typing import Any, Final, TypeVar
 
 from mqlite.clock import Clock, SystemClock
-from mqlite.engine.maintenance import sweeps
 from mqlite.engine.steps import Operation, Pass
 from mqlite.errors import Canceled, Closed, InTransaction, InvalidArgument, Unavailable
 from mqlite.observation.schema import Pool
@@ -148,7 +147,7 @@ class SqliteStore(Store):
         self._maintenance = self._maintained_by(())
         if access is not None:
             if alone:
-                drive(sweeps.recover(), self._run_admitted, self.clock, Stop(InterruptibleEvent()))
+                self._watch.recover("", monotonic() + WAIT_S)
                 self._watch.look()
             if self.reserve.was_left:
                 self.reserve.keep()
@@ -197,6 +196,7 @@ class SqliteStore(Store):
             self._writer.exclusive,
         )
         self._committer.make_room = house.make_room
+        self._committer.shrink_log = house.shrink_log
         undo.callback(lambda: house.leave() if self._membership.is_last() else None)
         self._reader, self._seeker = self._open_reader(undo), self._open_reader(undo)
         readers = house.readers = self._reader, self._seeker

@@ -1,8 +1,9 @@
 """Reserves disk space, so that consumers can drain a queue on a full disk.
 
 Receives and completions write, too. A file next to the database holds the space, and is released
-when one of them finds the disk full. Sends and job results never get that space, and are refused
-until the reserve is restored.
+when one of them finds the disk full. Sends never get that space, and are refused until the reserve is
+restored. Large results and errors may use half of it, and its last part is only for deletions: see
+`write/space_guard.py`.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import errno
 import os
 import sys
 import threading
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +20,7 @@ from mqlite.errors import Unavailable
 from mqlite.runtime.interrupts import pass_over
 from mqlite.runtime.lazy_imports import shutil
 from mqlite.stores.sqlite.companion_files import Companion, companion_of
+from mqlite.stores.sqlite.location import log_of
 
 if sys.platform != "win32":
     import resource
@@ -30,13 +33,17 @@ _SHARE: Final = 8
 _SPARE_BYTES: Final = 256 * 1024
 """Left free, since allocating a disk's last block fails."""
 _LARGE_BYTES: Final = 1024 * 1024
+_DELETION_BYTES: Final = 512 * 1024
+"""What the file must leave free, so that the log can always take a small deletion."""
+_LOW_BYTES: Final = 4 * RESERVE_BYTES
 
 
 class Reserve:
     """The reserve of a database; one in memory needs none.
 
-    `in_use` says that there is too little room for consumers, and sends are refused. `problem`
-    says why no file can keep any, where that is not for want of room.
+    `in_use` says that there is too little room for consumers, and sends are refused. `low`
+    says that the disk is nearly full, so that every commit is measured. `problem` says why no file
+    can keep any, where that is not for want of room.
     """
 
     def __init__(self, database: Path | None, *, alone: bool = True) -> None:
@@ -62,6 +69,8 @@ class Reserve:
 
     def admit(self, size: int) -> None:
         """For a send: raises Unavailable where the room is for consumers."""
+        if self.in_use:  # a commit that restarts the log may have freed a part of it since
+            self.watch(self._growth)
         if not self.in_use and 2 * size <= self._room:
             self._room -= 2 * size
             self._growth += size
@@ -73,15 +82,12 @@ class Reserve:
                 reason="disk_full",
             )
 
-    def has_space(self, size: int) -> bool:
-        """`admit` for what a settlement stores, such as a result; False in place of an error."""
-        if self.is_short(size):
-            self.watch(self._growth)
-        try:
-            self.admit(size)
-        except Unavailable:
-            return False
-        return True
+    def leaves_half(self, growth: int) -> bool:
+        """Whether half of the reserve would be left after the file has grown by so much. The space
+        of the log counts, since it can be given back."""
+        log = 0 if self._database is None else _size_of(log_of(self._database))
+        left = min(self._held + self._disk()[1] + log, self._below_largest()) - growth
+        return left >= self._size // 2
 
     def watch(self, growth: int) -> None:
         """The file has to grow by so many bytes before the log can be used from its beginning
@@ -89,6 +95,36 @@ class Reserve:
         self._growth = growth
         self._room = -self.lacking_bytes
         self.in_use = self._spent or self._room < 0
+        self.low = self.in_use or self._room < _LOW_BYTES
+
+    def growth_to(self, size: int) -> int:
+        """By how much the file has to grow to reach `size` bytes."""
+        return 0 if self._database is None else size - _size_of(self._database)
+
+    def allows(self, growth: int, *, deleting: bool) -> bool:
+        """Whether a commit may leave `growth` bytes in the log for the file."""
+        held, free = self._held, self._disk()[1]
+        kept = 0 if deleting else min(_DELETION_BYTES, self._size // 2)
+        # New pages take free space twice: in the log, and then in the file.
+        return growth <= min(held + free // 2, held + free - kept, self._below_largest() - kept)
+
+    def cover_growth(self) -> None:
+        """Hold the space that the next checkpoint needs, or the log could take it."""
+        with self._changing:
+            wanted = min(self._growth, self._size)
+            if self._database is not None and not self.problem and self._held < wanted:
+                with suppress(OSError):
+                    _allocate(self._database, wanted)
+
+    @property
+    def is_depleted(self) -> bool:
+        """Whether the disk has too little space to restore the reserve."""
+        return self._held + self._disk()[1] < self._size
+
+    @property
+    def needs_checkpoint(self) -> bool:
+        """Whether the log has more for the file than the reserve covers."""
+        return self.low and self._growth > self.covered_bytes
 
     @property
     def growable_bytes(self) -> int:
@@ -142,11 +178,7 @@ class Reserve:
 
     @property
     def _held(self) -> int:
-        try:
-            return 0 if self._file is None else os.stat(self._file).st_size
-        except OSError as error:
-            pass_over(error)
-            return 0
+        return 0 if self._file is None else _size_of(self._file)
 
     def _free_file(self) -> bool:
         """Whether there was one."""
@@ -161,11 +193,7 @@ class Reserve:
     def _below_largest(self) -> int:
         if self._database is None or self._largest == sys.maxsize:
             return sys.maxsize
-        try:
-            return self._largest - self._database.stat().st_size
-        except OSError as error:
-            pass_over(error)
-            return self._largest
+        return self._largest - _size_of(self._database)
 
     def _disk(self) -> tuple[int, int]:
         """The size of the disk and what is free of it; endless where nobody knows."""
@@ -175,6 +203,14 @@ class Reserve:
             pass_over(error)
             total = free = 0
         return (total, free) if total else (sys.maxsize, sys.maxsize)
+
+
+def _size_of(file: Path) -> int:
+    try:
+        return os.stat(file).st_size
+    except OSError as error:
+        pass_over(error)
+        return 0
 
 
 def _usage(folder: Path) -> tuple[int, int]:

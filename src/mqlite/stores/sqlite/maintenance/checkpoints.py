@@ -18,8 +18,8 @@ from mqlite.engine.steps import Pause, Plan
 from mqlite.errors import Unavailable
 from mqlite.runtime.interrupts import pass_over
 from mqlite.stores.sqlite.connection import pragma
-from mqlite.stores.sqlite.failures import refuse
-from mqlite.stores.sqlite.file.disk_reserve import Reserve
+from mqlite.stores.sqlite.failures import is_full, refuse
+from mqlite.stores.sqlite.file.disk_reserve import RESERVE_BYTES, Reserve
 from mqlite.stores.sqlite.file.presence import Presence
 from mqlite.stores.sqlite.location import log_of
 from mqlite.stores.sqlite.processes.board import CHECKPOINT_AT, CHECKPOINTS, JOINED, Board
@@ -187,7 +187,16 @@ class Housekeeper:
                     # At once, or somebody else on the disk takes the room.
                     self._reserve.keep()
         self._reserve.watch(self._growth_bytes())
+        self._reserve.cover_growth()
         return made
+
+    def shrink_log(self) -> bool:
+        """For the holder of the writer's turn: give the space of a copied log back to the disk.
+        Returns whether that has gained any."""
+        if self._growth_bytes() > 0 or not (self.log_bytes() and self.empty_log()):
+            return False
+        self._reserve.keep()
+        return True
 
     def watch_log(self) -> None:
         """For the holder of the writer's turn, now and then: have sends refused before the log has
@@ -206,14 +215,21 @@ class Housekeeper:
 
     def keep_reserve(self) -> Plan[None]:
         """A pass: see to the room for consumers, by pages that have become free in the file where
-        that helps."""
+        that helps. A log that has grown into the reserve gives that space back."""
         if self._presence.lost:
             return
         lacking = self._reserve.lacking_bytes + self._reserve.wished_bytes
-        if 0 < lacking <= self._free_bytes():
-            self._reserve.give_up()  # to give pages back is to write, too
-            yield from self.reclaim()
-        self._reserve.keep()
+        log_bytes = self.log_bytes() if self._reserve.is_depleted else 0
+        try:
+            if 0 < lacking <= self._free_bytes() + log_bytes and self.checkpoint():
+                if self._free_bytes():
+                    self._reserve.give_up()  # to give pages back is to write, too
+                    yield from self.reclaim(lacking + RESERVE_BYTES)
+                if self._reserve.is_depleted:
+                    with self._exclusive(monotonic() + WAIT_S):
+                        self.shrink_log()
+        finally:
+            self._reserve.keep()
 
     def _free_bytes(self) -> int:
         with self._exclusive(monotonic() + WAIT_S):
@@ -245,14 +261,15 @@ class Housekeeper:
         if free >= RECLAIM_PAGES:
             yield from self.reclaim()
 
-    def reclaim(self) -> Plan[None]:
-        """Give every free page back to the disk, chunk by chunk, others in between."""
+    def reclaim(self, enough_bytes: int = sys.maxsize) -> Plan[None]:
+        """Give free pages back to the disk, chunk by chunk, others in between."""
         yield Pause(0)
         self.checkpoint()
         before = -1
-        while True:
+        while enough_bytes > 0:
             yield Pause(0)
-            free = self._reclaim_chunk()
+            free, reclaimed_bytes = self._reclaim_chunk()
+            enough_bytes -= reclaimed_bytes
             if self._reserve.in_use:
                 self.checkpoint()
             if free in (0, before):
@@ -297,17 +314,23 @@ class Housekeeper:
         self.empty_log()
         self._reserve.leave()
 
-    def _reclaim_chunk(self) -> int:
-        """The free pages left."""
+    def _reclaim_chunk(self) -> tuple[int, int]:
+        """Returns the free pages left, and at most how many bytes it has reclaimed. On a full disk
+        the chunk shrinks until it fits into the log."""
+        pages = _CHUNK_PAGES
         with self._exclusive(monotonic() + WAIT_S):
-            try:
-                # execute() would free one page only, on Python 3.11.
-                self._connection.executescript(f"PRAGMA incremental_vacuum({_CHUNK_PAGES})")
-            except sqlite3.Error as error:
-                refuse(error)
-                raise
+            while True:
+                try:
+                    # execute() would free one page only, on Python 3.11.
+                    self._connection.executescript(f"PRAGMA incremental_vacuum({pages})")
+                    break
+                except sqlite3.Error as error:
+                    if not is_full(error) or pages == 1:
+                        refuse(error)
+                        raise
+                pages = max(pages // 4, 1)
             free: int = pragma(self._connection, "freelist_count")
-            return free
+            return free, pages * pragma(self._connection, "page_size")
 
 
 def checkpoint_without_lock(

@@ -50,7 +50,8 @@ class FileUpkeep:
         self._wake = wake
         self._logger = logger
         self._inline = False
-        self._restore_at = self._reserve_at = monotonic() + _SLOWLY_S
+        self._restore_at = monotonic() + _SLOWLY_S
+        self._reserve_at = 0 if reserve.in_use else self._restore_at
 
     def by_callers(self, inline: bool) -> None:
         """Whether callers do the work, before their operations."""
@@ -81,7 +82,8 @@ class FileUpkeep:
                 return
             if started >= self._reserve_at:
                 self._reserve_at = started + _SLOWLY_S
-                self._reserve.keep()
+                for _ in self._house.keep_reserve():  # it yields only to let others in between
+                    pass
             if self._house.pressing(_PRODUCER_BYTES):
                 self._house.checkpoint(_CHECKPOINT_S)
 

@@ -29,6 +29,7 @@ from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.stores.sqlite.write.gil_contention import Hurry
 from mqlite.stores.sqlite.write.lock_wait import LockWait
 from mqlite.stores.sqlite.write.optimistic import NeedsLock, StaleNames, UnlockedRunner
+from mqlite.stores.sqlite.write.space_guard import GrowthRefused, SpaceGuard
 
 T = TypeVar("T")
 
@@ -37,6 +38,8 @@ PROGRESS_BYTES: Final = 64 * 1024
 """So much of an operation counts as another."""
 
 _ATTEMPTS_TO_TELL: Final = 5
+_ATTEMPTS_WHEN_FULL: Final = 8
+"""Other processes may take the space that was made for an operation."""
 BUSY: Final[Any] = object()
 """In the place of a result: another connection has the lock."""
 NEEDS_LOCK: Final[Any] = object()
@@ -89,6 +92,8 @@ class Committer:
         self.make_room: Callable[[int], bool] = lambda _: False
         """Called where the disk is full, with the size of the operation that found it so;
         whether it is worth trying again."""
+        self.shrink_log: Callable[[], bool] = lambda: False
+        """Gives the space of the write-ahead log back to the disk; whether that gained any."""
         self.foreign = foreign
         self.release_file = connection.rollback
         """Ends a transaction that an interrupt left open, which would block other processes. One
@@ -102,7 +107,8 @@ class Committer:
 
         runner = self.runner = SqliteRunner(connection.cursor(), clock, names, earliest)
         self._unlocked = UnlockedRunner(connection.cursor(), clock, names, earliest, runner.effects)
-        runner.has_space = reserve.has_space
+        self._space = SpaceGuard(connection, reserve)
+        runner.has_space = self._space.has_space
         self._execute = runner.execute
         self._membership = membership
         self._board = membership.board
@@ -133,27 +139,48 @@ class Committer:
         self, operation: Operation[T], deadline: float, wanted: Callable[[], bool] = lambda: True
     ) -> T:
         """The operation in a transaction of its own. It waits for the lock only while it is `wanted`."""
-        if operation.size:
-            if self._reserve.is_short(operation.size):
-                self.make_room(operation.size)
-            self._reserve.admit(operation.size)
-        try:
-            result = self._attempt(operation)
-            if result is BUSY:
-                result = self._keep_trying(partial(self._attempt, operation), deadline, wanted)
-        except BaseException as error:
-            self.settle()
-            if (translated := unavailable(error)) is not None:
-                if translated.reason == "disk_full" and self.make_room(operation.size):
-                    return self.run_alone(operation, deadline, wanted)
-                raise translated from error
-            raise
-        return self.checked(result)
+        attempts = 0
+        while True:
+            size = operation.size
+            if self._reserve.needs_checkpoint or (size and self._reserve.is_short(size)):
+                self._copy_log()
+            if size:
+                self._reserve.admit(size)
+            try:
+                result = self._attempt(operation)
+                if result is BUSY:
+                    result = self._keep_trying(partial(self._attempt, operation), deadline, wanted)
+            except BaseException as error:
+                self.settle()
+                if (translated := unavailable(error)) is None:
+                    raise
+                attempts += 1
+                if translated.reason != "disk_full" or not self._free_space(error, size, attempts):
+                    raise translated from error
+            else:
+                return self.checked(result)
+
+    def _copy_log(self) -> None:
+        """Make room as for a send: by a checkpoint, without releasing the reserve."""
+        self.make_room(1)
+
+    def _free_space(self, error: BaseException, size: int, attempts: int) -> bool:
+        """After an operation has found the disk full; whether another attempt may succeed."""
+        if attempts == 1:
+            self.copied = -1  # the log may hold commits from before this process opened the file
+        if isinstance(error, GrowthRefused):
+            self._copy_log()
+            return attempts == 1 or (attempts < _ATTEMPTS_WHEN_FULL and self.shrink_log())
+        if attempts < _ATTEMPTS_WHEN_FULL and self.make_room(size):
+            return True
+        if not size and self._reserve.is_depleted:  # the failed attempt has filled it with its log
+            self.shrink_log()
+        return False
 
     def run_at_once(self, operation: Operation[T]) -> T:
         """`run_alone` without a wait for anybody. Raises WouldWait, with nothing written, where
         there would be one."""
-        if self.written == self.copied or self.flushing:
+        if self.written == self.copied or self.flushing or self._reserve.needs_checkpoint:
             raise WouldWait
         if operation.size:
             if self._reserve.is_short(operation.size):
@@ -173,7 +200,11 @@ class Committer:
 
     def _attempt(self, operation: Operation[T]) -> T:
         """The result, committed and published; or `BUSY`, with nothing written."""
-        if operation.optimistic and not (operation.claims_from and self._is_stocked(operation)):
+        if (
+            operation.optimistic
+            and not (operation.size and self._reserve.low)  # it would commit unmeasured
+            and not (operation.claims_from and self._is_stocked(operation))
+        ):
             result = self._run_unlocked(operation)
             if result is not NEEDS_LOCK:
                 return result
@@ -298,7 +329,7 @@ class Committer:
             self.settle()
             if isinstance(error, sqlite3.Error):
                 if is_full(error):
-                    self.make_room(0)  # for the next attempt: this one cannot be repeated here
+                    self._free_space(error, 0, 1)  # for the caller's next attempt
                 refuse(error)
             raise
 
@@ -391,6 +422,7 @@ class Committer:
         self.contended = False
         if joined or self._names.doubtful:  # only mqlite processes change queues
             self.foreign.refresh()
+        self._space.begin()
         return None
 
     def _keep_trying(
@@ -416,6 +448,7 @@ class Committer:
     def _commit(self, operations: int = 1) -> None:
         if self._presence.lost:
             self._presence.check()
+        self._space.check()
         self._committing = True
         try:
             self._execute("COMMIT")

@@ -37,6 +37,8 @@ class GroupCommitter(Committer):
         each with its outcome."""
         if self._ran_first_alone(backlog, done):
             return
+        if self._reserve.needs_checkpoint:
+            self._copy_log()
         try:
             if self._begun() is BUSY:
                 self._keep_trying(self._begun, inf, lambda: bool(backlog.waiting))

@@ -1,0 +1,60 @@
+"""Refuses the commits that would leave a nearly full disk without a way out.
+
+A commit only appends to the write-ahead log; the file grows at the next checkpoint. If the file
+cannot grow by that much, the log is never reused, and soon not even a deletion can be written.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import Final
+
+from mqlite.stores.sqlite.connection import pragma
+from mqlite.stores.sqlite.file.disk_reserve import Reserve
+
+_ADVICE: Final = "the last free space is kept for deleting finished jobs and dead letters"
+
+
+class GrowthRefused(sqlite3.OperationalError):
+    """The transaction would grow the file into space that must stay free."""
+
+    sqlite_errorcode = sqlite3.SQLITE_FULL
+    sqlite_errorname = "SQLITE_FULL"
+
+
+class SpaceGuard:
+    """Measures the transactions of the writer connection while the disk is low on space."""
+
+    def __init__(self, connection: sqlite3.Connection, reserve: Reserve) -> None:
+        self._connection = connection
+        self._reserve = reserve
+        self._before: tuple[int, int] | None = None
+
+    def begin(self) -> None:
+        """Called with the write lock, before the first write."""
+        self._before = self._pages() if self._reserve.low else None
+
+    def has_space(self, size: int) -> bool:
+        """Whether the open transaction may store a result or error of `size` bytes."""
+        if not self._reserve.low:
+            return True
+        (total, used), page = self._pages(), pragma(self._connection, "page_size")
+        needed = used * page + size
+        return needed <= total * page or self._reserve.leaves_half(self._reserve.growth_to(needed))
+
+    def check(self) -> None:
+        """Called before the commit. Raises GrowthRefused."""
+        if self._before is None:
+            return
+        (total_before, used_before), (total, used) = self._before, self._pages()
+        growth = self._reserve.growth_to(total * pragma(self._connection, "page_size"))
+        # A deletion may need a new page to rebalance an index, but it frees more than it takes.
+        if total > total_before and not self._reserve.allows(growth, deleting=used <= used_before):
+            raise GrowthRefused(_ADVICE)
+        self._reserve.watch(growth)
+        self._reserve.cover_growth()
+
+    def _pages(self) -> tuple[int, int]:
+        """All pages of the database, and those in use."""
+        total: int = pragma(self._connection, "page_count")
+        return total, total - pragma(self._connection, "freelist_count")
