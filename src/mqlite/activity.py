@@ -12,6 +12,7 @@ import msgspec
 HEARTBEAT_MS: Final = 5_000
 DEAD_AFTER_MS: Final = 30_000
 REMOVED_AFTER_MS: Final = 5 * 60_000
+MAX_WORKERS: Final = 10_000
 MAX_RUNNING: Final = 1_000
 """Running jobs that one heartbeat lists."""
 MAX_TRACEBACK_BYTES: Final = 16 * 1024

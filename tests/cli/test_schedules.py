@@ -48,6 +48,15 @@ def test_a_run_sends_the_message_and_is_in_the_history(ok: Ok) -> None:
     assert received.count('"two words"') == 2
 
 
+def test_a_full_page_of_runs_says_where_to_continue(cli: Run, ok: Ok) -> None:
+    for _ in range(3):
+        ok("schedules", "run", "nightly")
+    first = cli("schedules", "runs", "nightly", "--limit", "2")
+    assert "there may be more: --before " in first.err
+    rest = cli("schedules", "runs", "nightly", "--before", first.err.split()[-1])
+    assert (len(first.out.splitlines()), len(rest.out.splitlines()), rest.err) == (2, 1, "")
+
+
 def test_all_settings(ok: Ok) -> None:
     ok(
         *("schedules", "create", "other", "--queue", "reports", "--cron", "*/5 * * * *"),

@@ -39,6 +39,15 @@ def failing(mq: MQ, clock: ManualClock) -> None:
     fail(mq, "later", 3, "sync", "SMTP is down")
 
 
+def test_groups_beyond_the_listed_ones_are_summed_up(mq, failing, monkeypatch):
+    monkeypatch.setattr(failure_groups, "MAX_LISTED", 2)
+    *first, rest = mq.failure_groups()
+    assert [group.count for group in first] == [5, 4]
+    assert (rest.id, rest.queue, rest.task) == ("", "(other)", "(other)")
+    assert (rest.dead, rest.retrying) == (1, 3)
+    assert mq.failure_groups("mail")[-1].queue == "mail"
+
+
 def test_failures_are_grouped_by_task_type_and_location(mq, clock, failing, small_steps):
     groups = mq.failure_groups()
     assert [(g.task, g.error_type, g.location, g.dead, g.retrying) for g in groups] == [

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from datetime import datetime
 from typing import Any, Final, get_args
 
+from mqlite.cli import streams
 from mqlite.cli.command import (
     DURATION,
     Integer,
@@ -20,6 +21,7 @@ from mqlite.cli.connect import Session
 from mqlite.cli.messages import content_options, read_body, read_fields
 from mqlite.cli.output import named, shown
 from mqlite.cli.times import moment
+from mqlite.integers import MAX_INT64
 from mqlite.queue import MQ
 from mqlite.requests.schedules import PAGE
 from mqlite.schedules import (
@@ -206,10 +208,13 @@ def run(session: Session, name: str, queue: str, force: bool | None) -> None:
 @_NAME
 @_QUEUE
 @option("--limit", type=Integer(1, MAX_RUNS), default=20, help="at most this many")
-def runs(session: Session, name: str, queue: str, limit: int) -> None:
+@option("--before", type=Integer(1, MAX_INT64), metavar="ms", help="continue below this epoch time")
+def runs(session: Session, name: str, queue: str, limit: int, before: int | None) -> None:
     with session.connect() as mq:
-        found = mq.schedule_runs(name, queue=queue, limit=limit)
+        found = mq.schedule_runs(name, queue=queue, before_ms=before or 0, limit=limit)
     session.out.rows(found, _run_line, none="(no runs)")
+    if len(found) == limit:
+        streams.note(f"there may be more: --before {found[-1].scheduled_for_ms}")
 
 
 def _run_line(run: ScheduleRun) -> str:

@@ -25,7 +25,7 @@ def list_failure_groups(core: Core, request: ListFailureGroups) -> Plan[list[Fai
     yield from _check_queue(request.queue)
     groups, at = yield from core.recent.get(failure_groups.count, fresh=request.fresh)
     wanted = [g for g in groups if request.queue in ("", g.queue) and request.task in ("", g.task)]
-    return [replace(group, counted_at_ms=at) for group in wanted[: failure_groups.MAX_LISTED]]
+    return [replace(group, counted_at_ms=at) for group in failure_groups.listed(wanted)]
 
 
 def list_task_stats(core: Core, request: ListTaskStats) -> Plan[list[TaskStats]]:

@@ -63,7 +63,8 @@ class ListTaskStats(Request[list[TaskStats]]):
 
 def list_workers() -> Request[list[WorkerInfo]]:
     """All workers, with the jobs that they run, by host and process. A worker is `dead` after 30
-    seconds without a heartbeat, and is removed after 5 minutes."""
+    seconds without a heartbeat, and is removed after 5 minutes. Of more than 10,000, those with the
+    latest heartbeats are returned."""
     return ListWorkers()
 
 
@@ -90,7 +91,8 @@ def failure_groups(
     queue: str = "", *, task: str = "", fresh: bool = False
 ) -> Request[list[FailureGroup]]:
     """Dead letters and retrying messages, grouped by task, exception type and location: the 1,000
-    largest groups. Counts above 20,000 may be up to a minute old, unless `fresh`. Raises NotFound."""
+    largest groups, and one without an `id` that sums up the rest. Counts above 20,000 may be up to a
+    minute old, unless `fresh`. Raises NotFound."""
     return ListFailureGroups(
         queue=checks.text(queue, "queue"),
         task=checks.text(task, "task"),

@@ -10,7 +10,7 @@ from mqlite.clock import ManualClock
 from mqlite.durations import MAX_MS, Duration, to_ms
 from mqlite.embedded import AsyncEmbedded, Embedded
 from mqlite.errors import InvalidArgument
-from mqlite.jobs import MAX_LISTED, Job
+from mqlite.jobs import MAX_LISTED, Job, JobState
 from mqlite.receiver.reports import Counts
 from mqlite.tasks.app import App
 from mqlite.tasks.connection import AppConnection, create_queues
@@ -18,6 +18,7 @@ from mqlite.testing.inline import Inline
 
 _RATE_STEP_MS: Final = 1000
 _RATE_STEPS: Final = 100_000
+_WAITING_FOR_TIME: Final[tuple[JobState, ...]] = ("scheduled", "limited")
 
 
 @contextmanager
@@ -28,6 +29,13 @@ def connected(app: App, mq: Embedded) -> Generator[None]:
         yield
     finally:
         app._connection = usual
+
+
+def _in_workflow(mq: Embedded, job_id: str, state: JobState) -> Generator[Job]:
+    before = 0
+    while page := mq.list_jobs(workflow=job_id, state=state, before_seq=before, limit=MAX_LISTED):
+        yield from page
+        before = page[-1].seq_number
 
 
 def inline(app: App) -> InlineConnection:
@@ -78,8 +86,8 @@ class InlineConnection(AppConnection):
             now = clock.now()
             times = [
                 job.due_at_ms or now + _RATE_STEP_MS
-                for state in ("scheduled", "limited")
-                for job in mq.list_jobs(workflow=job_id, state=state, limit=MAX_LISTED)
+                for state in _WAITING_FOR_TIME
+                for job in _in_workflow(mq, job_id, state)
             ]
             if not times or min(times) > deadline:
                 return

@@ -136,6 +136,8 @@ def test_an_abandoned_temporary_queue_goes_unless_it_holds_tasks(make_site):
     with site.app.connection() as connection:
         for name in ("empty", "direct"):
             Queue(name, auto_delete=True, expires=0.1)(connection).declare()
+        for _ in range(40):  # more than one `peek` returns by default
+            connection.Producer().publish({}, routing_key="direct")
         site.task("add").apply_async((1, 2), queue=Queue("direct", no_declare=True))
         with connection.Consumer([Queue("in-use", auto_delete=True)], on_message=print):
             until(lambda: "empty" not in site.queues())

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import socket
 
-from mqlite.activity import RunningJob, WorkerInfo
+from mqlite.activity import MAX_WORKERS, RunningJob, WorkerInfo
+from mqlite.cli import streams
 from mqlite.cli.command import SEQ, flag, option, positional, store_command
 from mqlite.cli.connect import Session
 from mqlite.cli.output import named, shown
 from mqlite.cli.streams import CommandError
 from mqlite.cli.times import moment
+from mqlite.queue import MQ
 
 _MIB = 1024 * 1024
 _SHOWN_QUEUES = 10
@@ -18,7 +20,7 @@ _SHOWN_QUEUES = 10
 @store_command("workers list", help="List workers, each with the jobs that it runs.")
 def list_workers(session: Session) -> None:
     with session.visit() as mq:
-        workers = mq.list_workers()
+        workers = _workers(mq)
     if session.out.json or not workers:
         session.out.rows(workers, str, none="(no workers)")
         return
@@ -26,6 +28,13 @@ def list_workers(session: Session) -> None:
         session.out.line(_line(worker))
         for job in worker.running:
             session.out.line(f"  {_job_line(job)}")
+
+
+def _workers(mq: MQ) -> list[WorkerInfo]:
+    workers = mq.list_workers()
+    if len(workers) >= MAX_WORKERS:
+        streams.note(f"there may be more: these are the {MAX_WORKERS:,} workers seen last")
+    return workers
 
 
 def _line(worker: WorkerInfo) -> str:
@@ -66,7 +75,7 @@ def drain(session: Session, ids: tuple[str, ...], host: str, everyone: bool | No
     if sum(map(bool, (ids, host, everyone))) != 1:
         raise CommandError("give either the ids of workers, --host or --all")
     with session.visit() as mq:
-        workers = mq.list_workers()
+        workers = _workers(mq)
         if unknown := set(ids).difference(worker.id for worker in workers):
             raise CommandError(f"worker {min(unknown)!r} does not exist")
         chosen = [*dict.fromkeys(ids)] or [
@@ -92,7 +101,7 @@ def health(session: Session, host: str, pid: int | None, queue: str) -> None:
     with session.visit() as mq:
         workers = [
             worker
-            for worker in mq.list_workers()
+            for worker in _workers(mq)
             if worker.host == host and pid in (None, worker.pid) and queue in ("", *worker.queues)
         ]
     if not workers:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from mqlite.activity import MAX_TASK_CHARS, OTHER, FailureGroup
 from mqlite.engine.messages.browse import FAILING
 from mqlite.engine.state import failure_causes
@@ -46,6 +48,26 @@ def count() -> Plan[tuple[list[FailureGroup], int]]:
                 after, size = rows[-1][0], len(rows)
     found = sorted(groups.values(), key=lambda group: (-group.count, -group.last_at_ms, group.id))
     return found, sum(group.count for group in found)
+
+
+def listed(groups: list[FailureGroup]) -> list[FailureGroup]:
+    """The first `MAX_LISTED` groups, followed by one without an id that sums up the rest."""
+    first, rest = groups[:MAX_LISTED], groups[MAX_LISTED:]
+    if not rest:
+        return first
+    queues = {group.queue for group in rest}
+    other = replace(
+        max(rest, key=lambda group: group.last_at_ms),
+        id="",
+        queue=queues.pop() if len(queues) == 1 else OTHER,
+        task=OTHER,
+        error_type=OTHER,
+        location="",
+        dead=sum(group.dead for group in rest),
+        retrying=sum(group.retrying for group in rest),
+        first_at_ms=min(group.first_at_ms for group in rest),
+    )
+    return [*first, other]
 
 
 @operation(reads=True)

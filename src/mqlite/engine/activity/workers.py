@@ -13,6 +13,7 @@ from mqlite.activity import (
     DEAD_AFTER_MS,
     MAX_RUNNING,
     MAX_TASKS,
+    MAX_WORKERS,
     REMOVED_AFTER_MS,
     HeartbeatReply,
     TaskSample,
@@ -26,7 +27,6 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, POSTPONED, REPEATABLE, Many, Statement, Steps, operation
 from mqlite.errors import InvalidArgument, MessageTooLarge, NotFound, PermissionDenied
 
-MAX_LISTED: Final = 10_000
 _MAX_REPORT_BYTES: Final = 4 * 1024 * 1024
 
 REGISTER: Final = Sql.write("""
@@ -112,7 +112,7 @@ def heartbeat(
 def list_workers() -> Steps[list[WorkerInfo]]:
     """By host and process."""
     now: int = yield NOW
-    rows = yield Statement(SELECT_WORKERS, (now - REMOVED_AFTER_MS, MAX_LISTED))
+    rows = yield Statement(SELECT_WORKERS, (now - REMOVED_AFTER_MS, MAX_WORKERS))
     locked = (yield POSTPONED) > now  # then no heartbeat can be written
     found = []
     for started_at, seen_at, drain, text in rows:

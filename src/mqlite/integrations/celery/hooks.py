@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -42,9 +43,13 @@ def _scheduled_in_database(consumer: Any) -> Iterator[dict[str, Any]]:
     size = 0
     for queue in consumer.task_consumer.queues:
         mq = transport.database.mq
-        for stored in mq.peek(queue.name, state="scheduled", max_messages=_SCHEDULED_SHOWN):
+        page = mq.peek(queue.name, state="scheduled", max_messages=_SCHEDULED_SHOWN)
+        if page.next_from_seq:
+            _warn_of_more(queue.name)
+        for stored in page:
             size += len(stored.body) + sum(map(len, stored.properties.values()))
             if size > _SCHEDULED_BYTES:
+                _warn_of_more(queue.name)
                 return
             message = to_kombu(stored, None, 0)
             message.accept = consumer.task_consumer.accept
@@ -52,6 +57,14 @@ def _scheduled_in_database(consumer: Any) -> Iterator[dict[str, Any]]:
                 request = Request(message, app=consumer.app, hostname=consumer.hostname)
                 # 6 is the priority of a task in Celery's timer.
                 yield {"eta": request.eta.isoformat(), "priority": 6, "request": request.info()}
+
+
+def _warn_of_more(queue: str) -> None:
+    """Celery's reply is a plain list, which cannot say that it is incomplete."""
+    logging.getLogger("mqlite.celery").warning(
+        "inspect scheduled omits some tasks of queue %r; 'mqlite peek --state scheduled' lists all",
+        queue,
+    )
 
 
 def running_tasks(channel: Any) -> dict[int, Callable[[], bool]]:

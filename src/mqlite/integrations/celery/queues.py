@@ -194,7 +194,15 @@ class QueueAdmin:
             if binding.queue == name and binding.exchange_type == "fanout":
                 return False
         with suppress(NotFound):
-            return any(message.subject for message in self._database.mq.peek(name, body_bytes=1))
+            start = 0
+            while True:
+                page = self._database.mq.peek(
+                    name, from_seq=start, max_messages=MAX_PEEK, body_bytes=1
+                )
+                if any(message.subject for message in page):
+                    return True
+                if not (start := page.next_from_seq):
+                    break
         return False
 
 

@@ -24,8 +24,8 @@ _STEPS: Final = 100_000
 _LEDGER: Final = "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = 'mqlite_ledger'"
 _SHOWN: Final = 5
 _INTEGRITY: Final = f"PRAGMA integrity_check({_SHOWN})"
-_DANGLING: Final = f"""
-    SELECT "table", parent, count(*) FROM pragma_foreign_key_check GROUP BY 1, 2 LIMIT {_SHOWN}
+_DANGLING: Final = """
+    SELECT "table", parent, count(*) FROM pragma_foreign_key_check GROUP BY 1, 2
 """
 
 
