@@ -6,9 +6,10 @@ import os
 import sqlite3
 import tempfile
 import tracemalloc
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import chdir, closing
+from itertools import permutations
 from typing import Any
 
 import pytest
@@ -102,6 +103,53 @@ class Cases(SimpleTestCase):
                 group.save()
         assert Group.objects.get(id=group.id).name == "1 changed"
 
+    def test_a_thread_with_two_aliases_does_not_wait_for_itself(self) -> None:
+        def read() -> None:
+            Group.objects.count()
+
+        def read_mirror() -> None:
+            Group.objects.using("same_file").count()
+
+        def write() -> None:
+            Group.objects.filter(name="1").update(name="1")
+
+        for alias in self.databases:
+            connections[alias].cursor().execute("PRAGMA busy_timeout = 1")
+        self.addCleanup(connections["same_file"].close)
+        for steps in permutations((read, read_mirror, write, nothing.enqueue)):
+            with self.assertNoLogs("mqlite"), transaction.atomic(), transaction.atomic("same_file"):
+                for step in steps:
+                    step()
+                    self.assert_locked()
+        for step in write, nothing.enqueue:
+            with transaction.atomic("same_file"):
+                read_mirror()
+                step()
+
+    def test_a_block_that_passes_the_lock_on_keeps_its_snapshot_and_savepoints(self) -> None:
+        mirrored = Group.objects.using("same_file")
+        with transaction.atomic("same_file"), transaction.atomic("same_file"):
+            savepoint = transaction.savepoint("same_file")
+            group = mirrored.get(name="1")
+            Group.objects.filter(name="1").update(name="changed")
+            transaction.savepoint_rollback(savepoint, "same_file")
+            assert mirrored.get(id=group.id).name == "1"
+            with pytest.raises(OperationalError, match="locked"), transaction.atomic("same_file"):
+                group.save()
+        assert mirrored.get(id=group.id).name == "changed"
+
+    def test_a_block_that_has_written_keeps_the_lock(self) -> None:
+        connection.cursor().execute("PRAGMA busy_timeout = 1")
+        for sql in "DELETE FROM auth_group", "CREATE TABLE undone (a)":
+            with transaction.atomic("same_file"):
+                Group.objects.using("same_file").count()
+                connections["same_file"].connection.execute(sql)
+                with pytest.raises(OperationalError, match="locked"):
+                    Group.objects.create(name="blocked")
+                transaction.set_rollback(True, "same_file")
+        assert Group.objects.count() == 5
+        assert "undone" not in connection.introspection.table_names()
+
     def test_a_rollback_covers_writes_on_the_drivers_connection(self) -> None:
         with transaction.atomic():
             connection.connection.execute("DELETE FROM auth_group")
@@ -171,6 +219,7 @@ class Cases(SimpleTestCase):
                 lambda name: Group.objects.filter(name=name).update(name=name),
                 lambda name: nothing.enqueue(),
                 in_block,
+                lambda name: connection.cursor().executescript("UPDATE auth_group SET id = id"),
             ):
                 seen = []
                 for name in loop():
@@ -181,6 +230,24 @@ class Cases(SimpleTestCase):
 
     def test_loops_can_write(self) -> None:
         self.check_loops()
+
+    def test_a_loop_can_feed_executemany(self) -> None:
+        def rows() -> Iterator[tuple[int]]:
+            for group in Group.objects.iterator(chunk_size=1):
+                self.write_elsewhere()
+                yield (group.id,)
+
+        connection.cursor().executemany("DELETE FROM auth_group WHERE id = %s", rows())
+        assert Group.objects.count() == 0
+
+    def test_a_loop_that_writes_gets_the_rows_before_a_failing_one(self) -> None:
+        sql = "SELECT json(iif(name = '4', '{', name)) FROM auth_group ORDER BY id"
+        seen = []
+        with pytest.raises(sqlite3.OperationalError, match="malformed"):  # noqa: PT012
+            for (name,) in connection.cursor().execute(sql):
+                nothing.enqueue()
+                seen.append(name)
+        assert seen[:3] == ["0", "1", "2"]
 
     def test_a_large_loop_does_not_keep_its_rows_in_memory(self) -> None:
         sql = """

@@ -41,7 +41,7 @@ def enqueue(**_):
 
 post_migrate.connect(enqueue)
 """,
-    "late/management/commands/migrate.py": """
+    "commands/management/commands/migrate.py": """
 from django.core.management.commands import migrate
 
 class Command(migrate.Command):
@@ -122,11 +122,12 @@ def test_interleavings_next_to_a_busy_worker_give_results_that_are_possible_with
     assert (found["impossible"], found["failed with"]) == ([], 0)
 
 
-@pytest.mark.parametrize("database", ["file", "postgres"])
+@pytest.mark.parametrize(("database", "place"), [("file", 0), ("postgres", 2)])
 def test_migrate_creates_the_queue_first_and_check_notices_what_is_missing(
-    tmp_path: Path, database: str
+    tmp_path: Path, database: str, place: int
 ) -> None:
-    more = "INSTALLED_APPS = ['early', 'mqlite.integrations.django', 'late']\n"
+    more = "INSTALLED_APPS = ['early', 'mqlite.integrations.django']\n"
+    more += f"INSTALLED_APPS.insert({place}, 'commands')\n"
     if database == "file":
         write_settings(tmp_path, {"default": SQLITE}, more)
     else:

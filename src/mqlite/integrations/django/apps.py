@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from django.apps import AppConfig
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
+from django.core.management import get_commands
 from django.db import connections
 from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate, pre_migrate
@@ -18,6 +20,7 @@ from mqlite.integrations.django.checks import check_settings
 from mqlite.integrations.django.database import file_of, is_supported, make_absolute
 from mqlite.stores.sqlite.caller_connections import remember_engine
 from mqlite.stores.sqlite.transactions.connection_setup import configure_for_app
+from mqlite.stores.sqlite.transactions.django_setup import Aliases
 
 
 class MqliteConfig(AppConfig):  # type: ignore[misc]  # Django has no types
@@ -31,6 +34,8 @@ class MqliteConfig(AppConfig):  # type: ignore[misc]  # Django has no types
         pre_migrate.connect(_migrate, sender=self)
         post_migrate.connect(_migrate, sender=self)
         checks.register(check_settings)
+        # Django prefers an earlier app's command. Ours extends that one, so it has to win.
+        get_commands()["migrate"] = self.name
         with suppress(ImproperlyConfigured):  # the checks and the first use report it
             _adopt_databases()
 
@@ -63,7 +68,9 @@ def _configure(connection: Any, **_: Any) -> None:
     for backend in all_backends():
         if backend.config.database == connection.alias or _file_in(backend.config.database) == file:
             make_absolute(connection.settings_dict)
-            configure_for_app(connection, backend.config.sqlite_lock)
+            of_thread = partial(connections.all, initialized_only=True)
+            aliases = Aliases(file, bool(backends_in(connection)), of_thread)
+            configure_for_app(connection, backend.config.sqlite_lock, aliases)
             return
 
 

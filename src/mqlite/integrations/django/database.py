@@ -93,7 +93,9 @@ def in_transaction(alias: str) -> Generator[Any]:
     """The connection, in the caller's transaction or else in one for the block."""
     connection = _connection(alias)
     connection.validate_no_broken_transaction()
-    if connection.get_autocommit():
+    autocommit = connection.get_autocommit()
+    django_setup.before_write(connection)
+    if autocommit:
         with _read_committed(connection), transaction.atomic(alias):
             yield connection
     else:

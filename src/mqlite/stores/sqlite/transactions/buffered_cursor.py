@@ -21,10 +21,10 @@ _MEMORY_BYTES: Final = 4 * 1024 * 1024
 class BufferedCursor:
     """Wraps a cursor of `connection`, and returns the same rows after `buffer_open_reads`."""
 
-    __slots__ = ("__weakref__", "_cursor", "_open", "_rows")
+    __slots__ = ("__weakref__", "_connection", "_cursor", "_open", "_rows")
 
     def __init__(self, cursor: Any, connection: sqlite3.Connection) -> None:
-        self._cursor = cursor
+        self._connection, self._cursor = connection, cursor
         self._rows: Iterator[Any] | None = None
         self._open = remember(connection).cursors
         if cursor.description:
@@ -49,6 +49,12 @@ class BufferedCursor:
     def executemany(self, *args: Any, **kwargs: Any) -> Self:
         self._forget_rows()
         self._cursor.executemany(*args, **kwargs)
+        return self
+
+    def executescript(self, script: str) -> Self:
+        self._forget_rows()
+        buffer_open_reads(self._connection)
+        self._cursor.executescript(script)
         return self
 
     def close(self) -> None:
@@ -100,9 +106,14 @@ def _spool(cursor: Any) -> Iterator[Any]:
 
     chunks: list[list[Any] | None] = []  # None stands for the next chunk in the file
     failure: BaseException | None = None
+    remaining = iter(cursor.fetchone, None)
     with SpooledTemporaryFile(_MEMORY_BYTES) as file:
+        rows: list[Any] = []
         try:
-            while rows := cursor.fetchmany(_CHUNK_ROWS):
+            while True:
+                rows.extend(islice(remaining, _CHUNK_ROWS))  # `fetchmany` drops rows at an error
+                if not rows:
+                    break
                 try:
                     pickled = pickle.dumps(rows)
                 except Exception:  # a row factory or converter may return any object
@@ -110,11 +121,13 @@ def _spool(cursor: Any) -> Iterator[Any]:
                 else:
                     file.write(pickled)
                     chunks.append(None)
+                rows = []
         except BaseException as error:
             failure = error
         yield None if isinstance(failure, Exception) else failure
         file.seek(0)
         for chunk in chunks:
             yield from chunk or pickle.load(file)
+        yield from rows
     if failure is not None:
         raise failure

@@ -38,15 +38,17 @@ def configure(connection: Any) -> None:
         post(connection, _prepare)
     elif "django" in packages:
         _prepare(recognise(connection).connection)
-        django_setup.install(connection, "first_write", explicit=True)
+        django_setup.install(connection, "first_write")
     else:
         _prepare(recognise(connection).connection)
 
 
-def configure_for_app(connection: Any, lock: django_setup.AtomicLock) -> None:
+def configure_for_app(
+    connection: Any, lock: django_setup.AtomicLock, aliases: django_setup.Aliases
+) -> None:
     """Set up a Django connection for mqlite's Django app. A call of `configure` takes precedence."""
     _prepare(recognise(connection).connection)
-    django_setup.install(connection, lock, explicit=False)
+    django_setup.install(connection, lock, aliases)
 
 
 def _prepare(connection: Any) -> None:

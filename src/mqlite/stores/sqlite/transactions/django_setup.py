@@ -8,13 +8,19 @@ has committed since its first read, and a worker commits all the time. There are
   writer, but are outside the transaction, as under READ COMMITTED.
 
 A project's own `transaction_mode` turns both off.
+
+One thread can have transactions on two aliases for the same file. It must not wait for its own lock,
+so a transaction that has only read passes the lock on.
 """
 
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
 from functools import cache, partial
-from typing import Any, Final, Literal
+from pathlib import Path
+from typing import Any, Final, Literal, NamedTuple
 
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.stores.sqlite.failures import is_busy
@@ -22,6 +28,7 @@ from mqlite.stores.sqlite.transactions import outbox
 from mqlite.stores.sqlite.transactions.buffered_cursor import BufferedCursor, buffer_open_reads
 from mqlite.stores.sqlite.transactions.joined import TAKE_WRITE_LOCK
 from mqlite.stores.sqlite.transactions.statement_kinds import (
+    BEGINS_WRITE,
     CONTROLS_TRANSACTION,
     SETS_PRAGMA,
     WRITES,
@@ -34,6 +41,16 @@ AtomicLock = Literal["first_query", "first_write"]
 _log: Final = get_logger("mqlite")
 
 
+class Aliases(NamedTuple):
+    """The place of a connection among those of a project."""
+
+    file: Path
+    holds_queue: bool
+    """Of two transactions that have only read, this alias's gets the lock: it is likelier to write."""
+    of_thread: Callable[[], Iterable[Any]]
+    """Returns the current thread's connections."""
+
+
 class _Locking:
     """An execute wrapper for one of Django's connection objects, which outlives reconnects."""
 
@@ -44,7 +61,11 @@ class _Locking:
         """Whether the next statement was compiled from `select_for_update`."""
         self.changes_before = -1
         """The driver's `total_changes` before the current transaction."""
-        self._lock_pending = False
+        self.aliases: Aliases | None = None
+        self._lock_pending = self._has_lock = False
+        self._schema_before: object = None
+        self._savepoints: list[str] | None = None
+        """The savepoint statements of a transaction that has only read; otherwise None."""
 
     def mode_of(self, connection: Any) -> AtomicLock | None:
         return None if getattr(connection, "transaction_mode", None) else self.mode
@@ -60,11 +81,26 @@ class _Locking:
             begun = driver.in_transaction
             if not begun:
                 self._lock_pending, self.changes_before = True, driver.total_changes
+                self._has_lock, self._savepoints = False, None
+                if mode == "first_query" and self.aliases and sql == "BEGIN":
+                    self._savepoints, self._schema_before = [], _schema_version(driver)
                 if for_update or not only_reads(sql):
                     buffer_open_reads(driver, except_for=context["cursor"].cursor)
                     outbox.bound_logs()
-            elif mode == "first_query" and self._lock_pending:
-                self._lock(driver, sql)
+                if many and isinstance(parameters, Iterator):
+                    parameters = _buffering_reads(parameters, driver)
+            if self.aliases and not self._has_lock and (for_update or _takes_lock(sql)):
+                self.reclaim_lock()
+            if begun and mode == "first_query":
+                if self._lock_pending:
+                    self._lock(driver, sql)
+                if self._savepoints is not None and not only_reads(sql):
+                    if not CONTROLS_TRANSACTION.match(sql):
+                        self._savepoints = None
+                    else:
+                        result = execute(sql, parameters, many, context)
+                        self._savepoints.append(sql)
+                        return result
         # In a transaction some settings are refused, which Django relies upon.
         delayed = mode == "first_write" and not (begun or connection.autocommit)
         if delayed and (for_update or WRITES.match(sql) or SETS_PRAGMA.match(sql)):
@@ -76,8 +112,15 @@ class _Locking:
         refuses a write that would follow a stale read."""
         if CONTROLS_TRANSACTION.match(sql):
             return
+        if self.aliases and not WRITES.match(sql):
+            if self.aliases.holds_queue:
+                self.reclaim_lock()
+            if any(self._holders()):
+                self._lock_pending = False
+                return
         try:
             sqlite3.Cursor(driver).execute(TAKE_WRITE_LOCK)
+            self._has_lock = True
         except sqlite3.OperationalError as error:
             # The other errors mean that the connection is read-only, or the file has no queue yet.
             if is_busy(error):
@@ -89,15 +132,68 @@ class _Locking:
                 )
         self._lock_pending = False
 
+    def _holders(self) -> Iterator[tuple[_Locking, Any]]:
+        """The thread's other connections that hold the file's lock, each with its driver's."""
+        if self.aliases is None:
+            return
+        for other in self.aliases.of_thread():
+            locking, driver = _locking_of(other), unproxied(other.connection)
+            if locking is None or locking is self or driver is None or other.closed_in_transaction:
+                continue
+            if locking.aliases is None or locking.aliases.file != self.aliases.file:
+                continue
+            changed = driver.total_changes != locking.changes_before
+            if driver.in_transaction and (locking._has_lock or changed):
+                yield locking, driver
 
-def install(connection: Any, mode: AtomicLock, *, explicit: bool) -> None:
-    """May be called repeatedly. An `explicit` mode is replaced only by another explicit one."""
+    def reclaim_lock(self) -> None:
+        """Free the lock if another connection of this thread holds it and has only read."""
+        for locking, driver in self._holders():
+            # These two also notice writes on the driver's connection.
+            unchanged = (driver.total_changes, _schema_version(driver)) == (
+                locking.changes_before,
+                locking._schema_before,
+            )
+            if locking._savepoints is not None and unchanged:
+                _release_lock(driver, locking._savepoints)
+                locking._has_lock = False
+
+
+def _schema_version(driver: sqlite3.Connection) -> object:
+    return sqlite3.Cursor(driver).execute("PRAGMA schema_version").fetchall()
+
+
+def _takes_lock(sql: str) -> bool:
+    return not (only_reads(sql) or CONTROLS_TRANSACTION.match(sql)) or bool(BEGINS_WRITE.match(sql))
+
+
+def _release_lock(driver: sqlite3.Connection, savepoints: list[str]) -> None:
+    """Turn a transaction without changes into a deferred one. An unfinished query carries its
+    snapshot across the commit, so SQLite still refuses a write that would follow a stale read."""
+    with closing(sqlite3.Cursor(driver)) as unfinished:
+        unfinished.execute("SELECT 1 FROM main.sqlite_master")
+        for sql in ("COMMIT", "BEGIN", *savepoints):
+            sqlite3.Cursor(driver).execute(sql)
+
+
+def _buffering_reads(rows: Iterator[Any], driver: sqlite3.Connection) -> Iterator[Any]:
+    """The parameters of `executemany` may come from a query that starts after the statement."""
+    for row in rows:
+        buffer_open_reads(driver)
+        yield row
+
+
+def install(connection: Any, mode: AtomicLock, aliases: Aliases | None = None) -> None:
+    """May be called repeatedly. Only the Django app passes `aliases`, and its mode does not replace
+    that of an explicit `mqlite.configure`."""
+    explicit = aliases is None
     locking = _locking_of(connection)
     if locking is None:
         locking = _Locking()
         # Not last: `execute_wrapper` removes its temporary wrapper by position.
         connection.execute_wrappers.insert(0, locking)
         connection.create_cursor = partial(_create_cursor, connection, connection.create_cursor)
+    locking.aliases = aliases or locking.aliases
     if explicit or not locking.explicit:
         locking.mode, locking.explicit = mode, explicit
     if locking.mode_of(connection) == "first_write":
@@ -113,6 +209,12 @@ def is_unwritten_transaction(connection: Any) -> bool:
     return bool(
         locking and driver.in_transaction and driver.total_changes == locking.changes_before
     )
+
+
+def before_write(connection: Any) -> None:
+    """Call it before a write that bypasses Django's cursors."""
+    if locking := _locking_of(connection):
+        locking.reclaim_lock()
 
 
 def _locking_of(connection: Any) -> _Locking | None:

@@ -18,6 +18,7 @@ SETS_PRAGMA: Final = re.compile(r"\s*PRAGMA\b.*=", _FLAGS)
 CONTROLS_TRANSACTION: Final = re.compile(
     _COMMENTS + r"(?:BEGIN|SAVEPOINT|RELEASE|ROLLBACK|COMMIT|END)\b", _FLAGS
 )
+BEGINS_WRITE: Final = re.compile(_COMMENTS + r"BEGIN\s+(?:IMMEDIATE|EXCLUSIVE)\b", _FLAGS)
 _QUERIES: Final = re.compile(_COMMENTS + r"(?:SELECT|VALUES|WITH|EXPLAIN)\b", _FLAGS)
 
 

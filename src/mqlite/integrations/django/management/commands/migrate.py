@@ -18,9 +18,10 @@ from mqlite.integrations.django.backend import backends_in
 
 def _replaced_command() -> Any:
     """The class that `migrate` would have without this app, which may be another app's."""
-    installed = [*apps.get_app_configs()]
-    for app in installed[installed.index(apps.get_app_config("mqlite")) + 1 :]:
-        if "migrate" in find_commands(os.path.join(app.path, "management")):
+    for app in apps.get_app_configs():
+        if app.label != "mqlite" and "migrate" in find_commands(
+            os.path.join(app.path, "management")
+        ):
             return type(load_command_class(app.name, "migrate"))
     return type(load_command_class("django.core", "migrate"))
 
