@@ -173,7 +173,8 @@ class Canceled(MqliteError):
 class Unavailable(MqliteError):
     """The queue cannot run the operation now; nothing was written.
 
-    `reason` is `overloaded`, `database_locked`, `database_gone`, `disk_full`, `read_only`,
+    `reason` is `overloaded`, `database_locked`, `open_transaction`, `database_gone`, `disk_full`,
+    `read_only`,
     `storage` or `closing`; from a client also `unreachable` or `unspecified`. `retry_after` is the
     number of seconds to wait before retrying, or None if waiting does not help.
     """

@@ -3,6 +3,7 @@ have to wait for other jobs, or for room under a limit. Units are those of `mqli
 
 from __future__ import annotations
 
+import os
 from typing import Any, Final, Literal, get_args
 
 import msgspec
@@ -37,6 +38,11 @@ DEFAULT_LISTED: Final = 100
 DEFAULT_RETAIN_MS: Final = 24 * 3600 * 1000
 
 
+def new_call_id() -> int:
+    """Identifies one enqueue and its automatic retries."""
+    return int.from_bytes(os.urandom(6)) + 1  # small enough for every JSON parser
+
+
 class Limit(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """Of the jobs with one `key`, in all queues, at most `concurrency` run at a time, and at most
     `rate` during any `per_ms`. 0 is no bound. `mqlite.limit` makes one."""
@@ -60,6 +66,7 @@ class OutJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fi
     retain_ms: Int64 = 0
     unique: str = ""
     debounce_ms: Int64 = 0
+    max_debounce_ms: Int64 = 0
     limit: Limit | None = None
     after: list[str] = []
     if_failed: bool = False
@@ -75,8 +82,8 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     `error` holds the reason, or the last attempt's error.
 
     `progress`, from 0 to 1, and `note` are reported by its handler. `step` is its depth in the
-    workflow. `duplicate` means that an enqueue returned this earlier job with the same `unique`
-    key. Only `get_job` and `cancel_job` return `result` and `after`.
+    workflow. `duplicate` means that an enqueue returned this earlier job with the same `id` or
+    `unique` key. Only `get_job` and `cancel_job` return `result` and `after`.
     """
 
     id: str

@@ -13,7 +13,7 @@ from mqlite.client.call import ClientCall
 from mqlite.client.retries import Attempt, Patience, Sleep, closed, exchange
 from mqlite.clock import ManualClock
 from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
-from mqlite.requests import deadletters, receiving, sending, settling
+from mqlite.requests import deadletters, jobs, receiving, sending, settling
 from mqlite.requests.base import Request
 from mqlite.transport.http import Lost, Response, Unreached
 
@@ -29,7 +29,7 @@ class Exchange:
     def __init__(self, ask: Callable[[], Request[Any]], **patience: int) -> None:
         self.clock = ManualClock()
         self._steps = exchange(
-            ClientCall(ask()), PATIENCE._replace(**patience), self.clock, "http://h"
+            ClientCall(ask()), PATIENCE._replace(**patience), self.clock, "http://h", set()
         )
         self.step = next(self._steps)
 
@@ -225,3 +225,26 @@ def test_a_busy_broker_leaves_what_was_lost_before_unknown(
     tried.clock.advance(10_000)
     with pytest.raises(error):
         tried.go(busy)
+
+
+def test_a_retried_enqueue_is_the_same_call() -> None:
+    request = jobs.enqueue_batch([jobs.job("q")])
+    tried = Exchange(lambda: request)
+    first = tried.attempt.body
+    tried.again(LOST)
+    assert b"call_id" in first
+    assert tried.attempt.body == first != Exchange(lambda: request).attempt.body
+
+
+def test_a_broker_that_is_too_old_for_call_ids_gets_none() -> None:
+    unknown: set[str] = set()
+
+    def enqueue():
+        call = ClientCall(jobs.enqueue_batch([jobs.job("q")]))
+        return exchange(call, PATIENCE, ManualClock(), "http://h", unknown)
+
+    refusal = b'{"code":"invalid_argument","message":"Object contains unknown field `call_id`"}'
+    steps = enqueue()
+    next(steps)
+    assert b"call_id" not in steps.send(Response(400, {}, refusal)).body
+    assert b"call_id" not in next(enqueue()).body

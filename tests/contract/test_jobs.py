@@ -160,7 +160,8 @@ def test_the_first_outcome_is_the_only_one(mq: MQ) -> None:
 
 
 def test_one_id_is_one_job_and_a_key_is_held_until_its_job_ends(mq: MQ) -> None:
-    assert mq.enqueue("q", "first", id="mine") == mq.enqueue("q", "second", id="mine")
+    first, again = (mq.enqueue("q", body, id="mine") for body in ("first", "second"))
+    assert (first.duplicate, again.duplicate, again.seq_number) == (False, True, first.seq_number)
     one(mq, "q").complete()
     assert mq.enqueue("q", id="mine").state == "completed"
 

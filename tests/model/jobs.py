@@ -1,13 +1,14 @@
-"""What docs/jobs.md says, as naively as can be, beside a queue to which the same is done at random.
+"""What docs/jobs.md says, as naively as can be, next to a queue to which the same is done at random.
 
-The model leaves it to the queue which of the `ready` jobs get room under a limit. It holds that no
-limit is exceeded, and that no job waits beside room.
+The model has no slots. A job is `ready` or not, and a claim must return the ready jobs of the highest
+priority whose limits allow another attempt.
 """
 
 from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
 from typing import Any, Final
@@ -30,11 +31,16 @@ LIMITS: Final = (
     mqlite.limit("rate", rate=2, per=7),
     mqlite.limit("both", concurrency=2, rate=3, per=7),
 )
+DEBOUNCES: Final = [{"debounce": 2}, {"debounce": 1}, {"debounce": 2, "max_debounce": 3}]
 FINISHED: Final = ("completed", "failed", "canceled")
 _CROWD: Final = 20
 
 
-@dataclass
+class Undo(Exception):
+    """Rolls a transaction back."""
+
+
+@dataclass(eq=False)
 class Expected:
     """A job as it should be."""
 
@@ -46,6 +52,8 @@ class Expected:
     due: int
     state: str = "blocked"
     seq_number: int = 0
+    enqueued_at: int = 0
+    debounced: bool = False
     attempts: int = 0
     expires: int = 0
     finished_at: int = 0
@@ -62,6 +70,8 @@ class JobModel:
     def __init__(self, database: str, seed: int) -> None:
         self.database, self.random, self.clock = database, random.Random(seed), ManualClock()
         self.mq = mqlite.open(database, clock=self.clock)
+        self.writer: Any = self.mq
+        """The queue, or a transaction on it."""
         self.jobs: dict[str, Expected] = {}
         self.ended: list[tuple[Limit, int]] = []
         """When attempts have ended."""
@@ -78,6 +88,8 @@ class JobModel:
             self.settle: 30,
             self.let_time_pass: 8,
             self.cancel: 3,
+            self.commit: 0 if crowded else 8,
+            self.roll_back: 3,
             self.deliver_now: 2,
             self.redrive: 3,
             self.purge: 1,
@@ -92,33 +104,60 @@ class JobModel:
         self._compare()
 
     def enqueue(self, queue: str) -> None:
-        batch, answers = [], []
+        batch: list[OutJob] = []
         for _ in range(self.random.choice((1, 1, 2, 4))):
-            given = self._some_job(self.random.choice((queue, *QUEUES)))
-            if given.id not in answers:
+            given = self._some_job(self.random.choice((queue, queue, *QUEUES)), batch)
+            if given.id not in [each.id for each in batch]:
                 batch.append(given)
-                answers.append(self._enqueue(given).given.id)
-        assert [job.id for job in self.mq.enqueue_batch(batch)] == answers
+        stand_ins: dict[str, str] = {}
+        for given, real in zip(batch, self.writer.enqueue_batch(batch), strict=True):
+            after = [self.jobs[stand_ins.get(name, name)] for name in given.after]
+            earlier = [job.given.id for job in self._stand_ins(given, after)]
+            assert real.id in (earlier or [given.id]), f"{real.id} cannot stand in for {given.id}"
+            assert real.duplicate == bool(earlier), f"duplicate of {given.id}"
+            stand_ins[given.id] = real.id
+            self._enqueue(given, after, self.jobs.get(real.id))
+        self._follow_all()
+
+    def commit(self, queue: str) -> None:
+        with self.mq.transaction() as self.writer:
+            self.random.choice((self.enqueue, self.enqueue, self.settle, self.cancel))(queue)
+        self.writer = self.mq
+
+    def roll_back(self, queue: str) -> None:
+        with suppress(Undo), self.mq.transaction() as tx:
+            tx.enqueue_batch([self._some_job(queue, []), self._some_job(queue, [], fresh=True)])
+            for job in self._in(queue, "running")[:1]:
+                tx.complete(queue, job.message.seq_number, job.message.lock_token)
+            for job in self._in(queue, "ready", "blocked")[:1]:
+                tx.cancel_job(job.given.id)
+            raise Undo
 
     def receive(self, queue: str) -> None:
         deferred = [job.seq_number for job in self._in(queue, "deferred")]
         if deferred and queue not in self.paused and self.random.random() < 0.5:
             waiting = [job.seq_number for job in self._in(queue, "blocked", "ready")]
-            messages = self.mq.receive_deferred(queue, deferred + waiting)
-            assert {message.seq_number for message in messages} <= {*deferred}
-        else:
-            mode: Any = "receive_and_delete" if self.random.random() < 0.1 else "peek_lock"
-            queued = [self.jobs[job.id] for job in self.mq.list_jobs(queue, state="queued")]
-            messages = self.mq.receive(queue, max_messages=self.random.randint(1, 3), mode=mode)
-            assert bool(messages) == (queue not in self.paused and any(map(self._is_head, queued)))
+            for message in self.mq.receive_deferred(queue, deferred + waiting):
+                self._run(message, self._in(queue, "deferred"))
+            return
+        deletes = self.random.random() < 0.1
+        most = 1 if deletes else self.random.randint(1, 3)
+        mode: Any = "receive_and_delete" if deletes else "peek_lock"
+        messages = self.mq.receive(queue, max_messages=most, mode=mode)
         for message in messages:
-            job = self.jobs[message.job_id]
-            print("  ", job.given.id, message.lock_token)
-            assert job.state in ("ready", "deferred")
-            assert message.body == job.body
-            job.state, job.message, job.attempts = "running", message, job.attempts + 1
-            if not message.lock_token:
-                self._finish(job, "completed")
+            claimable = self._claimable(queue)
+            highest = max((job.given.message.priority for job in claimable), default=None)
+            self._run(message, [j for j in claimable if j.given.message.priority == highest])
+        assert len(messages) == most or not self._claimable(queue), "a claimable job was left"
+
+    def _run(self, message: Any, allowed: list[Expected]) -> None:
+        job = self.jobs[message.job_id]
+        print("  ", job.given.id, message.lock_token)
+        assert job in allowed, f"{job.given.id} is not the next to run"
+        assert message.body == job.body
+        job.state, job.message, job.attempts = "running", message, job.attempts + 1
+        if not message.lock_token:
+            self._finish(job, "completed")
 
     def settle(self, queue: str) -> None:
         if not (running := self._in(queue, "running")):
@@ -136,23 +175,25 @@ class JobModel:
                 self._finish(each, "completed")
             if how == "batch":
                 results = [each.result for each in done]
-                self.mq.complete_batch(queue, [each.message for each in done], results=results)
+                self.writer.complete_batch(queue, [each.message for each in done], results=results)
             else:
-                self.mq.complete(*lease, result=job.result)
-            assert self.mq.wait_job(job.given.id, timeout=0) == job.result
+                self.writer.complete(*lease, result=job.result)
+            if self.writer is self.mq:
+                assert self.mq.wait_job(job.given.id, timeout=0) == job.result
         elif how == "abandon":
             delay = self.random.choice((0, 0, 3))
-            self.mq.abandon(*lease, delay)
+            self.writer.abandon(*lease, delay)
             self._retry(job, delay * 1000)
         elif how == "reject":
-            self.mq.reject(*lease)
+            self.writer.reject(*lease)
             self._finish(job, "failed")
         elif how == "release":
-            self.mq.release(*lease)
+            self.writer.release(*lease)
             job.state, job.attempts = "ready", job.attempts - 1
         else:
-            self.mq.defer(*lease)
+            self.writer.defer(*lease)
             job.state, job.was_deferred = "deferred", True
+        self._follow_all()
 
     def let_time_pass(self, queue: str) -> None:
         now = self.clock.advance(self.random.choice((1000, 1000, 2000, 6000)))
@@ -175,11 +216,11 @@ class JobModel:
         if job.state not in FINISHED:
             self._finish(job, "canceled")
             if self.random.random() < 0.3:
-                self.mq.cancel(queue, job.seq_number, force=True)
-        assert self.mq.cancel_job(job.given.id).state == job.state
+                self.writer.cancel(queue, job.seq_number, force=True)
+        assert self.writer.cancel_job(job.given.id).state == job.state
         if job.message and job.message.lock_token and job.state == "canceled":
             with pytest.raises(mqlite.LockLost):
-                self.mq.complete(queue, job.message.seq_number, job.message.lock_token)
+                self.writer.complete(queue, job.message.seq_number, job.message.lock_token)
 
     def deliver_now(self, queue: str) -> None:
         now = self.clock.now()
@@ -194,12 +235,16 @@ class JobModel:
         dead = [job for job in self._in(queue) if job.dead_letter]
         target = self.random.choice((queue, *QUEUES))
         assert self.mq.redrive(queue, target=target).count == len(dead)
+        replaced = [job for job in dead if self._has_successor(job)]
         for job in dead:
+            job.debounced &= target == queue
             job.state, job.queue, job.attempts, job.dead_letter = "ready", target, 0, False
             if target != queue:
                 job.expires = 0
             elif 0 < job.expires <= self.clock.now():
                 job.expires = self.clock.now() + job.given.ttl_ms
+        for job in replaced:
+            self._finish(job, "canceled")
 
     def purge(self, queue: str) -> None:
         self.mq.purge(queue)
@@ -226,7 +271,7 @@ class JobModel:
 
     def reopen(self, queue: str) -> None:
         self.mq.close()
-        self.mq = mqlite.open(self.database, clock=self.clock)
+        self.writer = self.mq = mqlite.open(self.database, clock=self.clock)
 
     def _create(self, queue: str) -> None:
         self.mq.create_queue(
@@ -237,45 +282,76 @@ class JobModel:
             **QUEUES[queue],
         )
 
-    def _some_job(self, queue: str) -> OutJob:
+    def _some_job(self, queue: str, batch: list[OutJob], *, fresh: bool = False) -> OutJob:
         choice, name = self.random.choice, f"job {next(self.numbers)}"
-        recent = [*self.jobs][-6:]
+        recent = [*[*self.jobs][-6:], *(each.id for each in batch)]
         options: dict[str, Any] = {"id": name, "retain": choice((1, 9))}
         options |= choice(({}, {"group_id": choice("gh")}, *({"limit": each} for each in LIMITS)))
-        options |= choice(({}, {}, {}, {"ttl": choice((2, 15))}, {"priority": 1}))
-        unique = {"unique": choice("uv")}
-        options |= choice(({}, {}, {}, {"delay": choice((1, 8))}, unique, unique | {"debounce": 2}))
-        if recent and "debounce" not in options:
-            after = {"after": self.random.choices(recent, k=self.random.randint(1, 3))}
-            options |= self.random.choices(({}, after, {"id": choice(recent)}), (12, 7, 1))[0]
+        options |= choice(({}, {}, {}, {"ttl": choice((2, 15))}))
+        options |= choice(({}, {}, {"priority": choice((-1, 1, 2))}))
+        options |= choice(({}, {}, {}, {"delay": choice((1, 8))}))
+        options |= choice(({}, {"unique": choice("uv")}))
+        after = {"after": self.random.choices(recent, k=choice((1, 1, 2, 3)))} if recent else {}
+        others = [{}, {}, after, after, after and after | {"if_failed": True}]
+        if "unique" in options and "delay" not in options:
+            others += DEBOUNCES
+        options |= choice(others)
+        if recent and not fresh and self.random.random() < 0.05:
+            options["id"] = choice(recent)
         print("  ", queue, options)
         return mqlite.job(queue, name, **options)
 
-    def _enqueue(self, given: OutJob) -> Expected:
-        """Answers the job that stands for it."""
+    def _stand_ins(self, given: OutJob, after: list[Expected]) -> list[Expected]:
+        """The jobs that may be returned instead of this one."""
         if given.id in self.jobs:
-            return self.jobs[given.id]
-        due = self.clock.now() + given.delay_ms + given.debounce_ms
-        for earlier in self._in(given.queue):
-            if given.unique and earlier.unique == given.unique:
-                if not given.debounce_ms:
-                    return earlier
-                if not earlier.attempts:
-                    earlier.body, earlier.due = given.message.body, due
-                    if earlier.state != "blocked":
-                        self._start(earlier)
-                    return earlier
-                earlier.unique = ""
-        after = [self.jobs[name] for name in given.after]
-        job = Expected(given, given.queue, given.message.body, given.unique, after, due)
-        self.jobs[given.id] = job
-        self._follow(job)
-        return job
+            return [self.jobs[given.id]]
+        jobs = [job for job in self._in(given.queue) if given.unique and job.unique == given.unique]
+        if after:
+            same = [job for job in jobs if {*job.after} == {*after}]
+            return [job for job in same if job.given.if_failed == given.if_failed]
+        plain = [job for job in jobs if not (job.after or self._has_successor(job))]
+        if given.debounce_ms:
+            return [job for job in plain[-1:] if not job.attempts]
+        return plain[-1:] or [job for job in jobs if job.after and job.state != "blocked"]
+
+    def _enqueue(self, given: OutJob, after: list[Expected], earlier: Expected | None) -> None:
+        now = self.clock.now()
+        first = earlier.enqueued_at if earlier else now
+        latest = first + (getattr(given, "max_debounce_ms", 0) or 10**9)
+        due = max(min(now + given.debounce_ms, latest), now) + given.delay_ms
+        if earlier is None:
+            job = Expected(given, given.queue, given.message.body, given.unique, after, due)
+            job.enqueued_at, job.debounced = now, bool(given.debounce_ms)
+            self.jobs[given.id] = job
+        elif given.debounce_ms and given.id not in self.jobs:
+            earlier.body, earlier.debounced = given.message.body, True
+            if due > now or earlier.state != "ready":
+                earlier.due = due
+                self._start(earlier)
+                earlier.state = "scheduled"
+
+    def _has_successor(self, job: Expected) -> bool:
+        if job.after or not (job.debounced or job.unique):
+            return False
+        jobs = self._in(job.queue)
+        later = jobs[jobs.index(job) + 1 :]
+        return any(each.debounced and each.given.unique == job.given.unique for each in later)
+
+    def _follow_all(self) -> None:
+        """Jobs react to what has become of other jobs."""
+        for job in self._in("", "blocked", "scheduled", "ready", "deferred"):
+            if job.state not in FINISHED and self._has_successor(job):
+                self._finish(job, "canceled")
+            elif job.state == "blocked":
+                self._follow(job)
 
     def _follow(self, job: Expected) -> None:
         """A blocked job looks at those before it."""
         states = {before.state for before in job.after}
-        if states & {"failed", "canceled"}:
+        if job.given.if_failed:
+            if states <= {*FINISHED}:
+                self._start(job) if "failed" in states else self._finish(job, "canceled")
+        elif states & {"failed", "canceled"}:
             self._finish(job, "canceled")
         elif states <= {"completed"}:
             self._start(job)
@@ -294,14 +370,13 @@ class JobModel:
             self._end_attempt(job)
             policy_ms = 1000 * QUEUES[job.queue].get("retry_initial_delay", 0)
             self._schedule(job, self.clock.now() + (delay_ms or policy_ms))
+            self._follow_all()
 
     def _finish(self, job: Expected, state: str) -> None:
         self._end_attempt(job)
         job.state, job.finished_at = state, self.clock.now()
         job.unique, job.dead_letter = "", state == "failed"
-        for other in self.jobs.values():
-            if other.state == "blocked":
-                self._follow(other)
+        self._follow_all()
 
     def _end_attempt(self, job: Expected) -> None:
         if job.given.limit and (job.state == "running" or job.was_deferred):
@@ -311,6 +386,22 @@ class JobModel:
     def _in(self, queue: str, *states: str) -> list[Expected]:
         jobs = [job for job in self.jobs.values() if queue in ("", job.queue)]
         return [job for job in jobs if not states or job.state in states]
+
+    def _claimable(self, queue: str) -> list[Expected]:
+        ready = [] if queue in self.paused else self._in(queue, "ready")
+        return [job for job in ready if self._is_head(job) and self._may_start(job)]
+
+    def _may_start(self, job: Expected) -> bool:
+        if not (limit := job.given.limit) or job.was_deferred:
+            return True
+        jobs = [each for each in self.jobs.values() if each.given.limit == limit]
+        return self._room(limit, sum(j.state == "running" or j.was_deferred for j in jobs)) > 0
+
+    def _room(self, limit: Limit, taken: int) -> int:
+        now = self.clock.now()
+        counted = taken + sum(each == limit and at + limit.per_ms > now for each, at in self.ended)
+        bounds = ((limit.concurrency, taken), (limit.rate, counted))
+        return min(bound - used for bound, used in bounds if bound)
 
     def _is_head(self, job: Expected) -> bool:
         group = job.given.message.group_id
@@ -340,7 +431,5 @@ class JobModel:
         for limit in LIMITS:
             states = [job.state for job in found.values() if job.limit_key == limit.key]
             taken = sum(state in ("queued", "running", "deferred") for state in states)
-            counted = taken + sum(each == limit for each, _ in self.ended)
-            bounds = ((limit.concurrency, taken), (limit.rate, counted))
-            room = min(bound - used for bound, used in bounds if bound)
+            room = self._room(limit, taken)
             assert room == 0 if "limited" in states else room >= 0, (limit, room)

@@ -75,7 +75,7 @@ def test_each_lock_mode_fits_its_statement() -> None:
     for name, sql in declared().items():
         selects = sql.text.lstrip().startswith("SELECT")
         if sql.lock != "advisory":
-            assert selects == (sql.lock in ("no_lock", "for_update", "skip_locked")), name
+            assert selects == (sql.lock not in ("write", "exclusive")), name
 
 
 def test_postgresql_gets_the_declared_row_locks() -> None:
@@ -83,5 +83,7 @@ def test_postgresql_gets_the_declared_row_locks() -> None:
         text = statements.text(sql, single=True)
         assert text.endswith(" FOR UPDATE") == (sql.lock == "for_update"), name
         assert text.endswith(" FOR UPDATE SKIP LOCKED") == (sql.lock == "skip_locked"), name
+        assert text.endswith(" FOR NO KEY UPDATE SKIP LOCKED") == (sql.lock == "try_update"), name
+        assert text.endswith(" FOR KEY SHARE") == (sql.lock == "keep"), name
         assert ("pg_try_advisory_xact_lock" in text) == sql.lines, name
         assert (statements.UNFLUSHED in text) == sql.lease, name

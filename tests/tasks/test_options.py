@@ -69,6 +69,29 @@ def test_debounce_runs_once_with_the_last_arguments(app):
     assert index.get_job(job).result() == "abc"
 
 
+def test_max_debounce_bounds_the_wait_and_goes_with_debounce(app):
+    index = app.task(name="index", debounce="5s", max_debounce="2s")(lambda doc: None)
+    status = index.enqueue(1).status()
+    assert status.due_at_ms - status.enqueued_at_ms == 2000
+    assert states(index.using(debounce=None).enqueue(2)) == ["queued"]
+    with pytest.raises(mqlite.InvalidArgument, match="max_debounce needs debounce"):
+        app.task(name="other", max_debounce="2s")(lambda: None)
+
+
+@pytest.mark.slow
+def test_a_failure_task_gets_all_failed_jobs_oldest_first(app):
+    fail = app.task(name="fail")(lambda: None)
+
+    @app.task
+    def alert() -> list[int]:
+        return [job.seq_number for job in mqlite.current_task().failed_jobs()]
+
+    group = [fail.using(ttl="1s").job() for _ in range(1001)]
+    *_, handler = app.enqueue_batch(mqlite.chain(group, on_failure=alert.job()))
+    testing.later(app, "2s")
+    assert handler.result() == [*range(1, 1002)]
+
+
 def test_limits_have_keys_from_arguments(app):
     limit = mqlite.limit("customer:{customer}", rate=1, per="1m")
     export = app.task(name="export", limit=limit)(lambda customer: None)

@@ -39,6 +39,7 @@ _RANKS: Final = {"failed": -3, "running": -2, "canceled": -1, "completed": 1}
 @option("--after", multiple=True, metavar="id", help="a job to be completed first; may be repeated")
 @option("--unique", default="", metavar="key", help="skip if a job with this key is unfinished")
 @option("--debounce", type=DURATION, help="with --unique: run once, this long after the last")
+@option("--max-debounce", type=DURATION, help="with --debounce: at most this long after the first")
 @option(
     "--limit-key", default="", metavar="key", help="the key that --concurrency and --rate apply to"
 )
@@ -52,7 +53,8 @@ def enqueue(
     session: Session, queue: str, words: tuple[str, ...], at: str | None, **given: Any
 ) -> None:
     fields = read_fields(given)
-    fields |= {name: given[name] for name in ("id", "after", "unique", "debounce", "ttl", "retain")}
+    fields |= {name: given[name] for name in ("id", "after", "unique", "ttl", "retain")}
+    fields |= {name: given[name] for name in ("debounce", "max_debounce")}
     due = None if at is None else read_time(at, "--at", time.time_ns() // 1_000_000)
     limit, body = _read_limit(given), read_body(words, given)
     with session.connect() as mq:

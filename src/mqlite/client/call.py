@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import os
 import re
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar, cast
 
 import msgspec
 
 from mqlite.errors import MessageTooLarge, MqliteError, Unavailable, Unsupported, refused_with
+from mqlite.jobs import new_call_id
 from mqlite.observation import decoding
 from mqlite.observation.schema import Observation
 from mqlite.requests import checks
 from mqlite.requests.base import Request, WatchRequest
+from mqlite.requests.jobs import Enqueue
 from mqlite.requests.receiving import CancelReceive, Receive
 from mqlite.requests.settling import Renew, RenewBatch
 from mqlite.serialization.encoders import encode_json
@@ -28,6 +30,9 @@ from mqlite.wire.lease_deadlines import Arrival
 from mqlite.wire.responses import NO_SUCH_PATH, Answer
 
 T = TypeVar("T")
+
+_DISPENSABLE: Final[dict[str, Any]] = {"call_id": 0, "served_queues": []}
+"""Fields that only refine what a request does, with their defaults."""
 
 
 class ClientCall(Generic[T]):
@@ -43,6 +48,9 @@ class ClientCall(Generic[T]):
         self.undo: ClientCall[None] | None = None
         if isinstance(request, WatchRequest):
             self.wait_ms = request.wait_time_ms
+        elif isinstance(request, Enqueue):
+            call_id = request.call_id or new_call_id()
+            self.request = cast("Request[T]", msgspec.structs.replace(request, call_id=call_id))
         elif isinstance(request, Receive):
             self.wait_ms = request.wait_time_ms
             own = not request.receive_attempt_id
@@ -62,6 +70,14 @@ class ClientCall(Generic[T]):
     @property
     def method(self) -> str:
         return self.rpc.name.rpartition("/")[2]
+
+    def omit(self, field: str) -> bool:
+        """Leave out a field that an older broker does not know, if the request can do without it.
+        Returns whether that changed the request."""
+        if field not in _DISPENSABLE or not getattr(self.request, field, None):
+            return False
+        self.request = msgspec.structs.replace(self.request, **{field: _DISPENSABLE[field]})
+        return True
 
     def encoded(self, waited_ms: int) -> bytes:
         """The request's body; a repeated long poll waits for what is left of its time.

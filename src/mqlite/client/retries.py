@@ -17,6 +17,7 @@ import msgspec
 
 from mqlite.client.call import (
     ClientCall,
+    UnknownField,
     failure,
     from_a_gateway,
     not_a_broker,
@@ -66,19 +67,28 @@ Exchange = Generator[Attempt | Sleep, Any, T]
 """Yields what is to be done, receives what came of it, and returns the call's result."""
 
 
-def exchange(call: ClientCall[T], patience: Patience, clock: Clock, peer: str) -> Exchange[T]:
-    """Drive one call to the `peer`, the broker's name in errors. Raises its refusal,
+def exchange(
+    call: ClientCall[T], patience: Patience, clock: Clock, peer: str, unknown: set[str]
+) -> Exchange[T]:
+    """Drive one call to the `peer`, the broker's name in errors. `unknown` collects the fields that
+    it has proved too old for, which later calls omit. Raises its refusal,
     Unavailable where nothing was done or a read got no answer, OutcomeUnknown, Closed."""
     began = clock.elapsed()
     give_up = began + patience.connect_ms
     lost: Lost | None = None
     failures = 0
+    for field in unknown.copy():
+        call.omit(field)
     while True:
         sent = clock.elapsed()
         body = call.encoded(sent - began)
         timeout = (call.wait_ms + call.rpc.work_ms + patience.answer_ms) / 1000
         outcome: AttemptResult = yield Attempt(call.rpc.path, body, timeout, call.breakable)
         if isinstance(outcome, Response):
+            refusal = failure(call.method, outcome) if outcome.status == 400 else None
+            if isinstance(refusal, UnknownField) and call.omit(refusal.field):
+                unknown.add(refusal.field)
+                continue
             if outcome.status == 200 or (still_open := _left_open(call, outcome, lost)) is None:
                 return _result(call, outcome, sent, repeated=lost is not None)
             outcome = still_open

@@ -99,7 +99,7 @@ class Client(BrokerHandle, MQ):
 
     def _exchange(self, call: ClientCall[T]) -> T:
         target = self._target
-        steps = exchange(call, target.patience, target.clock, target.peer)
+        steps = exchange(call, target.patience, target.clock, target.peer, target.unknown_fields)
         came_of_it: Any = None
         try:
             while True:

@@ -46,6 +46,7 @@ class Target:
         self.token = unwrapped(checks.text(token or "", "token")) or read.token
         self.headers = _headers(self.token)
         self.options = options
+        self.unknown_fields: set[str] = set()
         self.clock = options.get("clock") or SystemClock()
         every = _OPTIONS | options
         self.patience = Patience(

@@ -7,7 +7,7 @@ API get an error earlier, from the checks in `mqlite.requests`.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar, cast
 
@@ -42,6 +42,7 @@ from mqlite.engine.messages import (
 )
 from mqlite.engine.schedules import runs, schedules as engine_schedules
 from mqlite.engine.state import delayed, failure_history, stored_values
+from mqlite.engine.state.worker_leases import is_marked
 from mqlite.engine.steps import Operation, Plan, Work
 from mqlite.errors import InvalidArgument
 from mqlite.model import DEFAULT_PEEK, MAX_PEEK, STATES, FilterTest, Lease, PeekedMessages
@@ -135,7 +136,9 @@ def dispatch(
     if type(request) is sending.Send:
         return deliver(core.send(request))
     if type(request) is jobs.Enqueue:
-        return deliver(store.run(job_enqueueing.enqueue(request.jobs, core.max_message_bytes)))
+        return deliver(
+            store.run(job_enqueueing.enqueue(request.jobs, core.max_message_bytes, request.call_id))
+        )
     if isinstance(request, receiving.Receive):
         return core.receiving.receive(request, context.waits, deliver)
     if isinstance(request, WatchRequest):
@@ -176,7 +179,9 @@ async def dispatch_async(
     elif isinstance(request, Outgoing):
         return await core.send_async(request)
     elif type(request) is jobs.Enqueue:
-        return await store.run_async(job_enqueueing.enqueue(request.jobs, core.max_message_bytes))
+        return await store.run_async(
+            job_enqueueing.enqueue(request.jobs, core.max_message_bytes, request.call_id)
+        )
     elif isinstance(request, WatchRequest):
         return await watch_async(store, request, context.waits)
     else:
@@ -231,6 +236,12 @@ def _stored(result: Any) -> bytes:
     return bytes(checks.result(result) or b"")
 
 
+def _settlement(operation: Operation[T], leases: Sequence[Any]) -> Operation[T]:
+    """A worker has other messages to settle, so it does not wait for a transaction that holds one."""
+    operation.no_wait = bool(leases) and is_marked(leases[0].lock_token)
+    return operation
+
+
 def _complete(request: settling.Complete) -> Operation[None]:
     result = b"" if request.result is None else _stored(request.result)
     return settle.complete(
@@ -279,15 +290,19 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
     receiving.Stats: lambda r: browse.stats(r.queue),
     receiving.Failures: lambda r: failure_history.failures(r.queue, r.seq_number),
     settling.Complete: _complete,
-    settling.Abandon: lambda r: settle.abandon(*_held(r), r.delay_ms, r.snooze, r.error, r.attempt),
-    settling.Release: lambda r: settle.release(*_held(r), r.after_ms),
-    settling.Reject: lambda r: settle.reject(
-        *_held(r), r.dead_letter_reason, r.dead_letter_description, r.attempt
+    settling.Abandon: lambda r: _settlement(
+        settle.abandon(*_held(r), r.delay_ms, r.snooze, r.error, r.attempt), [r]
     ),
-    settling.Defer: lambda r: settle.defer(*_held(r)),
+    settling.Release: lambda r: _settlement(settle.release(*_held(r), r.after_ms), [r]),
+    settling.Reject: lambda r: _settlement(
+        settle.reject(*_held(r), r.dead_letter_reason, r.dead_letter_description, r.attempt), [r]
+    ),
+    settling.Defer: lambda r: _settlement(settle.defer(*_held(r)), [r]),
     settling.Renew: lambda r: renew.renew(*_held(r)),
-    settling.CompleteBatch: _complete_batch,
-    settling.ReleaseBatch: lambda r: settle_batch.release_batch(r.queue, _leases(r)),
+    settling.CompleteBatch: lambda r: _settlement(_complete_batch(r), r.messages),
+    settling.ReleaseBatch: lambda r: _settlement(
+        settle_batch.release_batch(r.queue, _leases(r)), r.messages
+    ),
     settling.RenewBatch: lambda r: renew.renew_batch(r.queue, _leases(r)),
     jobs.ListJobs: lambda r: job_search.list_jobs(
         job_search.JobFilter(queue=r.queue, state=r.state, workflow=r.workflow),
@@ -488,7 +503,9 @@ def in_transaction(request: Request[T], sender: Sender, names: Names | None = No
         routes = sender.routes(request, target)
         return sender.operation(request, request.messages, routes)
     if isinstance(request, jobs.Enqueue):
-        enqueue: Operation[Any] = job_enqueueing.enqueue(request.jobs, sender.max_message_bytes)
+        enqueue: Operation[Any] = job_enqueueing.enqueue(
+            request.jobs, sender.max_message_bytes, request.call_id
+        )
         return enqueue
     if isinstance(request, values.SetValue | values.AppendItem):
         return _write_value(request, sender.max_message_bytes)

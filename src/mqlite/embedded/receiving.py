@@ -96,6 +96,7 @@ class Receiving:
             taker=taker,
             worker=request.worker,
             max_last=None if last is None else max(last, 0),
+            served_queues=request.served_queues,
         )
         claim.brief = limit <= _FEW
         claim.claims_from = request.queue

@@ -7,7 +7,7 @@ from typing import Final
 from mqlite.engine import content
 from mqlite.engine.admin import topics
 from mqlite.engine.catalog import kept
-from mqlite.engine.state import failure_history, fifo, job_limits
+from mqlite.engine.state import admission, failure_history, fifo
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Changed, Statement, Steps, operation
 
@@ -80,7 +80,8 @@ _RULES_OF_JOBS: Final = {
           LEFT JOIN mqlite_messages AS m ON m.seq = j.seq AND m.job_id = j.job_id
          WHERE j.phase || ' ' || coalesce(m.state, 'gone') NOT IN (
             'open active', 'open locked', 'open scheduled', 'open deferred', 'blocked deferred',
-            'limited deferred', 'failed dead_lettered', 'failed gone', 'completed gone', 'canceled gone')""",
+            'limited deferred', 'limited active',
+            'failed dead_lettered', 'failed gone', 'completed gone', 'canceled gone')""",
     "a job's pending dependencies do not match its predecessors": """
         SELECT job_id FROM mqlite_jobs AS j
          WHERE forget_at = 0 AND (waiting_for > 0 OR phase = 'blocked') AND waiting_for <> (
@@ -103,6 +104,17 @@ CHECKS: Final = {
     broken: Sql.no_lock(f"{sql} LIMIT {_SHOWN}")
     for rules in _RULES_BY_TABLE.values()
     for broken, sql in rules.items()
+}
+_MENDED_BY_FOLLOW_UPS: Final = (
+    "a FIFO group has no head, or more than one",
+    "a job's pending dependencies do not match its predecessors",
+    "a job waits for a slot, and none is taken",
+)
+CHECKS_AFTER_FOLLOW_UPS: Final = {
+    broken: Sql.no_lock(f"""
+        SELECT * FROM ({CHECKS[broken].text}) AS found
+         WHERE NOT EXISTS (SELECT 1 FROM mqlite_follow_ups)""")
+    for broken in _MENDED_BY_FOLLOW_UPS
 }
 SELECT_TABLE: Final = Sql.no_lock(
     "SELECT 1 FROM sqlite_master WHERE name = ?", postgres="SELECT $1::text"
@@ -146,10 +158,12 @@ SELECT_LIVE: Final = Sql.no_lock("SELECT id FROM mqlite_queues WHERE deleted_at 
 def examine() -> Steps[list[str]]:
     """What does not hold, a line each; empty when everything does."""
     problems: list[str] = []
+    has_follow_ups = yield Statement(SELECT_TABLE, ("mqlite_follow_ups",))
+    checks = CHECKS | CHECKS_AFTER_FOLLOW_UPS if has_follow_ups else CHECKS
     for table, rules in _RULES_BY_TABLE.items():
         if rules is _RULES or (yield Statement(SELECT_TABLE, (table,))):
             for problem in rules:
-                if rows := (yield Statement(CHECKS[problem])):
+                if rows := (yield Statement(checks[problem])):
                     problems.append(f"{problem}: {', '.join(map(str, rows))}")
     return problems
 
@@ -165,6 +179,6 @@ def repair() -> Steps[None]:
     for (topic,) in (yield Statement(SELECT_TOPICLESS)):
         yield from topics.keep_topic(topic, lasting=False)
     stranded = yield Statement(SELECT_STRANDED)
-    yield from job_limits.admit(key for (key,) in stranded)
+    yield from admission.admit(key for (key,) in stranded)
     for (queue_id,) in (yield Statement(SELECT_LIVE)):
         yield from fifo.wake(queue_id)

@@ -14,7 +14,13 @@ from typing import Any, Literal
 
 import msgspec
 
-LockMode = Literal["no_lock", "write", "for_update", "skip_locked", "advisory", "exclusive"]
+LockMode = Literal[
+    "no_lock", "write", "for_update", "skip_locked", "try_update", "keep", "advisory", "exclusive"
+]
+LockKind = Literal["key", "unique", "dedup", "group_send", "engine", "limit"]
+"""What is locked. `engine` and `limit` are for the engine's own short transactions only. The others
+also last in an application's transaction, and hold up only writers of exactly that key. `group_send`
+is both: it also keeps the engine from changing the head of the FIFO group."""
 
 
 class LockKey(msgspec.Struct, frozen=True):
@@ -23,13 +29,15 @@ class LockKey(msgspec.Struct, frozen=True):
 
     parameters: tuple[int, ...]
     each: int | None = None
+    kind: LockKind = "key"
 
     def names(self, values: Sequence[Any]) -> list[str]:
-        """The names of the locks, given the statement's parameters."""
+        """The names of the locks, given the statement's parameters. Version 0.2 uses the same."""
         name = "\n".join(str(values[index]) for index in self.parameters)
         if self.each is None:
             return [name]
-        return [f"{name}\n{text}" for text in json.loads(values[self.each])]
+        prefix = "" if self.kind == "limit" else f"{name}\n"
+        return [prefix + text for text in json.loads(values[self.each])]
 
 
 class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
@@ -45,7 +53,6 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
     key: LockKey | None = None
     lease: bool = False
     diagnostics: bool = False
-    in_order: bool = False
     lines: bool = False
 
     @classmethod
@@ -68,16 +75,25 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
         return cls(text, "write", postgres, lease=lease, diagnostics=diagnostics)
 
     @classmethod
-    def for_update(cls, text: str, *, in_order: bool = False) -> Sql:
-        """A SELECT that locks its rows, and waits for those that others hold. `in_order`: it locks
-        them in an order that all transactions keep, so a long wait is no sign of a deadlock."""
-        return cls(text, "for_update", in_order=in_order)
+    def for_update(cls, text: str) -> Sql:
+        """A SELECT that locks its rows, and waits for those that others hold."""
+        return cls(text, "for_update")
 
     @classmethod
     def skip_locked(cls, text: str, *, lines: bool = False) -> Sql:
         """A SELECT that locks its rows, and leaves out those that others hold. `lines`: it also locks
         the line of each message, and leaves out the lines that others hold."""
         return cls(text, "skip_locked", lines=lines)
+
+    @classmethod
+    def keep(cls, text: str) -> Sql:
+        """A SELECT that keeps its rows from being deleted. Others may still update them."""
+        return cls(text, "keep")
+
+    @classmethod
+    def try_update(cls, text: str) -> Sql:
+        """`skip_locked` for rows that will only be updated. It includes those that others `keep`."""
+        return cls(text, "try_update")
 
     @classmethod
     def advisory(cls, text: str, *, key: LockKey, postgres: str = "") -> Sql:

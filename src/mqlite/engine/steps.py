@@ -90,6 +90,7 @@ class Append(_Step, frozen=True):
     job_id: str = ""
     job_subject: str = ""
     job_retain_ms: int = 0
+    job_call_id: int = 0
 
 
 def key_column(into: str) -> str:
@@ -129,6 +130,11 @@ class HasSpace(_Step, frozen=True):
 
 class Unlocked(_Step, frozen=True):
     """Whether the operation runs before the write lock is taken: see `Operation.optimistic`."""
+
+
+class InCaller(_Step, frozen=True):
+    """Whether the operation is part of an application's transaction, and others write concurrently.
+    It must then leave the rows that they need to a follow-up: see `state/follow_ups.py`."""
 
 
 class Holder(_Step, frozen=True):
@@ -219,7 +225,8 @@ class Unrouted(_Effect, frozen=True):
 class Last(_Step, frozen=True):
     """The last step that touches the store; effects may follow. A remote store may commit in
     the same round trip; a group of operations need not be able to undo it, if it is the only
-    write, since a statement that fails has done nothing."""
+    write, since a statement that fails has done nothing. If it changes nothing, other steps may
+    still follow, perhaps in a new transaction."""
 
     step: Statement | Many | Insert
 
@@ -228,6 +235,7 @@ STATEMENT_ROWS: Final = 64
 """The most rows of an `Insert` that are one statement on every store."""
 NOW: Final = Now()
 UNLOCKED: Final = Unlocked()
+IN_CALLER: Final = InCaller()
 HOLDER: Final = Holder()
 POSTPONED: Final = Postponed()
 REPEATABLE: Final = Repeatable()
@@ -235,7 +243,7 @@ LOCK_DUE: Final = "lock"
 ACTIVATION_DUE: Final = "schedule"  # as processes of earlier versions write it, too
 EXPIRY_DUE: Final = "expiry"
 RUN_DUE: Final = "run"
-SLOT_DUE: Final = "slot"
+SLOT_DUE: Final = "slot"  # and follow-ups, which the same pass runs
 DUE_KINDS: Final = (LOCK_DUE, ACTIVATION_DUE, EXPIRY_DUE, RUN_DUE, SLOT_DUE)
 
 Effect = Due | Ready | Gone | HeldBack | Signal | Changed | Event | Unrouted
@@ -248,6 +256,7 @@ Step = (
     | Insert
     | Append
     | Unlocked
+    | InCaller
     | Holder
     | Postponed
     | Now
@@ -284,6 +293,8 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
     - `brief`: it touches a few rows, so the thread of an event loop may run it.
     - `optimistic`: it often writes nothing, or by one insert. A file's store first runs it without
       the write lock, and again with the lock if it turns out to need that.
+    - `no_wait`: its caller has other work. If an open transaction holds its message or its key, it
+      soon raises Unavailable with the reason `open_transaction`.
     - `claims_from`: the queue of a claim, which takes the lock at once if messages are known to wait.
     """
 
@@ -297,6 +308,7 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
     several: bool = False
     brief: bool = False
     optimistic: bool = False
+    no_wait: bool = False
     claims_from: str = ""
 
     @property

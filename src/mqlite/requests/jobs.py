@@ -32,6 +32,7 @@ class JobOptions(MessageFields, total=False):
     retain: Duration
     unique: str
     debounce: Duration | None
+    max_debounce: Duration | None
     limit: Limit | None
     after: JobRef | Iterable[JobRef]
     if_failed: bool
@@ -47,7 +48,10 @@ _NO_MESSAGE: Final = OutMessage()
 
 
 class Enqueue(Request[list[Job]]):
+    """A client repeats the `call_id` when it retries, so that its own jobs are no duplicates."""
+
     jobs: list[OutJob] = []
+    call_id: Int64 = 0
 
 
 class GetJob(WatchRequest[Job]):
@@ -99,12 +103,15 @@ class ReportProgress(Request[None]):
 def enqueue(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> Asking[Job]:
     """Send a message as a job, which has a state and a result. Takes the arguments of `send`, and:
 
-    - `id`: a UUID by default. If a job with this id exists, it is returned and nothing is enqueued.
+    - `id`: a UUID by default. If a job with this id exists, it is returned as a `duplicate` and
+      nothing is enqueued.
     - `retain`: how long the finished job is kept, a day by default.
     - `unique`: if an unfinished job in the queue has this key, it is returned as a `duplicate` and
-      nothing is enqueued.
+      nothing is enqueued. A job with `after` is a duplicate only of one with the same predecessors.
     - `debounce`, with `unique`: the job is due after this delay. If a job with the key has not
-      started, that job takes the new time, body and properties instead.
+      started, that job takes the new time, body and properties instead. One that has started gets
+      no further attempt.
+    - `max_debounce`: later calls delay the job until at most this long after the first.
     - `limit`: created by `mqlite.limit`.
     - `after`: jobs that must complete first. If one fails or is canceled, this job is canceled.
     - `if_failed`, with `after`: the job waits until those jobs have ended, and runs only if one
@@ -156,6 +163,9 @@ def _take_options(made: OutJob, fields: JobFields) -> None:
     made.retain_ms = checks.positive_ms(fields.pop("retain", None), "retain")
     made.unique = checks.text(fields.pop("unique", ""), "unique")
     made.debounce_ms = checks.positive_ms(fields.pop("debounce", None), "debounce")
+    made.max_debounce_ms = checks.positive_ms(fields.pop("max_debounce", None), "max_debounce")
+    if made.max_debounce_ms and not made.debounce_ms:
+        raise InvalidArgument("max_debounce needs debounce")
     made.if_failed = checks.flag(fields.pop("if_failed", False), "if_failed")
     made.expire_running = checks.flag(fields.pop("expire_running", True), "expire_running")
 

@@ -27,7 +27,8 @@ class Receive(Request[Received]):
     """`receive_mode` 1 is receive-and-delete; every other number is peek-lock. With `report_due` each
     message has `visible_at_ms`, from which workers measure how long it waited. `worker`: the caller renews
     the leases for as long as it works. `max_last_deliveries`: at most so many of the messages may be on
-    their last delivery."""
+    their last delivery. `served_queues`: all queues of the worker; its claim may take a limit's
+    slot from a job in one of them at any time."""
 
     queue: str = ""
     max_messages: Int64 = 0
@@ -37,6 +38,7 @@ class Receive(Request[Received]):
     report_due: bool = False
     worker: bool = False
     max_last_deliveries: Int64 | None = None
+    served_queues: list[str] = []
 
 
 class Readiness(msgspec.Struct, omit_defaults=True):
@@ -134,7 +136,7 @@ def wait_for_messages(queues: Iterable[str], *, wait: Duration = 0) -> Asking[li
 
 
 def receive_deferred(queue: str, seq_numbers: Iterable[int]) -> Request[Received]:
-    """Lock deferred messages, up to 256 numbers, in the order given; other numbers are skipped.
+    """Lock deferred messages, up to 10,000 numbers, in the order given; other numbers are skipped.
     Stops early at 32 MiB: call again with the numbers that were not returned. Raises NotFound."""
     return ReceiveDeferred(queue=queue, seq_numbers=checks.seq_numbers(seq_numbers))
 

@@ -24,6 +24,7 @@ from mqlite.engine.steps import (
     HasSpace,
     HeldBack,
     Holder,
+    InCaller,
     Insert,
     Last,
     Many,
@@ -77,6 +78,7 @@ class Driver(ABC):
         self.has_space: Callable[[int], bool] = lambda size: True
         """Answers `HasSpace`; a store that keeps a disk reserve replaces it."""
         self.unlocked = False
+        self.in_caller = False
         self.holder = ""
         self.postponed: Callable[[], int] = int
         self._clock = clock
@@ -93,6 +95,7 @@ class Driver(ABC):
             Last: self._last,
             Now: self._now,
             Unlocked: lambda _: self.unlocked,
+            InCaller: lambda _: self.in_caller,
             Holder: lambda _: self.holder,
             Postponed: lambda _: self.postponed(),
             Repeatable: self._may_repeat,

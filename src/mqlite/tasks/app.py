@@ -138,7 +138,8 @@ class App:
         - `timeout`: for each attempt. `ttl`: no attempt starts later than this after the job is due.
         - `retain` ("1d"): how long the result is kept.
         - `unique`: True for a key of all arguments, a template such as "{user_id}", or a function of
-          the arguments. `debounce`: run once, this long after the last call with the key.
+          the arguments. `debounce`: run once, this long after the last call with the key,
+          but at most `max_debounce` after the first.
         - `limit`: how many run concurrently; or `mqlite.limit` with a key template; or a function of
           the arguments that returns one.
         - `cron` with `timezone`, or `every`: also run periodically, without arguments.

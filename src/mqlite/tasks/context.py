@@ -83,8 +83,14 @@ class TaskContext:
         if not self.id:
             return []
         before = set((yield from jobs.get_job(self.id)).after)
-        failed: list[Job] = yield jobs.list_jobs(workflow=self.id, state="failed", limit=MAX_LISTED)
-        return [job for job in reversed(failed) if job.id in before]
+        failed: list[Job] = []
+        page: list[Job] = yield jobs.list_jobs(workflow=self.id, state="failed", limit=MAX_LISTED)
+        while len(page) == MAX_LISTED:
+            failed += page
+            page = yield jobs.list_jobs(
+                workflow=self.id, state="failed", before_seq=page[-1].seq_number, limit=MAX_LISTED
+            )
+        return [job for job in reversed(failed + page) if job.id in before]
 
     def _run(self, asked: Asked[T]) -> T:
         message = self.message

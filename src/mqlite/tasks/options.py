@@ -58,6 +58,7 @@ class TaskBehavior(TaskDefaults, total=False):
     limit: int | Limit | Callable[..., Limit | None] | None
     unique: bool | str | Callable[..., object]
     debounce: Duration | None
+    max_debounce: Duration | None
     cron: str
     every: Duration
 
@@ -88,6 +89,7 @@ class EnqueueOptions(TypedDict, total=False):
     id: str
     unique: str
     debounce: Duration | None
+    max_debounce: Duration | None
     limit: Limit | None
     after: str | HasId | Iterable[str | HasId]
     group_id: str

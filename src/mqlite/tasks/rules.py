@@ -21,6 +21,7 @@ from mqlite.tasks.options import TaskBehavior
 from mqlite.tasks.retries import RetryPolicy
 
 _JSON: Final = "application/json"
+_OF_EACH_JOB: Final = ("ttl", "retain", "debounce", "max_debounce")
 
 
 class JobTemplate(NamedTuple):
@@ -41,7 +42,7 @@ class JobTemplate(NamedTuple):
         if not self.has_limit:
             job.limit = self.keys.limit(args, kwargs)
         if not job.unique:
-            job.debounce_ms = 0
+            job.debounce_ms = job.max_debounce_ms = 0
         return job
 
 
@@ -57,7 +58,7 @@ class TaskRules:
         self.timeout_ms = checks.positive_ms(options.get("timeout"), "timeout")
         self.keys = TaskKeys(name, function, options)
         self._declared: dict[str, Any] = {
-            key: value for key, value in options.items() if key in ("ttl", "retain", "debounce")
+            key: value for key, value in options.items() if key in _OF_EACH_JOB
         }
         jobs.job("", **self._declared)
         self._timezone = options.get("timezone", "UTC")
@@ -77,6 +78,8 @@ class TaskRules:
         given: dict[str, Any] = {**self._declared, **fields}
         if "debounce" not in fields and any(given.get(key) for key in ("at", "delay", "after")):
             given.pop("debounce", None)  # the caller has chosen the time
+        if "max_debounce" not in fields and not given.get("debounce"):
+            given.pop("max_debounce", None)
         if given.get("unique"):
             given["unique"] = self.keys.scoped(checks.text(given["unique"], "unique"))
         if after := given.get("after"):

@@ -36,7 +36,7 @@ class PreparedJob(OutJob, Generic[V_co]):
 
 
 class TaskJob(Generic[V_co]):
-    """An enqueued call of a task. `duplicate`: an earlier job with its unique key stands in for it."""
+    """An enqueued call of a task. `duplicate`: an earlier job with its id or unique key stands in."""
 
     def __init__(self, app: TaskOwner, id: str, *, duplicate: bool = False) -> None:
         self.id = id

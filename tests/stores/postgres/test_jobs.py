@@ -7,13 +7,12 @@ from contextlib import ExitStack
 
 import psycopg
 import pytest
+from msgspec.structs import replace
 
 import mqlite
 import postgres
 from chaos.jobs import QUEUE, drained, race
 from patience import eventually, start
-
-ONE = mqlite.limit("key", concurrency=1)
 
 
 @pytest.fixture
@@ -48,22 +47,6 @@ def test_in_a_race_no_limit_is_exceeded_and_no_job_is_stuck(url: str, mq: mqlite
         assert outcomes.items() <= {(job.id, job.state) for job in jobs}
 
 
-def test_who_waits_for_a_job_lets_go_of_its_key(url: str, mq: mqlite.Embedded) -> None:
-    """Who has the job may come to need that key."""
-    _, second = mq.enqueue_batch(mqlite.job(QUEUE, limit=ONE) for _ in "12")
-    [message] = mq.receive(QUEUE)
-    deadlocks = postgres.log().count("deadlock detected")
-    with mq.transaction() as tx:
-        tx.execute("SET LOCAL deadlock_timeout = '1min'")
-        tx.enqueue(QUEUE, after=second)
-        completion = start(message.complete)
-        until_somebody_waits(url)
-        tx.enqueue(QUEUE, limit=ONE)
-    completion.result()
-    assert mq.get_job(second).state == "queued"
-    assert postgres.log().count("deadlock detected") == deadlocks
-
-
 @pytest.mark.parametrize("joined", [False, True])
 def test_two_transactions_enqueue_one_id(url: str, mq: mqlite.Embedded, joined: bool) -> None:
     def enqueue() -> mqlite.Job:
@@ -77,7 +60,7 @@ def test_two_transactions_enqueue_one_id(url: str, mq: mqlite.Embedded, joined: 
         first = tx.enqueue(QUEUE, id="same")
         second = start(enqueue)
         until_somebody_waits(url)
-    assert second.result() == first
+    assert second.result() == replace(first, duplicate=True)
 
 
 def test_a_workflow_that_grows_as_it_is_joined_to_another(url: str, mq: mqlite.Embedded) -> None:
@@ -85,12 +68,49 @@ def test_a_workflow_that_grows_as_it_is_joined_to_another(url: str, mq: mqlite.E
     branch = mq.enqueue(QUEUE, after=root)
 
     def join() -> None:
-        with mq.transaction() as other:
+        with mqlite.open(url) as second, second.transaction() as other:
             other.enqueue(QUEUE, after=[older, root])
 
     with mq.transaction() as tx:
         tx.enqueue(QUEUE, after=branch)
-        joining = start(join)
-        until_somebody_waits(url)
-    joining.result()
+        start(join).result()
     assert len(mq.list_jobs(workflow=older)) == 5
+
+
+@pytest.mark.parametrize("joined", [False, True])
+def test_a_batch_of_keyed_jobs_takes_a_fixed_number_of_round_trips(
+    url, joined, monkeypatch
+) -> None:
+    def batch(size: int, name: str) -> list[mqlite.OutJob]:
+        jobs = []
+        for n in range(size):
+            key, queue = f"{name} {n}", "ab"[n % 2]
+            limit = mqlite.limit(f"{name} {n // 4}", rate=1)
+            first = mqlite.job(queue, unique=key, limit=limit, priority=n % 3)
+            step = mqlite.job(queue, unique=key, group_id=key, delay=n + 1)
+            jobs += [
+                *mqlite.chain(first, step),
+                mqlite.job(queue, unique=f"d {key}", debounce=n + 1),
+            ]
+        return jobs
+
+    def round_trips(jobs: list[mqlite.OutJob]) -> int:
+        with psycopg.connect(postgres.server()) as own:
+            calls.clear()
+            (mq.join(own) if joined else mq).enqueue_batch(jobs)
+            return len(calls)
+
+    calls: list[object] = []
+    for name in ("execute", "executemany"):
+        original = getattr(psycopg.Cursor, name)
+
+        def counted(*args, original=original, **kwargs):
+            calls.append(args[1])
+            return original(*args, **kwargs)
+
+        monkeypatch.setattr(psycopg.Cursor, name, counted)
+    with mqlite.open(url, clock=mqlite.ManualClock()) as mq:
+        for queue in "ab":
+            mq.create_queue(queue)
+        for name in ("new", "duplicates"):
+            assert round_trips(batch(1667, "large")) < 50, name

@@ -19,7 +19,7 @@ from mqlite import OutMessage
 from mqlite.clock import SystemClock
 from mqlite.engine.jobs import job_tracking
 from mqlite.stores import factory
-from patience import eventually, start
+from patience import eventually
 
 __all__ = ["cli"]
 
@@ -50,15 +50,13 @@ def test_a_sample_of_the_contract_holds(profile):
 @pytest.mark.parametrize("level", LEVELS)
 def test_a_group_goes_on_when_a_send_overlaps_a_completion(level):
     url = configured.database(default_transaction_isolation=level)
-    with mqlite.open(url) as mq:
+    with mqlite.open(url) as mq, mqlite.open(url) as mq_of_worker:
         mq.create_queue("q")
         mq.send("q", "first", group_id="g")
         [first] = mq.receive("q")
         with mq.transaction() as tx:
             tx.send("q", "second", group_id="g")
-            completion = start(first.complete)
-            eventually(lambda: waiting_for_a_lock(url))
-        completion.result()
+            mq_of_worker.complete("q", *first.lease)
         assert [message.text for message in mq.receive("q")] == ["second"]
 
 

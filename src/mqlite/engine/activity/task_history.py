@@ -32,7 +32,7 @@ _KEPT_MS: Final = {_MINUTE: 2 * _HOUR, _HOUR: MAX_WINDOW_MS}
 """For how long periods of each length are kept."""
 
 _THESE: Final = "task_id IN (SELECT value FROM json_each(?))"
-LOCK: Final = Sql.advisory("SELECT CAST(? AS TEXT)", key=LockKey((0,)))
+LOCK: Final = Sql.advisory("SELECT CAST(? AS TEXT)", key=LockKey((0,), kind="engine"))
 """One writer at a time: histograms are added up in Python."""
 SELECT_THESE: Final = Sql.no_lock(f"SELECT task_id, totals FROM mqlite_tasks WHERE {_THESE}")
 SELECT_NAMES: Final = Sql.no_lock("SELECT task_id, name, first_at FROM mqlite_tasks")

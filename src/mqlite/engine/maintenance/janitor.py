@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Final
 
 from mqlite.engine import content
@@ -19,6 +20,10 @@ SELECT_DEDUP: Final = Sql.skip_locked("""
     SELECT queue_id, key FROM mqlite_dedup WHERE seen_at <= ? ORDER BY seen_at LIMIT ?
 """)
 DELETE_DEDUP: Final = Sql.write("DELETE FROM mqlite_dedup WHERE queue_id = ? AND key = ?")
+SELECT_LOCKS: Final = Sql.skip_locked("SELECT hash FROM mqlite_locks ORDER BY hash LIMIT ?")
+DELETE_LOCKS: Final = Sql.write(
+    "DELETE FROM mqlite_locks WHERE hash IN (SELECT value FROM json_each(?))"
+)
 SELECT_LAST_RECEIPT: Final = Sql.no_lock("""
     SELECT max(seq) FROM (
         SELECT seq FROM mqlite_receipts WHERE seq > ? ORDER BY seq LIMIT ?) AS chunk
@@ -86,6 +91,14 @@ def forget_duplicates(limit: int = CHUNK) -> Steps[int]:
     now: int = yield NOW
     widest = (yield Statement(SELECT_WIDEST_WINDOW))[0][0]
     return (yield from _prune(SELECT_DEDUP, DELETE_DEDUP, now - widest, limit))
+
+
+@operation(optimistic=True)
+def forget_locks(limit: int = CHUNK) -> Steps[int]:
+    """Delete the rows of key locks that no transaction holds; returns how many."""
+    if rows := (yield Statement(SELECT_LOCKS, (limit,))):
+        yield Many(DELETE_LOCKS, [(json.dumps([hash_ for (hash_,) in rows]),)])
+    return len(rows)
 
 
 @operation()

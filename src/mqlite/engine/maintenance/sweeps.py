@@ -17,6 +17,7 @@ from mqlite.engine.schedules import runs
 from mqlite.engine.state import (
     delayed,
     finished,
+    follow_up_runner,
     job_limits,
     job_state,
     lease_expiry,
@@ -54,13 +55,8 @@ def passes(bounds: Bounds, retain_runs_ms: int) -> Sequence[Pass]:
             "ttl", 10 * SECOND_MS, lambda: _exhaust(ttl_expiry.expire, ttl_expiry.CHUNK), EXPIRY_DUE
         ),
         Pass("schedules", 10 * SECOND_MS, _run_schedules, RUN_DUE),
-        Pass(
-            "limits",
-            10 * SECOND_MS,
-            lambda: _exhaust(job_limits.free_slots, job_limits.CHUNK),
-            SLOT_DUE,
-        ),
-        Pass("dedup", 60 * SECOND_MS, lambda: _exhaust(janitor.forget_duplicates, janitor.CHUNK)),
+        Pass("limits", 10 * SECOND_MS, _serve_keys, SLOT_DUE),
+        Pass("dedup", 60 * SECOND_MS, _forget_keys),
         Pass("receipts", 10 * SECOND_MS, _forget_requests),
         Pass("retention", 60 * SECOND_MS, lambda: retention.retain(bounds)),
         Pass("finished", 60 * SECOND_MS, _forget_finished),
@@ -82,6 +78,16 @@ def _run_schedules() -> Plan[Any]:
 
 def _drop_orphans() -> Plan[Any]:
     return janitor.drop_orphans()
+
+
+def _serve_keys() -> Plan[None]:
+    yield from _exhaust(follow_up_runner.run_due, follow_up_runner.CHUNK)
+    yield from _exhaust(job_limits.free_slots, job_limits.CHUNK)
+
+
+def _forget_keys() -> Plan[None]:
+    yield from _exhaust(janitor.forget_duplicates, janitor.CHUNK)
+    yield from _exhaust(janitor.forget_locks, janitor.CHUNK)
 
 
 def _forget_requests() -> Plan[None]:

@@ -11,7 +11,7 @@ from mqlite.durations import MAX_MS
 from mqlite.engine import columns
 from mqlite.engine.catalog import Queue, existing_queue
 from mqlite.engine.messages.browse import COUNT
-from mqlite.engine.state import failure_history, fifo, job_state, removal
+from mqlite.engine.state import failure_history, fifo, job_state, removal, superseded
 from mqlite.engine.state.fifo import REF, REF_WIDTH, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -293,7 +293,9 @@ def _revive(queue: Queue, selected: Selected) -> Steps[None]:
     if deadlines:
         yield Due(EXPIRY_DUE, min(deadlines))
     yield from _enter(queue, selected, sum(row[0] for row in rows))
-    yield from job_state.reopen(queue, {ref.job_id: ref.seq for ref in selected.refs if ref.job_id})
+    jobs = {ref.job_id: ref.seq for ref in selected.refs if ref.job_id}
+    yield from job_state.reopen(queue, jobs)
+    yield from superseded.cancel_replaced([*jobs.values()])
 
 
 def _move_over(target: Queue, selected: Selected) -> Steps[None]:
@@ -302,12 +304,14 @@ def _move_over(target: Queue, selected: Selected) -> Steps[None]:
     now: int = yield NOW
     seqs = _seqs(selected)
     strict, sort_at = target.strict, target.sort_at(now)
+    replaced = yield from superseded.successors([ref.seq for ref in selected.refs if ref.job_id])
     copies = yield Statement(COPY, (target.id, strict, strict, sort_at, now, now, seqs))
     yield removal.delete(selected.refs)
     unlined = 0 if strict else len(selected.refs) - selected.grouped
     yield from _enter(target, selected, unlined)
     yield from job_state.reopen(target, {id_: seq for id_, seq in copies if id_})
     yield from failure_history.forget_all(selected.refs)
+    yield from superseded.cancel(replaced)
 
 
 def _enter(queue: Queue, selected: Selected, unlined: int) -> Steps[None]:

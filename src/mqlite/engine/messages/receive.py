@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from operator import itemgetter
 from typing import Final
@@ -15,7 +15,15 @@ from mqlite.engine.messages import receive_attempts, restoring
 from mqlite.engine.messages.restoring import Taken
 from mqlite.engine.names import key_of
 from mqlite.engine.sizes import SIZE, page, portions, size_of
-from mqlite.engine.state import job_state, lease_expiry, removal, retries, worker_leases
+from mqlite.engine.state import (
+    admission,
+    follow_up_runner,
+    job_state,
+    lease_expiry,
+    removal,
+    retries,
+    worker_leases,
+)
 from mqlite.engine.state.fifo import REF, MessageRef
 from mqlite.engine.state.ttl_expiry import expire_active
 from mqlite.engine.statements import Sql
@@ -74,7 +82,7 @@ _PG_FIT: Final = """
         SELECT place FROM (
             SELECT seq AS place, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS before
               FROM next) AS summed
-         WHERE before < {budget})
+         WHERE before < {budget} AND NOT EXISTS (SELECT FROM next WHERE standby = 1))
 """
 _PG_IS_FIT: Final = "seq = ANY (ARRAY(SELECT place FROM fit))"
 """A join might read the whole table: nobody can tell from a plan how few these are."""
@@ -82,7 +90,7 @@ CLAIM_ONE: Final = Sql.write(
     f"""
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = ?, lock_token = ?, delivery_count = delivery_count + 1
-     WHERE seq = (SELECT seq FROM mqlite_messages WHERE {_READY} LIMIT 1)
+     WHERE seq = (SELECT seq FROM mqlite_messages WHERE {_READY} LIMIT 1) AND standby = 0
     RETURNING {_LOCKED}, {_MORE}
     """,
     postgres=f"""
@@ -90,19 +98,23 @@ CLAIM_ONE: Final = Sql.write(
         SELECT seq AS place FROM mqlite_messages WHERE {_PG_READY} LIMIT 1 FOR UPDATE SKIP LOCKED)
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = $1, lock_token = $2, delivery_count = delivery_count + 1
-     WHERE {_PG_IS_FIT}
+     WHERE {_PG_IS_FIT} AND standby = 0
     RETURNING {_LOCKED}, {_PG_MORE.format(queue="queue_id = $3", limit="1")}
     """,
     lease=True,
 )
-_FIT: Final = f"""(
+_FIT_OF: Final = f"""(
     SELECT seq, size FROM (
-        SELECT seq, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS before
-          FROM (SELECT seq, {SIZE} AS size FROM mqlite_messages WHERE {_READY} LIMIT ?) AS ready
+        SELECT seq, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS before,
+               max(standby) OVER () AS obstructed
+          FROM (SELECT seq, {{size}} AS size, standby FROM mqlite_messages AS this
+                 WHERE {_READY} LIMIT ?) AS ready
         ) AS summed
-     WHERE before < ?) AS fit
+     WHERE before < ? AND obstructed = 0) AS fit
 """
-"""Those that fit into one answer; the one that crosses the line still does."""
+"""Those that fit into one answer; the one that crosses the line still does. None, if a standby is
+among them: see `_clear_the_way`."""
+_FIT: Final = _FIT_OF.format(size=SIZE)
 MEASURE: Final = Sql.no_lock(f"SELECT coalesce(sum(size), 0) FROM {_FIT}")
 _LOCK: Final = """
        SET state = 'locked', locked_until = ?, lock_token = ? || printf('%08x', seq & 0xffffffff),
@@ -116,7 +128,7 @@ CLAIM: Final = Sql.write(
     """,
     postgres=f"""
     WITH next AS MATERIALIZED (
-        SELECT seq, {SIZE} AS size, priority, sort_at FROM mqlite_messages
+        SELECT seq, {SIZE} AS size, priority, sort_at, standby FROM mqlite_messages
          WHERE {_PG_READY} LIMIT $5 FOR UPDATE SKIP LOCKED),
     {_PG_FIT.format(budget="$6")}
     UPDATE mqlite_messages
@@ -145,23 +157,25 @@ SIZE_OR_END: Final = f"""
 TAKE: Final = Sql.write(
     f"""
     DELETE FROM mqlite_messages
-     WHERE seq IN (
-        SELECT seq FROM (
-            SELECT seq, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS before
-              FROM (SELECT seq, {SIZE_OR_END} AS size
-                      FROM mqlite_messages AS this WHERE {_READY} LIMIT ?) AS ready
-            ) AS summed
-         WHERE before < ?)
+     WHERE seq IN (SELECT seq FROM {_FIT_OF.format(size=SIZE_OR_END)})
     RETURNING {restoring.TAKEN}, {REF}, {_MORE}
     """,
     postgres=f"""
     WITH next AS MATERIALIZED (
-        SELECT seq, {SIZE_OR_END} AS size, priority, sort_at FROM mqlite_messages AS this
+        SELECT seq, {SIZE_OR_END} AS size, priority, sort_at, standby FROM mqlite_messages AS this
          WHERE {_PG_READY.replace("$3", "$1").replace("$4", "$2")} LIMIT $3 FOR UPDATE SKIP LOCKED),
     {_PG_FIT.format(budget="$4")}
     DELETE FROM mqlite_messages WHERE {_PG_IS_FIT}
     RETURNING {restoring.TAKEN}, {REF}, {_PG_MORE.format(queue="queue_id = $1", limit="$3")}
     """,
+)
+SELECT_OBSTACLES: Final = Sql.no_lock(f"""
+    SELECT (SELECT max(standby) FROM (
+                SELECT standby FROM mqlite_messages WHERE {_READY} LIMIT ?) AS ready),
+           (SELECT id FROM mqlite_follow_ups WHERE due_at <= ? ORDER BY due_at LIMIT 1)
+""")
+LOCK_FIRST: Final = Sql.skip_locked(
+    f"SELECT seq, standby FROM mqlite_messages WHERE {_READY} LIMIT ?"
 )
 SELECT_DEFERRED: Final = Sql.for_update(f"""
     SELECT seq, {SIZE} FROM mqlite_messages
@@ -172,6 +186,8 @@ _PRIORITY: Final = MessageData.__struct_fields__.index("priority")
 NEVER_LAST: Final = 1_000_000
 """With this many deliveries, as in the queues of tasks, protecting the last one is not worth the two
 round trips of a transaction."""
+_ROUNDS: Final = 100
+"""Bounds the transaction of a claim that meets one standby without a slot after the other."""
 _VISIBLE_AT: Final = columns.WIDTH + 1
 
 
@@ -233,13 +249,15 @@ def claim(
     taker: Taker | None = None,
     worker: bool = False,
     max_last: int | None = None,
+    served_queues: Collection[str] = (),
 ) -> Steps[ClaimedMessages]:
     """Claim up to `limit` messages in order of priority, then sequence.
 
     The batch stops at 32 MiB, after at least one message. `lease_ms` replaces the
     queue's lock duration. A retry under the same `attempt_id` answers the first batch. The
     leases of a `remote` receiver outlive this process; for those of a `worker` see `worker_leases`. The
-    batch ends before it would have more than `max_last` messages on their last delivery. Raises NotFound,
+    batch ends before it would have more than `max_last` messages on their last delivery. For a worker's
+    `served_queues` see `admission.take_over`. Raises NotFound,
     InvalidArgument, and what `room` raises, with nothing claimed.
     """
     queue = yield from existing_queue(queue_name)
@@ -262,17 +280,23 @@ def claim(
         yield from expire_active(queue, now)
     if (yield UNLOCKED) and not (yield Statement(ANY_READY, (queue.id, now))):
         return claimed
-    if mode == "receive_and_delete":
-        yield from _take(queue, claimed, limit, now, room)
+    until = now + (lease_ms or queue.config.lock_duration_ms)
+    token = lease_expiry.new_token(None if remote else (yield HOLDER))
+    token = worker_leases.marked(token) if worker else token
+    final = not attempt_id and max_last is None
+    lock = _lock_one if limit == 1 else partial(_lock_several, limit=limit)
+    for round_ in range(_ROUNDS):
+        if mode == "receive_and_delete":
+            yield from _take(queue, claimed, limit, now, room)
+        else:
+            yield from lock(queue, claimed, now, until, room, token, final)
+        served = served_queues if worker else None
+        if claimed or not (yield from _clear_the_way(queue, limit, now, served, round_, final)):
+            break
     else:
-        until = now + (lease_ms or queue.config.lock_duration_ms)
-        token = lease_expiry.new_token(None if remote else (yield HOLDER))
-        token = worker_leases.marked(token) if worker else token
-        final = not attempt_id and max_last is None
-        lock = _lock_one if limit == 1 else partial(_lock_several, limit=limit)
-        yield from lock(queue, claimed, now, until, room, token, final)
-        if max_last is not None:
-            yield from _limit_last_deliveries(queue, claimed, max_last, now)
+        claimed.more = True
+    if max_last is not None and mode == "peek_lock":
+        yield from _limit_last_deliveries(queue, claimed, max_last, now)
     if claimed and attempt_id:
         yield from receive_attempts.record(queue, claimed, mode, now)
     if claimed.more:
@@ -280,6 +304,26 @@ def claim(
     if taker is not None:
         taker(claimed)
     return claimed
+
+
+def _clear_the_way(
+    queue: Queue, limit: int, now: int, served: Collection[str] | None, round_: int, final: bool
+) -> Steps[bool]:
+    """After a claim has taken nothing: settle the standbys that stopped it, or run the follow-ups
+    that may make messages claimable. Returns whether to try again."""
+    check = Statement(SELECT_OBSTACLES, (queue.id, now, limit, now))
+    [(standby, follow_up)] = yield Last(check) if final and not round_ else check
+    if standby:
+        rows = yield Statement(LOCK_FIRST, (queue.id, now, limit))
+        if standbys := [seq for seq, marked in rows if marked]:
+            yield from admission.take_over(queue.id, standbys, limit, served)
+            return True
+    if round_:
+        return False
+    if follow_up:
+        yield from follow_up_runner.run_due().start()
+    # Another transaction may have run the follow-ups since the claim, and left a message ready.
+    return follow_up is not None or standby is not None
 
 
 def _limit_last_deliveries(
@@ -412,7 +456,7 @@ def receive_deferred(
 ) -> Steps[ClaimedMessages]:
     """Lock deferred messages in the order asked for; numbers that are not deferred here are
     skipped. Stops at 32 MiB and then says `truncated`. `remote` is that of `claim`.
-    Raises NotFound, InvalidArgument above 256 numbers, and what `room` raises.
+    Raises NotFound, InvalidArgument above 10,000 numbers, and what `room` raises.
     """
     if len(seqs) > MAX_DEFERRED_BATCH:
         raise InvalidArgument(

@@ -31,7 +31,7 @@ SELECT_ATTEMPT: Final = Sql.advisory(
     SELECT mode, answer FROM mqlite_attempts
      WHERE queue_id = ? AND attempt_id = ? AND expires_at > ?
     """,
-    key=LockKey((0, 1)),
+    key=LockKey((0, 1), kind="engine"),
 )
 SELECT_STILL_LOCKED: Final = Sql.no_lock(f"""
     SELECT {columns.CLAIMED} FROM mqlite_messages

@@ -32,8 +32,28 @@ RENEW_BATCH: Final = Sql.write(
        AND m.queue_id = ? AND m.state = 'locked' AND {live(row="m.")}
     RETURNING seq, lock_token, locked_until
     """,
+    postgres=f"""
+    WITH held AS MATERIALIZED (
+        SELECT seq AS place, lock_token AS token, locked_until AS until FROM mqlite_messages AS m
+         WHERE m.seq = ANY (ARRAY(SELECT (jsonb_array_elements($2::text::jsonb) ->> 0)::bigint))
+           AND ((m.seq, m.lock_token) IN (
+                SELECT (value ->> 0)::bigint, value ->> 1 FROM jsonb_array_elements($2::text::jsonb))) IS TRUE
+           AND m.queue_id = $3 AND m.state || '' = 'locked' AND {live("$4", "m.")}),
+    free AS MATERIALIZED (
+        SELECT seq AS place FROM mqlite_messages
+         WHERE seq = ANY (ARRAY(SELECT place FROM held))
+           AND ((seq, lock_token) IN (SELECT place, token FROM held)) IS TRUE
+           FOR UPDATE SKIP LOCKED),
+    renewed AS (
+        UPDATE mqlite_messages SET locked_until = greatest(locked_until, $1)
+         WHERE seq = ANY (ARRAY(SELECT place FROM free))
+        RETURNING seq AS place, locked_until)
+    SELECT place, token, coalesce(locked_until, until) FROM held LEFT JOIN renewed USING (place)
+    """,
     lease=True,
 )
+"""On PostgreSQL the lease of a message that another transaction holds stays as it is. That may be the
+handler's own transaction, which must not hold up the other renewals."""
 SELECT_TOKENS: Final = Sql.no_lock("""
     SELECT seq, lock_token, locked_until FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'

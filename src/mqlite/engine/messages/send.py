@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -67,8 +68,7 @@ INTO_MESSAGES: Final = Sql.write(
 )
 OUTSIDE_LINES: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, NULL, 1, '')"
 IN_LINE: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, ?, ?, '')"
-JOB_OUTSIDE_LINES: Final = OUTSIDE_LINES.removesuffix("'')") + "?)"
-JOB_IN_LINE: Final = IN_LINE.removesuffix("'')") + "?)"
+OF_JOB: Final = IN_LINE.removesuffix("'')") + "?)"
 SELECT_CANCELABLE: Final = Sql.for_update(f"""
     SELECT {REF} FROM mqlite_messages
      WHERE seq = ? AND queue_id = ? AND state = 'scheduled' AND delivery_count = 0
@@ -87,6 +87,15 @@ class Shape(msgspec.Struct, frozen=True):
     now: int
     visible_at: int
     ttl_ms: int
+
+
+class JobMessage(NamedTuple):
+    """The message of a new job."""
+
+    queue: Queue
+    message: OutMessage
+    shape: Shape
+    job_id: str
 
 
 class SequenceNumbers(list[int]):
@@ -280,13 +289,12 @@ def insert(
     shape: Shape,
     *,
     last: bool = False,
-    job_ids: Sequence[str] = (),
 ) -> Steps[list[int]]:
     """Write messages into one queue, as the operation's `last` step if nothing else comes;
     answers their sequence numbers."""
     if not messages:
         return []
-    common = _placed(queue, shape, of_job=bool(job_ids))
+    common = _placed(queue, shape, of_job=False)
     rows: list[Row] = []
     in_lines = queue.strict
     for index, message in enumerate(messages):
@@ -303,19 +311,39 @@ def insert(
         ]
     yield from _effects(queue, len(rows), ready, shape, common[-1])
     values = IN_LINE if in_lines else OUTSIDE_LINES
-    if job_ids:
-        values = JOB_IN_LINE if in_lines else JOB_OUTSIDE_LINES
-        rows = [(*row, id_) for row, id_ in zip(rows, job_ids, strict=True)]
     insert = Insert(INTO_MESSAGES, values, rows)
     keys: list[int] = yield Last(insert) if last else insert
     return keys
 
 
+def insert_jobs(jobs: Sequence[JobMessage], contents: Sequence[Content]) -> Steps[list[int]]:
+    """`insert` for jobs, which may differ in queue and time, by one statement."""
+    lines: dict[int, list[str | None]] = defaultdict(list)
+    for job in jobs:
+        lines[job.queue.id].append(job.queue.line_of(job.message.group_id))
+    places = {}
+    for queue_id, of_queue in sorted(lines.items()):
+        places[queue_id] = zip(of_queue, (yield from fifo.heads(queue_id, of_queue)), strict=True)
+    rows: list[Row] = []
+    alike: dict[tuple[int, Shape], tuple[Queue, Row, list[int]]] = {}
+    for (queue, message, shape, job_id), stored in zip(jobs, contents, strict=True):
+        if (queue.id, shape) not in alike:
+            alike[queue.id, shape] = queue, _placed(queue, shape, of_job=True), []
+        _, common, heads = alike[queue.id, shape]
+        line, head = next(places[queue.id])
+        heads.append(head)
+        rows.append((*common, *columns.sent(message, stored), line, head, job_id))
+    for (_, shape), (queue, common, heads) in alike.items():
+        yield from _effects(queue, len(heads), sum(heads), shape, common[-1])
+    keys: list[int] = yield Insert(INTO_MESSAGES, OF_JOB, rows)
+    return keys
+
+
 def append(
-    queue: Queue, message: OutMessage, shape: Shape, job: tuple[str, str, int] | None = None
+    queue: Queue, message: OutMessage, shape: Shape, job: tuple[str, str, int, int] | None = None
 ) -> Steps[int]:
     """`insert` for one message of an operation that is `UNLOCKED`. A `job` is given by its id, its
-    subject and how long it is retained."""
+    subject, how long it is retained and its call's id."""
     placed = _placed(queue, shape, of_job=bool(job))
     properties = content.encode_properties(message.properties)
     row = placed + columns.sent(message, (None, properties, message.body))
@@ -326,8 +354,8 @@ def append(
 
 
 def _placed(queue: Queue, shape: Shape, *, of_job: bool) -> Row:
-    """The values of `PLACED`. Jobs are claimed in the order in which they became ready, or one that
-    has waited for a slot would pass all that came since."""
+    """The values of `PLACED`. Jobs are claimed in the order in which they became ready, which lets
+    `admission` place one that has waited for a slot among them."""
     sort_at = shape.visible_at if of_job else queue.sort_at(shape.visible_at)
     later = shape.visible_at > shape.now  # what is published may be for a time that is past
     state = "scheduled" if later else "active"

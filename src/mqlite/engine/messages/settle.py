@@ -20,6 +20,7 @@ from mqlite.engine.state import (
     receipts,
     removal,
     retries,
+    superseded,
 )
 from mqlite.engine.state.worker_leases import live
 from mqlite.engine.statements import Sql
@@ -174,6 +175,8 @@ def defer(queue_name: str, seq: int, token: str) -> Steps[None]:
     if row is None:
         return
     yield Many(DEFER, [(seq,)])
+    if fifo.ref(row).job_id:
+        yield from superseded.cancel_replaced([seq])
     yield Event("deferred", queue.id)
     yield receipts.receipt(seq, request, now)
 

@@ -4,7 +4,7 @@ sends the message and advances the schedule, so no run is lost or repeated."""
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Any, Final
 from uuid import uuid4
@@ -43,6 +43,7 @@ from mqlite.errors import (
     MessageTooLarge,
     NoSubscription,
     NotFound,
+    Unavailable,
 )
 from mqlite.integers import MAX_INT64
 from mqlite.model import OutMessage, Publication
@@ -87,7 +88,7 @@ _FINISHED_AT: Final = """
 
 SELECT_NEXT: Final = Sql.no_lock("""
     SELECT id, next_run_at FROM mqlite_schedules
-     WHERE paused = 0 AND next_run_at > 0 ORDER BY next_run_at LIMIT 1
+     WHERE paused = 0 AND next_run_at > 0 ORDER BY next_run_at LIMIT ?
 """)
 MOVE_ON: Final = Sql.write("UPDATE mqlite_schedules SET next_run_at = ? WHERE id = ?")
 SELECT_RUN: Final = Sql.no_lock(f"""
@@ -149,13 +150,19 @@ FORGET: Final = Sql.write("""
 
 def run_due() -> Plan[None]:
     """Carry out what is due, each run in a transaction of its own."""
-    while (found := (yield next_due())) is not None:
+    held: set[int] = set()
+    while (found := (yield next_due(held))) is not None:
         schedule, at = found
         try:
             routes = yield from _routes(schedule)
-            yield _weighed(run(schedule.id, at, routes), schedule)
+            sending = _weighed(run(schedule.id, at, routes), schedule)
+            yield msgspec.structs.replace(sending, no_wait=True)
         except _PERMANENT as refusal:
             yield fail(schedule.id, at, str(refusal))
+        except Unavailable as error:
+            if error.reason != "open_transaction":
+                raise
+            held.add(schedules.number(schedule))
 
 
 def run_now(which: Which, *, force: bool = False) -> Plan[ScheduleRun]:
@@ -195,19 +202,21 @@ def present() -> Steps[int]:
 
 
 @operation()
-def next_due() -> Steps[tuple[Schedule, int] | None]:
-    """A schedule and the time for which it is to run now; None where none is."""
+def next_due(held: Collection[int] = ()) -> Steps[tuple[Schedule, int] | None]:
+    """A schedule and the time for which it is to run now; None where none is. Those whose keys are
+    `held` by an open transaction are left for later."""
     now: int = yield NOW
-    following = yield Statement(SELECT_NEXT)
+    rows = yield Statement(SELECT_NEXT, (len(held) + 1,))
+    following = [row for row in rows if row[0] not in held]
     if following and following[0][1] <= now:
         id_, at = following[0]
         return (yield from _schedule(id_)), at
     for id_, at in (queued := (yield Statement(SELECT_ALL_QUEUED))):
-        if not (yield Statement(SELECT_UNFINISHED, (id_,))):
+        if id_ not in held and not (yield Statement(SELECT_UNFINISHED, (id_,))):
             return (yield from _schedule(id_)), at
     if following:
         yield Due(RUN_DUE, following[0][1])
-    if queued:
+    if queued or held:
         yield Due(RUN_DUE, now + _LOOK_AGAIN_MS)
     return None
 

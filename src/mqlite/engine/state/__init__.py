@@ -7,10 +7,12 @@ from mqlite.runtime.lazy_imports import defer
 if not TYPE_CHECKING:
     __getattr__ = defer(
         __name__,
+        "admission",
         "dedup",
         "delayed",
         "failure_history",
         "finished",
+        "follow_up_runner",
         "job_limits",
         "job_state",
         "lease_expiry",
@@ -18,5 +20,7 @@ if not TYPE_CHECKING:
         "removal",
         "retries",
         "stored_values",
+        "superseded",
         "ttl_expiry",
+        "workflows",
     )

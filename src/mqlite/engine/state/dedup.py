@@ -25,14 +25,14 @@ SELECT_KNOWN: Final = Sql.advisory(
     """
     SELECT key, body_digest, seq FROM mqlite_dedup WHERE queue_id = ? AND key = ? AND seen_at > ?
     """,
-    key=LockKey((0, 1)),
+    key=LockKey((0, 1), kind="dedup"),
 )
 SELECT_SEVERAL_KNOWN: Final = Sql.advisory(
     """
     SELECT key, body_digest, seq FROM mqlite_dedup
      WHERE queue_id = ? AND key IN (SELECT value FROM json_each(?)) AND seen_at > ?
     """,
-    key=LockKey((0,), each=1),
+    key=LockKey((0,), each=1, kind="dedup"),
 )
 REMEMBER: Final = Sql.write("""
     INSERT INTO mqlite_dedup (queue_id, key, body_digest, seq, seen_at) VALUES (?, ?, ?, ?, ?)

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from mqlite.engine.catalog import existing_queue
-from mqlite.engine.state import job_state
+from mqlite.engine.state import follow_ups, job_state
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     ACTIVATION_DUE,
@@ -61,7 +61,7 @@ def activate(limit: int = CHUNK) -> Steps[int]:
     if len(rows) < limit:
         following = yield Statement(NEXT_DUE)
         if following:
-            yield Due(ACTIVATION_DUE, following[0][0])
+            yield Due(ACTIVATION_DUE, follow_ups.next_pass(following[0][0], now))
     return len(rows)
 
 

@@ -2,7 +2,7 @@
 
 The messages of a group, or all those of a strict queue, form a *line*. Only its head can be
 claimed, so a claim never reads blocked messages. A line that is not empty has exactly one head: its
-smallest sequence number, in any live state.
+smallest sequence number, in any live state. Only while a follow-up is pending can it have none.
 """
 
 from __future__ import annotations
@@ -11,28 +11,38 @@ import json
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
+from mqlite.engine.state import follow_ups
 from mqlite.engine.statements import LockKey, Sql
-from mqlite.engine.steps import Many, Ready, Row, Statement, Steps
+from mqlite.engine.steps import IN_CALLER, Many, Ready, Row, Statement, Steps
 from mqlite.model import STATES
 
+_PG_PROMOTE: Final = """
+    WITH first AS MATERIALIZED (
+        SELECT found.seq AS place, left_by.name FROM {lines} AS left_by (name)
+         CROSS JOIN LATERAL (
+            SELECT seq, head FROM mqlite_messages WHERE queue_id = $1 AND line = left_by.name
+             ORDER BY seq LIMIT 1) AS found
+         WHERE found.head = 0),
+    next AS MATERIALIZED (
+        SELECT seq AS place FROM mqlite_messages
+         WHERE head = 0 AND seq = ANY (ARRAY(SELECT place FROM first)) FOR UPDATE SKIP LOCKED),
+    promoted AS (
+        UPDATE mqlite_messages SET head = 1 WHERE seq = ANY (ARRAY(SELECT place FROM next))
+        RETURNING seq AS place, state)
+    SELECT state, name FROM first LEFT JOIN promoted USING (place)
+"""
+"""The state is NULL where another transaction holds the message. That may be waiting for the line's
+lock, or be an application's."""
 PROMOTE: Final = Sql.advisory(
     """
     UPDATE mqlite_messages SET head = 1
      WHERE head = 0 AND seq = (
         SELECT seq FROM mqlite_messages WHERE queue_id = ? AND line = ? ORDER BY seq LIMIT 1)
-    RETURNING state
+    RETURNING state, ''
     """,
-    key=LockKey((0, 1)),
-    postgres="""
-    UPDATE mqlite_messages SET head = 1 WHERE seq = (
-        SELECT seq FROM mqlite_messages WHERE head = 0 AND seq = (
-            SELECT seq FROM mqlite_messages WHERE queue_id = $1 AND line = $2 ORDER BY seq LIMIT 1)
-           FOR UPDATE NOWAIT)
-    RETURNING state
-    """,
+    key=LockKey((0, 1), kind="engine"),
+    postgres=_PG_PROMOTE.format(lines="(SELECT $2::text)"),
 )
-"""NOWAIT: we hold the line's lock, which whoever holds the message may be waiting for. If that
-message is the head and leaves, its holder promotes the successor after us."""
 PROMOTE_SEVERAL: Final = Sql.advisory(
     """
     UPDATE mqlite_messages SET head = 1
@@ -40,21 +50,10 @@ PROMOTE_SEVERAL: Final = Sql.advisory(
         SELECT (SELECT seq FROM mqlite_messages WHERE queue_id = ? AND line = value
                  ORDER BY seq LIMIT 1)
           FROM json_each(?))
-    RETURNING state
+    RETURNING state, ''
     """,
-    key=LockKey((0,), each=1),
-    postgres="""
-    WITH first AS MATERIALIZED (
-        SELECT found.seq AS place FROM jsonb_array_elements_text($2::text::jsonb) AS left_by (name)
-         CROSS JOIN LATERAL (
-            SELECT seq FROM mqlite_messages WHERE queue_id = $1 AND line = left_by.name
-             ORDER BY seq LIMIT 1) AS found),
-    next AS MATERIALIZED (
-        SELECT seq AS place FROM mqlite_messages
-         WHERE head = 0 AND seq = ANY (ARRAY(SELECT place FROM first)) FOR UPDATE NOWAIT)
-    UPDATE mqlite_messages SET head = 1 WHERE seq = ANY (ARRAY(SELECT place FROM next))
-    RETURNING state
-    """,
+    key=LockKey((0,), each=1, kind="engine"),
+    postgres=_PG_PROMOTE.format(lines="jsonb_array_elements_text($2::text::jsonb)"),
 )
 DEMOTE: Final = Sql.advisory(
     """
@@ -64,7 +63,7 @@ DEMOTE: Final = Sql.advisory(
          WHERE m.queue_id = mqlite_messages.queue_id AND m.line = mqlite_messages.line
            AND m.seq < mqlite_messages.seq)
     """,
-    key=LockKey((0, 1)),
+    key=LockKey((0, 1), kind="group_send"),
     postgres="""
     UPDATE mqlite_messages SET head = 0 WHERE seq = (
         SELECT seq FROM mqlite_messages AS m
@@ -79,7 +78,7 @@ SELECT_TAKEN: Final = Sql.advisory(
     """
     SELECT line FROM mqlite_messages WHERE queue_id = ? AND line = ? ORDER BY seq LIMIT 1
     """,
-    key=LockKey((0, 1)),
+    key=LockKey((0, 1), kind="group_send"),
 )
 SELECT_SEVERAL_TAKEN: Final = Sql.advisory(
     """
@@ -87,7 +86,7 @@ SELECT_SEVERAL_TAKEN: Final = Sql.advisory(
         SELECT seq FROM mqlite_messages WHERE queue_id = ? AND line = value
          ORDER BY seq LIMIT 1) IS NOT NULL
     """,
-    key=LockKey((1,), each=0),
+    key=LockKey((1,), each=0, kind="group_send"),
     postgres="""
     SELECT place.name FROM jsonb_array_elements_text($1::text::jsonb) AS place (name)
      CROSS JOIN LATERAL (
@@ -176,13 +175,19 @@ def leave(queue_id: int, lines: Iterable[str | None]) -> Steps[None]:
     Who was head is looked up here: what was read before another message left is not true any
     more.
     """
+    left = {line for line in lines if line is not None}
+    if left and (yield IN_CALLER):
+        yield from follow_ups.record("group", left, queue_id)
+        return
     ready = 0
-    for some in listed({line for line in lines if line is not None}):
+    for some in listed(left):
         if len(some) == 1:  # a list of one takes five times as long
             promoted = yield Statement(PROMOTE, (queue_id, some[0]))
         else:
             promoted = yield Statement(PROMOTE_SEVERAL, (queue_id, json.dumps(some)))
-        ready += promoted.count(("active",))
+        ready += sum([state == "active" for state, _ in promoted])
+        if held := [line for state, line in promoted if state is None]:
+            yield from follow_ups.retry("group", held, queue_id)
     if ready:
         yield Ready(queue_id, ready)
 
@@ -198,13 +203,15 @@ def listed(texts: Collection[str]) -> Iterable[list[str]]:
 def heads(queue_id: int, places: Sequence[str | None]) -> Steps[list[int]]:
     """Before new messages take these places, in their order: which will be the head of a line, as 1
     or 0. Who stands in no line is always one."""
-    taken: set[str | None] = set()
+    taken: set[str] = set()
     for some in listed({line for line in places if line is not None}):
         if len(some) == 1:
             found = yield Statement(SELECT_TAKEN, (queue_id, some[0]))
         else:
             found = yield Statement(SELECT_SEVERAL_TAKEN, (json.dumps(some), queue_id))
         taken.update(line for (line,) in found)
+    if taken and (yield IN_CALLER):  # the messages before these may leave without seeing them
+        yield from follow_ups.record("group", taken, queue_id)
     answer: list[int] = []
     for line in places:
         answer.append(0 if line in taken else 1)

@@ -1,8 +1,5 @@
 """Concurrency and rate limits per key: each attempt of a limited job needs a slot before it can be
-claimed.
-
-Until then the message is set aside, so claims know nothing of limits. It enters its queue at the
-end, and a key has no more there than slots: that is what makes keys take turns.
+claimed. Until then its message is set aside. `admission` gives out slots, and this module ends them.
 
 For a rate, a slot stays taken for a period after its attempt has *ended*. Counted from when it was
 taken, all that was let in while no worker ran would start at once.
@@ -14,44 +11,18 @@ the worker's renewals move on, until the worker releases the job.
 from __future__ import annotations
 
 import json
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from mqlite.engine.catalog import Queue
+from mqlite.engine.state import admission
 from mqlite.engine.state.worker_leases import held_by_worker
-from mqlite.engine.statements import LockKey, Sql
-from mqlite.engine.steps import NOW, SLOT_DUE, Due, Many, Ready, Row, Statement, Steps, operation
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import NOW, SLOT_DUE, Due, Many, Statement, Steps, operation
 from mqlite.errors import InvalidArgument
-from mqlite.jobs import MAX_LIMIT
 
 CHUNK: Final = 100
 
-DELETE_FREE: Final = Sql.advisory(
-    "DELETE FROM mqlite_slots WHERE limit_key = ? AND free_at <= ?", key=LockKey((0,))
-)
-COUNT_TAKEN: Final = Sql.no_lock("""
-    SELECT count(seq), count(*) FROM mqlite_slots WHERE limit_key = ?
-""")
-SELECT_NEXT: Final = Sql.no_lock("""
-    SELECT seq, concurrency, rate FROM mqlite_jobs
-     WHERE limit_key = ? AND phase = 'limited' ORDER BY priority DESC, seq LIMIT ?
-""")
-LET_IN: Final = Sql.write("""
-    UPDATE mqlite_messages SET state = 'active', sort_at = ?
-     WHERE seq IN (SELECT value FROM json_each(?)) AND state = 'deferred'
-    RETURNING queue_id, head
-""")
-# The concatenation keeps newer versions of SQLite from scanning the index of limited jobs.
-OPEN: Final = Sql.write("""
-    UPDATE mqlite_jobs SET phase = 'open'
-     WHERE seq IN (SELECT value FROM json_each(?)) AND phase || '' = 'limited'
-    RETURNING limit_key, seq, per_ms,
-              (SELECT m.delivery_count FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)
-""")
-INSERT_SLOT: Final = Sql.write("""
-    INSERT INTO mqlite_slots (limit_key, seq, per_ms, attempts) VALUES (?, ?, ?, ?)
-""")
 VACATE: Final = Sql.write("""
     UPDATE mqlite_slots SET seq = NULL, free_at = ? + CASE WHEN attempts = (
             SELECT m.delivery_count FROM mqlite_messages AS m WHERE m.seq = mqlite_slots.seq)
@@ -83,44 +54,6 @@ SELECT_ANY_LIMITED: Final = Sql.no_lock("""
 """)
 
 
-def admit(keys: Iterable[str]) -> Steps[None]:
-    """Give the free slots of these keys to the jobs that wait for them."""
-    for key in sorted({*keys}):
-        now: int = yield NOW
-        _, [(running, recent)], first = yield (
-            Statement(DELETE_FREE, (key, now)),
-            Statement(COUNT_TAKEN, (key,)),
-            Statement(SELECT_NEXT, (key, 1)),
-        )
-        while first and (room := _room(first[0], running, recent)) > 0:
-            chosen: list[int] = []
-            for job in first if room == 1 else (yield Statement(SELECT_NEXT, (key, room))):
-                if _room(job, running, recent) <= len(chosen):
-                    break
-                chosen.append(job[0])
-            yield from let_in(chosen)
-            slots, first = yield (
-                Statement(OPEN, (json.dumps(chosen),)),
-                Statement(SELECT_NEXT, (key, 1)),
-            )
-            yield Many(INSERT_SLOT, slots)
-            running, recent = running + len(slots), recent + len(slots)
-
-
-def _room(job: Row, running: int, recent: int) -> int:
-    """How many slots are free, by the numbers that this job was enqueued with."""
-    _, concurrency, rate = job
-    return int(min((concurrency or MAX_LIMIT) - running, rate - recent if rate else MAX_LIMIT))
-
-
-def let_in(seqs: Sequence[int]) -> Steps[None]:
-    """Put messages that were set aside at the end of their queues."""
-    now: int = yield NOW
-    rows = yield Statement(LET_IN, (now, json.dumps(seqs)))
-    for queue_id, number in Counter(queue_id for queue_id, head in rows if head).items():
-        yield Ready(queue_id, number)
-
-
 def vacate(keys: Mapping[int, str]) -> Steps[None]:
     """The jobs of these numbers neither hold a slot of their keys any more, nor wait for one. An
     attempt that never began does not count for a rate."""
@@ -130,7 +63,7 @@ def vacate(keys: Mapping[int, str]) -> Steps[None]:
     rows = yield Statement(VACATE, (now, json.dumps(seqs)))
     if later := [free_at for (free_at,) in rows if free_at > now]:
         yield Due(SLOT_DUE, min(later))
-    yield from admit(keys[seq] for seq in seqs)
+    yield from admission.admit(keys[seq] for seq in seqs)
 
 
 def hold(keys: Mapping[int, str]) -> Steps[dict[int, str]]:
@@ -161,7 +94,7 @@ def free_slots(limit: int = CHUNK) -> Steps[int]:
     now: int = yield NOW
     rows = yield Statement(SELECT_FREE_FIRST, (limit,))
     keys = [key for key, free_at in rows if free_at <= now]
-    yield from admit(keys)
+    yield from admission.admit(keys)
     if len(keys) < len(rows):
         yield Due(SLOT_DUE, rows[len(keys)][1])
     return len(keys)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import chain
 from typing import Final, Literal, NamedTuple, get_args
 
@@ -17,16 +17,18 @@ import msgspec
 
 from mqlite.activity import AttemptReport
 from mqlite.engine.catalog import Queue
-from mqlite.engine.state import failure_history, job_limits
+from mqlite.engine.state import admission, failure_history, follow_ups, job_limits
 from mqlite.engine.state.failure_history import SMALL_BYTES
 from mqlite.engine.state.fifo import REF, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     EXPIRY_DUE,
+    IN_CALLER,
     NOW,
     Due,
     HasSpace,
     Many,
+    Ready,
     Row,
     Signal,
     Statement,
@@ -54,7 +56,8 @@ _ORDINARY, _FAILURE_HANDLERS, _BOTH_KINDS = (0, 0), (1, 1), (0, 1)
 
 PHASE: Final = """(
     SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0)"""
-"""Of the unfinished job of a message. One that is blocked or limited has its message deferred."""
+"""Of the unfinished job of a message. One that is blocked or limited has its message deferred, unless
+it is a standby: see `admission`."""
 _THESE: Final = "seq IN (SELECT value FROM json_each(?))"
 _OF_MESSAGE: Final = "(SELECT m.{} FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)"
 DECIDE: Final = Sql.write(f"""
@@ -63,22 +66,27 @@ DECIDE: Final = Sql.write(f"""
                         WHEN limit_key <> '' THEN 'limited' ELSE 'open' END
      WHERE {_THESE} RETURNING seq, phase, limit_key
 """)
-SET_ASIDE: Final = Sql.write(f"UPDATE mqlite_messages SET state = 'deferred' WHERE {_THESE}")
+LET_IN: Final = Sql.write(f"""
+    UPDATE mqlite_messages SET state = 'active' WHERE {_THESE} AND state = 'deferred'
+    RETURNING queue_id, head
+""")
 RETRY: Final = Sql.write(
     f"""
     UPDATE mqlite_jobs SET progress = 0, note = '', error = ? WHERE {_THESE} RETURNING seq, limit_key
     """,
     diagnostics=True,
 )
-CLEAR_PROGRESS: Final = Sql.write(f"UPDATE mqlite_jobs SET progress = 0, note = '' WHERE {_THESE}")
+CLEAR_PROGRESS: Final = Sql.write(
+    f"UPDATE mqlite_jobs SET progress = 0, note = '' WHERE {_THESE} RETURNING limit_key"
+)
 POSTPONE: Final = Sql.write(
     "UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = ? RETURNING seq, limit_key"
 )
 REOPEN: Final = Sql.write("""
     UPDATE mqlite_jobs
-       SET seq = ?, queue_id = ?, queue_name = ?, finished_at = 0, forget_at = 0, progress = 0,
-           note = '', error = ''
-     WHERE job_id = ?
+       SET seq = ?1, queue_id = ?2, queue_name = ?3, finished_at = 0, forget_at = 0, progress = 0,
+           note = '', error = '', debounce_key = CASE WHEN queue_id = ?2 THEN debounce_key ELSE '' END
+     WHERE job_id = ?4
 """)
 KEEP_RESULT: Final = Sql.write("UPDATE mqlite_jobs SET result = ? WHERE seq = ? AND forget_at = 0")
 SELECT_FREED: Final = Sql.no_lock(f"""
@@ -100,9 +108,10 @@ END: Final = Sql.write(
     """,
     diagnostics=True,
 )
+SET_ERROR: Final = Sql.write(f"UPDATE mqlite_jobs SET error = ? WHERE {_THESE}", diagnostics=True)
 KEEP_UNTIL: Final = Sql.write("UPDATE mqlite_jobs SET forget_at = max(forget_at, ?) WHERE seq = ?")
 SELECT_FOLLOWERS: Final = Sql.no_lock("""
-    SELECT j.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
+    SELECT j.seq, d.after_id FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
      WHERE d.after_id IN (SELECT value FROM json_each(?)) AND j.waiting_for > 0
        AND j.if_failed BETWEEN ? AND ?
 """)
@@ -112,14 +121,32 @@ SELECT_UNNEEDED: Final = Sql.no_lock(f"""
          WHERE d.job_id = mqlite_jobs.job_id AND a.phase || '' = 'failed' LIMIT 1) IS NULL
 """)
 """The `|| ''` keeps the planner from reading all failed jobs."""
-SELECT_WAITS_OF_WORKFLOW: Final = Sql.no_lock("""
+SELECT_WORKFLOWS: Final = Sql.no_lock(
+    "SELECT DISTINCT workflow FROM mqlite_jobs WHERE job_id IN (SELECT value FROM json_each(?))"
+)
+SELECT_WAITS_OF_WORKFLOWS: Final = Sql.no_lock("""
     SELECT d.after_id, d.job_id FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
-     WHERE j.workflow = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)
+     WHERE j.workflow IN (SELECT value FROM json_each(?))
        AND j.followed + j.step > 0 AND j.waiting_for > 0 AND j.if_failed = 0
 """)
-SELECT_MESSAGES: Final = Sql.for_update(
-    f"SELECT queue_id, {REF} FROM mqlite_messages WHERE {_THESE} ORDER BY seq", in_order=True
+SELECT_MESSAGES: Final = Sql.skip_locked(
+    f"SELECT queue_id, {REF} FROM mqlite_messages WHERE {_THESE} ORDER BY seq"
+)
+_BEFORE: Final = """
+      FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+     WHERE d.job_id = mqlite_jobs.job_id
+"""
+SELECT_PROGRESS: Final = Sql.no_lock(f"""
+    SELECT seq, waiting_for - (SELECT count(*) {_BEFORE} AND a.forget_at + 0 = 0),
+           CASE WHEN if_failed = 0 THEN (
+                SELECT a.phase || ' ' || a.job_id {_BEFORE} AND a.phase || '' IN ('failed', 'canceled')
+                 ORDER BY d.place LIMIT 1) END
+      FROM mqlite_jobs WHERE {_THESE} AND waiting_for > 0
+""")
+"""Of waiting jobs: how many predecessors have ended uncounted, and the first that did not complete."""
+SELECT_WAITING: Final = Sql.no_lock(
+    f"SELECT seq FROM mqlite_jobs WHERE {_THESE} AND waiting_for > 0"
 )
 COUNT_DOWN: Final = Sql.write(f"""
     UPDATE mqlite_jobs SET waiting_for = waiting_for - ? WHERE {_THESE}
@@ -127,10 +154,11 @@ COUNT_DOWN: Final = Sql.write(f"""
 """)
 BEGIN_LIFE: Final = Sql.write(f"""
     UPDATE mqlite_messages
-       SET enqueued_at = ?, expires_at = CASE WHEN ttl_ms > 0 THEN max(visible_at, ?) + ttl_ms ELSE 0 END
+       SET enqueued_at = ?, sort_at = max(sort_at, ?),
+           expires_at = CASE WHEN ttl_ms > 0 THEN max(visible_at, ?) + ttl_ms ELSE 0 END
      WHERE {_THESE} RETURNING expires_at
 """)
-"""The age and the time to live of a message count from when its job is no longer blocked."""
+"""The age, the place in the queue and the time to live of a message count from when its job is no longer blocked."""
 SELECT_OLD: Final = Sql.skip_locked("""
     SELECT job_id FROM mqlite_jobs WHERE forget_at > 0 AND forget_at <= ? ORDER BY forget_at LIMIT ?
 """)
@@ -163,6 +191,14 @@ class _Ended(NamedTuple):
     lease_until: int
 
 
+class _Follower(NamedTuple):
+    """A waiting job whose message is locked, and the ids of some jobs that it waits for."""
+
+    queue_id: int
+    ref: MessageRef
+    after: list[str]
+
+
 def end_of(job_id: str) -> Signal:
     """What those wait for who wait for a job."""
     return Signal.of(f"job {job_id}")
@@ -180,8 +216,8 @@ def fall_due(seqs: Sequence[int]) -> Steps[list[int]]:
         return []
     rows = yield Statement(DECIDE, (json.dumps(seqs),))
     if held := [seq for seq, phase, _ in rows if phase != "open"]:
-        yield Many(SET_ASIDE, [(json.dumps(held),)])
-        yield from job_limits.admit(key for _, phase, key in rows if phase == "limited")
+        yield Many(admission.SET_ASIDE, [(json.dumps(held),)])
+        yield from admission.admit((key for _, phase, key in rows if phase == "limited"), {*held})
     return [seq for seq, phase, _ in rows if phase == "open"]
 
 
@@ -190,6 +226,12 @@ def retry(due_now: Mapping[int, bool], error: str) -> Steps[None]:
     rows = yield Statement(RETRY, (error, json.dumps([*due_now])))
     yield from job_limits.vacate(dict(rows))
     yield from fall_due([seq for seq, key in rows if key and due_now[seq]])
+
+
+def release(seqs: Sequence[int]) -> Steps[None]:
+    """These jobs are claimable again. They keep their slots, but other jobs may take them now."""
+    rows = yield Statement(CLEAR_PROGRESS, (json.dumps(seqs),))
+    yield from admission.admit(key for (key,) in rows if key)
 
 
 def postpone(seq: int) -> Steps[None]:
@@ -204,7 +246,8 @@ def reopen(queue: Queue, seqs: Mapping[str, int]) -> Steps[None]:
         if queue.strict:
             yield from job_limits.check_none(queue)
         yield from fall_due([*seqs.values()])
-        yield from _count_down([*seqs], _FAILURE_HANDLERS, -1)
+        handlers = yield from _followers(seqs, _FAILURE_HANDLERS)
+        yield from _count_down({each.ref.seq: -len(each.after) for each in handlers})
 
 
 def keep_results(results: Sequence[tuple[bytes, MessageRef]]) -> Steps[dict[int, str]]:
@@ -238,10 +281,13 @@ def end(
     them. Answers the messages of what was canceled, by queue: they are to be removed."""
     ended = yield from _record(seqs, ending, error, reports, results)
     followed = [job.job_id for job in ended if job.followed]
-    if ending == "completed":
+    canceled: RefsByQueue = {}
+    if followed and (yield IN_CALLER):
+        yield from follow_ups.record("followers", followed)
+    elif ending == "completed":
         canceled = yield from _unblock(followed, _BOTH_KINDS)
     else:
-        canceled = yield from cancel_followers(followed, ending, just_ended=True)
+        canceled = yield from _cancel_followers({id_: _reason(ending, id_) for id_ in followed})
     # Last, as in an enqueue: others of the key wait from here on.
     keys = {job.seq: job.limit_key for job in ended}
     if any(job.lease_until for job in ended):
@@ -250,28 +296,75 @@ def end(
     return canceled
 
 
-def cancel_followers(
-    causes: Sequence[str], ending: str, *, just_ended: bool = False
-) -> Steps[RefsByQueue]:
-    """Cancel all that waits for these jobs, which have failed or were canceled, and start the
-    failure handlers that then wait no longer. Answers as `end`."""
+def _reason(ending: str, cause: str) -> str:
     how = "has failed" if ending == "failed" else "was canceled"
+    return f"it comes after job {cause}, which {how}"
+
+
+def _cancel_followers(reasons: Mapping[str, str]) -> Steps[RefsByQueue]:
+    """Cancel all that waits for these jobs, which have just failed or were canceled, with the reason
+    given for each. Starts the failure handlers that then wait no longer. Answers as `end`."""
     canceled: RefsByQueue = defaultdict(list)
-    over = [*causes] if just_ended else []
-    for cause in causes:
-        ids, why, depth = [cause], f"it comes after job {cause}, which {how}", 0
-        while followers := (yield from _followers(ids, _ORDINARY)):
-            for queue_id, ref in followers:
-                canceled[queue_id].append(ref)
-            ended = yield from _record([ref.seq for _, ref in followers], "canceled", why)
-            ids = [job.job_id for job in ended if job.followed]
-            over += ids
-            depth += 1
-            if ids and depth == _DEEP:
-                ids = yield from _with_descendants(ids)
-    for queue_id, refs in (yield from _unblock(over, _FAILURE_HANDLERS)).items():
-        canceled[queue_id] += refs
+    over, depth = [*reasons], 0
+    while followers := (yield from _followers(reasons, _ORDINARY)):
+        for follower in followers:
+            canceled[follower.queue_id].append(follower.ref)
+        reasons = yield from _cancel({each.ref.seq: reasons[each.after[0]] for each in followers})
+        over += reasons
+        depth += 1
+        if reasons and depth == _DEEP:
+            reasons = yield from _with_descendants(reasons)
+    return _merged(canceled, (yield from _unblock(over, _FAILURE_HANDLERS)))
+
+
+def _cancel(reasons: Mapping[int, str]) -> Steps[dict[str, str]]:
+    """Record that these waiting jobs are canceled. Returns the reasons of those that have followers,
+    by id."""
+    by_reason: dict[str, list[int]] = defaultdict(list)
+    for seq, reason in reasons.items():
+        by_reason[reason].append(seq)
+    first, *others = by_reason
+    ended = yield from _record([*reasons], "canceled", first)
+    if others:
+        yield Many(SET_ERROR, [(reason, json.dumps(by_reason[reason])) for reason in others])
+    return {job.job_id: reasons[job.seq] for job in ended if job.followed}
+
+
+def _merged(canceled: RefsByQueue, more: RefsByQueue) -> RefsByQueue:
+    for queue_id, refs in more.items():
+        canceled.setdefault(queue_id, []).extend(refs)
     return canceled
+
+
+def update_followers(ids: Collection[str]) -> Steps[RefsByQueue]:
+    """The follow-up for jobs that have ended or were redriven. Answers as `end`."""
+    rows = (yield Statement(SELECT_FOLLOWERS, (json.dumps([*ids]), *_BOTH_KINDS))) if ids else []
+    canceled, skipped = yield from recount([*{seq for seq, _ in rows}])
+    yield from follow_ups.retry("followers", (id_ for seq, id_ in rows if seq in skipped))
+    return canceled
+
+
+def recount(seqs: Sequence[int]) -> Steps[tuple[RefsByQueue, set[int]]]:
+    """Start or cancel these jobs, by the present states of their predecessors. Returns what `end`
+    returns, and the jobs that were skipped because another transaction holds them."""
+    waiting = (yield Statement(SELECT_WAITING, (json.dumps(seqs),))) if seqs else []
+    if not waiting:
+        return {}, set()
+    rows = yield Statement(SELECT_MESSAGES, (json.dumps([seq for (seq,) in waiting]),))
+    messages = {row[1]: (row[0], MessageRef(*row[1:])) for row in rows}
+    progress = yield Statement(SELECT_PROGRESS, (json.dumps([*messages]),))
+    doomed = {seq: _reason(*cause.split(" ", 1)) for seq, _, cause in progress if cause}
+    counted = yield from _count_down({seq: n for seq, n, cause in progress if n and not cause})
+    reasons = (yield from _cancel(doomed)) if doomed else {}
+    canceled: RefsByQueue = defaultdict(list)
+    for queue_id, ref in map(messages.__getitem__, doomed):
+        canceled[queue_id].append(ref)
+    if (yield IN_CALLER):
+        yield from follow_ups.record("followers", reasons)
+    else:
+        _merged(canceled, (yield from _cancel_followers(reasons)))
+    _merged(canceled, (yield from _start_free(counted)))
+    return canceled, {seq for (seq,) in waiting} - messages.keys()
 
 
 def cancel_unneeded(handlers: Sequence[int]) -> Steps[RefsByQueue]:
@@ -287,17 +380,21 @@ def cancel_unneeded(handlers: Sequence[int]) -> Steps[RefsByQueue]:
     return canceled
 
 
-def _with_descendants(ids: Sequence[str]) -> Steps[list[str]]:
-    """These jobs of one workflow, and all that wait for them, however indirectly. Turso has no recursive
-    queries."""
+def _with_descendants(reasons: Mapping[str, str]) -> Steps[dict[str, str]]:
+    """These jobs, and all that wait for them, however indirectly, each with the reason that it
+    inherits. Turso has no recursive queries."""
+    rows = yield Statement(SELECT_WORKFLOWS, (json.dumps([*reasons]),))
+    workflows = json.dumps([workflow for (workflow,) in rows])
     followers: dict[str, list[str]] = defaultdict(list)
-    for after_id, job_id in (yield Statement(SELECT_WAITS_OF_WORKFLOW, (ids[0],))):
+    for after_id, job_id in (yield Statement(SELECT_WAITS_OF_WORKFLOWS, (workflows,))):
         followers[after_id].append(job_id)
-    found, pending = set(), [*ids]
+    found, pending = {**reasons}, [*reasons]
     while pending:
-        found.add(id_ := pending.pop())
-        pending += followers.pop(id_, ())
-    return [*found]
+        id_ = pending.pop()
+        for follower in followers.pop(id_, ()):
+            found.setdefault(follower, found[id_])
+            pending.append(follower)
+    return found
 
 
 def _record(
@@ -331,35 +428,42 @@ def _record(
     return ended
 
 
-def _followers(
-    ids: Sequence[str], kinds: tuple[int, int]
-) -> Steps[dict[tuple[int, MessageRef], int]]:
-    """The queues and messages of jobs that wait for these, and for how many of them."""
+def _followers(ids: Collection[str], kinds: tuple[int, int]) -> Steps[list[_Follower]]:
+    """The jobs that wait for these. Those that another transaction holds are left to a follow-up."""
     if not ids:
-        return {}
-    times = Counter(
-        seq for (seq,) in (yield Statement(SELECT_FOLLOWERS, (json.dumps(ids), *kinds)))
-    )
-    if not times:
-        return {}
-    rows = yield Statement(SELECT_MESSAGES, (json.dumps([*times]),))
-    return {(queue_id, MessageRef(*ref)): times[ref[0]] for queue_id, *ref in rows}
+        return []
+    after: dict[int, list[str]] = defaultdict(list)
+    for seq, id_ in (yield Statement(SELECT_FOLLOWERS, (json.dumps([*ids]), *kinds))):
+        after[seq].append(id_)
+    if not after:
+        return []
+    rows = yield Statement(SELECT_MESSAGES, (json.dumps([*after]),))
+    found = [_Follower(queue_id, MessageRef(*ref), after.pop(ref[0])) for queue_id, *ref in rows]
+    yield from follow_ups.record("followers", chain.from_iterable(after.values()))
+    return found
 
 
-def _count_down(ids: Sequence[str], kinds: tuple[int, int], sign: int = 1) -> Steps[list[Row]]:
-    """Followers wait for these jobs no longer, or with a negative `sign` again."""
+def _count_down(numbers: Mapping[int, int]) -> Steps[list[Row]]:
+    """Each of these jobs waits for so many fewer; for more, if the number is negative."""
     by_number: dict[int, list[int]] = defaultdict(list)
-    for (_, ref), number in (yield from _followers(ids, kinds)).items():
-        by_number[number].append(ref.seq)
+    for seq, number in numbers.items():
+        by_number[number].append(seq)
     rows: list[Row] = []
     for number, seqs in by_number.items():
-        rows += yield Statement(COUNT_DOWN, (sign * number, json.dumps(seqs)))
+        rows += yield Statement(COUNT_DOWN, (number, json.dumps(seqs)))
     return rows
 
 
 def _unblock(ended: Sequence[str], kinds: tuple[int, int]) -> Steps[RefsByQueue]:
     """Start the followers that have waited only for these jobs. Answers as `end`."""
-    free = [row for row in (yield from _count_down(ended, kinds)) if not row[1]]
+    followers = yield from _followers(ended, kinds)
+    counted = yield from _count_down({each.ref.seq: len(each.after) for each in followers})
+    return (yield from _start_free(counted))
+
+
+def _start_free(counted: Sequence[Row]) -> Steps[RefsByQueue]:
+    """Start those of the jobs from `_count_down` that wait no longer. Answers as `end`."""
+    free = [row for row in counted if not row[1]]
     canceled = yield from cancel_unneeded([seq for seq, _, _, if_failed in free if if_failed])
     gone = {ref.seq for refs in canceled.values() for ref in refs}
     if phases := {seq: phase for seq, _, phase, _ in free if seq not in gone}:
@@ -369,11 +473,13 @@ def _unblock(ended: Sequence[str], kinds: tuple[int, int]) -> Steps[RefsByQueue]
 
 def _start(phases: Mapping[int, str]) -> Steps[None]:
     now: int = yield NOW
-    rows = yield Statement(BEGIN_LIFE, (now, now, json.dumps([*phases])))
+    rows = yield Statement(BEGIN_LIFE, (now, now, now, json.dumps([*phases])))
     if ends := [expires_at for (expires_at,) in rows if expires_at]:
         yield Due(EXPIRY_DUE, min(ends))
     if free := (yield from fall_due([seq for seq in phases if phases[seq] == "blocked"])):
-        yield from job_limits.let_in(free)
+        rows = yield Statement(LET_IN, (json.dumps(free),))
+        for queue_id, number in Counter(queue_id for queue_id, head in rows if head).items():
+            yield Ready(queue_id, number)
 
 
 @operation()

@@ -10,7 +10,15 @@ from typing import Final, Literal
 
 from mqlite.durations import MAX_MS
 from mqlite.engine.catalog import Queue
-from mqlite.engine.state import failure_history, fifo, job_state, removal, retries
+from mqlite.engine.state import (
+    failure_history,
+    fifo,
+    follow_ups,
+    job_state,
+    removal,
+    retries,
+    superseded,
+)
 from mqlite.engine.state.worker_leases import held_by_worker, live
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -21,7 +29,6 @@ from mqlite.engine.steps import (
     REPEATABLE,
     Due,
     Event,
-    Many,
     QueueById,
     Ready,
     Row,
@@ -109,7 +116,8 @@ def expire(limit: int = CHUNK) -> Steps[int]:
     if len(rows) < limit:
         following = yield Statement(NEXT_EXPIRY)
         if following:
-            yield Due(LOCK_DUE, max(following[0][0], (now + _RECHECK_MS) * postponed))
+            due = follow_ups.next_pass(following[0][0], now)
+            yield Due(LOCK_DUE, max(due, (now + _RECHECK_MS) * postponed))
     return len(rows)
 
 
@@ -150,7 +158,8 @@ def release(
     if released:
         yield Event("released", queue.id, len(released))
     if of_jobs := [seq for _, seq, job_id in released if job_id]:
-        yield Many(job_state.CLEAR_PROGRESS, [(json.dumps(of_jobs),)])
+        yield from job_state.release(of_jobs)
+        yield from superseded.cancel_replaced(of_jobs)
     ready = sum([head for head, _, _ in released])
     if ready and state == "active":
         yield Ready(queue.id, ready)
@@ -165,6 +174,7 @@ def release_later(queue: Queue, lease: Lease, now: int, delay_ms: int) -> Steps[
     for (job_id,) in released:
         if job_id:
             yield from job_state.postpone(lease[0])
+            yield from superseded.cancel_replaced([lease[0]])
         yield Event("released", queue.id)
         yield Due(ACTIVATION_DUE, at)
     return len(released)

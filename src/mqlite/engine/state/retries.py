@@ -8,7 +8,7 @@ from typing import Final
 from mqlite.activity import AttemptReport
 from mqlite.durations import MAX_MS
 from mqlite.engine.catalog import Queue
-from mqlite.engine.state import failure_history, fifo, job_state, removal
+from mqlite.engine.state import failure_history, fifo, job_state, removal, superseded
 from mqlite.engine.state.fifo import REF, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ACTIVATION_DUE, Due, Many, Ready, Row, Steps
@@ -83,6 +83,7 @@ def fail(
         yield Many(RETRY, retried)
     if jobs_due_now:
         yield from job_state.retry(jobs_due_now, error)
+        yield from superseded.cancel_replaced([*jobs_due_now])
     if dead:  # after the others: one of them may be the next head, and ready
         why = error or None
         yield from removal.dead_letter(

@@ -7,7 +7,7 @@ from collections import defaultdict
 from typing import Final
 
 from mqlite.engine.catalog import Queue
-from mqlite.engine.state import removal
+from mqlite.engine.state import follow_ups, removal
 from mqlite.engine.state.fifo import REF, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import EXPIRY_DUE, NOW, Due, Event, QueueById, Statement, Steps, operation
@@ -75,7 +75,7 @@ def expire(limit: int = CHUNK) -> Steps[int]:
     if len(rows) < limit:
         following = yield Statement(NEXT_EXPIRY)
         if following:
-            yield Due(EXPIRY_DUE, following[0][0])
+            yield Due(EXPIRY_DUE, follow_ups.next_pass(following[0][0], now))
     return len(rows)
 
 

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _GRACE_SECONDS: Final = 0.2
+_MOST_NAMED: Final = 100
+"""A claim over HTTP names the worker's queues, unless there are more."""
 
 
 class Source(NamedTuple):
@@ -76,8 +78,10 @@ class LongPolls(ABC):
 class Poller:
     """Receives, for one thread."""
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: Source, queues: list[str]) -> None:
         self._source = source
+        named = len(queues) > 1 and not (source.remote and len(queues) > _MOST_NAMED)
+        self._served = queues if named else []
         self._old_broker = False
         self._poke = threading.Event()
         self._stopped = False
@@ -139,6 +143,7 @@ class Poller:
         )
         if not self._old_broker:
             request.report_due = True
+            request.served_queues = self._served
             request.worker = lane.settings.auto_renew
             request.max_last_deliveries = last if last < most else None
         try:

@@ -10,7 +10,14 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from mqlite.clock import Clock
-from mqlite.errors import InvalidArgument, LockLost, MqliteError, OutcomeUnknown, Unsupported
+from mqlite.errors import (
+    InvalidArgument,
+    LockLost,
+    MqliteError,
+    OutcomeUnknown,
+    Unavailable,
+    Unsupported,
+)
 from mqlite.model import MAX_BATCH, MAX_TEXT_BYTES, SettleResult
 from mqlite.receiver.backoff import NEVER, lasting, pause_ms, wait_until
 from mqlite.receiver.claims import Claim, ClaimState
@@ -168,7 +175,12 @@ class Settler:
                 self._settle_one(claim)
             return
         except Exception as error:
-            self._not_settled(claims, error)
+            held = isinstance(error, Unavailable) and error.reason == "open_transaction"
+            if held and len(claims) > 1:  # such as one that cancels a job: the others go on
+                for claim in claims:
+                    self._settle_together([claim], settle_all)
+            else:
+                self._not_settled(claims, error)
             return
         settled = [claim for claim, result in zip(claims, results, strict=True) if result.ok]
         for claim, result in zip(claims, results, strict=True):

@@ -64,6 +64,7 @@ _EARLIEST: Final = (
     (EXPIRY_DUE, "expires_at", "mqlite_messages WHERE expires_at > 0 AND state <> 'dead_lettered'"),
     (RUN_DUE, "next_run_at", "mqlite_schedules WHERE paused = 0 AND next_run_at > 0"),
     (SLOT_DUE, "free_at", "mqlite_slots WHERE free_at IS NOT NULL"),
+    (SLOT_DUE, "due_at", "mqlite_follow_ups WHERE due_at > 0"),
 )
 SELECT_DEADLINES: Final = Query(
     "SELECT EXISTS (SELECT 1 FROM mqlite_runs WHERE status = 'queued'), "

@@ -11,14 +11,15 @@ from mqlite.engine.steps import Append
 from mqlite.model import MESSAGE_TEXTS
 
 _MESSAGE: Final = f"{send.PLACED}, {columns.SENT}".split(", ")
-_MORE: Final = ["catalogue", "job_id", "job_subject", "job_retain_ms", "queue_name"]
+_MORE: Final = ["catalogue", "job_id", "job_subject", "job_retain_ms", "job_call_id", "queue_name"]
 _TEXT: Final = {"state", "properties", "job_id", "job_subject", "queue_name", *MESSAGE_TEXTS}
 _BRIEF_WAIT: Final = "set_config('lock_timeout', '50', true) = '50ms'"
 """An open transaction may have written a job of the same id."""
 
 
 def parameters(step: Append, catalogue: int, queue_name: str) -> tuple[Any, ...]:
-    return catalogue, step.job_id, step.job_subject, step.job_retain_ms, queue_name, *step.row
+    job = step.job_id, step.job_subject, step.job_retain_ms, step.job_call_id
+    return catalogue, *job, queue_name, *step.row
 
 
 @cache
@@ -49,9 +50,9 @@ def text(same: str, *, apart: bool) -> str:
         job AS (
             INSERT INTO mqlite_jobs (
                 seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key,
-                concurrency, rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms)
+                concurrency, rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms, call_id)
             SELECT seq, job_id, queue_id, {given["queue_name"]}, {given["job_subject"]}, priority, '',
-                   '', 0, 0, 0, seq, 0, 0, enqueued_at, {given["job_retain_ms"]}
+                   '', 0, 0, 0, seq, 0, 0, enqueued_at, {given["job_retain_ms"]}, {given["job_call_id"]}
               FROM message WHERE job_id <> '')
         SELECT seq FROM message
     """

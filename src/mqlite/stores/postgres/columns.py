@@ -115,6 +115,24 @@ def insert(
 
 
 @cache
+def for_each(sql: str, shape: tuple[tuple[str, bool], ...]) -> str:
+    """A SELECT with numbered parameters, for each of several rows of them, of which at least two
+    differ. Each result row begins with the number of its parameters, counted from 1."""
+    values, arrays, number = [], [], 0
+    for index, (kind, is_array) in enumerate(shape):
+        number += bool(kind)
+        if is_array:
+            arrays.append((f"c{index}", f"${number}::{kind}[]"))
+        values.append(f"v.c{index}" if is_array else f"${number}::{kind}" if kind else "NULL")
+    names, given = zip(*arrays, strict=True)
+    select = re.sub(r"\$(\d+)", lambda found: values[int(found[1]) - 1], sql)
+    # OFFSET keeps the planner from making a join of it, which would lose the order of its rows.
+    return f"""
+        SELECT v.n, found.* FROM unnest({", ".join(given)}) WITH ORDINALITY AS v ({", ".join(names)}, n),
+               LATERAL ({select} OFFSET 0) AS found"""
+
+
+@cache
 def parted(sql: str) -> tuple[str, str, str] | None:
     """An INSERT of one row as what comes up to VALUES, its values, and what comes after; None for
     any other statement."""

@@ -11,8 +11,8 @@ from typing import Final
 
 from mqlite.engine import content, names
 from mqlite.engine.messages import send
-from mqlite.engine.state import dedup, fifo
-from mqlite.engine.statements import Sql
+from mqlite.engine.state import dedup, fifo, follow_ups
+from mqlite.engine.statements import LockKind, Sql
 from mqlite.model import (
     MAX_MESSAGE_BYTES,
     MAX_PRIORITY,
@@ -21,10 +21,10 @@ from mqlite.model import (
     MAX_TEXT_BYTES,
     MESSAGE_TEXTS,
 )
-from mqlite.stores.postgres import fence, settings, statements
+from mqlite.stores.postgres import fence, locks, settings, statements
 from mqlite.stores.postgres.connections import Connection
-from mqlite.stores.postgres.runner import LOCK, qualified
-from mqlite.stores.postgres.wakeups import MAY_NOTIFY, channel_of
+from mqlite.stores.postgres.runner import qualified
+from mqlite.stores.postgres.wakeups import FOLLOW_UP, MAY_NOTIFY, channel_of
 
 _OPTIONS: Final = {
     "group_id": "text DEFAULT ''",
@@ -71,13 +71,14 @@ def _with(sql: Sql, *values: str) -> str:
     return re.sub(r"\$(\d+)(::text\[\])?", lambda found: values[int(found[1]) - 1], text)
 
 
-def _lock(name: str) -> str:
-    """The advisory lock of a `LockKey` made of the queue's id and this expression."""
-    return (
-        _with(Sql.no_lock(LOCK), f"ARRAY[target.id || E'\\n' || {name}]")
-        .strip()
-        .replace("SELECT", "PERFORM", 1)
+def _lock(kind: LockKind, text: str) -> str:
+    """The locks that an application's transaction takes on the queue's id and this expression."""
+    name = f"target.id || E'\\n' || {text}"
+    names = f"ARRAY[{name}]", "ARRAY[]::text[]", f"ARRAY['{locks.row_name(kind, '')}' || {name}]"
+    rows, advisory = (
+        _with(Sql.no_lock(sql), *names).strip() for sql in (locks.LOCK_ROWS, locks.LOCK_ADVISORY)
     )
+    return f"{rows}; {advisory.replace('SELECT', 'PERFORM', 1)}"
 
 
 _COLUMNS: Final = re.findall(r"\w+", send.INTO_MESSAGES.text.partition("(")[2].rpartition(")")[0])
@@ -161,7 +162,7 @@ BEGIN
         RAISE 'queue % requires a group_id', quote_literal(queue) USING ERRCODE = 'invalid_parameter_value';
     END IF;
     IF target.dedup_window_ms > 0 THEN
-        {_lock("identity")};
+        {_lock("dedup", "identity")};
         FOR known IN {_with(dedup.SELECT_KNOWN, "target.id", "identity", "sent_at - target.dedup_window_ms")}
         LOOP
             IF known.body_digest <> digest THEN
@@ -173,9 +174,12 @@ BEGIN
     END IF;
     place := CASE target.ordering_mode WHEN 'strict_fifo' THEN '' ELSE nullif(group_id, '') END;
     IF place IS NOT NULL THEN
-        {_lock("place")};
+        {_lock("group_send", "place")};
         {_with(fifo.SELECT_TAKEN, "target.id", "place").strip().replace("SELECT", "PERFORM", 1)};
         first := CASE WHEN FOUND THEN 0 ELSE 1 END;
+    END IF;
+    IF first = 0 THEN
+        {_with(follow_ups.INSERT, "'group'", "target.id", "place", "0")};
     END IF;
     IF length(body) + octet_length(described) > {content.INLINE_BYTES} THEN
         {content.INTO_PAYLOADS.text} (body, described) RETURNING id INTO payload;
@@ -187,8 +191,8 @@ BEGIN
     IF target.dedup_window_ms > 0 THEN
         {_with(dedup.REMEMBER, "target.id", "identity", "digest", "number", "sent_at")};
     END IF;
-    IF due = 0 AND first = 1 AND {MAY_NOTIFY} THEN
-        PERFORM pg_notify('CHANNEL', target.id::text);
+    IF (due = 0 OR first = 0) AND {MAY_NOTIFY} THEN
+        PERFORM pg_notify('CHANNEL', CASE first WHEN 1 THEN target.id::text ELSE '{FOLLOW_UP}' END);
     END IF;
     RETURN number;
 END

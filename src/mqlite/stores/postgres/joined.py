@@ -32,7 +32,7 @@ from mqlite.stores.postgres.failures import IN_THE_WAY, overtaken, reraise
 from mqlite.stores.postgres.greenlet_bridge import run_awaiting
 from mqlite.stores.postgres.name_cache import SharedNames
 from mqlite.stores.postgres.runner import PostgresRunner, qualified
-from mqlite.stores.postgres.wakeups import NOTIFY, channel_of, payload_of
+from mqlite.stores.postgres.wakeups import FOLLOW_UP, NOTIFY, channel_of, has_follow_ups, payload_of
 from mqlite.stores.store import AsyncJoinedTransaction
 from mqlite.stores.transactions.orm import is_async
 
@@ -144,8 +144,9 @@ class PostgresJoined:
             )
 
     def _tell(self, runner: PostgresRunner) -> None:
-        ready = set()
-        for effect in runner.take_effects():
+        effects = runner.take_effects()
+        ready = {FOLLOW_UP} if has_follow_ups(effects) else set()
+        for effect in effects:
             if isinstance(effect, Ready):
                 ready.add(str(effect.queue_id))
             elif isinstance(effect, Signal):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import cache, partial
 from time import monotonic
 from typing import Any, Final, NamedTuple, TypeVar
@@ -15,7 +15,7 @@ from psycopg.pq import TransactionStatus
 
 from mqlite.clock import Clock
 from mqlite.engine.catalog import Queue, Topic
-from mqlite.engine.messages.receive import MEASURE
+from mqlite.engine.messages.receive import MEASURE, SELECT_OBSTACLES
 from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import (
     Append,
@@ -29,12 +29,13 @@ from mqlite.engine.steps import (
     Statement,
     key_column,
 )
-from mqlite.errors import MqliteError
+from mqlite.errors import MqliteError, Unavailable
 from mqlite.stores.driver import Driver, know_nothing
 from mqlite.stores.name_cache import NameCache
 from mqlite.stores.postgres import autocommit_send, columns, fence, floors, settings, statements
 from mqlite.stores.postgres.columns import Columns
 from mqlite.stores.postgres.failures import FenceBusy, committing
+from mqlite.stores.postgres.locks import NO_LOCKS, TRY_ENGINE, KeyLocks
 from mqlite.stores.postgres.name_cache import KnownNames, SharedNames
 from mqlite.stores.remote import MustBeAlone
 
@@ -53,16 +54,6 @@ SAME: Final = (
 )
 """At a higher isolation level the version would be the one from before the wait for the fence."""
 NEXT_VERSION: Final = "UPDATE mqlite_catalogue SET version = version + 1 RETURNING version"
-LOCK: Final = """
-    SELECT count(pg_advisory_xact_lock('mqlite_messages'::regclass::oid::int4, bucket)) FROM (
-        SELECT DISTINCT (hashtextextended(name, 0) & 1023)::int AS bucket
-          FROM unnest($1::text[]) AS name ORDER BY bucket) AS buckets
-"""
-TRY_LOCK: Final = """
-    SELECT 1 FROM unnest($1::text[]) AS name WHERE NOT pg_try_advisory_xact_lock(
-        'mqlite_messages'::regclass::oid::int4, (hashtextextended(name, 0) & 1023)::int)
-"""
-"""Answers nothing where all are taken."""
 WAIT: Final = "SELECT set_config('lock_timeout', $1, true)"
 WAIT_BY_INDEX: Final = f"{WAIT}, " + ", ".join(
     f"set_config('{setting}', '0', true)"
@@ -103,9 +94,9 @@ class LockedLate(Exception):
     """Somebody holds a lock that the operation came to need after it had taken others. To wait for it
     might be a deadlock: the operation has to begin again, and with all these."""
 
-    def __init__(self, names: frozenset[str]) -> None:
+    def __init__(self, locks: KeyLocks) -> None:
         super().__init__()
-        self.names = names
+        self.locks = locks
 
 
 class PostgresRunner(Driver):
@@ -150,22 +141,24 @@ class PostgresRunner(Driver):
         *,
         alone: bool = False,
         wait_s: float = 0,
-        locks: frozenset[str] = frozenset(),
+        locks: KeyLocks = NO_LOCKS,
         unlocked: bool = False,
     ) -> None:
         """Reset for a new transaction: that of one `operation`, or without one a caller's. `alone`
         takes the fence exclusively, `wait_s` is the lock timeout (0: none), and `locks` are
-        advisory locks to take first. `unlocked` answers the step of that name."""
+        the keys to lock first. `unlocked` answers the step of that name."""
         self.unlocked = unlocked and self._autocommits
         self.effects.clear()
         self._names = self._known = self._shared.latest
         self._relied = self._changes = self._heard = False
-        self._among_jobs = self._has_followers = False
+        self._among_jobs = False
+        self.in_caller = operation is None
         self._single = operation is not None
-        self._locks, self._began_locked = locks, bool(locks)
+        self._locks, self._began_locked = locks, any(locks)
         self._leases = operation is not None and not self._flushes_leases
         self._reads = operation is not None and operation.reads
         self.repeatable = operation is not None and operation.repeatable
+        self._no_wait = operation is not None and operation.no_wait
         self._alone = alone
         self._wait_ms = self._timeout_ms = math.ceil(wait_s * 1000)
         self._catalogue = 0
@@ -225,8 +218,8 @@ class PostgresRunner(Driver):
                 self._shared.latest = KnownNames(catalogue)
                 raise Outdated
             self._names = self._known = self._shared.at(catalogue)
-        if self._locks:
-            self.execute(LOCK, ([*self._locks],))
+        if any(self._locks):
+            self._take(self._locks)
 
     def _opening(self) -> str:
         """The statements that begin a transaction; the last reads the catalogue's version."""
@@ -244,20 +237,40 @@ class PostgresRunner(Driver):
         """A statement of the store's own."""
         return self._fetch(qualified(self._schema, sql), parameters)
 
-    def lock(self, names: Iterable[str]) -> None:
-        """Take locks that last until the end of the transaction, in an order that all keep. An operation
-        that has some, and would have to wait for others, raises LockedLate. A caller's transaction
-        cannot be run again, and waits."""
-        wanted = frozenset(names) - self._locks
-        if not wanted:
+    def _lock(self, key: LockKey, rows: Sequence[Sequence[Any]]) -> None:
+        """Lock the keys of a statement's parameters until the transaction ends. An operation that has
+        engine locks waits for no further lock, and raises LockedLate instead."""
+        names = (name for row in rows for name in key.names(row))
+        wanted = KeyLocks.of(key.kind, names, in_caller=self.in_caller).minus(self._locks)
+        if not any(wanted):
             return
-        if not self._locks:
+        if not self._locks.engine:
             self._wait_at_most(self._wait_ms)
-            self.execute(LOCK, ([*wanted],))
-        elif self.execute(TRY_LOCK, ([*wanted],)):
-            raise LockedLate(self._locks | wanted)
+            self._take(wanted)
+        elif not self._try_lock(wanted):
+            raise LockedLate(self._locks.plus(wanted))
         if self._single:  # what a caller rolls back to a savepoint has lost them
-            self._locks |= wanted
+            self._locks = self._locks.plus(wanted)
+
+    def _take(self, wanted: KeyLocks) -> None:
+        try:
+            self.execute(*wanted.statement())
+        except LockNotAvailable as error:
+            if self._no_wait and wanted.rows:
+                raise _held_open("key") from error
+            raise
+
+    def _try_lock(self, wanted: KeyLocks) -> bool:
+        if not wanted.rows:
+            return not self.execute(TRY_ENGINE, ([*wanted.engine],))
+        timeout_ms = self._timeout_ms
+        self._wait_at_most(1)  # an INSERT has no NOWAIT
+        try:
+            self.execute(*wanted.statement())
+        except LockNotAvailable:
+            return False
+        self._wait_at_most(timeout_ms)
+        return True
 
     def _fetch(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
         if not self.in_transaction:
@@ -303,9 +316,29 @@ class PostgresRunner(Driver):
         if text.alone and not self._alone:
             raise MustBeAlone
         if text.lock is not None:
-            self.lock(text.lock.names(step.params))
-        self._prepare_for(step.sql, text)
-        return self._rows_of(step, text.sql, self._fetch)
+            self._lock(text.lock, [step.params])
+        self._prepare_for(text)
+        try:
+            return self._rows_of(step, text.sql, self._fetch)
+        except LockNotAvailable as error:
+            if self._no_wait and not self._among_jobs:
+                raise _held_open("message") from error
+            raise
+
+    def _statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
+        """One plain SELECT with several sets of parameters is a single statement here."""
+        sql = step[0].sql if step else None
+        if sql is None or sql.lock != "no_lock" or any(each.sql is not sql for each in step):
+            return super()._statements(step)
+        shape, parameters = Columns.of([self._encodable(sql, each.params) for each in step])
+        if not any(is_array for _, is_array in shape):
+            return super()._statements(step)
+        text = text_of(self._schema, sql)
+        self._prepare_for(text)
+        found: list[list[Row]] = [[] for _ in step]
+        for row in self._fetch(columns.for_each(text.sql, shape), parameters):
+            found[row[0] - 1].append(row[1:])
+        return found
 
     def _rows_of(self, step: Statement, sql: str, ask: _Ask) -> list[Row]:
         """Run a statement of the engine by `ask`; a claim starts at its queue's floors."""
@@ -321,7 +354,7 @@ class PostgresRunner(Driver):
             started, spans = monotonic(), known.spans
             text = floors.from_floors(sql, len(parameters), self._schema) if spans else sql
             rows = ask(text, (*parameters, *spans))
-            if step.sql is not MEASURE:
+            if step.sql not in (MEASURE, SELECT_OBSTACLES):
                 known.note(rows, monotonic() - started)
             if rows or probed or not (spans and known.is_due(empty=True)):
                 return rows
@@ -333,17 +366,14 @@ class PostgresRunner(Driver):
             return parameters
         return settings.encodable(self._encoding, sql, parameters)
 
-    def _prepare_for(self, sql: Sql, text: Text) -> None:
+    def _prepare_for(self, text: Text) -> None:
         """Set the lock timeout for a statement. Rows of jobs have no global lock order, so an
-        operation waits in full only for its first followers and for a limit's key. For other rows
-        it waits briefly and is then retried, which breaks deadlocks early."""
+        operation waits in full only for its first message and for a key. For other rows it waits
+        briefly and is then retried, which breaks deadlocks early."""
         first = text.of_jobs and self._single and not (self._reads or self._among_jobs)
         self._among_jobs |= first
         ms = self._timeout_ms
-        if sql.in_order and not (self._locks or self._has_followers):
-            self._has_followers = True
-            ms = self._wait_ms
-        elif self._among_jobs or self._began_locked:
+        if self._among_jobs or self._began_locked:
             ms = min(self._wait_ms, _OUT_OF_ORDER_MS)
         if first:
             self._timeout_ms = ms
@@ -398,8 +428,8 @@ class PostgresRunner(Driver):
             return
         text = text_of(self._schema, step.sql)
         if text.lock is not None:
-            self.lock([name for row in step.rows for name in text.lock.names(row)])
-        self._prepare_for(step.sql, text)
+            self._lock(text.lock, step.rows)
+        self._prepare_for(text)
         parts = columns.parted(step.sql.text)
         rows = [self._encodable(step.sql, row) for row in step.rows]
         if len(rows) == 1:
@@ -440,6 +470,10 @@ class PostgresRunner(Driver):
         return [key for (key,) in self._fetch(sql, parameters)]
 
 
+def _held_open(what: str) -> Unavailable:
+    return Unavailable(f"an open transaction holds the {what}", reason="open_transaction")
+
+
 @cache
 def qualified(schema: str, sql: str) -> str:
     """The statement with its tables in the schema: no setting of the session is relied on."""
@@ -454,7 +488,7 @@ def text_of(schema: str, sql: Sql, single: bool = False) -> Text:
         text,
         sql.key,
         alone=sql.lock == "exclusive",
-        waits="SKIP LOCKED" not in text,
+        waits=sql.lock != "no_lock" and "SKIP LOCKED" not in text,
         of_jobs="mqlite_jobs" in text,
     )
 

@@ -7,6 +7,7 @@ from time import monotonic
 from typing import Final
 
 from psycopg.errors import (
+    DeadlockDetected,
     Diagnostic,
     InsufficientPrivilege,
     InvalidSchemaName,
@@ -39,6 +40,18 @@ ALTER TABLE mqlite_catalogue REPLICA IDENTITY FULL;
 """
 """What only PostgreSQL needs. It is not in the ledger, so the previous release can still open the
 schema. Without a replica identity, a table in a publication cannot be updated."""
+_AFTER_MIGRATION: Final = {
+    "follow_ups": """
+CREATE FUNCTION mqlite_refuse_standby() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    RAISE 'a newer mqlite uses this schema: upgrade this program to claim jobs whose limit spans queues'
+        USING ERRCODE = 'insufficient_privilege';
+END $$;
+CREATE TRIGGER standby AFTER UPDATE OF lock_token ON mqlite_messages FOR EACH ROW
+    WHEN (NEW.standby = 1 AND NEW.state = 'locked') EXECUTE FUNCTION mqlite_refuse_standby();
+"""
+}
+"""Version 0.2 would claim a standby like any active message, and exceed its limit."""
 _TUNE: Final = "".join(
     f"ALTER TABLE {table} SET (fillfactor = 70, autovacuum_vacuum_scale_factor = 0.01,"
     " autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_cost_delay = 0);"
@@ -95,7 +108,7 @@ def migrate(
         try:
             with connection.transaction():
                 return _apply(connection, location, now)
-        except LockNotAvailable as error:
+        except (LockNotAvailable, DeadlockDetected) as error:
             raise failures.FenceBusy("an open transaction delays the schema's upgrade") from error
         except InsufficientPrivilege as error:
             if usable:
@@ -127,8 +140,10 @@ def _apply(connection: Connection, location: PostgresLocation, now: int) -> tupl
     connection.execute(f'SET LOCAL search_path TO "{location.schema}"')
     connection.execute(_BOOKS)
     missing = _missing(connection, location)  # somebody else may have been quicker
+    if missing:  # running writers lock the tables in any order, and would deadlock with this
+        connection.execute(f"SET LOCAL lock_timeout = {fence.EXCLUSIVE_WAIT_MS}; {fence.EXCLUSIVE}")
     for migration in missing:
-        connection.execute(schema(migration.script))
+        connection.execute(schema(migration.script) + _AFTER_MIGRATION.get(migration.name, ""))
         row = (migration.version, migration.name, migration.checksum, now)
         connection.execute(_INSERT_APPLIED, row)
     if missing == migrations():

@@ -5,18 +5,17 @@ from __future__ import annotations
 from typing import Final
 
 from mqlite.engine.statements import LockMode, Sql
-from mqlite.stores.postgres import translation
+from mqlite.stores.postgres import locks, translation
 
 UNFLUSHED: Final = "set_config('synchronous_commit', 'off', true) = 'off'"
 """An always true condition whose side effect is that the commit does not wait for the disk."""
-_LINE_IS_FREE: Final = """
-    AND (line IS NULL OR pg_try_advisory_xact_lock(
-        'mqlite_messages'::regclass::oid::int4,
-        (hashtextextended(queue_id || E'\\n' || line, 0) & 1023)::int))
-"""
+_LINE: Final = "queue_id || E'\\n' || line"
+_LINE_IS_FREE: Final = f"AND (line IS NULL OR {locks.try_engine_lock(_LINE)})"
 _ROW_LOCKS: Final[dict[LockMode, str]] = {
     "for_update": " FOR UPDATE",
     "skip_locked": " FOR UPDATE SKIP LOCKED",
+    "try_update": " FOR NO KEY UPDATE SKIP LOCKED",
+    "keep": " FOR KEY SHARE",
 }
 
 

@@ -15,7 +15,7 @@ import psycopg
 from psycopg.errors import LockNotAvailable
 
 from mqlite.clock import Clock
-from mqlite.engine.steps import Effect, Operation, Pass
+from mqlite.engine.steps import SLOT_DUE, Effect, Operation, Pass
 from mqlite.errors import Unavailable
 from mqlite.observation.schema import Pool
 from mqlite.runtime import forks
@@ -32,6 +32,7 @@ from mqlite.stores.postgres.connections import (
 )
 from mqlite.stores.postgres.failures import committing, reraise
 from mqlite.stores.postgres.floors import QueueFloors
+from mqlite.stores.postgres.locks import NO_LOCKS
 from mqlite.stores.postgres.name_cache import SharedNames
 from mqlite.stores.postgres.pool import ConnectionPool
 from mqlite.stores.postgres.runner import (
@@ -63,6 +64,8 @@ REPLAN_S: Final = 1.0
 empty table until the next ANALYZE, however it has grown. Counting work rather than time, the slowest
 plans go soonest, and an idle connection pays nothing."""
 _LOOK_MS: Final = 1000
+_NO_WAIT_S: Final = 0.25
+"""The lock timeout of an operation with `no_wait`: enough for one of our own transactions to end."""
 _CALLER_S: Final = 1.0
 """How long closing waits for a caller's own send: a signal handler may be closing in its midst."""
 _PATIENCE_S: Final = 0.05
@@ -109,6 +112,12 @@ class PostgresStore(RemoteStore):
         self._wakeups = Wakeups(
             self.location.schema, self._connect, self._set_clock, self.waiters, self._logger
         )
+        self._wakeups.on_follow_up = lambda: self.deadlines.note(SLOT_DUE, self.clock.now())
+
+    @property
+    def listener_healthy(self) -> bool:
+        """False while a connection for wake-ups cannot be opened."""
+        return not self._wakeups.failing
 
     def _start_threads(self) -> None:
         self._wakeups.start()
@@ -155,6 +164,7 @@ class PostgresStore(RemoteStore):
         def run_on(connection: Connection) -> T:
             started = monotonic()
             wait_s = max(deadline - started, _PATIENCE_S) if patient else _PATIENCE_S
+            wait_s = _NO_WAIT_S if operation.no_wait else wait_s
             try:
                 return self._run_on(connection, operation, wait_s)
             except LockNotAvailable as error:
@@ -176,7 +186,7 @@ class PostgresStore(RemoteStore):
             runner.worked_s = 0
             connection.execute("DISCARD PLANS", prepare=False)
         started, alone = monotonic(), False
-        locks: frozenset[str] = frozenset()
+        locks = NO_LOCKS
         unlocked = operation.optimistic and operation.size > 0
         while True:
             runner.begin(operation, alone=alone, wait_s=wait_s, locks=locks, unlocked=unlocked)
@@ -188,7 +198,7 @@ class PostgresStore(RemoteStore):
                 connection.rollback()
                 unlocked = unlocked and isinstance(why, Outdated)
                 alone = alone or isinstance(why, MustBeAlone)
-                locks = why.names if isinstance(why, LockedLate) else locks
+                locks = why.locks if isinstance(why, LockedLate) else locks
         runner.worked_s += monotonic() - started
         if runner.in_transaction:
             with committing(connection, repeatable=runner.repeatable):

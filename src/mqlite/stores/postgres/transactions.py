@@ -11,10 +11,13 @@ import psycopg
 from psycopg import errors
 from psycopg.pq import TransactionStatus
 
+from mqlite.engine.state import follow_up_runner
 from mqlite.engine.steps import Effect, Operation
+from mqlite.errors import MqliteError
 from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.failures import committing, overtaken, reraise
 from mqlite.stores.postgres.runner import PostgresRunner
+from mqlite.stores.postgres.wakeups import has_follow_ups
 from mqlite.stores.store import WAIT_S
 from mqlite.stores.transactions.lifecycle import BackendTransaction, Parameters
 
@@ -97,7 +100,18 @@ class PostgresTransaction(BackendTransaction):
         reraise(error)
 
     def _publish(self, effects: Sequence[Effect]) -> None:
-        self.store.tell(effects)
+        try:
+            if has_follow_ups(effects):
+                self._follow_up()
+        finally:
+            self.store.tell(effects)
+
+    def _follow_up(self) -> None:
+        """Run them now, so that the caller sees all results of its transaction. After an error a
+        maintenance pass runs them."""
+        with suppress(MqliteError):
+            while self.store.run(follow_up_runner.run_due()) >= follow_up_runner.CHUNK:
+                pass
 
     def _rollback(self) -> None:
         self._runner.effects.clear()

@@ -42,7 +42,7 @@ def schema(script: str) -> str:
 
 
 _NUMBERS: Final = (
-    r"\b((?:\w+\.)?(?:seq|id|value|workflow)) IN \(SELECT value FROM json_each\(\?\)\)"
+    r"\b((?:\w+\.)?(?:seq|id|value|workflow|hash)) IN \(SELECT value FROM json_each\(\?\)\)"
 )
 _TEXTS: Final = r"\b((?:\w+\.)?\w+) IN \(SELECT value FROM json_each\(\?\)\)"
 _BY_KEY: Final = re.compile(r"WHERE\s+(\w+\.)?seq (= \?|= json_extract|IN \(SELECT value)")
@@ -77,7 +77,7 @@ _FORMS: Final = (
     (r"\bmax\(([^(),]+), ([^()]+)\)", r"greatest(\1, \2)"),
     (r"\bmin\(([^(),]+), ([^()]+)\)", r"least(\1, \2)"),
     (r"printf\('%08x', seq & 0xffffffff\)", "lpad(to_hex(seq & 4294967295), 8, '0')"),
-    (r"\bLIMIT \?", "LIMIT nullif(?::bigint, -1)"),
+    (r"\bLIMIT (\?\d*)", r"LIMIT nullif(\1::bigint, -1)"),
     (r"\bCROSS JOIN (\w+ AS \w+ ON)", r"JOIN \1"),
     (r"\bhex\(([\w.]+)\)", r"upper(encode(\1, 'hex'))"),
     (r"\blength\(CAST\((.+?) AS BLOB\)\)", r"octet_length(\1)"),

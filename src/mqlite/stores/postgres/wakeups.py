@@ -15,7 +15,7 @@ from typing import Final
 
 import psycopg
 
-from mqlite.engine.steps import Effect, Gone, HeldBack, Signal
+from mqlite.engine.steps import SLOT_DUE, Due, Effect, Gone, HeldBack, Signal
 from mqlite.runtime.interrupts import InterruptibleEvent, Log
 from mqlite.runtime.threads import daemon
 from mqlite.stores.postgres.clock import ASK_EVERY_S
@@ -37,6 +37,8 @@ _AT_MOST: Final = 500
 """Ids in one notification, whose payload is limited to 8,000 bytes. The rest are found by the next
 look."""
 
+FOLLOW_UP: Final = "0"
+"""No queue's id: the word for a commit that has left follow-ups."""
 MAY_NOTIFY: Final = "current_setting('mqlite.notify', true) IS DISTINCT FROM 'off'"
 """A caller turns it off in a transaction that it will prepare: PostgreSQL refuses that after NOTIFY."""
 NOTIFY: Final = f"SELECT pg_notify($1, $2) WHERE {MAY_NOTIFY}"
@@ -50,6 +52,8 @@ SELECT_READY: Final = """
     UNION ALL
     SELECT awaited, true FROM unnest($1::bigint[]) AS awaited WHERE NOT EXISTS (
         SELECT 1 FROM mqlite_queues WHERE id = awaited AND deleted_at IS NULL)
+    UNION ALL
+    (SELECT 0, false FROM mqlite_follow_ups WHERE due_at = 0 LIMIT 1)
 """
 
 
@@ -58,9 +62,14 @@ def channel_of(schema: str) -> str:
     return f"mqlite_{blake2b(schema.encode(), digest_size=8).hexdigest()}"
 
 
+def has_follow_ups(effects: Sequence[Effect]) -> bool:
+    """Whether an application's transaction with these effects has left work for after its commit."""
+    return any(isinstance(effect, Due) and effect.kind == SLOT_DUE for effect in effects)
+
+
 def payload_of(words: Iterable[str]) -> str:
     """What they are told; see `Wakeups`."""
-    return ",".join(sorted(words, key=len, reverse=True)[:_AT_MOST])
+    return ",".join(sorted(words, key=lambda word: (word != FOLLOW_UP, -len(word)))[:_AT_MOST])
 
 
 class Wakeups:
@@ -80,6 +89,7 @@ class Wakeups:
         waiters: Waiters,
         logger: logging.Logger | Log,
     ) -> None:
+        self.on_follow_up: Callable[[], None] = lambda: None
         self._connect = connect
         self._set_clock = set_clock
         self._waiters = waiters
@@ -96,6 +106,8 @@ class Wakeups:
         self._words: set[str] = set()
         self._working: set[Callable[[Connection], None]] = set()
         """Which of `_speak` and `_listen` have succeeded on their present connection."""
+        self.failing: set[Callable[[Connection], None]] = set()
+        """Which of them cannot connect."""
         self._something = InterruptibleEvent()
         self._stopped = threading.Event()
         self._threads = [
@@ -145,6 +157,7 @@ class Wakeups:
             self._working.discard(work)
             try:
                 with self._connect(_CONNECT_S) as connection:
+                    self.failing.discard(work)
                     work(connection)
                     return
             except psycopg.Error as error:
@@ -155,6 +168,7 @@ class Wakeups:
                     cause = str(error).partition("\n")[0]
                     self._logger.warning("no connection for wake-ups; retrying: %s", cause)
                 logged = True
+                self.failing.add(work)
                 if self._stopped.wait(_AGAIN_S):
                     return
 
@@ -215,6 +229,8 @@ class Wakeups:
         """Wake who is told of within so many seconds; whether a word of this process was heard."""
         for heard in connection.notifies(timeout=timeout, stop_after=1):
             words = set(heard.payload.split(","))
+            if FOLLOW_UP in words:
+                self.on_follow_up()
             for id_ in self._waiters.queues():
                 if (everybody := f"-{id_}" in words) or str(id_) in words:
                     self._wake(id_, everybody=everybody)
@@ -237,7 +253,9 @@ class Wakeups:
         if waiting := self._waiters.queues():
             rested = monotonic() - self._woke_all >= _LOOK_S
             for id_, no_queue in connection.execute(self._select_ready, (waiting,)).fetchall():
-                if rested or not no_queue:
+                if not id_:
+                    self.on_follow_up()
+                elif rested or not no_queue:
                     self._wake(id_, everybody=no_queue)
             if rested:
                 self._woke_all = monotonic()

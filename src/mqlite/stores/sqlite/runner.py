@@ -77,11 +77,13 @@ class SqliteRunner(Driver):
         answer = self._answers[last.__class__]
         if self.before_write is None or not _is_one_write(last):
             return answer(last)
-        self.before_write = None
+        announce, self.before_write = self.before_write, None
         self.wrote_only_once = True
         changes = self._connection.total_changes
         rows = answer(last)
         self.wrote_only_once = self._connection.total_changes != changes
+        if not self.wrote_only_once:
+            self.before_write = announce
         return rows
 
     def _many(self, step: Many) -> None:

@@ -23,7 +23,7 @@ def guarded_insert(into: str, values: str, rows: int) -> str:
 
 
 _MESSAGE: Final = f"{send.PLACED}, {columns.SENT}".split(", ")
-_MORE: Final = ["apart", "line", "job_id", "job_subject", "job_retain_ms", "catalog"]
+_MORE: Final = ["apart", "line", "job_id", "job_subject", "job_retain_ms", "job_call_id", "catalog"]
 _COMPUTED: Final = {
     "payload_id": "CASE WHEN NEW.apart THEN last_insert_rowid() END",
     "properties": "CASE WHEN NEW.apart THEN '' ELSE NEW.properties END",
@@ -48,13 +48,13 @@ PREPARE: Final = (
             SELECT m.head FROM mqlite_messages AS m WHERE m.seq = last_insert_rowid());
         INSERT INTO mqlite_jobs (
             seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key, concurrency,
-            rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms)
+            rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms, call_id)
         SELECT last_insert_rowid(), NEW.job_id, id, name, NEW.job_subject, NEW.priority, '', '', 0,
-               0, 0, last_insert_rowid(), 0, 0, NEW.enqueued_at, NEW.job_retain_ms
+               0, 0, last_insert_rowid(), 0, 0, NEW.enqueued_at, NEW.job_retain_ms, NEW.job_call_id
           FROM mqlite_queues WHERE NEW.job_id <> '' AND id = NEW.queue_id;
     END""",
 )
 APPEND: Final = f"""
-    INSERT INTO mqlite_append VALUES (?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, ?, nullif(?, 0), ?, ?, ?, ?)
+    INSERT INTO mqlite_append VALUES (?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, ?, nullif(?, 0), ?, ?, ?, ?, ?)
 """
 SELECT_APPENDED: Final = "SELECT seq, head FROM mqlite_appended"

@@ -82,7 +82,8 @@ class UnlockedRunner(SqliteRunner):
                 self.execute(sql)
             self._prepared = True
         line = 0 if step.line is None else step.line  # None and bools are slow to bind
-        more = (int(step.apart), line, step.job_id, step.job_subject, step.job_retain_ms)
+        job = (step.job_id, step.job_subject, step.job_retain_ms, step.job_call_id)
+        more = (int(step.apart), line, *job)
         changes = self._connection.total_changes
         try:
             self.execute(autocommit_send.APPEND, (*step.row, *more, self._file_names.catalog))

@@ -1,0 +1,256 @@
+"""Finds the jobs that stand in for unique and debounced ones, with a few statements for a whole batch.
+
+`mqlite_jobs.unique_key` is unique in a queue. Keys have no control characters, which leaves room for
+two more forms next to the plain key:
+
+- `key \\t id`: a job that came while another, which it cannot be a duplicate of, had the plain key.
+- `key \\n digest`: a step, with the digest of its predecessors.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from mqlite.engine import content
+from mqlite.engine.catalog import Queue
+from mqlite.engine.state import job_limits
+from mqlite.engine.statements import LockKey, Sql
+from mqlite.engine.steps import ACTIVATION_DUE, EXPIRY_DUE, Due, Event, Many, Statement, Steps
+from mqlite.jobs import OutJob
+from mqlite.runtime.lazy_imports import hashlib
+
+_THESE: Final = "seq IN (SELECT value FROM json_each(?))"
+_BETWEEN: Final = """
+    SELECT seq, job_id, unique_key, enqueued_at, waiting_for = 0 AND (
+            SELECT n.seq FROM mqlite_jobs AS n
+             WHERE n.debounce_key = ?2 AND n.debounce_key <> '' AND n.queue_id = ?1 AND n.seq > j.seq
+             ORDER BY n.seq LIMIT 1) IS NULL
+      FROM mqlite_jobs AS j
+     WHERE queue_id = ?1 AND unique_key >= ?2 AND unique_key < ?3 AND unique_key <> ''
+"""
+LOCK_KEYS: Final = Sql.advisory(
+    "SELECT length(CAST(? AS TEXT))", key=LockKey((), each=0, kind="unique")
+)
+SELECT_HOLDERS: Final = Sql.no_lock(_BETWEEN)
+SELECT_READY_STEP: Final = Sql.no_lock(f"{_BETWEEN} AND waiting_for = 0 LIMIT 1")
+SELECT_LAST_DEBOUNCED: Final = Sql.no_lock("""
+    SELECT job_id FROM mqlite_jobs WHERE queue_id = ?1 AND debounce_key = ?2 AND debounce_key <> ''
+     ORDER BY seq DESC LIMIT 1
+""")
+LOCK_UNSTARTED: Final = Sql.for_update(f"""
+    SELECT seq, state, payload_id FROM mqlite_messages
+     WHERE {_THESE} AND delivery_count = 0 AND state <> 'dead_lettered'
+""")
+REPLACE_CONTENT: Final = Sql.write("""
+    UPDATE mqlite_messages
+       SET content_type = ?, body_size = ?, payload_id = ?, properties = ?, body = ? WHERE seq = ?
+""")
+SET_DEBOUNCE_KEY: Final = Sql.write("UPDATE mqlite_jobs SET debounce_key = ? WHERE seq = ?")
+PUT_OFF: Final = Sql.write("""
+    UPDATE mqlite_messages
+       SET state = 'scheduled', visible_at = ?1, sort_at = ?1, standby = 0,
+           expires_at = CASE WHEN expires_at > 0 THEN ?1 + ttl_ms ELSE 0 END
+     WHERE seq = ?2
+""")
+WAIT_FOR_TIME: Final = Sql.write(f"""
+    UPDATE mqlite_jobs SET phase = 'open' WHERE {_THESE}
+    RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)
+""")
+
+_Key = tuple[int, str]
+"""A queue's id, and a key in it."""
+
+
+class _KeyHolder(NamedTuple):
+    seq: int
+    id: str
+    unique_key: str
+    enqueued_at: int
+    will_run: bool
+    """It neither waits for other jobs, nor has a debounced job replaced it."""
+
+
+class ScreenedJobs(NamedTuple):
+    """`new` are the jobs to insert, with their stored keys, and with stand-ins in `after`. `stand_ins`
+    gives the job that is returned for each of the others. `replaced` may be superseded by new jobs."""
+
+    new: list[OutJob]
+    stand_ins: dict[str, str]
+    replaced: set[str]
+
+
+def plain_key(stored: str) -> str:
+    """The key that a debounced job was given."""
+    return stored.partition("\t")[0]
+
+
+def debounce_delay(job: OutJob, waited_ms: int = 0) -> int:
+    """How long a debounced job waits from now, if its first call was so long ago."""
+    if not job.max_debounce_ms:
+        return job.debounce_ms
+    return max(min(job.debounce_ms, job.max_debounce_ms - waited_ms), 0)
+
+
+def screen(jobs: Sequence[OutJob], queues: Mapping[str, Queue], now: int) -> Steps[ScreenedJobs]:
+    """Sort out the duplicates among jobs whose ids are unused, and apply debounced calls to the jobs
+    that stand in for them."""
+    if not any(job.unique for job in jobs):
+        return ScreenedJobs([*jobs], {}, set())
+    stored = _StoredKeys(queues)
+    yield from stored.load(jobs)
+    new: dict[str, OutJob] = {}
+    newest: dict[_Key, str] = {}
+    stand_ins: dict[str, str] = {}
+    updates: dict[_KeyHolder, OutJob] = {}
+    for job in jobs:
+        job = replace(job, after=[stand_ins.get(id_, id_) for id_ in job.after])
+        key = stored.key_of(job, job.after)
+        if not job.unique:
+            new[job.id] = job
+        elif earlier := newest.get(key):
+            stand_ins[job.id] = earlier
+            if job.debounce_ms:
+                new[earlier] = _debounced(new[earlier], job)
+        elif holder := stored.stand_in(job, key):
+            stand_ins[job.id] = holder.id
+            if job.debounce_ms:
+                updates[holder] = job
+        else:
+            newest[key] = job.id
+            taken = key in stored.taken
+            new[job.id] = replace(job, unique=f"{key[1]}\t{job.id}" if taken else key[1])
+    for job in jobs:
+        if job.id in stand_ins:
+            yield Event("deduplicated", queues[job.queue].id)
+    yield from _update(updates, stored.unstarted, now)
+    debounced = [key for key, id_ in newest.items() if new[id_].debounce_ms]
+    return ScreenedJobs([*new.values()], stand_ins, (yield from stored.earlier_jobs(debounced)))
+
+
+class _StoredKeys:
+    """The stored jobs that hold the keys of a batch."""
+
+    def __init__(self, queues: Mapping[str, Queue]) -> None:
+        self.taken: set[_Key] = set()
+        self.unstarted: dict[int, tuple[str, int | None]] = {}
+        """The state and payload of each locked holder that a debounced call can still change."""
+        self._queues = queues
+        self._holders: dict[_Key, list[_KeyHolder]] = {}
+        self._steps: dict[_Key, _KeyHolder] = {}
+        """For plain keys without a holder: a step that waits for no other job any more."""
+
+    def key_of(self, job: OutJob, after: Sequence[str]) -> _Key:
+        queue_id = self._queues[job.queue].id
+        if not (after and job.unique):
+            return queue_id, job.unique
+        waits = json.dumps([job.if_failed, *sorted({*after})])
+        return queue_id, f"{job.unique}\n{hashlib.sha256(waits.encode()).hexdigest()[:32]}"
+
+    def stand_in(self, job: OutJob, key: _Key) -> _KeyHolder | None:
+        holder = max(self._holders.get(key, ()), default=None)
+        if job.debounce_ms:
+            return holder if holder and holder.seq in self.unstarted else None
+        return holder or self._steps.get(key)
+
+    def load(self, jobs: Sequence[OutJob]) -> Steps[None]:
+        """A step's key depends on the stand-ins of its predecessors, so this takes a round for each
+        level of duplicates. A step after a new job cannot have a stored duplicate."""
+        pending = [job for job in jobs if job.unique]
+        in_batch = {job.id for job in jobs}
+        stand_ins: dict[str, str] = {}
+        while True:
+            keys = {
+                job.id: (job, self.key_of(job, [stand_ins.get(id_, id_) for id_ in job.after]))
+                for job in pending
+                if all(id_ in stand_ins or id_ not in in_batch for id_ in job.after)
+            }
+            if not keys:
+                return
+            yield from self._load([*keys.values()])
+            found = {id_: self.stand_in(job, key) for id_, (job, key) in keys.items()}
+            stand_ins |= {id_: holder.id for id_, holder in found.items() if holder}
+            pending = [job for job in pending if job.id not in keys]
+
+    def _load(self, wanted: Sequence[tuple[OutJob, _Key]]) -> Steps[None]:
+        """A plain duplicate writes nothing, so it takes no lock that other calls would wait for."""
+        yield from self._read([key for job, key in wanted if not job.debounce_ms])
+        to_write = [key for job, key in wanted if job.debounce_ms or not self.stand_in(job, key)]
+        if not to_write:
+            return
+        yield Statement(LOCK_KEYS, (json.dumps([f"{id_} {key}" for id_, key in to_write]),))
+        yield from self._read(to_write)
+        newest = [max(self._holders[key], default=None) for job, key in wanted if job.debounce_ms]
+        if seqs := [holder.seq for holder in newest if holder]:
+            rows = yield Statement(LOCK_UNSTARTED, (json.dumps(seqs),))
+            self.unstarted |= {seq: (state, payload_id) for seq, state, payload_id in rows}
+
+    def _read(self, wanted: Sequence[_Key]) -> Steps[None]:
+        if not (keys := [*dict.fromkeys(wanted)]):
+            return
+        found = yield tuple(Statement(SELECT_HOLDERS, (id_, key, f"{key}\n")) for id_, key in keys)
+        free = []
+        for key, rows in zip(keys, found, strict=True):
+            holders = [_KeyHolder(*row) for row in rows]
+            if any(each.unique_key == key[1] for each in holders):
+                self.taken.add(key)
+            if "\n" not in key[1]:  # version 0.2 stored steps under the plain key, too
+                holders = [each for each in holders if each.will_run]
+                if not holders:
+                    free.append(key)
+            self._holders[key] = holders
+        if free:
+            found = yield tuple(
+                Statement(SELECT_READY_STEP, (id_, f"{key}\n", f"{key}\v")) for id_, key in free
+            )
+            steps = zip(free, found, strict=True)
+            self._steps |= {key: _KeyHolder(*rows[0]) for key, rows in steps if rows}
+
+    def earlier_jobs(self, keys: Sequence[_Key]) -> Steps[set[str]]:
+        """The ids of the jobs that may be unfinished under these keys. A redriven job holds no key."""
+        found = (yield tuple(Statement(SELECT_LAST_DEBOUNCED, key) for key in keys)) if keys else []
+        holders = {holder.id for key in keys for holder in self._holders[key]}
+        return holders | {id_ for rows in found for (id_,) in rows}
+
+
+def _debounced(earlier: OutJob, later: OutJob) -> OutJob:
+    """A new job with the content and the time of a later call in its batch."""
+    given = later.message
+    message = replace(
+        earlier.message,
+        body=given.body,
+        properties=given.properties,
+        content_type=given.content_type,
+    )
+    times = {"debounce_ms": later.debounce_ms, "max_debounce_ms": later.max_debounce_ms}
+    return replace(earlier, message=message, scheduled_at_ms=0, delay_ms=0, **times)
+
+
+def _update(
+    updates: Mapping[_KeyHolder, OutJob], unstarted: Mapping[int, tuple[str, int | None]], now: int
+) -> Steps[None]:
+    """Give stored jobs the content and the time of later calls."""
+    if not updates:
+        return
+    placed = yield from content.place([job.message for job in updates.values()])
+    rows, due = [], {}
+    for (holder, job), stored in zip(updates.items(), placed, strict=True):
+        rows.append((job.message.content_type, len(job.message.body), *stored, holder.seq))
+        delay = debounce_delay(job, now - holder.enqueued_at)
+        # A job that has waited for its maximum keeps its place in the queue, and its slot.
+        if delay or unstarted[holder.seq][0] == "scheduled":
+            due[holder.seq] = now + delay
+    yield Many(REPLACE_CONTENT, rows)
+    yield Many(SET_DEBOUNCE_KEY, [(job.unique, holder.seq) for holder, job in updates.items()])
+    yield from content.drop(unstarted[holder.seq][1] for holder in updates)
+    if not due:
+        return
+    yield Many(PUT_OFF, [(at, seq) for seq, at in due.items()])
+    waiting = yield Statement(WAIT_FOR_TIME, (json.dumps([*due]),))
+    yield from job_limits.vacate({seq: key for seq, key, _ in waiting})
+    yield Due(ACTIVATION_DUE, min(due.values()))
+    if ends := [expires_at for _, _, expires_at in waiting if expires_at]:
+        yield Due(EXPIRY_DUE, min(ends))

@@ -1,0 +1,409 @@
+"""Decides which jobs get the slots of a limit's key.
+
+A free slot goes to the best waiting job, by priority and then by age. That makes its message
+claimable, so an ordinary claim does no work for limits. Until the job starts it can lose the slot:
+
+- to a job of higher priority, as soon as that waits;
+- to a job in another queue, when a worker claims from that queue. For this the best waiting job of
+  each queue is a *standby*: its message is active, but a claim must call `take_over` first.
+
+Each step is one statement for all keys: PostgreSQL merges the statements of a tuple.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final, NamedTuple
+
+from mqlite.engine.state import follow_ups
+from mqlite.engine.statements import LockKey, Sql
+from mqlite.engine.steps import IN_CALLER, NOW, Many, Ready, Row, Statement, Steps
+from mqlite.jobs import MAX_LIMIT
+
+KEPT_MS: Final = 1000
+"""How long a slot is kept for a job that a worker has already come for. Otherwise the worker that
+frees a slot would always be first to claim again, and starve the workers of other queues."""
+_PASSED: Final = 2
+"""So many jobs without a limit go before each job that has waited for its slot."""
+_FRONT: Final = 64
+"""How far into a queue an admission searches for those jobs."""
+
+_THESE: Final = "seq IN (SELECT value FROM json_each(?))"
+_WAITING: Final = "seq, queue_id, priority, concurrency, rate, per_ms, missed"
+_OF_KEY: Final = "FROM mqlite_jobs WHERE limit_key = ?1 AND phase = 'limited'"
+_TAKEN: Final = "CASE WHEN seq IS NOT NULL THEN {} END"
+
+DELETE_FREE: Final = Sql.advisory(
+    """
+    DELETE FROM mqlite_slots WHERE limit_key IN (SELECT value FROM json_each(?)) AND free_at <= ?
+    """,
+    key=LockKey((), each=0, kind="limit"),
+)
+SELECT_USAGE: Final = Sql.no_lock(f"""
+    SELECT count(seq), count(*), min({_TAKEN.format("priority")}),
+           min({_TAKEN.format("queue_id")}), max({_TAKEN.format("queue_id")})
+      FROM mqlite_slots WHERE limit_key = ?1
+""")
+SELECT_FIRST: Final = Sql.no_lock(f"""
+    SELECT {_WAITING}, (SELECT queue_id {_OF_KEY} ORDER BY queue_id LIMIT 1),
+           (SELECT queue_id {_OF_KEY} ORDER BY queue_id DESC LIMIT 1)
+      {_OF_KEY} ORDER BY priority DESC, seq LIMIT 1
+""")
+SELECT_NEXT: Final = Sql.no_lock(
+    f"SELECT {_WAITING} {_OF_KEY} ORDER BY priority DESC, seq LIMIT ?2"
+)
+SELECT_NEXT_IN: Final = Sql.no_lock(
+    f"SELECT {_WAITING} {_OF_KEY} AND queue_id = ?2 ORDER BY priority DESC, seq LIMIT ?3"
+)
+_FIRST_AFTER: Final = f"""
+    SELECT {_WAITING} {_OF_KEY} AND queue_id > {{}} ORDER BY queue_id, priority DESC, seq LIMIT 1
+"""
+SELECT_NEXT_QUEUES: Final = Sql.no_lock(
+    _FIRST_AFTER.format("?2"),
+    postgres=f"""
+    WITH RECURSIVE firsts AS (
+        ({_FIRST_AFTER.format("?2")})
+        UNION ALL
+        SELECT next.* FROM firsts, LATERAL ({_FIRST_AFTER.format("firsts.queue_id")}) AS next)
+    SELECT * FROM firsts
+    """,
+)
+"""The best waiting job of the next queue, or of all further ones. Turso has no recursive queries."""
+SELECT_UNSTARTED: Final = Sql.no_lock("""
+    SELECT j.priority, -j.seq, j.queue_id, j.queue_name, s.kept_until
+      FROM mqlite_slots AS s CROSS JOIN mqlite_jobs AS j ON j.seq = s.seq
+     WHERE s.limit_key = ?1 AND s.free_at IS NULL AND s.attempts = (
+        SELECT m.delivery_count FROM mqlite_messages AS m
+         WHERE m.seq = s.seq AND m.state || '' = 'active')
+""")
+LOCK_WAITING: Final = Sql.skip_locked(f"""
+    SELECT seq, state, sort_at, delivery_count FROM mqlite_messages
+     WHERE {_THESE} AND state || '' IN ('deferred', 'active')
+""")
+SELECT_FRONT: Final = Sql.no_lock(f"""
+    SELECT seq, sort_at, (SELECT j.limit_key FROM mqlite_jobs AS j WHERE j.seq = m.seq)
+      FROM mqlite_messages AS m
+     WHERE queue_id = ?1 AND state = 'active' AND head = 1 AND priority = ?2 AND sort_at > 0
+     ORDER BY sort_at, seq LIMIT {_FRONT}
+""")
+MOVE_AHEAD: Final = Sql.write(f"UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE {_THESE}")
+LET_IN: Final = Sql.write(f"""
+    UPDATE mqlite_messages SET state = 'active', standby = ?, sort_at = max(sort_at, ?) WHERE {_THESE}
+""")
+SET_STANDBY: Final = Sql.write(f"UPDATE mqlite_messages SET standby = ? WHERE {_THESE}")
+SET_ASIDE: Final = Sql.write(
+    f"UPDATE mqlite_messages SET state = 'deferred', standby = 0 WHERE {_THESE}"
+)
+SET_PHASE: Final = Sql.write(f"UPDATE mqlite_jobs SET phase = ?, missed = ? WHERE {_THESE}")
+INSERT_SLOT: Final = Sql.write("""
+    INSERT INTO mqlite_slots (limit_key, seq, per_ms, attempts, queue_id, priority, kept_until)
+    VALUES (?, ?, ?, ?, ?, ?, ?)
+""")
+DELETE_SLOTS: Final = Sql.write(f"DELETE FROM mqlite_slots WHERE {_THESE} AND seq IS NOT NULL")
+SELECT_KEYS: Final = Sql.no_lock(f"SELECT seq, limit_key, phase FROM mqlite_jobs WHERE {_THESE}")
+
+
+class _WaitingJob(NamedTuple):
+    seq: int
+    queue_id: int
+    priority: int
+    concurrency: int
+    rate: int
+    per_ms: int
+    missed: int
+
+
+class _UnstartedJob(NamedTuple):
+    """A job that has a slot and has not started. The one that should lose it first sorts first."""
+
+    priority: int
+    negative_seq: int
+    queue_id: int
+    queue_name: str
+    kept_until: int
+
+    @property
+    def seq(self) -> int:
+        return -self.negative_seq
+
+
+class _KeyState:
+    """The slots of one key, and the best job that waits for one."""
+
+    def __init__(self, name: str, usage: Row, first: Row) -> None:
+        self.name = name
+        self.taken: int = usage[0]
+        self.recent: int = usage[1]
+        """The slots that count for a rate: those taken, and those of attempts that just ended."""
+        self.lowest_priority: int | None = usage[2]
+        self.spans_queues = len({*usage[3:], *first[-2:]} - {None}) > 1
+        self.next: _WaitingJob | None = _WaitingJob(*first[:-2])
+        self.skipped: set[int] = set()
+        """Jobs that another transaction holds."""
+
+    def free_for(self, job: _WaitingJob) -> int:
+        """How many slots are free, by the numbers that this job was enqueued with."""
+        by_rate = job.rate - self.recent if job.rate else MAX_LIMIT
+        return min((job.concurrency or MAX_LIMIT) - self.taken, by_rate)
+
+    def fitting(self, jobs: Sequence[_WaitingJob]) -> Sequence[_WaitingJob]:
+        """The first of these jobs, as far as there are slots for them."""
+        full = (number for number, job in enumerate(jobs) if self.free_for(job) <= number)
+        return jobs[: next(full, len(jobs))]
+
+    def count(self, slots: int) -> None:
+        self.taken += slots
+        self.recent += slots
+
+
+_JobsOfKeys = Sequence[tuple[_KeyState, _WaitingJob]]
+
+
+def admit(
+    names: Iterable[str], in_place: Collection[int] = (), *, displace: bool = True
+) -> Steps[None]:
+    """Give the slots of these keys to the jobs that should have them. The jobs `in_place` have only
+    just become ready, and keep their places in their queues."""
+    if not (wanted := sorted({*names})):
+        return
+    if (yield IN_CALLER):
+        yield from follow_ups.record("limit", wanted)
+        return
+    keys = yield from _lock_keys(wanted)
+    yield from _fill(keys, in_place)
+    while displace and (displaced := (yield from _displace(keys))):
+        yield from _fill(displaced, in_place)
+    yield from _add_standbys([key for key in keys if key.next and key.spans_queues], in_place)
+    yield from follow_ups.retry("limit", [key.name for key in keys if key.skipped])
+
+
+def _lock_keys(names: Sequence[str]) -> Steps[list[_KeyState]]:
+    """Lock the keys, and return those for which a job waits."""
+    now: int = yield NOW
+    yield Many(DELETE_FREE, [(json.dumps(names), now)])
+    firsts = yield tuple(Statement(SELECT_FIRST, (name,)) for name in names)
+    waiting = {name: rows[0] for name, rows in zip(names, firsts, strict=True) if rows}
+    usages = yield from _each(SELECT_USAGE, [(name,) for name in waiting])
+    return [
+        _KeyState(name, usage, first)
+        for (name, first), [usage] in zip(waiting.items(), usages, strict=True)
+    ]
+
+
+def _each(sql: Sql, parameters: Sequence[Row]) -> Steps[list[list[Row]]]:
+    """The rows of a SELECT for each set of parameters."""
+    return (yield tuple(Statement(sql, each) for each in parameters)) if parameters else []
+
+
+def _fill(keys: Sequence[_KeyState], in_place: Collection[int]) -> Steps[None]:
+    """Give out the free slots, and leave each key with the first job that got none."""
+    while sizes := {
+        key: free + len(key.skipped) + 1
+        for key in keys
+        if key.next and (free := key.free_for(key.next)) > 0
+    }:
+        found = yield from _each(SELECT_NEXT, [(key.name, size) for key, size in sizes.items()])
+        chosen: list[tuple[_KeyState, _WaitingJob]] = []
+        for key, rows in zip(sizes, found, strict=True):
+            jobs = [_WaitingJob(*row) for row in rows if row[0] not in key.skipped]
+            fitting = key.fitting(jobs[:-1] if len(rows) == sizes[key] else jobs)
+            chosen += [(key, job) for job in fitting]
+            key.next = jobs[len(fitting)] if len(fitting) < len(jobs) else None
+        yield from _give_slots(chosen, in_place)
+
+
+def _give_slots(chosen: _JobsOfKeys, in_place: Collection[int]) -> Steps[None]:
+    deliveries = yield from _let_in(chosen, in_place, standby=False)
+    now: int = yield NOW
+    slots = []
+    for key, job in chosen:
+        if job.seq in deliveries:
+            key.count(1)
+            if key.lowest_priority is None or job.priority < key.lowest_priority:
+                key.lowest_priority = job.priority
+            slot = (job.per_ms, deliveries[job.seq], job.queue_id, job.priority)
+            slots.append((key.name, job.seq, *slot, job.missed and now + KEPT_MS))
+    if slots:
+        yield Many(SET_PHASE, [("open", 0, json.dumps([*deliveries]))])
+        yield Many(INSERT_SLOT, slots)
+
+
+def _let_in(
+    chosen: _JobsOfKeys, in_place: Collection[int], *, standby: bool
+) -> Steps[dict[int, int]]:
+    """Make the messages of these jobs active. Returns the delivery counts of those that no other
+    transaction holds, by sequence number."""
+    if not chosen:
+        return {}
+    rows = yield Statement(LOCK_WAITING, (json.dumps([job.seq for _, job in chosen]),))
+    found = {seq: (state, sort_at) for seq, state, sort_at, _ in rows}
+    staying: list[int] = []
+    moving: dict[tuple[int, int], dict[int, int]] = defaultdict(dict)
+    ready: Counter[int] = Counter()
+    for key, job in chosen:
+        if job.seq not in found:
+            key.skipped.add(job.seq)
+            continue
+        state, sort_at = found[job.seq]
+        if state == "active" and standby:
+            continue
+        ready[job.queue_id] += 1
+        if state == "active" or job.seq in in_place:
+            staying.append(job.seq)
+        else:
+            moving[job.queue_id, job.priority][job.seq] = sort_at
+    places = yield from _places(moving)
+    if staying:
+        places[0] += staying
+    if places:
+        yield Many(LET_IN, [(int(standby), at, json.dumps(seqs)) for at, seqs in places.items()])
+    for queue_id, number in ready.items():
+        yield Ready(queue_id, number)
+    return {seq: deliveries for seq, _, _, deliveries in rows}
+
+
+def _places(moving: dict[tuple[int, int], dict[int, int]]) -> Steps[dict[int, list[int]]]:
+    """Where jobs that have waited for a slot enter their queues, as the earliest `sort_at` of each.
+    `moving` has their present `sort_at`, by queue and priority.
+
+    At its original place, a key's backlog would keep all later jobs waiting. At the end of the
+    queue, each of its jobs would wait for a whole backlog of others. So a job goes behind the first
+    few jobs without a limit, and behind the jobs of other keys up to there.
+    """
+    now: int = yield NOW
+    places: dict[int, list[int]] = defaultdict(list)
+    tied: list[int] = []
+    fronts = yield from _each(SELECT_FRONT, [*moving])
+    for jobs, front in zip(moving.values(), fronts, strict=True):
+        plain = [index for index, (_, _, limit_key) in enumerate(front) if not limit_key]
+        at = now
+        if len(plain) > _PASSED:
+            at = min(front[plain[_PASSED]][1], now)
+            # The jobs of one batch share a time, and the older job would win every such tie.
+            if min(jobs.values()) <= at:
+                tied += [seq for seq, sort_at, _ in front[: plain[_PASSED]] if sort_at == at]
+        places[at] += jobs
+    if tied:
+        rows = yield Statement(LOCK_WAITING, (json.dumps(tied),))
+        yield Many(MOVE_AHEAD, [(json.dumps([row[0] for row in rows]),)])
+    return places
+
+
+def _unstarted(keys: Sequence[_KeyState]) -> Steps[list[list[_UnstartedJob]]]:
+    found = yield from _each(SELECT_UNSTARTED, [(key.name,) for key in keys])
+    return [sorted(_UnstartedJob(*row) for row in rows) for rows in found]
+
+
+def _evict(
+    losers: Sequence[tuple[_KeyState, _UnstartedJob]], *, standby: bool
+) -> Steps[list[_KeyState]]:
+    """Take their slots from these jobs, unless a claim comes first. Returns the keys that gain one."""
+    if not losers:
+        return []
+    rows = yield Statement(LOCK_WAITING, (json.dumps([job.seq for _, job in losers]),))
+    evicted = {seq for seq, state, _, _ in rows if state == "active"}
+    for key, job in losers:
+        if job.seq in evicted:
+            key.count(-1)
+        else:
+            key.skipped.add(job.seq)
+    if evicted:
+        seqs = json.dumps([*evicted])
+        yield Many(SET_STANDBY, [(1, seqs)]) if standby else Many(SET_ASIDE, [(seqs,)])
+        yield Many(SET_PHASE, [("limited", 0, seqs)])
+        yield Many(DELETE_SLOTS, [(seqs,)])
+    return [*dict.fromkeys(key for key, job in losers if job.seq in evicted)]
+
+
+def _displace(keys: Sequence[_KeyState]) -> Steps[list[_KeyState]]:
+    """Free the slots of unstarted jobs for waiting jobs of higher priority."""
+    keys = [
+        key
+        for key in keys
+        if key.next and key.lowest_priority is not None and key.next.priority > key.lowest_priority
+    ]
+    unstarted = {
+        key: free
+        for key, jobs in zip(keys, (yield from _unstarted(keys)), strict=True)
+        if (free := [job for job in jobs if job.seq not in key.skipped])
+    }
+    sizes = [(key.name, len(jobs) + len(key.skipped)) for key, jobs in unstarted.items()]
+    found = yield from _each(SELECT_NEXT, sizes)
+    losers = []
+    for (key, jobs), rows in zip(unstarted.items(), found, strict=True):
+        waiting = (_WaitingJob(*row) for row in rows if row[0] not in key.skipped)
+        pairs = zip(jobs, waiting, strict=False)
+        losers += [(key, job) for job, other in pairs if other.priority > job.priority]
+    return (yield from _evict(losers, standby=False))
+
+
+def _add_standbys(keys: Sequence[_KeyState], in_place: Collection[int]) -> Steps[None]:
+    """Make a queue's best waiting job a standby if another queue has a slot that it does not use."""
+    holding = {
+        key: Counter(job.queue_id for job in jobs)
+        for key, jobs in zip(keys, (yield from _unstarted(keys)), strict=True)
+        if jobs
+    }
+    totals = {key: counts.total() for key, counts in holding.items()}
+    chosen = []
+    after = dict.fromkeys(holding, 0)
+    while after:
+        found = yield from _each(
+            SELECT_NEXT_QUEUES, [(key.name, id_) for key, id_ in after.items()]
+        )
+        firsts = [
+            (key, _WaitingJob(*row)) for key, rows in zip(after, found, strict=True) for row in rows
+        ]
+        for key, job in firsts:
+            elsewhere = totals[key] - holding[key][job.queue_id]
+            if elsewhere and key.free_for(job) + elsewhere > 0:
+                chosen.append((key, job))
+        after = {key: job.queue_id for key, job in firsts}
+    yield from _let_in(chosen, in_place, standby=True)
+
+
+def take_over(
+    queue_id: int, standbys: Sequence[int], most: int, served: Collection[str] | None
+) -> Steps[None]:
+    """A claim for `most` messages has met these standbys, and has locked them. Each gets a slot, as do
+    the jobs of its key behind it, or is set aside. `served` are the queues of the worker that
+    claims, or None if it is no worker."""
+    now: int = yield NOW
+    names = {name for _, name, _ in (yield Statement(SELECT_KEYS, (json.dumps(standbys),)))}
+    keys = yield from _lock_keys(sorted(names))
+    found = yield from _each(SELECT_NEXT_IN, [(key.name, queue_id, most) for key in keys])
+    waiting = {
+        key: [_WaitingJob(*row) for row in rows] for key, rows in zip(keys, found, strict=True)
+    }
+    losers: list[tuple[_KeyState, _UnstartedJob]] = []
+    kept: dict[str, int] = {}
+    for (key, jobs), unstarted in zip(waiting.items(), (yield from _unstarted(keys)), strict=True):
+        others = []
+        for other in (job for job in unstarted if job.queue_id != queue_id):
+            if other.kept_until <= now or other.queue_name in (served or ()):
+                others.append(other)
+            else:
+                kept[key.name] = other.kept_until
+        if jobs and key.free_for(jobs[0]) + len(others) > 0:
+            losers += [(key, job) for job in others[: max(len(jobs) - key.free_for(jobs[0]), 0)]]
+    yield from _evict(losers, standby=True)
+    chosen = [(key, job) for key, jobs in waiting.items() for job in key.fitting(jobs)]
+    yield from _give_slots(chosen, {job.seq for _, job in chosen})
+    # The claim is about to take these jobs, so no job of another queue displaces them.
+    yield from admit({key.name for key, _ in (*losers, *chosen)}, displace=False)
+    yield from _end_standby(standbys, missed=served is not None)
+    yield from follow_ups.retry("limit", [key.name for key in keys if key.skipped])
+    for name, until in kept.items():
+        yield from follow_ups.record("limit", [name], at=until)
+
+
+def _end_standby(seqs: Sequence[int], *, missed: bool) -> Steps[None]:
+    """Set aside those that got no slot. A process of version 0.2 gives a slot and leaves the mark."""
+    rows = yield Statement(SELECT_KEYS, (json.dumps(seqs),))
+    yield Many(SET_STANDBY, [(0, json.dumps(seqs))])
+    if left := [seq for seq, _, phase in rows if phase == "limited"]:
+        yield Many(SET_ASIDE, [(json.dumps(left),)])
+        if missed:
+            yield Many(SET_PHASE, [("limited", 1, json.dumps(left))])
