@@ -413,6 +413,20 @@ HOT: Final[dict[str, list[str]]] = {
             "id": ["mqlite_messages_id (message_id=? AND queue_id=?)", "sort"],
         }.items()
     },
+    **{
+        f"browse.{name}_OF_SEVERAL": [
+            f"mqlite_messages_retrying (queue_id=? AND {bound})",
+            f"mqlite_messages_ready (queue_id=? AND priority=? AND sort_at=? AND {bound})",
+            f"mqlite_messages_aside (queue_id=? AND {bound})",
+            *_ALL_LOCKED,
+            f"mqlite_messages_deferred (queue_id=? AND {bound})",
+            f"mqlite_messages_scheduled (queue_id=? AND {bound})",
+            f"mqlite_messages_dead (queue_id=? AND {bound})",
+            f"mqlite_messages_line (queue_id=? AND line=? AND {bound})",
+            "mqlite_messages_id (message_id=? AND queue_id=?)",
+        ]
+        for name, bound in (("SELECT_EARLIEST", "seq>?"), ("SELECT_LATEST", "seq<?"))
+    },
     "browse.SELECT_SIZES": [ROWID],
     "browse.SELECT_MESSAGES": [
         ROWID,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import pytest
@@ -15,7 +16,7 @@ from contract.looks import HOUR, one
 from mqlite.clock import ManualClock
 from mqlite.engine.admin import queues, topics
 from mqlite.engine.maintenance import retention
-from mqlite.engine.messages import delivery_status
+from mqlite.engine.messages import browse, deliveries, delivery_status
 from mqlite.engine.schedules import schedules
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Operation
@@ -119,3 +120,33 @@ def test_a_topic_that_gets_a_subscription_as_it_is_deleted_leaves_none(mq: mqlit
     add = topics.add_subscribers("new", {"s": QueueConfig()})
     with pytest.raises(mqlite.NotFound):
         overtaken(mq, add, topics.INSERT_SUBSCRIPTION, lambda: mq.delete_topic("new"))
+
+
+@pytest.mark.parametrize("listing", ["peek", "deliveries"])
+def test_a_message_that_changes_its_state_is_listed_once(mq: mqlite.Embedded, listing: str) -> None:
+    """The message becomes active after each step of the listing in turn."""
+    mq.send("q", "x", delay="1h")
+    if listing == "peek":
+        operation: Operation[Any] = browse.look("q", browse.Wanted(), 0, 10)
+    else:
+        operation = deliveries.list_deliveries("t", "q", dead=False, before=100, limit=10)
+
+    def start(moment: int) -> Generator[Any, Any, Any]:
+        steps, answer = operation.start(), None
+        while True:
+            try:
+                step = steps.send(answer)
+            except StopIteration as stop:
+                return stop.value if listing == "peek" else stop.value[0]
+            results = []
+            for each in step if type(step) is tuple else [step]:
+                results.append((yield each))
+                moment -= 1
+                if moment == 0:
+                    mq.deliver_now("q", [1])
+            answer = results if type(step) is tuple else results[0]
+
+    for moment in range(1, 9):
+        assert len(mq.core.store.run(replace(operation, start=partial(start, moment)))) == 1
+        for message in mq.receive("q"):
+            message.abandon(delay="1h")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from functools import partial
-from itertools import chain
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
@@ -69,6 +68,14 @@ SELECT_LATEST: Final = {
     """)
     for source, (found, seq) in _SOURCES.items()
 }
+_EARLIEST_OF_EACH, _LATEST_OF_EACH = (
+    " UNION ALL ".join(f"SELECT seq FROM ({sql.text}) AS in_{name}" for name, sql in each.items())
+    for each in (SELECT_EARLIEST, SELECT_LATEST)
+)
+SELECT_EARLIEST_OF_SEVERAL: Final = Sql.no_lock(_EARLIEST_OF_EACH)
+SELECT_LATEST_OF_SEVERAL: Final = Sql.no_lock(_LATEST_OF_EACH)
+"""One statement, because between two a message could change its state and be found in neither. A
+source that is not wanted gets a limit of 0."""
 SELECT_SIZES: Final = Sql.no_lock(f"""
     SELECT seq, {LISTED_SIZE} FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
 """)
@@ -244,12 +251,8 @@ def look(
     if queue is None:
         return PeekedMessages()
     newest = wanted.newest_first
-    select, first = (SELECT_LATEST, MAX_INT64) if newest else (SELECT_EARLIEST, 0)
-    asked = [
-        Statement(select[source], (queue.id, *([key] if key else ()), from_seq or first, limit + 1))
-        for source, key in wanted.sources(queue)
-    ]
-    seqs = sorted((seq for (seq,) in chain.from_iterable((yield tuple(asked)))), reverse=newest)
+    start = from_seq or (MAX_INT64 if newest else 0)
+    seqs = yield from find_seqs(queue, wanted.sources(queue), start, limit + 1, newest=newest)
     rows, number = yield from read_page(SELECT_MESSAGES, seqs[:limit], room, most_bytes)
     now: int = yield NOW
     found = PeekedMessages(_peeked(row, queue, now, wanted.explained) for row in rows)
@@ -259,6 +262,24 @@ def look(
     if number < len(seqs):
         found.next_from_seq = seqs[number - 1] + (-1 if newest else 1)
     return found
+
+
+def find_seqs(
+    queue: Queue, sources: Sequence[tuple[str, str]], start: int, limit: int, *, newest: bool
+) -> Steps[list[int]]:
+    """Up to `limit` sequence numbers from each source, from `start` on, in order. `sources` are those
+    of `Wanted.sources`."""
+    keys = dict(sources)
+    if len(keys) == 1:
+        names, sql = [*keys], (SELECT_LATEST if newest else SELECT_EARLIEST)[sources[0][0]]
+    else:
+        names, sql = [*_SOURCES], SELECT_LATEST_OF_SEVERAL if newest else SELECT_EARLIEST_OF_SEVERAL
+    parameters: list[int | str] = []
+    for name in names:
+        key = [keys.get(name, "")] if "?" in _SOURCES[name][0] else []
+        parameters += queue.id, *key, start, limit if name in keys else 0
+    rows = yield Statement(sql, tuple(parameters))
+    return sorted((seq for (seq,) in rows), reverse=newest)
 
 
 def read_page(

@@ -347,10 +347,9 @@ def list_deliveries(
     and whether there are more. Stops at 32 MiB. Raises NotFound, and what `room`
     raises."""
     queue = yield from backing_queue(topic, subscription)
-    found: list[Row] = []
-    for place in fifo.places(("dead_lettered",) if dead else (*WAITING, "locked")):
-        found += yield Statement(browse.SELECT_LATEST[place], (queue.id, before - 1, limit + 1))
-    seqs = sorted((seq for (seq,) in found), reverse=True)
+    places = fifo.places(("dead_lettered",) if dead else (*WAITING, "locked"))
+    sources = [(place, "") for place in places]
+    seqs = yield from browse.find_seqs(queue, sources, before - 1, limit + 1, newest=True)
     rows, number = yield from browse.read_page(SELECT_LISTED, seqs[:limit], room)
     listed = [Listed(columns.message(row), *row[columns.WIDTH :]) for row in rows]
     return listed, number < len(seqs)
