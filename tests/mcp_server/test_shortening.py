@@ -97,3 +97,30 @@ def test_a_large_result_of_a_job(mq: Embedded, agent: Agent) -> None:
         assert "full: true" in result.json["omitted"][0]
         assert result.json["result_truncated"].startswith("[0,1,2,")
     assert "11999" in agent.call("get_job", id="a", full=True).text
+
+
+def test_every_received_message_can_be_settled(mq: Embedded, agent: Agent) -> None:
+    mq.create_queue("q")
+    sent = mq.send_batch("q", [b"x" * 300] * 256)
+    result = agent.call("receive", queue="q", max_messages=256)
+    assert len(result.text) < LIMIT
+    messages = result.json["messages"]
+    whole = sum("body" in each for each in messages)
+    assert 0 < whole < 256
+    assert result.json["omitted"][0].endswith(f"from_seq: {sent[whole]}")
+    assert [each["seq_number"] for each in messages] == sent
+    agent.ok("complete", queue="q", seq_number=sent[-1], lock_token=messages[-1]["lock_token"])
+
+
+def test_deferred_messages_that_do_not_fit_stay_deferred(mq: Embedded, agent: Agent) -> None:
+    mq.create_queue("q")
+    sent = mq.send_batch("q", [b"x" * 300] * 300)
+    while messages := mq.receive("q", max_messages=256):
+        for message in messages:
+            message.defer()
+    result = agent.call("receive_deferred", queue="q", seq_numbers=sent)
+    assert len(result.text) < LIMIT
+    assert "after the first 256" in result.json["omitted"][0]
+    assert len(result.json["messages"]) == mq.stats("q").locked == 256
+    rest = agent.ok("receive_deferred", queue="q", seq_numbers=sent, full=True)
+    assert len(rest["messages"]) == 44

@@ -18,7 +18,7 @@ from msgspec.inspect import type_info
 
 from mqlite.errors import InvalidArgument
 from mqlite.mcp.broker import MAX_SHOWN, BrokerClient, tool_error
-from mqlite.mcp.shortening import SECTIONS, JsonObject, shortened
+from mqlite.mcp.shortening import SECTIONS, JsonObject, narrowed, shortened
 from mqlite.requests.base import Request
 from mqlite.requests.checks import json_text
 from mqlite.requests.queues import ListQueues
@@ -87,11 +87,12 @@ async def call(broker: BrokerClient, tool: Tool, given: Given) -> str:
     given = _normalized(tool.arguments, given)
     try:
         check(tool.arguments, given)
+        given, omitted = narrowed(tool.name, given)
         request = tool.request({name: given[name] for name in given if name not in _SHOWN})
     except InvalidArgument as problem:
         raise tool_error(problem.code, str(problem)) from None
     text = await tool.run(broker, tool, request)
-    return shortened(tool.name, text, given, reads=tool.rpc.safety is Safety.READ)
+    return shortened(tool.name, text, given, omitted, reads=tool.rpc.safety is Safety.READ)
 
 
 def _normalized(expected: Sequence[Argument], given: Given) -> Given:

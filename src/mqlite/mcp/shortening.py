@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from bisect import bisect_left
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -22,11 +22,15 @@ _FIELD_LENGTHS: Final = (40_000, 16_000, 4_000, 1_000)
 """Multiples of four, so that the start of a base64 body can be decoded."""
 _ONE_ITEM: Final = ("get_job", "cancel_job")
 """Their response is the item itself, and not an object that holds items."""
+_LOCKING: Final = ("receive", "receive_deferred")
+_LEASE: Final = ("seq_number", "lock_token", "locked_until_ms")
+_MOST_DEFERRED: Final = 256
+"""As many as `receive` returns. The leases of that many messages always fit."""
 _FULL: Final = "call again with full: true"
 _PEEK: Final = "call peek with the message's seq_number as from_seq, max: 1 and full: true"
 _GET_JOB: Final = "call get_job with full: true"
 _WHOLE_FIELD: Final = {
-    **dict.fromkeys(("receive", "receive_deferred", "peek"), _PEEK),
+    **dict.fromkeys((*_LOCKING, "peek"), _PEEK),
     **dict.fromkeys(("enqueue", "cancel_job", "list_jobs"), _GET_JOB),
 }
 _CURSORS: Final[dict[str, Callable[[JsonObject, JsonObject], tuple[str, Any]]]] = {
@@ -37,14 +41,28 @@ _CURSORS: Final[dict[str, Callable[[JsonObject, JsonObject], tuple[str, Any]]]] 
 """The argument that continues between two items, for the tools that have one."""
 
 
-def shortened(tool: str, text: str, shown: Mapping[str, Any], *, reads: bool) -> str:
+def narrowed(tool: str, given: Mapping[str, Any]) -> tuple[Mapping[str, Any], list[str]]:
+    """Arguments that lock no more messages than a result can name, and a note on what was left out."""
+    if tool != "receive_deferred" or given.get("full"):
+        return given, []
+    seqs = given["seq_numbers"]
+    if len(seqs) <= _MOST_DEFERRED:
+        return given, []
+    note = f"the seq_numbers after the first {_MOST_DEFERRED}, which were not received; call again"
+    return {**given, "seq_numbers": seqs[:_MOST_DEFERRED]}, [f"{note} with those"]
+
+
+def shortened(
+    tool: str, text: str, shown: Mapping[str, Any], omitted: Sequence[str], *, reads: bool
+) -> str:
     """The broker's response, unchanged if it fits. `shown` has the arguments `full`, `offset` and
-    `section`. Only a tool that `reads` loses items: a received message must keep its lock token."""
+    `section`, and `omitted` the notes of `narrowed`. Only a tool that `reads` loses items: a received
+    message must keep its lock token."""
     full, offset, section = shown.get("full"), max(shown.get("offset", 0), 0), shown.get("section")
-    if not (offset or section) and (full or len(text) <= MAX_RESULT):
+    if not (offset or section or omitted) and (full or len(text) <= MAX_RESULT):
         return text
     result: JsonObject = json.loads(text)
-    notes: list[str] = []
+    notes = [*omitted]
     if section:
         result = {name: result.get(name) for name in ("collection", section)}
     if tool == "observe" and not full:
@@ -63,6 +81,8 @@ def shortened(tool: str, text: str, shown: Mapping[str, Any], *, reads: bool) ->
         kept = len(result["messages"])
         notes.append(f'messages after the first {kept}; give section: "messages", offset: {kept}')
     result = _cut_fields(tool, result, notes)
+    if tool in _LOCKING and not _fits(result):
+        notes.append(_keep_only_leases(result))
     if (
         reads
         and tool not in _ONE_ITEM
@@ -153,6 +173,23 @@ def _drop_items(result: JsonObject, listed: str, least: int) -> None:
         range(len(items) + 1), True, key=lambda n: not _fits(result | {listed: items[:n]})
     )
     result[listed] = items[: max(too_many - 1, least)]
+
+
+def _keep_only_leases(result: JsonObject) -> str:
+    """Reduce the later messages to what is needed to settle them; returns the note."""
+    messages = result["messages"]
+    leases = [{name: each[name] for name in _LEASE if name in each} for each in messages]
+
+    def too_long(whole: int) -> bool:
+        return not _fits(result | {"messages": messages[:whole] + leases[whole:]})
+
+    kept = max(bisect_left(range(len(messages) + 1), True, key=too_long) - 1, 0)
+    result["messages"] = messages[:kept] + leases[kept:]
+    first = min(each["seq_number"] for each in leases[kept:])
+    return (
+        f"the content of the last {len(messages) - kept} messages, which are locked too;"
+        f' call peek with state: "locked" and from_seq: {first}'
+    )
 
 
 def _page(tool: str, result: JsonObject, listed: str, offset: int) -> list[str]:
