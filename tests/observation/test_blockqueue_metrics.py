@@ -45,6 +45,8 @@ def test_every_metric_in_the_table_is_served(mq: mqlite.Embedded) -> None:
     assert {*OF_PROCESS} <= served
     for _, ours in rows:
         assert set() < {*re.findall(r"mqlite_\w+", ours)} <= served
+        for name, label in re.findall(r'(mqlite_maintenance\w+)\{(task="\w+")\}', ours):
+            assert re.search(rf"^{name}\w*\{{.*{label}", text, re.MULTILINE), ours
 
 
 def test_anonymous_metrics_are_refused_with_authentication(mq: mqlite.Embedded) -> None:
@@ -87,3 +89,14 @@ def test_the_runs_of_schedules(store: str) -> None:
     statuses = ("mqlite_schedule_runs:running", "mqlite_schedule_runs:skipped")
     assert [found[each] for found in (first, later) for each in statuses] == [1, 1, 1, 0]
     assert first["mqlite_maintenance_healthy:schedules"] == 1
+
+
+def test_an_overdue_schedule_is_a_lag() -> None:
+    clock = ManualClock()
+    with mqlite.open(":memory:", clock=clock) as mq:
+        mq.create_queue("q")
+        clock.set(mq.create_schedule("s", queue="q", cron="0 0 1 1 *").next_run_at_ms + 3000)
+        with mq.serving(tokens="off", metrics="anonymous") as url:
+            assert scrape(url)["mqlite_maintenance_lag_seconds:schedules"] == 3
+            mq.maintain()
+            assert scrape(url)["mqlite_maintenance_lag_seconds:schedules"] == 0

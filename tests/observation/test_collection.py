@@ -50,7 +50,7 @@ def test_a_name_that_is_met_twice_is_counted_once() -> None:
     """A queue that is deleted and made again while a long count goes on in a new snapshot."""
     steps = inventory.count_messages().start()
     answers = [None, 1_000, [], [_page(1, "a", 5), _page(2, "b", 6)], [_page(9, "a", 7)]]
-    for answer in (*answers, [], [], []):
+    for answer in (*answers, *[[]] * len(inventory.NEXT_DUE)):
         steps.send(answer)
     with pytest.raises(StopIteration) as ended:
         steps.send([])

@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 
 from mqlite.engine.messages import browse
+from mqlite.engine.schedules import runs
 from mqlite.engine.state import delayed, lease_expiry, ttl_expiry
 from mqlite.engine.state.fifo import count
 from mqlite.engine.statements import Sql
@@ -44,8 +45,9 @@ NEXT_DUE: Final = {
     "locks": lease_expiry.NEXT_EXPIRY,
     "scheduled": delayed.NEXT_DUE,
     "ttl": ttl_expiry.NEXT_EXPIRY,
+    "schedules": runs.SELECT_NEXT,
 }
-"""When the earliest work falls due, by maintenance task."""
+"""By maintenance task; the last column is when its earliest work falls due."""
 
 
 class QueueCounts(msgspec.Struct, frozen=True):
@@ -84,7 +86,7 @@ def count_messages() -> Steps[Inventory]:
     lags = {}
     for task, sql in NEXT_DUE.items():
         due = yield Statement(sql)
-        lags[task] = max(now - due[0][0], 0) if due else 0
+        lags[task] = max(now - due[0][-1], 0) if due else 0
     return Inventory(now, queues, lags)
 
 
