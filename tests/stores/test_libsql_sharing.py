@@ -19,7 +19,7 @@ from libsql import HranaServer
 from mqlite.clock import ManualClock
 from mqlite.engine.migrations import migrations
 from mqlite.engine.steps import Signal
-from mqlite.stores.libsql import signals, watcher
+from mqlite.stores.libsql import schema, signals, watcher
 from patience import PATIENCE_S, eventually, start
 
 from .test_copying import copy
@@ -259,6 +259,30 @@ def test_a_database_with_a_running_worker_is_not_copied(process: Open, server, t
     running.result()
     mq.close()
     assert copy(server.url, tmp_path / "copy.db")["mqlite_queues"] == 1
+
+
+@pytest.mark.parametrize("alive", [True, False])
+def test_a_running_worker_of_an_older_version_prevents_the_upgrade(
+    alive: bool, server: HranaServer, process: Open, path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    def heartbeat(_: bytes) -> None:
+        with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+            connection.execute("UPDATE mqlite_workers SET seen_at = seen_at + 1")
+
+    with monkeypatch.context() as older:
+        older.setattr(schema, "not_applied", lambda applied, _: migrations()[len(applied) : 12])
+        process(visit=True).close()
+    worker = "INSERT INTO mqlite_workers VALUES ('old', 0, ?, 0, 0, 0, '{}')"
+    libsql.rows(server.url, worker, time.time_ns() // 1_000_000 + 25_000)
+    if alive:
+        server.interfere = heartbeat
+        with pytest.raises(mqlite.DatabaseLocked, match="an older version"):
+            process()
+    else:
+        monkeypatch.setattr(schema, "HEARTBEAT_WAIT_S", 0.1)
+        process()
+    applied = libsql.rows(server.url, "SELECT count(*) FROM mqlite_ledger")
+    assert applied == [(12 if alive else len(migrations()),)]
 
 
 TASKS = """

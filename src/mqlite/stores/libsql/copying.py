@@ -16,7 +16,6 @@ from mqlite.engine.sizes import octets
 from mqlite.engine.steps import Row
 from mqlite.errors import DatabaseLocked, InvalidArgument, SchemaMismatch, Unavailable
 from mqlite.stores.libsql import schema
-from mqlite.stores.libsql.clock import SERVER_TIME
 from mqlite.stores.libsql.failures import LOST, open_patiently, row_too_large, too_much, translated
 from mqlite.stores.libsql.hrana import Query, Server, Stream
 from mqlite.stores.libsql.location import LibsqlLocation, parse_location
@@ -31,10 +30,6 @@ _PARAMETERS: Final = 30_000
 _FETCH_ROWS: Final = 2_000
 _FETCH_BYTES: Final = 4 * 1024 * 1024
 """A server answers 10 MB at most, in which blobs take a third more."""
-_WORKERS_MIGRATION: Final = 11
-_ANY_WORKER: Final = f"""
-    SELECT 1 FROM mqlite_workers WHERE stopped = 0 AND abs(seen_at - {SERVER_TIME}) < ? LIMIT 1
-"""
 
 
 class LibsqlSide(SqliteSide):
@@ -108,7 +103,7 @@ def source(database: str) -> Iterator[LibsqlSide]:
         ledger = open_patiently(lambda: schema.check(server, location, deadline), deadline)
         if not ledger:
             raise SchemaMismatch(f"{location} holds no queue")
-        if len(ledger) >= _WORKERS_MIGRATION and side.execute(_ANY_WORKER, (DEAD_AFTER_MS,)):
+        if schema.heartbeats(server, len(ledger), deadline):
             raise DatabaseLocked(
                 f"a worker is running on {location}: stop it, or wait {DEAD_AFTER_MS // 1000} s "
                 "if it was killed"

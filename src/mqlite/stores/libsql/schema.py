@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator
+from time import monotonic, sleep
 from typing import Final
 
+from mqlite.activity import DEAD_AFTER_MS
 from mqlite.engine.migrations import (
     SCHEMA_VERSION,
     UNFINISHED,
@@ -14,13 +16,24 @@ from mqlite.engine.migrations import (
     unfinished_copy,
 )
 from mqlite.engine.steps import Row
-from mqlite.errors import SchemaMismatch
+from mqlite.errors import DatabaseLocked, SchemaMismatch
+from mqlite.stores.libsql.clock import SERVER_TIME
 from mqlite.stores.libsql.hrana import Query, Server, Stream
 from mqlite.stores.libsql.location import LibsqlLocation
 from mqlite.stores.sqlite.file import migration_ledger
 from mqlite.stores.sqlite.file.preflight import GO_TABLES
 
 _SELECT_TABLES: Final = Query("SELECT name FROM sqlite_master WHERE type = 'table'")
+_WORKERS_MIGRATION: Final = 11
+_SHARING_MIGRATION: Final = 13
+"""A version without it assumes that no other process uses the database."""
+_SELECT_HEARTBEATS: Final = f"""
+    SELECT worker_id, seen_at FROM mqlite_workers
+     WHERE stopped = 0 AND abs(seen_at - {SERVER_TIME}) < ?
+"""
+HEARTBEAT_WAIT_S: Final = 7.0
+"""Longer than the 5 seconds between two heartbeats of a worker."""
+_POLL_S: Final = 0.25
 
 
 def migrate(
@@ -32,12 +45,22 @@ def migrate(
     unfinished: bool = False,
 ) -> tuple[Migration, ...]:
     """Apply what is missing, all of it in one transaction; answers which. An `unfinished` copy may be
-    opened to end it. Raises SchemaMismatch, and what `Stream.ask` raises."""
+    opened to end it. Raises SchemaMismatch, DatabaseLocked, and what `Stream.ask` raises."""
 
     def missing() -> tuple[Migration, ...]:
         return not_applied(check(server, location, deadline, unfinished=unfinished), location)
 
     todo = missing()
+    if todo and todo[0].version <= _SHARING_MIGRATION:
+        started = monotonic()
+        running = _worker_is_running(server, todo[0].version - 1, deadline)
+        deadline += monotonic() - started
+        todo = missing() if running else todo  # the worker may be a new one that has just migrated
+        if running and todo:
+            raise DatabaseLocked(
+                f"a worker of an older version of mqlite uses {location}, which must be upgraded: "
+                "stop all of that version's processes first"
+            )
     while todo:
         try:
             Stream(server).ask([*_steps(todo, now)], deadline, undo="ROLLBACK", last=True)
@@ -64,6 +87,24 @@ def check(
     if tables >= GO_TABLES:
         raise SchemaMismatch(f"{location} belongs to the Go program mqlite: give another database")
     return []
+
+
+def heartbeats(server: Server, applied: int, deadline: float) -> set[Row]:
+    """The latest heartbeat of each worker that may be alive, in a database with that many migrations."""
+    if applied < _WORKERS_MIGRATION:
+        return set()
+    [found] = Stream(server).ask([Query(_SELECT_HEARTBEATS, (DEAD_AFTER_MS,))], deadline, last=True)
+    return {tuple(row) for row in found.rows()}
+
+
+def _worker_is_running(server: Server, applied: int, deadline: float) -> bool:
+    """Waits for a new heartbeat, because a broker that was just stopped leaves recent ones behind."""
+    first = latest = heartbeats(server, applied, deadline)
+    end = monotonic() + HEARTBEAT_WAIT_S
+    while latest and latest <= first and monotonic() < end:
+        sleep(_POLL_S)
+        latest = heartbeats(server, applied, deadline + HEARTBEAT_WAIT_S)
+    return not latest <= first
 
 
 def _steps(todo: tuple[Migration, ...], now: int) -> Iterator[Query]:
