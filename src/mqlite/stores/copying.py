@@ -162,7 +162,8 @@ def copy(source: str, target: str, tell: Tell, kind_of: Callable[[str], Kind]) -
                 raise InvalidArgument(f"{new.name} has a queue already: give an empty database")
             if difference:
                 raise Unavailable(
-                    f"{new.name} differs from the source after the copy: {difference}",
+                    f"{new.name} differs from the source after the copy ({difference}): stop every "
+                    "program that has the source open, and run the same command again",
                     reason="storage",
                 )
             new.execute(_DROP_UNFINISHED)
