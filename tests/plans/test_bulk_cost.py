@@ -107,6 +107,18 @@ def large_and_dead(mq: mqlite.Embedded, size: int) -> None:
     testing.later(mq, 1)
 
 
+def large_and_expiring(mq: mqlite.Embedded, size: int) -> None:
+    mq.create_queue("q", dead_letter_on_expire=False)
+    large(mq, size, ttl=1)
+
+
+def large_and_retained(mq: mqlite.Embedded, size: int) -> None:
+    mq.create_queue("q", retain_completed="1h")
+    large(mq, size)
+    for messages in claim_all(mq):
+        mq.complete_batch("q", messages)
+
+
 def dependent(mq: mqlite.Embedded, size: int) -> None:
     """Two steps of `size` jobs each, all completed."""
     mq.enqueue_batch(mqlite.chain(*([mqlite.job("q") for _ in range(size)] for _ in range(2))))
@@ -140,8 +152,13 @@ GROWTH: dict[str, tuple[Prepare, Act]] = {
 LARGE: dict[str, tuple[Prepare, Act]] = {
     "cancel": (large, lambda mq: mq.cancel_matching(queue="q")),
     "retention": (large_and_dead, retention),
+    "purge": (large_and_dead, lambda mq: mq.purge("q")),
+    "delete a queue": (large, delete_queue),
+    "expiry": (large_and_expiring, retention),
+    "retained messages": (large_and_retained, retention),
 }
 DEPENDENT: dict[str, Act] = {
+    "retention": retention,
     "delete": lambda mq: mq.delete_matching(state="completed"),
 }
 

@@ -130,7 +130,7 @@ CASES: dict[str, tuple[Callable[[Database], Operation[Any]], int]] = {
     "give back": (lambda database: undo_claims.give_back(1, held(database)), 1),
     "renew": (lambda database: renew.renew_batch("q", held(database)), 1),
     "sweep leases": (expiring, 4),
-    "redrive groups": (redriving, 4),
+    "redrive groups": (redriving, 5),
     "enqueue a chain": (chaining, 8),
     "cancel a chain": (canceling_a_chain, 60),
 }

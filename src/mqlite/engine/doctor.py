@@ -101,7 +101,7 @@ _RULES_BY_TABLE: Final = {
 }
 """By the latest table that they need: a file of an earlier version has not got all."""
 CHECKS: Final = {
-    broken: Sql.no_lock(f"{sql} LIMIT {_SHOWN}")
+    broken: Sql.no_lock(f"{sql} LIMIT {_SHOWN + 1}")
     for rules in _RULES_BY_TABLE.values()
     for broken, sql in rules.items()
 }
@@ -164,7 +164,8 @@ def examine() -> Steps[list[str]]:
         if rules is _RULES or (yield Statement(SELECT_TABLE, (table,))):
             for problem in rules:
                 if rows := (yield Statement(checks[problem])):
-                    problems.append(f"{problem}: {', '.join(map(str, rows))}")
+                    more = ", and more" if len(rows) > _SHOWN else ""
+                    problems.append(f"{problem}: {', '.join(map(str, rows[:_SHOWN]))}{more}")
     return problems
 
 

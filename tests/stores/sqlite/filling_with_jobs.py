@@ -74,6 +74,11 @@ def delete(mq: mqlite.Embedded) -> None:
     assert mq.list_jobs(state=STATE)
     if WAY_OUT == "command":
         run("bulk", "delete", "--state", STATE)
+    elif WAY_OUT.endswith("retention"):
+        if WAY_OUT.startswith("purge"):
+            assert mq.purge("q").complete
+        CLOCK.advance(2 * 24 * 3600 * 1000)
+        mq.maintain()
     else:
         mq.delete_matching(state=STATE)
     assert not mq.list_jobs(state=STATE)

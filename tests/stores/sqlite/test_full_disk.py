@@ -41,6 +41,8 @@ def test_on_a_full_disk(tmp_path: Path, scenario: str) -> None:
         ("disk", "result", 20_000, "command"),
         ("disk", "rejection", 16_000, "api after a crash"),
         ("disk", "retry", 2_000, "api"),
+        ("disk", "result", 1_000, "retention"),
+        ("disk", "rejection", 100, "purge and retention"),
     ],
 )
 def test_what_workers_have_stored_on_a_full_disk_can_be_deleted(

@@ -21,7 +21,7 @@ from mqlite.engine.jobs import job_search
 from mqlite.engine.messages import browse, deadletters
 from mqlite.engine.messages.browse import Wanted
 from mqlite.engine.names import check_choice, check_name
-from mqlite.engine.state import chunks, delayed, fifo, job_state, removal
+from mqlite.engine.state import chunks, delayed, fifo, job_retention, removal
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Event, Operation, Plan, QueueById, Statement, Steps, operation
 from mqlite.errors import InvalidArgument
@@ -233,7 +233,7 @@ def _forget(ids: Mapping[int, str], dry_run: bool, seqs: Sequence[int]) -> Steps
     """Delete the jobs that have no message; one with a dead letter goes with that."""
     live = {seq for (seq,) in (yield Statement(SELECT_LIVE, (json.dumps(seqs),)))}
     gone = [ids[seq] for seq in seqs if seq not in live]
-    return len(gone) if dry_run else (yield from job_state.delete_finished(gone))
+    return len(gone) if dry_run else (yield from job_retention.delete_finished(gone))
 
 
 def _apply(action: str, queue_id: int, states: Sequence[str], seqs: Sequence[int]) -> Steps[int]:
@@ -256,5 +256,5 @@ def _apply(action: str, queue_id: int, states: Sequence[str], seqs: Sequence[int
         yield from removal.remove(queue_id, dead)
         yield Event("purged", queue_id, len(dead))
     if action == "delete":
-        yield from job_state.delete_finished([ref.job_id for ref in live + dead if ref.job_id])
+        yield from job_retention.delete_finished([ref.job_id for ref in live + dead if ref.job_id])
     return len(rows)

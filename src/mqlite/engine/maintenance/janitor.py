@@ -6,7 +6,7 @@ import json
 from typing import Final
 
 from mqlite.engine import content
-from mqlite.engine.state import failure_history, finished, removal
+from mqlite.engine.state import chunks, failure_history, finished, removal
 from mqlite.engine.state.fifo import IN_STATE, REF, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, UNLOCKED, Many, Plan, Statement, Steps, operation
@@ -145,7 +145,7 @@ def clear_deleted_queue(limit: int = CHUNK) -> Steps[int]:
     queue_id = found[0][0]
     share = max(limit // len(_UNLOCKED), 1)
     held = yield Statement(SELECT_OF_QUEUE, (queue_id, share) * len(_UNLOCKED))
-    if held:
+    if held := held[: (yield from chunks.affordable([row[0] for row in held]))]:
         yield from removal.discard([MessageRef(*row) for row in held])
         return len(held)
     removed = yield from finished.clear(queue_id, limit)

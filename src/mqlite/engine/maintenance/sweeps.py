@@ -15,11 +15,12 @@ from mqlite.engine.maintenance import janitor, retention
 from mqlite.engine.maintenance.retention import Bounds
 from mqlite.engine.schedules import runs
 from mqlite.engine.state import (
+    chunks,
     delayed,
     finished,
     follow_up_runner,
     job_limits,
-    job_state,
+    job_retention,
     lease_expiry,
     stored_values,
     ttl_expiry,
@@ -61,14 +62,14 @@ def passes(bounds: Bounds, retain_runs_ms: int) -> Sequence[Pass]:
         Pass("retention", 60 * SECOND_MS, lambda: retention.retain(bounds)),
         Pass("finished", 60 * SECOND_MS, _forget_finished),
         Pass("runs", 60 * SECOND_MS, lambda: runs.tidy(retain_runs_ms)),
-        Pass("deleted", 60 * SECOND_MS, lambda: _exhaust(janitor.clear_deleted_queue, 1)),
+        Pass("deleted", 60 * SECOND_MS, _clear_deleted_queues),
         Pass("payloads", 3600 * SECOND_MS, _drop_orphans),
     )
 
 
 def recover(holder: str = "") -> Plan[None]:
     """Reclaim the leases of a process that has ended; without a `holder`, of all processes."""
-    return _exhaust(lambda: lease_expiry.recover(holder), lease_expiry.CHUNK)
+    return _exhaust(lambda limit: lease_expiry.recover(holder, limit), lease_expiry.CHUNK)
 
 
 def _run_schedules() -> Plan[Any]:
@@ -97,13 +98,20 @@ def _forget_requests() -> Plan[None]:
 
 def _forget_finished() -> Plan[None]:
     yield from _exhaust(finished.forget, finished.CHUNK)
-    yield from _exhaust(job_state.forget_jobs, job_state.CHUNK)
+    yield from _exhaust(job_retention.forget_jobs, job_retention.CHUNK)
     yield from _exhaust(task_history.forget_history, task_history.CHUNK)
     yield workers.forget_workers()
     yield from _exhaust(stored_values.delete_expired, stored_values.CHUNK)
 
 
-def _exhaust(chunk: Callable[[], Operation[int]], size: int) -> Plan[None]:
-    """Run a chunk after the other until one finds less than `size`."""
-    while (yield chunk()) >= size:
-        pass
+def _clear_deleted_queues() -> Plan[None]:
+    removed, size = 1, janitor.CHUNK
+    while removed:
+        removed, size = yield from chunks.fitting(janitor.clear_deleted_queue, size)
+
+
+def _exhaust(chunk: Callable[[int], Operation[int]], size: int) -> Plan[None]:
+    """Run one chunk after another, until one returns less than the limit that it was given."""
+    found = size
+    while found >= size:
+        found, size = yield from chunks.fitting(chunk, size)

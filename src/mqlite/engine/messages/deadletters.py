@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from mqlite.durations import MAX_MS
 from mqlite.engine import columns
 from mqlite.engine.catalog import Queue, existing_queue
 from mqlite.engine.messages.browse import COUNT
-from mqlite.engine.state import failure_history, fifo, job_state, removal, superseded
+from mqlite.engine.state import chunks, failure_history, fifo, job_state, removal, superseded
 from mqlite.engine.state.fifo import REF, REF_WIDTH, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -182,11 +183,12 @@ def _move(
 ) -> Plan[MoveResult]:
     """Run chunk after chunk. Once something was moved, a failure or a stop ends the plan with
     what was done, so that the count is not lost."""
-    moved, after, more = 0, 0, True
+    moved, after, more, size = 0, 0, True, min(rate or CHUNK, CHUNK)
     try:
         while more and (not limit or moved < limit):
-            size = min(rate or CHUNK, CHUNK, limit - moved if limit else CHUNK)
-            done: Chunk = yield chunk(scope, after, size)
+            wanted = min(size, limit - moved) if limit else size
+            done, fitted = yield from chunks.fitting(partial(chunk, scope, after), wanted)
+            size = fitted if fitted < wanted else size
             moved, after, more = moved + done.number, done.after, done.more
             if rate and more:
                 yield Pause(1000 * max(done.number, 1) // rate)
@@ -260,6 +262,9 @@ def _select(queue: Queue, scope: Scope, after: int, limit: int) -> Steps[Selecte
         seqs = scope.chosen[place : place + limit]
         found = yield Statement(SELECT_THESE_DEAD, (json.dumps(seqs), queue.id))
         last = seqs[-1] if seqs else scope.last
+    found.sort()
+    if (number := (yield from chunks.affordable([row[0] for row in found]))) < len(found):
+        found, last = found[:number], found[number - 1][0]
     meant = [row for row in found if row[0] <= scope.last and row[REF_WIDTH] < scope.before]
     return _selected(meant, Chunk(len(meant), last, last < scope.last))
 

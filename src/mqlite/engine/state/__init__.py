@@ -14,6 +14,7 @@ if not TYPE_CHECKING:
         "finished",
         "follow_up_runner",
         "job_limits",
+        "job_retention",
         "job_state",
         "lease_expiry",
         "receipts",

@@ -12,7 +12,7 @@ from typing import Final, Literal
 
 from mqlite.engine import columns, content
 from mqlite.engine.catalog import Queue
-from mqlite.engine.state import failure_history
+from mqlite.engine.state import chunks, failure_history
 from mqlite.engine.state.fifo import MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Many, Row, Statement, Steps, operation
@@ -80,10 +80,12 @@ def retain(
 
 @operation()
 def forget(limit: int = CHUNK) -> Steps[int]:
-    """Delete those that were retained for as long as their queue says; answers how many."""
+    """Delete those that were retained for as long as their queue says; returns how many, or
+    `limit` if it has left some for the next chunk."""
     now: int = yield NOW
     rows = yield Statement(SELECT_RETAINED_TOO_LONG, (now, limit))
-    return (yield from _delete(rows)) if rows else 0
+    deleted = (yield from _delete(rows)) if rows else 0
+    return limit if deleted < len(rows) else deleted
 
 
 def clear(queue_id: int, limit: int) -> Steps[int]:
@@ -92,6 +94,7 @@ def clear(queue_id: int, limit: int) -> Steps[int]:
 
 
 def _delete(rows: list[Row]) -> Steps[int]:
+    rows = rows[: (yield from chunks.affordable([seq for seq, _ in rows]))]
     yield Many(DELETE, [(seq,) for seq, _ in rows])
     yield from failure_history.forget([seq for seq, _ in rows])
     yield from content.drop([payload_id for _, payload_id in rows])

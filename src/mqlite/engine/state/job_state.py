@@ -33,19 +33,16 @@ from mqlite.engine.steps import (
     Signal,
     Statement,
     Steps,
-    operation,
 )
 from mqlite.errors import Unavailable
 from mqlite.model import MAX_WAIT_MS
 
-CHUNK: Final = 500
 _DEEP: Final = 16
 """A cancellation follows this many steps one by one; beyond, it is cheaper to read the workflow."""
 _SHORT_RESULT_BYTES: Final = 256
 """Such results are written by `END`, as one JSON text that SQLite searches for every row."""
 _KEYED_ROWS: Final = 48
 """SQLite searches a JSON object linearly, for each row: so many rows share one."""
-_KEPT_ON_MS: Final = 3600 * 1000
 
 Ending = Literal["completed", "failed", "canceled"]
 ENDINGS: Final = get_args(Ending)
@@ -159,27 +156,6 @@ BEGIN_LIFE: Final = Sql.write(f"""
      WHERE {_THESE} RETURNING expires_at
 """)
 """The age, the place in the queue and the time to live of a message count from when its job is no longer blocked."""
-SELECT_OLD: Final = Sql.skip_locked("""
-    SELECT job_id FROM mqlite_jobs WHERE forget_at > 0 AND forget_at <= ? ORDER BY forget_at LIMIT ?
-""")
-_NAMED: Final = "job_id IN (SELECT value FROM json_each(?))"
-KEEP_ON: Final = Sql.write(f"""
-    UPDATE mqlite_jobs SET forget_at = ?
-     WHERE {_NAMED} AND ({_OF_MESSAGE.format("seq")} IS NOT NULL OR (
-        SELECT m.seq FROM mqlite_dependencies AS d
-         CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
-         CROSS JOIN mqlite_messages AS m ON m.seq = j.seq
-         WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL)
-    RETURNING job_id
-""")
-# The addition keeps newer versions of SQLite from scanning the index of finished jobs.
-SELECT_SETTLED: Final = Sql.skip_locked(f"""
-    SELECT job_id FROM mqlite_jobs WHERE {_NAMED} AND forget_at + 0 > 0 AND lease_until <= ?
-""")
-FORGET: Final = (
-    Sql.write(f"DELETE FROM mqlite_jobs WHERE {_NAMED} RETURNING seq"),
-    Sql.write(f"DELETE FROM mqlite_dependencies WHERE {_NAMED}"),
-)
 
 
 class _Ended(NamedTuple):
@@ -480,31 +456,3 @@ def _start(phases: Mapping[int, str]) -> Steps[None]:
         rows = yield Statement(LET_IN, (json.dumps(free),))
         for queue_id, number in Counter(queue_id for queue_id, head in rows if head).items():
             yield Ready(queue_id, number)
-
-
-@operation()
-def forget_jobs(limit: int = CHUNK) -> Steps[int]:
-    """Delete jobs that were retained for as long as they asked; answers how many were that old. One
-    stays while it can be redriven, or another may still ask for its result."""
-    now: int = yield NOW
-    old = {id_ for (id_,) in (yield Statement(SELECT_OLD, (now, limit)))}
-    yield from _forget(old, now)
-    return len(old)
-
-
-def delete_finished(ids: Sequence[str]) -> Steps[int]:
-    """Delete finished jobs now; returns how many. One stays as in `forget_jobs`, and while a worker
-    may not know that it was canceled."""
-    now: int = yield NOW
-    rows = (yield Statement(SELECT_SETTLED, (json.dumps(ids), now))) if ids else []
-    return (yield from _forget({id_ for (id_,) in rows}, now))
-
-
-def _forget(ids: set[str], now: int) -> Steps[int]:
-    if not ids:
-        return 0
-    kept = yield Statement(KEEP_ON, (now + _KEPT_ON_MS, json.dumps([*ids])))
-    gone = json.dumps([*ids - {id_ for (id_,) in kept}])
-    deleted, *_ = yield tuple(Statement(sql, (gone,)) for sql in FORGET)
-    yield from failure_history.forget([seq for (seq,) in deleted])
-    return len(deleted)

@@ -7,7 +7,7 @@ from collections import defaultdict
 from typing import Final
 
 from mqlite.engine.catalog import Queue
-from mqlite.engine.state import follow_ups, removal
+from mqlite.engine.state import chunks, follow_ups, removal
 from mqlite.engine.state.fifo import REF, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import EXPIRY_DUE, NOW, Due, Event, QueueById, Statement, Steps, operation
@@ -54,10 +54,11 @@ def expire_active(queue: Queue, now: int) -> Steps[None]:
 @operation()
 def expire(limit: int = CHUNK) -> Steps[int]:
     """Take expired messages out of every live state, locked ones included (source: mqlite);
-    answers how many."""
+    returns how many, or `limit` if it has left some for the next chunk."""
     now: int = yield NOW
     rows = yield Statement(SELECT_EXPIRED, (now, limit))
-    found = [(queue_id, MessageRef(*ref)) for queue_id, *ref in rows]
+    number = yield from chunks.affordable([row[1] for row in rows])
+    found = [(queue_id, MessageRef(*ref)) for queue_id, *ref in rows[:number]]
     running: set[int] = set()
     if jobs := [ref.seq for _, ref in found if ref.job_id]:
         spared = yield Statement(REPRIEVE, (now + _REPRIEVE_MS, json.dumps(jobs)))
@@ -72,6 +73,8 @@ def expire(limit: int = CHUNK) -> Steps[int]:
             yield from removal.discard(expired)
         else:
             yield from _retire(queue, expired)
+    if number < len(rows):
+        return limit
     if len(rows) < limit:
         following = yield Statement(NEXT_EXPIRY)
         if following:

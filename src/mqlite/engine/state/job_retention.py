@@ -1,0 +1,67 @@
+"""Deletes finished jobs, unless a redrive or a dependent job may still need them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final
+
+from mqlite.engine.state import chunks, failure_history
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import NOW, Statement, Steps, operation
+
+CHUNK: Final = 500
+_KEPT_ON_MS: Final = 3600 * 1000
+
+SELECT_OLD: Final = Sql.skip_locked("""
+    SELECT seq, job_id FROM mqlite_jobs
+     WHERE forget_at > 0 AND forget_at <= ? ORDER BY forget_at LIMIT ?
+""")
+_NAMED: Final = "job_id IN (SELECT value FROM json_each(?))"
+KEEP_ON: Final = Sql.write(f"""
+    UPDATE mqlite_jobs SET forget_at = ?
+     WHERE {_NAMED} AND ((SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq) IS NOT NULL OR (
+        SELECT m.seq FROM mqlite_dependencies AS d
+         CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
+         CROSS JOIN mqlite_messages AS m ON m.seq = j.seq
+         WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL)
+    RETURNING job_id
+""")
+# The addition keeps newer versions of SQLite from scanning the index of finished jobs.
+SELECT_SETTLED: Final = Sql.skip_locked(f"""
+    SELECT job_id FROM mqlite_jobs WHERE {_NAMED} AND forget_at + 0 > 0 AND lease_until <= ?
+""")
+FORGET: Final = (
+    Sql.write(f"DELETE FROM mqlite_jobs WHERE {_NAMED} RETURNING seq"),
+    Sql.write(f"DELETE FROM mqlite_dependencies WHERE {_NAMED}"),
+)
+
+
+@operation()
+def forget_jobs(limit: int = CHUNK) -> Steps[int]:
+    """Delete jobs that were retained for as long as they asked; returns how many were that old, or
+    `limit` if it has left some for the next chunk. One stays while it can be redriven, or another may
+    still ask for its result."""
+    now: int = yield NOW
+    old = yield Statement(SELECT_OLD, (now, limit))
+    number = yield from chunks.affordable([seq for seq, _ in old])
+    yield from _forget({id_ for _, id_ in old[:number]}, now)
+    return limit if number < len(old) else number
+
+
+def delete_finished(ids: Sequence[str]) -> Steps[int]:
+    """Delete finished jobs now; returns how many. One stays as in `forget_jobs`, and while a worker
+    may not know that it was canceled."""
+    now: int = yield NOW
+    rows = (yield Statement(SELECT_SETTLED, (json.dumps(ids), now))) if ids else []
+    return (yield from _forget({id_ for (id_,) in rows}, now))
+
+
+def _forget(ids: set[str], now: int) -> Steps[int]:
+    if not ids:
+        return 0
+    kept = yield Statement(KEEP_ON, (now + _KEPT_ON_MS, json.dumps([*ids])))
+    gone = json.dumps([*ids - {id_ for (id_,) in kept}])
+    deleted, *_ = yield tuple(Statement(sql, (gone,)) for sql in FORGET)
+    yield from failure_history.forget([seq for (seq,) in deleted])
+    return len(deleted)
