@@ -91,9 +91,11 @@ def test_the_runs_of_schedules(store: str) -> None:
     assert first["mqlite_maintenance_healthy:schedules"] == 1
 
 
-def test_an_overdue_schedule_is_a_lag() -> None:
+@pytest.mark.parametrize("store", [":memory:", pytest.param("postgres", marks=pytest.mark.slow)])
+def test_an_overdue_schedule_is_a_lag(store: str) -> None:
     clock = ManualClock()
-    with mqlite.open(":memory:", clock=clock) as mq:
+    database = postgres.fresh_schema() if store == "postgres" else store
+    with mqlite.open(database, clock=clock) as mq:
         mq.create_queue("q")
         clock.set(mq.create_schedule("s", queue="q", cron="0 0 1 1 *").next_run_at_ms + 3000)
         with mq.serving(tokens="off", metrics="anonymous") as url:

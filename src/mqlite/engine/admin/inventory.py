@@ -7,7 +7,6 @@ from typing import Final
 import msgspec
 
 from mqlite.engine.messages import browse
-from mqlite.engine.schedules import runs
 from mqlite.engine.state import delayed, lease_expiry, ttl_expiry
 from mqlite.engine.state.fifo import count
 from mqlite.engine.statements import Sql
@@ -41,13 +40,17 @@ SELECT_TOPICS: Final = Sql.no_lock("""
     SELECT s.queue_id, t.name, t.paused
       FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
 """)
+NEXT_RUN: Final = Sql.no_lock("""
+    SELECT next_run_at FROM mqlite_schedules
+     WHERE paused = 0 AND next_run_at > 0 ORDER BY next_run_at LIMIT 1
+""")
 NEXT_DUE: Final = {
     "locks": lease_expiry.NEXT_EXPIRY,
     "scheduled": delayed.NEXT_DUE,
     "ttl": ttl_expiry.NEXT_EXPIRY,
-    "schedules": runs.SELECT_NEXT,
+    "schedules": NEXT_RUN,
 }
-"""By maintenance task; the last column is when its earliest work falls due."""
+"""When the earliest work falls due, by maintenance task."""
 
 
 class QueueCounts(msgspec.Struct, frozen=True):
@@ -86,7 +89,7 @@ def count_messages() -> Steps[Inventory]:
     lags = {}
     for task, sql in NEXT_DUE.items():
         due = yield Statement(sql)
-        lags[task] = max(now - due[0][-1], 0) if due else 0
+        lags[task] = max(now - due[0][0], 0) if due else 0
     return Inventory(now, queues, lags)
 
 
