@@ -39,12 +39,16 @@ SELECT_HEAVY: Final = Sql.no_lock(f"SELECT 1 WHERE {' OR '.join(_MEASURES)}")
 def affordable(seqs: Sequence[int]) -> Steps[int]:
     """How many of these messages or jobs, counted from the first, one transaction may handle. That
     is at least one, unless there are none."""
-    number = len(seqs)
-    while number > 1 and (
-        yield Statement(SELECT_HEAVY, [json.dumps(seqs[:number])] * len(_MEASURES))
-    ):
-        number = max(number // _DIVISOR, 1)
+    if len(seqs) < 2 or not (yield _is_heavy(seqs)):
+        return len(seqs)
+    number = 1  # searched upwards, because a measurement costs as much as it finds
+    while not (yield _is_heavy(seqs[: 2 * number])) and 2 * number < len(seqs):
+        number *= 2
     return number
+
+
+def _is_heavy(seqs: Sequence[int]) -> Statement:
+    return Statement(SELECT_HEAVY, [json.dumps(seqs)] * len(_MEASURES))
 
 
 def fitting(chunk: Callable[[int], Operation[T]], size: int) -> Plan[tuple[T, int]]:
