@@ -22,7 +22,7 @@ class Site:
     """A folder with the application, and its queue."""
 
     def __init__(self, folder, mq, environment):
-        self.folder, self.mq, self._environment = folder, mq, environment
+        self.folder, self.mq, self.environment = folder, mq, environment
         self.workers = []
         shutil.copy(Path(__file__).with_name("application.py"), folder)
 
@@ -33,16 +33,26 @@ class Site:
         """A worker; unless something is declared, for the queue `q` with these options."""
         if not (self.folder / "settings.json").exists():
             self.declare({"q": options})
+        inherited = {k: v for k, v in os.environ.items() if not k.startswith("MQLITE_")}
         with (self.folder / "log").open("a") as log:
             worker = subprocess.Popen(
                 [sys.executable, "-m", "mqlite", "worker", app, *flags],
                 cwd=self.folder,
-                env=os.environ | self._environment,
+                env=inherited | self.environment,
                 stdout=log,
                 stderr=log,
             )
         self.workers.append(worker)
         return worker
+
+    def move_settings_to_file(self, source, **settings):
+        """Only the module `shop`, with this source, knows the queue: from the file `dotenv`."""
+        (self.folder / "shop.py").write_text(source)
+        self.write_settings(**(settings or self.environment))
+        self.environment = {}
+
+    def write_settings(self, **settings):
+        (self.folder / "dotenv").write_text(json.dumps(settings))
 
     def enqueue(self, action, name, queue="q", **options):
         return self.mq.enqueue(queue, json=[action, name], id=name, **options)

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import re
 import shutil
 import sys
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from typing import Any, Final
 
+import click
 import msgspec
 
 import mqlite
@@ -26,10 +29,13 @@ from mqlite.cli.worker_app import (
     load,
     log_to_stderr,
     open_queue,
+    target_variables,
 )
 from mqlite.durations import to_ms
+from mqlite.errors import MqliteError
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.frontend.workers import Workers
+from mqlite.receiver.logins import is_refusal
 from mqlite.receiver.options import DEFAULT_DRAIN, MAX_CONCURRENCY, MAX_WEIGHT
 from mqlite.runtime.quoting import in_one_line
 from mqlite.supervisor.children import ChildHandle, ChildOptions
@@ -74,6 +80,7 @@ def worker(session: Session, app: str, **flags: Any) -> None:
     options = ChildOptions(
         "mqlite.cli.worker_child",
         arguments,
+        os.environ.copy(),
         flags["max_jobs_per_child"] or 0,
         _size(flags["max_memory_per_child"]),
     )
@@ -81,7 +88,7 @@ def worker(session: Session, app: str, **flags: Any) -> None:
     ended: tuple[Workers | Supervisor, bool] | None = None
     # A child could not import the running script.
     if not (flags["in_process"] or app.startswith("__main__:")):
-        ended = _supervise(session, options, processes)
+        ended = _supervise(options, processes)
     if ended is None:
         if (processes or 1) > 1 or options.max_jobs or options.max_memory:
             raise CommandError(
@@ -97,6 +104,7 @@ def worker(session: Session, app: str, **flags: Any) -> None:
 
 def _arguments(session: Session, app: str, flags: dict[str, Any]) -> WorkerArguments:
     durations = {name: flags[name] for name in ("grace", "drain_timeout") if flags[name]}
+    given = click.get_current_context().params
     return WorkerArguments(
         app=app,
         queues=[*flags["queues"]],
@@ -110,6 +118,8 @@ def _arguments(session: Session, app: str, flags: dict[str, Any]) -> WorkerArgum
         spawn=bool(flags["processes"]),
         endpoint=session.target.endpoint,
         token=session.target.token,
+        target_flags=(given["endpoint"], given["token"]),
+        target_variables=target_variables(),
         argv=sys.argv,
         tracebacks=not flags["no_tracebacks"],
     )
@@ -138,39 +148,43 @@ def _size(text: str | None) -> int:
     return size
 
 
-def _supervise(
-    session: Session, options: ChildOptions, processes: int | None
-) -> tuple[Supervisor, bool] | None:
+def _supervise(options: ChildOptions, processes: int | None) -> tuple[Supervisor, bool] | None:
     """None where the application's queue cannot be shared with children."""
     arguments, supervisor = options.arguments, Supervisor(options, processes)
+    refused: tuple[StoreAddress, MqliteError] | None = None
     while True:
         child = start_child(options)
         assert child.hello is not None
-        store = msgspec.convert(child.hello.store, StoreAddress | None)
-        if store is not None and not store.shared:
+        store = msgspec.convert(child.hello.store, StoreAddress)
+        if not store.shared:
             dismiss(child)
             return None
+        if refused is not None and refused[0] == store:
+            dismiss(child)
+            raise refused[1]
         log_to_stderr(arguments)
         try:
-            with _opened(session, store, arguments, child) as mq, _shown(supervisor, arguments):
+            with _opened(store, arguments, child) as mq, _shown(supervisor, arguments):
                 queues = child.hello.queues
                 _log_start(mq, [(q.queue, q.name, q.settings["concurrency"]) for q in queues])
-                return supervisor, supervisor.run(mq, child)
-        except Redeclared:
-            _log.warning("the application now declares other queues or options; starting again")
+                return supervisor, supervisor.run(mq, child, partial(store.follow, mq))
+        except Redeclared as change:
+            refused = None
+            _log.warning("the application now %s; starting again", change)
+        except MqliteError as error:
+            if not is_refusal(error):
+                raise
+            refused = store, error
+            _log.warning("%s; starting again to read new credentials", error)
 
 
 @contextmanager
-def _opened(
-    session: Session, store: StoreAddress | None, arguments: WorkerArguments, child: ChildHandle
-) -> Iterator[MQ]:
+def _opened(store: StoreAddress, arguments: WorkerArguments, child: ChildHandle) -> Iterator[MQ]:
     """The supervisor's own handle on the queue that the child has opened."""
     try:
         opening: AbstractContextManager[MQ]
-        if store is None:
-            opening = session.connect()
-        elif store.location:
-            opening = store.open()
+        if store.location:
+            opening = store.opened()
         else:
             opening = open_queue(load(arguments), arguments).blocking()
         with opening as mq:

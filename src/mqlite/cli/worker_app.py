@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from importlib import import_module
 from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 
 import mqlite
-from mqlite.cli.connect import open_embedded
+from mqlite.cli.connect import Address, choose_target, embedded, open_embedded
 from mqlite.cli.streams import CommandError
 from mqlite.durations import to_ms
 from mqlite.queue import MQ, AsyncMQ
@@ -23,11 +25,13 @@ from mqlite.runtime.safe_logging import LineHandler
 _OURS: Final = os.path.dirname(mqlite.__file__)
 CLEAR_LINE: Final = "\r\x1b[K"
 _DURATIONS: Final = ("dlq_max_age", "retain_runs", "timeout", "connect_timeout", "retry_for")
+_DRIVER_VARIABLE: Final = re.compile(r"(MQLITE_|PG|SSL_|KRB5).*|\w+_PROXY", re.IGNORECASE)
 
 
 class WorkerArguments(msgspec.Struct):
     """What the command line says; children get it from the supervisor. `live`: the supervisor shows a line
-    of counters on the terminal."""
+    of counters on the terminal. `endpoint` and `token` were chosen by `target_flags` and
+    `target_variables`."""
 
     app: str
     queues: list[str]
@@ -41,8 +45,20 @@ class WorkerArguments(msgspec.Struct):
     spawn: bool
     endpoint: str
     token: str
+    target_flags: tuple[str | None, str | None]
+    target_variables: list[str | None]
     argv: list[str]
     tracebacks: bool = True
+
+    def target(self) -> Address:
+        """Importing the application may have changed the environment, as `load_dotenv` does."""
+        if target_variables() == self.target_variables:
+            return Address(self.endpoint, self.token)
+        return choose_target(*self.target_flags)
+
+
+def target_variables() -> list[str | None]:
+    return [os.environ.get(name) for name in ("MQLITE_ENDPOINT", "MQLITE_TOKEN")]
 
 
 class Application(NamedTuple):
@@ -61,7 +77,7 @@ def load(arguments: WorkerArguments) -> Application:
     elif isinstance(found, MQ | AsyncMQ):
         application = Application(found.workers, lambda: found)
     elif hasattr(type(found), "_worker_setup"):
-        application = Application(*found._worker_setup(arguments.endpoint, arguments.token))
+        application = Application(*found._worker_setup(*arguments.target()))
         max_running = max_running or concurrency
         concurrency = concurrency or max_running
     else:
@@ -127,8 +143,8 @@ def open_queue(application: Application, arguments: WorkerArguments) -> MQ | Asy
     """The handle for handlers, to be closed by the caller. It is async if they need an event loop."""
     if application.open is not None:
         mq = application.open()
-    elif arguments.endpoint:
-        mq = mqlite.connect(arguments.endpoint, token=arguments.token)
+    elif (broker := arguments.target()).endpoint:
+        mq = mqlite.connect(broker.endpoint, token=broker.token)
     else:
         mq = open_embedded()
     own = mq.__dict__.get("workers") is application.workers
@@ -143,15 +159,21 @@ def open_queue(application: Application, arguments: WorkerArguments) -> MQ | Asy
 
 class StoreAddress(msgspec.Struct):
     """How the supervisor opens the application's queue. Without a `location` it cannot do so from a
-    description; if the queue is not `shared`, no other process can use it at all."""
+    description; if the queue is not `shared`, no other process can use it at all.
+
+    `place` names the database without credentials. `variables` are those that drivers read, such as
+    PGPASSWORD. It is `ambient` if the application has left the choice to flags and environment."""
 
     location: str = ""
     token: str | None = None
     options: dict[str, Any] = {}
     shared: bool = True
+    place: str = ""
+    variables: dict[bytes, bytes] = {}
+    ambient: bool = False
 
     @classmethod
-    def of(cls, mq: MQ | AsyncMQ) -> StoreAddress:
+    def of(cls, mq: MQ | AsyncMQ, *, ambient: bool) -> StoreAddress:
         target, opened = getattr(mq, "_target", None), getattr(mq, "opened", None)
         if target is None and (opened is None or opened.database is None):
             return cls(shared=False)
@@ -165,13 +187,60 @@ class StoreAddress(msgspec.Struct):
         for name in options.keys() & _DURATIONS:
             options[name] = to_ms(options[name], name) / 1000
         if target is not None:
-            return cls(target.base_url, target.token, options)
-        return cls(os.fspath(source.database), None, options)
+            location, token = target.base_url, target.token
+        else:
+            location, token = os.fspath(source.database), None
+        place = str(source.location) if _takes_login(mq) else location
+        variables = _driver_variables()
+        return cls(location, token, options, place=place, variables=variables, ambient=ambient)
 
-    def open(self) -> MQ:
-        if self.token is None:
-            return mqlite.open(self.location, **self.options)
-        return mqlite.connect(self.location, token=self.token, **self.options)
+    @contextmanager
+    def opened(self) -> Iterator[MQ]:
+        """The queue, with the child's `variables` in this process until the block ends."""
+        before = _driver_variables()
+        _set_driver_variables(self.variables)
+        try:
+            if self.token is not None:
+                with mqlite.connect(self.location, token=self.token, **self.options) as client:
+                    yield client
+            elif self.ambient:
+                with embedded(self.location) as mq:
+                    yield mq
+            else:
+                with mqlite.open(self.location, **self.options) as mq:
+                    yield mq
+        finally:
+            _set_driver_variables(before)
+
+    def follow(self, mq: Any, store: Any) -> bool:
+        """Give `mq`, which was opened from this address, the login of a later child's address. Returns
+        False if that names another database."""
+        later = msgspec.convert(store, StoreAddress)
+        if later.place != self.place:
+            return False
+        if later.location and _takes_login(mq):
+            _set_driver_variables(later.variables)
+            mq.core.store.location.use_login(later.location)
+        return True
+
+
+def _takes_login(mq: Any) -> bool:
+    """Whether it can change its credentials while it is open, as on PostgreSQL."""
+    return hasattr(mq, "opened") and hasattr(mq.opened.location, "use_login")
+
+
+def _driver_variables() -> dict[bytes, bytes]:
+    """As bytes, because a value need not be valid Unicode."""
+    names = filter(_DRIVER_VARIABLE.fullmatch, [*os.environ])
+    return {os.fsencode(name): os.fsencode(os.environ[name]) for name in names}
+
+
+def _set_driver_variables(wanted: dict[bytes, bytes]) -> None:
+    present = _driver_variables()
+    for name, value in wanted.items() - present.items():
+        os.environ[os.fsdecode(name)] = os.fsdecode(value)
+    for name in present.keys() - wanted.keys():
+        del os.environ[os.fsdecode(name)]
 
 
 def log_to_stderr(arguments: WorkerArguments) -> None:

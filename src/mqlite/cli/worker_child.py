@@ -57,7 +57,9 @@ def _prepare_process(arguments: WorkerArguments) -> None:
     if arguments.spawn:
         import multiprocessing
 
-        multiprocessing.set_start_method("spawn")
+        # Only the default changes: after `set_start_method` the application could not call it.
+        default = multiprocessing.context._default_context
+        default._default_context = multiprocessing.get_context("spawn")  # type: ignore[attr-defined]
 
 
 def _serve(link: Link, arguments: WorkerArguments) -> None:
@@ -69,7 +71,7 @@ def _serve(link: Link, arguments: WorkerArguments) -> None:
             f"--max-memory-per-child is {cap >> 20} MiB, but a process needs {used >> 20} MiB before"
             " its first job"
         )
-    child = Child(link, workers, StoreAddress.of(mq) if application.open else None)
+    child = Child(link, workers, StoreAddress.of(mq, ambient=application.open is None))
     if isinstance(mq, AsyncMQ):
         asyncio.run(_serve_async(child, workers, mq))
         return

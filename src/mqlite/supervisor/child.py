@@ -17,11 +17,13 @@ from typing import Any, Final, ParamSpec, TypeVar, cast
 
 from mqlite.api.messages import BaseMessage
 from mqlite.clock import Clock, SystemClock
+from mqlite.errors import Unavailable
 from mqlite.receiver.attempts import describe
 from mqlite.receiver.claims import Batch, Claim, ClaimState
 from mqlite.receiver.frontend.shutdown import SIGNAL_POLL_S, caught
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.handlers import LocalExecutor, current_batch
+from mqlite.receiver.logins import is_refusal
 from mqlite.receiver.outcomes import Complete, Decided, Outcome
 from mqlite.receiver.reports import log
 from mqlite.receiver.tracebacks import location_of, raised
@@ -120,6 +122,8 @@ class _ChildExecutor(LocalExecutor):
     def end(self, batch: Batch, decided: Sequence[Decided]) -> bool:
         if self.listener.link.forked:  # the handler has forked, and ended in the new process too
             os._exit(_exit_status(decided[0]))
+        if decided and isinstance(decided[0], Unavailable) and is_refusal(decided[0]):
+            self.listener.fail(decided[0])  # a new child reads the login again
         return super().end(batch, decided)
 
 

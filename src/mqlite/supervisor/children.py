@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -17,10 +17,13 @@ from mqlite.supervisor.slots import Slots
 
 
 class ChildOptions(NamedTuple):
-    """How children are started: `main` of the module `entry` gets `arguments`. A limit of 0 is none."""
+    """How children are started: `main` of the module `entry` gets `arguments`. A limit of 0 is none.
+
+    `environment` is the command's original one, so that each child reads the application's settings anew."""
 
     entry: str
     arguments: Any
+    environment: Mapping[str, str]
     max_jobs: int = 0
     max_memory: int = 0
 
@@ -59,13 +62,15 @@ class ChildHandle:
     def __init__(self, options: ChildOptions, now: int, *, isolated: bool = False) -> None:
         self.slots = Slots()
         try:
-            self.process = Process(options.entry, self.slots.name)
+            self.process = Process(options.entry, self.slots.name, options.environment)
         finally:
             self.slots.close_name()
         self.process.socket.setblocking(False)
         self.isolated = isolated
         self.started = self.heard = now
         self.hello: protocol.Hello | None = None
+        self.ready_at = 0
+        """When it said `hello`."""
         self.failure: protocol.Failed | None = None
         """Why it could not start."""
         self.assignments: dict[int, Assignment] = {}

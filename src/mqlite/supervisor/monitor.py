@@ -39,13 +39,15 @@ _HEALTHY_MS: Final = 10_000
 _FIRST_PAUSE_MS: Final = 250
 _LONGEST_PAUSE_MS: Final = 60_000
 _UNAVAILABLE_PAUSE_MS: Final = 2000
+_NEW_LOGIN_MS: Final = 3000
+"""While the database refuses the login, a child of this age is replaced to read it again."""
 _MOST_ISOLATED: Final = 4
 _MOST_STARTING: Final = 2
 _ISOLATED_IDLE_MS: Final = 1000
 
 
 class Redeclared(Exception):
-    """A new child has loaded other handlers or options than the first: the code has changed."""
+    """A new child has other handlers, options or another database than the first. The text says which."""
 
 
 class Monitor:
@@ -70,6 +72,8 @@ class Monitor:
         self._paused: bool | None = None
         self._polled: ChildHandle | None = None
         self._stopped = False
+        self._replacing = False
+        """Whether a child has been ready, so that further ones may load changed settings."""
         self._reaped = threading.Condition(pool.lock)
         self._thread = daemon(self._run, "mqlite children")
         if first is not None:
@@ -208,7 +212,7 @@ class Monitor:
                 case protocol.Retire(reason):
                     self.retire(child, reason)
                 case protocol.StopWorker(abandon):
-                    pool.stop_worker(abandon)
+                    pool.shared.stop_worker(abandon)
                     self.retire(child, "a handler has stopped it")
         if completed:
             child.last_ended = completed[-1].ended
@@ -221,9 +225,16 @@ class Monitor:
         child.process.pid = child.hello.pid
         child.first_memory = child.process.memory()
         self._check_at = 0
+        child.ready_at = self._now()
+        change = ""
         if not child.hello.same_work(self._pool.hello):
+            change = "declares other queues or options"
+        elif self._replacing and not self._pool.shared.follow(child.hello.store):
+            change = "uses another database"
+        self._replacing = True
+        if change:
             child.retired = True
-            self._pool.run.fail(Redeclared())
+            self._pool.run.fail(Redeclared(change))
 
     def _done(self, child: ChildHandle, report: protocol.DoneFrame) -> None:
         child.last_ended = report.ended
@@ -251,6 +262,7 @@ class Monitor:
                 self._reap(child, code, now)
             else:
                 self._check(child, now)
+        self._check_login(now)
         if self.main is not None and self.main.retired:
             self.main = None
         self._pool.judge_overdue(now)
@@ -263,6 +275,14 @@ class Monitor:
         # Resting between two jobs of a steady stream would cost a wake-up for each.
         recent = any(now - child.last_ended < _BUSY_MS for child in self.children)
         self._check_at = now + (_BUSY_MS if busy or waits or recent else _IDLE_MS)
+
+    def _check_login(self, now: int) -> None:
+        """Only a new child can read new credentials, and the old one needs them too."""
+        main = self.main
+        if self._pool.shared.login.since is None or main is None or main.hello is None:
+            return
+        if not main.retired and now - main.ready_at >= _NEW_LOGIN_MS:
+            self.retire(main, "the database refuses the login")
 
     def _check(self, child: ChildHandle, now: int) -> None:
         self._read(child)  # it may have used the ring just as polling ended

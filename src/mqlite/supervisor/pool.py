@@ -11,7 +11,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
@@ -24,6 +24,7 @@ from mqlite.receiver.dispatcher.heartbeats import Heartbeats
 from mqlite.receiver.dispatcher.polling import Source
 from mqlite.receiver.dispatcher.run_loop import Run
 from mqlite.receiver.lanes import QueueLane
+from mqlite.receiver.logins import LoginWatch
 from mqlite.receiver.options import ReceiverSettings
 from mqlite.receiver.outcomes import RELEASE, Outcome, Reject
 from mqlite.receiver.reports import log
@@ -46,6 +47,17 @@ Offenders = dict[tuple[str, int], None]
 """The queues and numbers of messages that have ended a child. They run in isolation from then on."""
 
 
+class SharedByPools(NamedTuple):
+    """`follow` takes over the login of a new child's `Hello.store`; it returns False if that child uses
+    another database."""
+
+    offenders: Offenders
+    stop_worker: Callable[[bool], object]
+    heartbeats: Heartbeats
+    login: LoginWatch
+    follow: Callable[[Any], bool]
+
+
 class ChildPool:
     """An `Executor`, with its dispatcher `run`. `first` is a child that has said `hello`, if there is one."""
 
@@ -57,12 +69,10 @@ class ChildPool:
         options: ChildOptions,
         hello: protocol.Hello,
         first: ChildHandle | None,
-        offenders: Offenders,
-        stop_worker: Callable[[bool], object],
-        heartbeats: Heartbeats,
+        shared: SharedByPools,
     ) -> None:
         self.hello = hello
-        self.stop_worker = stop_worker
+        self.shared = shared
         self.lock = threading.RLock()
         self.waiting: deque[Batch] = deque()
         """For the main child."""
@@ -72,13 +82,15 @@ class ChildPool:
         """Failed attempts that no child has judged yet, and until when one may."""
         self._mq = mq
         self._now = mq.clock.elapsed
-        self._offenders = offenders
+        self._offenders = shared.offenders
         self._most = hello.pool.max_running or NEVER
         self._assigned: dict[Batch, Assignment] = {}
         self._judged_by_child = {each.queue for each in hello.queues if each.judges}
         lanes = [self._lane(each) for each in hello.queues]
         source = Source(mq, mq.blocking(), mq.clock, mq.remote)
-        self.run = Run(source, lanes, hello.pool, self, wait_for_queues=True, heartbeats=heartbeats)
+        self.run = Run(
+            source, lanes, hello.pool, self, wait_for_queues=True, heartbeats=shared.heartbeats
+        )
         self.monitor = Monitor(self, options, mq.clock, first)
 
     def begin(self, finished: Callable[[], object]) -> Run:

@@ -12,6 +12,7 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -30,11 +31,11 @@ class Process:
     """A new interpreter that calls `main` of the module `entry`. It shares no state with this one, as with
     `spawn`. Raises OSError."""
 
-    def __init__(self, entry: str, memory: int | str) -> None:
+    def __init__(self, entry: str, memory: int | str, variables: Mapping[str, str]) -> None:
         self.socket, theirs = socket.socketpair()
         flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
         command = [sys.executable, *flags, "-c", _BOOTSTRAP.format(entry)]
-        environment = os.environ | {
+        environment = {**variables} | {
             SOCKET_VARIABLE: str(theirs.fileno()),
             _PATH_VARIABLE: os.pathsep.join(map(str, sys.path)),
         }

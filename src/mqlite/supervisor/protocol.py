@@ -111,7 +111,7 @@ class Declared(msgspec.Struct):
 
 
 class Hello(_Frame):
-    """The child is ready. `store` says how to open the application's own queue, if it has one."""
+    """The child is ready. `store` says how to open the queue that it has opened."""
 
     pid: int
     queues: list[Declared]

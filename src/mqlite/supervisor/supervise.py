@@ -6,7 +6,8 @@ import gc
 import selectors
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -14,10 +15,11 @@ from mqlite.clock import SystemClock
 from mqlite.errors import MqliteError, Unavailable
 from mqlite.receiver.dispatcher.heartbeats import Heartbeats
 from mqlite.receiver.frontend.shutdown import run_together
+from mqlite.receiver.logins import PATIENCE_MS, LoginWatch
 from mqlite.receiver.reports import Counts, log
 from mqlite.supervisor import protocol
 from mqlite.supervisor.children import ChildHandle, ChildOptions
-from mqlite.supervisor.pool import ChildPool, Offenders
+from mqlite.supervisor.pool import ChildPool, Offenders, SharedByPools
 from mqlite.supervisor.processes import describe_exit
 
 if TYPE_CHECKING:
@@ -68,7 +70,7 @@ def _wait_for_hello(child: ChildHandle) -> None:
                         raise Unavailable(message.reason, reason=message.unavailable)
                     raise StartFailed(message.reason)
                 if isinstance(message, protocol.Hello):
-                    child.hello = message
+                    child.hello, child.ready_at = message, SystemClock().elapsed()
                     return
             if code is not None:
                 raise StartFailed(f"the worker's process {describe_exit(code)} as it started")
@@ -96,18 +98,17 @@ class Supervisor:
         self._pools: list[ChildPool] = []
         self._offenders: Offenders = {}
 
-    def run(self, mq: BaseMQ, first: ChildHandle) -> bool:
+    def run(self, mq: BaseMQ, first: ChildHandle, follow: Callable[[Any], bool]) -> bool:
         """Until a signal or a permanent error, which it raises; returns whether every handler could
-        finish. After Redeclared it can be run again, with a new child."""
+        finish. After Redeclared it can be run again, with a new child. For `follow` see `SharedByPools`."""
         assert first.hello is not None
         # Only our own objects live here, and few are in cycles: collections would be a sixth of a drain.
         gc.freeze()
         gc.set_threshold(_GC_THRESHOLD)
-        heartbeats = Heartbeats(mq)
+        login = LoginWatch(PATIENCE_MS + 3 * (first.ready_at - first.started))
+        shared = SharedByPools(self._offenders, self._stop, Heartbeats(mq, login), login, follow)
         pools = [
-            ChildPool(
-                mq, self._options, first.hello, child, self._offenders, self._stop, heartbeats
-            )
+            ChildPool(mq, self._options, first.hello, child, shared)
             for child in [first, *[None] * ((self._processes or 1) - 1)]
         ]
         self._pools += pools

@@ -32,6 +32,7 @@ from mqlite.errors import Closed, MqliteError, PermissionDenied, Unsupported
 from mqlite.receiver.attempt_reports import report_of, waited_ms
 from mqlite.receiver.claims import Batch, Claim
 from mqlite.receiver.lanes import WorkerStamp
+from mqlite.receiver.logins import LoginWatch
 from mqlite.receiver.replies import PREFIX as REPLIES
 from mqlite.receiver.reports import log
 from mqlite.requests.activity import Heartbeat
@@ -50,9 +51,10 @@ _LAST_BUCKET: Final = len(BOUNDS_MS) - 1
 
 class Heartbeats:
     """One thread for a worker, which may have several dispatchers. It stops them when it is told to
-    drain. A heartbeat that fails never ends the worker."""
+    drain. A heartbeat that fails ends the worker only if `login` gives up."""
 
-    def __init__(self, mq: BaseMQ) -> None:
+    def __init__(self, mq: BaseMQ, login: LoginWatch | None = None) -> None:
+        self.login = login
         self._mq = mq
         self._clock = clock = mq.clock
         self._host = socket.gethostname().encode(errors="replace").decode()
@@ -127,6 +129,8 @@ class Heartbeats:
                         time.monotonic() + HEARTBEAT_MS / 1000 - _NEWS_S,
                         False,
                     )
+                    if self.login is not None:
+                        self.login.accepted()
                 except (Unsupported, Closed):  # an older broker, or the end
                     self._supported = False
                     return
@@ -137,6 +141,9 @@ class Heartbeats:
                         # The id belongs to another credential, as after a key rotation.
                         self._worker.id = self._new_id()
                     told, failing = None, True
+                    if self.login and self.login.gives_up(error, self._clock.elapsed()):
+                        for run in self._runs:
+                            run.fail(error)
             if last:
                 return
             self._stop.wait(_NEWS_S)

@@ -22,6 +22,7 @@ from mqlite.receiver.dispatcher.settling import Settler
 from mqlite.receiver.dispatcher.skipped_runs import SkippedRuns
 from mqlite.receiver.executor import Executor
 from mqlite.receiver.lanes import QueueLane
+from mqlite.receiver.logins import LoginWatch
 from mqlite.receiver.options import PoolSettings
 from mqlite.receiver.outcomes import COMPLETE, RELEASE, Outcome, Reject
 from mqlite.receiver.reports import Reporter
@@ -81,7 +82,9 @@ class Run:
         self._cancellations = Cancellations(source.calls, self.lanes, inflight.held)
         self._skipped = SkippedRuns(source.calls, inflight.held)
         self._settler = Settler(source.calls, self.lanes, inflight, clock, self.fail)
-        self._heartbeats = heartbeats or Heartbeats(source.calls)
+        # Only the command waits for queues, and a process manager can start it with a new login.
+        login = LoginWatch() if wait_for_queues else None
+        self._heartbeats = heartbeats or Heartbeats(source.calls, login)
         self._heartbeats.add(self)
 
     def start(self, finished: Callable[[], object]) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import re
 import secrets
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cache
 from importlib import reload
@@ -52,7 +51,7 @@ class PostgresLocation:
     """A database on a server. `parameters` are libpq's, credentials among them; nobody shows them.
     `prepares` is whether statements may be prepared."""
 
-    parameters: Mapping[str, Any] = field(repr=False)
+    parameters: dict[str, Any] = field(repr=False)
     schema: str
     connections: int
     prepares: bool = True
@@ -69,6 +68,13 @@ class PostgresLocation:
 
     def __repr__(self) -> str:
         return f"<PostgresLocation {self}>"
+
+    def use_login(self, url: str) -> None:
+        """Open further connections with the credentials of this URL, which names the same database."""
+        parameters = parse_location(url).parameters
+        self.parameters.update(parameters)
+        for name in self.parameters.keys() - parameters.keys():
+            del self.parameters[name]
 
     @property
     def program(self) -> str:

@@ -1,0 +1,47 @@
+"""Recognizes that a server refuses a worker's credentials, which no retry with the same ones can fix."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from mqlite.errors import MqliteError, Unauthenticated, Unavailable
+
+PATIENCE_MS: Final = 10_000
+"""How long `mqlite worker` retries refused credentials. A secret store may lag behind the server."""
+_REFUSALS: Final = (
+    "authentication failed",
+    "not permitted to log in",
+    "no password supplied",
+    "no such user",
+    "pg_hba.conf",
+    "permission denied for database",
+    'FATAL:  role "',
+    "refuses the token",
+)
+"""A refused connection has no error code. Any other text may describe an outage, which passes."""
+
+
+def is_refusal(error: BaseException) -> bool:
+    if isinstance(error, Unavailable):
+        return any(words in str(error) for words in _REFUSALS)
+    return isinstance(error, Unauthenticated)
+
+
+class LoginWatch:
+    """Follows the results of a worker's heartbeats. `since` is when the present refusals began."""
+
+    def __init__(self, patience_ms: int = PATIENCE_MS) -> None:
+        self.since: int | None = None
+        self._patience_ms = patience_ms
+
+    def accepted(self) -> None:
+        self.since = None
+
+    def gives_up(self, error: MqliteError, now: int) -> bool:
+        """Note a failed heartbeat; returns whether the worker must end."""
+        if not is_refusal(error):
+            self.since = None
+            return False
+        if self.since is None:
+            self.since = now
+        return now - self.since >= self._patience_ms
