@@ -1,8 +1,10 @@
 """No setting of an app is silently ignored or misread."""
 
+import socket
 import sqlite3
 import subprocess
 import sys
+import tracemalloc
 from contextlib import closing
 from dataclasses import dataclass
 from uuid import uuid4
@@ -117,6 +119,38 @@ def test_oversized_arguments_are_refused_before_they_are_decoded(app):
         assert larger.task(store).enqueue(*values).status().state == "queued"
 
 
+@pytest.mark.parametrize("wrap", [str, str.encode, lambda text: {"files": [text]}])
+def test_an_oversized_text_is_refused_before_it_is_encoded(app, wrap):
+    task, value = app.task(name="t")(lambda value: None), wrap("\0" * 10_000_000)
+    task.enqueue("")
+    tracemalloc.start()
+    try:
+        with pytest.raises(mqlite.MessageTooLarge, match="the limit is 1048576"):
+            task.enqueue(value)
+        assert tracemalloc.get_traced_memory()[1] < 5_000_000
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.slow
+def test_a_worker_says_that_it_ignores_its_endpoint(tmp_path):
+    (tmp_path / "shop.py").write_text(
+        "import mqlite\napp = mqlite.App('jobs.db')\napp.task(name='t')(lambda: 7)"
+    )
+    command = [sys.executable, "-m", "mqlite", "worker", "shop:app"]
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        command += ["--endpoint", f"http://127.0.0.1:{unused.getsockname()[1]}"]
+        with (
+            closing(mqlite.App(tmp_path / "jobs.db")) as app,
+            subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as worker,
+        ):
+            try:
+                assert app.task(name="t")(lambda: 0).enqueue().result("60s") == 7
+            finally:
+                worker.terminate()
+            assert "--endpoint and MQLITE_ENDPOINT are ignored" in worker.communicate()[1]
+
+
 @pytest.fixture
 def database():
     """The URL of an empty database, whose `public` no other test uses."""
@@ -161,6 +195,24 @@ def test_tables_that_the_previous_release_put_in_public_are_found(database, capl
         assert app.get_job(job.id).status().state == "queued"
     assert schemas(database) == ["public"]
     assert "an earlier version created in schema public" in caplog.text
+
+
+@pytest.mark.slow
+def test_messages_in_both_schemas_are_warned_of(database, caplog):
+    for url in database, f"{database}&schema=jobs":
+        with closing(mqlite.App(url)) as earlier:
+            job = earlier.task(sync).enqueue("a")
+    with psycopg.connect(database) as db:
+        db.execute("UPDATE mqlite_ledger SET applied_at = 1 WHERE version <= 12")
+    with closing(mqlite.App(database, schema="jobs")) as app:
+        assert app.get_job(job.id).status().state == "queued"
+    assert "schema public also holds messages" in caplog.text
+
+
+@pytest.mark.slow
+def test_exclusive_use_of_a_server_is_warned_of(caplog):
+    mqlite.open(postgres.fresh_schema(), share=False).close()
+    assert "share=False has no effect" in caplog.text
 
 
 @pytest.mark.slow

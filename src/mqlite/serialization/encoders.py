@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
+from itertools import islice
 from pathlib import PurePath
 from typing import Any, Final
 
 import msgspec
 
 from mqlite.errors import InvalidArgument, MessageTooLarge
+from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.serialization.decoders import misfit
 
 _MASK: Final = b"**********"
 """What pydantic writes instead of a secret."""
 _MISSING: Final = object()
+_SAMPLED_VALUES: Final = 32
+"""Few, because every enqueue pays for them."""
 
 
 def to_json(value: Any, field: str = "json") -> bytes:
@@ -31,6 +35,21 @@ def check_size(size: int, limit: int) -> None:
     memory of their JSON."""
     if size > limit:
         raise MessageTooLarge(f"body is {size} bytes, the limit is {limit} bytes")
+
+
+def refuse_oversized(values: Iterable[Any], limit: Callable[[], int]) -> None:
+    """Raises MessageTooLarge if the first few texts and bytes in these values already exceed
+    `limit()`. Call it before `to_json`, which takes up to six times their memory."""
+    size, pending = 0, [*values]
+    for value in islice(pending, _SAMPLED_VALUES):  # it grows meanwhile
+        if isinstance(value, (str, bytes, bytearray)):
+            size += len(value)
+        elif isinstance(value, (list, tuple)):
+            pending += value[:_SAMPLED_VALUES]
+        elif isinstance(value, dict):
+            pending += islice(value.values(), _SAMPLED_VALUES)
+    if size > MAX_MESSAGE_BYTES and size > (most := limit()):
+        raise MessageTooLarge(f"body is at least {size} bytes, the limit is {most} bytes")
 
 
 def checked_json(

@@ -26,7 +26,7 @@ from mqlite.receiver.signatures import (
 )
 from mqlite.runtime.text_input import without_bom
 from mqlite.serialization.decoders import annotation_decoder, misfit
-from mqlite.serialization.encoders import check_size, checked_json, to_json
+from mqlite.serialization.encoders import check_size, checked_json, refuse_oversized, to_json
 
 Decode = Callable[[bytes], Any]
 _Call = tuple[tuple[Any, ...], dict[str, Any]]
@@ -162,6 +162,7 @@ class _Parameters:
                 self._signature.bind(*args, **kwargs)
             except TypeError as error:
                 raise TypeError(f"{self._task}(): {error}") from None
+        refuse_oversized((*args, *kwargs.values()), limit)
         by_position = len(args) > len(self._positional)
         # Each is a parameter, the key in the body (None for a position) and the value.
         given = [

@@ -35,7 +35,7 @@ from mqlite.requests.checks import positive_ms
 from mqlite.requests.queues import create_queue
 from mqlite.requests.settings import stored as stored_settings
 from mqlite.runtime.safe_logging import get_logger
-from mqlite.serialization.encoders import check_size
+from mqlite.serialization.encoders import check_size, refuse_oversized
 from mqlite.stores.sqlite.transactions.django_setup import AtomicLock
 from mqlite.tasks import periodic
 from mqlite.tasks.execution import DEFAULT_UNKNOWN_WAIT, QUEUE_SETTINGS, UnknownTasks, route_of
@@ -238,6 +238,7 @@ def backends_in(connection: Any) -> list[MqliteBackend]:
 def _refuse_oversized(args: Any, kwargs: Any) -> None:
     """Normalizing the arguments takes many times the memory of their JSON. The exact limit is applied
     afterwards, because Django encodes some types differently."""
+    refuse_oversized((args, kwargs), lambda: MAX_MESSAGE_BYTES)
     try:
         size = len(msgspec.json.encode((args, kwargs)))
     except (TypeError, ValueError, OverflowError):
