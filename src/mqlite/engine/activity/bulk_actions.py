@@ -49,8 +49,9 @@ SELECT_NEWEST: Final = Sql.no_lock("""
            (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0)
 """)
 SELECT_QUEUES_FROM: Final = Sql.no_lock(
-    "SELECT id, name FROM mqlite_queues WHERE id >= ? AND deleted_at IS NULL ORDER BY id LIMIT ?"
+    "SELECT id, name FROM mqlite_queues WHERE id >= ? AND +deleted_at IS NULL ORDER BY id LIMIT ?"
 )
+"""The plus keeps the planner from reading the whole index of names."""
 SELECT_THESE: Final = Sql.for_update(
     f"""
     SELECT {fifo.REF}, state FROM mqlite_messages
