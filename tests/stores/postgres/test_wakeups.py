@@ -11,6 +11,7 @@ import insight
 import mqlite
 import postgres
 from mqlite.stores.postgres.wakeups import Wakeups
+from observation.test_blockqueue_metrics import scrape
 from patience import eventually, start
 
 pytestmark = pytest.mark.slow
@@ -130,3 +131,26 @@ def test_an_idle_session_timeout_loses_no_notification(listening):
         eventually(lambda: not postgres.rows(url, speakers, "sender"))
         assert_wakes(receiver, lambda: sender.send("q", "x"))
         assert listener(url, listening) == before
+
+
+def test_the_metric_shows_a_listener_that_cannot_connect(listening):
+    def allow_connections(allowed):
+        postgres.rows(postgres.server(), f"ALTER DATABASE {name} ALLOW_CONNECTIONS {allowed}")
+
+    def healthy():
+        return scrape(broker)["mqlite_storage_listener_healthy"]
+
+    url = configured.database()
+    [(name,)] = postgres.rows(url, "SELECT current_database()")
+    with (
+        mqlite.open(f"{url}&application_name=receiver") as receiver,
+        receiver.serving(tokens="off", metrics="anonymous") as broker,
+    ):
+        begin_to_listen(receiver)
+        [pid] = listener(url, listening)
+        assert healthy() == 1
+        allow_connections(False)
+        postgres.rows(postgres.server(), f"SELECT pg_terminate_backend({pid})")
+        eventually(lambda: healthy() == 0)
+        allow_connections(True)
+        eventually(lambda: healthy() == 1)
