@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
 from functools import partial
+from itertools import count
 from typing import Any
 
 import pytest
@@ -150,3 +151,24 @@ def test_a_message_that_changes_its_state_is_listed_once(mq: mqlite.Embedded, li
         assert len(mq.core.store.run(replace(operation, start=partial(start, moment)))) == 1
         for message in mq.receive("q"):
             message.abandon(delay="1h")
+
+
+def test_a_long_change_of_names_is_not_restarted_for_ever(clock: ManualClock) -> None:
+    """Another process changes the catalog's version during each attempt, unless it has to wait."""
+    operation = topics.create_with_subscribers("big", {"a": QueueConfig()})
+    bump = """
+        UPDATE mqlite_catalogue SET version = version + 1
+         WHERE EXISTS (SELECT 1 FROM mqlite_catalogue FOR NO KEY UPDATE SKIP LOCKED)
+    """
+    attempts = count()
+
+    def start() -> Generator[Any, Any, Any]:
+        assert next(attempts) < 10
+        result = yield from operation.start()
+        postgres.rows(url, bump)
+        return result
+
+    url = postgres.fresh_schema()
+    with mqlite.open(url, clock=clock) as mq:
+        mq.core.store.run(replace(operation, start=start))
+        assert [each.name for each in mq.list_queues()] == ["big/a"]

@@ -47,6 +47,7 @@ _ROWS: Final = 4096
 _TABLE: Final = re.compile(r"(?<![\w\".])(mqlite_\w+)")
 
 SELECT_VERSION: Final = "SELECT version FROM mqlite_catalogue"
+LOCK_VERSION: Final = f"{SELECT_VERSION} FOR NO KEY UPDATE"
 SELECT_STATE: Final = f"SELECT version, {settings.READ_COMMITTED} FROM mqlite_catalogue"
 SAME: Final = (
     f"{SELECT_VERSION} WHERE version = $1 AND {fence.SHARED_CONDITION}"
@@ -143,10 +144,13 @@ class PostgresRunner(Driver):
         wait_s: float = 0,
         locks: KeyLocks = NO_LOCKS,
         unlocked: bool = False,
+        naming: bool = False,
     ) -> None:
         """Reset for a new transaction: that of one `operation`, or without one a caller's. `alone`
         takes the fence exclusively, `wait_s` is the lock timeout (0: none), and `locks` are
-        the keys to lock first. `unlocked` answers the step of that name."""
+        the keys to lock first. `unlocked` answers the step of that name. `naming` makes other changes
+        of names wait from the start."""
+        self._naming = naming
         self.unlocked = unlocked and self._autocommits
         self.effects.clear()
         self._names = self._known = self._shared.latest
@@ -197,6 +201,10 @@ class PostgresRunner(Driver):
             self._shared.at(self._catalogue)
 
     @property
+    def changes_names(self) -> bool:
+        return self._changes
+
+    @property
     def in_transaction(self) -> bool:
         """Whether there is something to commit."""
         return self._connection.pgconn.transaction_status != TransactionStatus.IDLE
@@ -231,7 +239,8 @@ class PostgresRunner(Driver):
             steps.append(f"SET LOCAL lock_timeout = {self._wait_ms}")
         if not (self._alone or self._reads):
             steps.append(qualified(self._schema, fence.SHARED))
-        return "; ".join([*steps, qualified(self._schema, SELECT_VERSION)])
+        version = LOCK_VERSION if self._naming else SELECT_VERSION
+        return "; ".join([*steps, qualified(self._schema, version)])
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
         """A statement of the store's own."""

@@ -68,6 +68,7 @@ _NO_WAIT_S: Final = 0.25
 """The lock timeout of an operation with `no_wait`: enough for one of our own transactions to end."""
 _CALLER_S: Final = 1.0
 """How long closing waits for a caller's own send: a signal handler may be closing in its midst."""
+_MOST_OVERTAKEN: Final = 2
 _PATIENCE_S: Final = 0.05
 """For so long an operation waits for what somebody holds before it joins those who wait longer, who
 have half of the connections."""
@@ -186,10 +187,14 @@ class PostgresStore(RemoteStore):
             runner.worked_s = 0
             connection.execute("DISCARD PLANS", prepare=False)
         started, alone = monotonic(), False
-        locks = NO_LOCKS
+        locks, overtaken = NO_LOCKS, 0
         unlocked = operation.optimistic and operation.size > 0
         while True:
-            runner.begin(operation, alone=alone, wait_s=wait_s, locks=locks, unlocked=unlocked)
+            # Short changes of names would otherwise restart a long one indefinitely.
+            naming = overtaken >= _MOST_OVERTAKEN
+            runner.begin(
+                operation, alone=alone, wait_s=wait_s, locks=locks, unlocked=unlocked, naming=naming
+            )
             try:
                 result = runner.run(operation)
                 runner.finish()
@@ -197,6 +202,7 @@ class PostgresStore(RemoteStore):
             except (MustBeAlone, Outdated, LockedLate, NeedsTransaction) as why:
                 connection.rollback()
                 unlocked = unlocked and isinstance(why, Outdated)
+                overtaken += isinstance(why, Outdated) and runner.changes_names
                 alone = alone or isinstance(why, MustBeAlone)
                 locks = why.locks if isinstance(why, LockedLate) else locks
         runner.worked_s += monotonic() - started
