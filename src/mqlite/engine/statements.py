@@ -17,10 +17,11 @@ import msgspec
 LockMode = Literal[
     "no_lock", "write", "for_update", "skip_locked", "try_update", "keep", "advisory", "exclusive"
 ]
-LockKind = Literal["key", "unique", "dedup", "group_send", "engine", "limit"]
-"""What is locked. `engine` and `limit` are for the engine's own short transactions only. The others
-also last in an application's transaction, and hold up only writers of exactly that key. `group_send`
-is both: it also keeps the engine from changing the head of the FIFO group."""
+LockKind = Literal["key", "unique", "dedup", "group_send", "engine", "named"]
+"""What is locked. `engine` is for the engine's own short transactions only, as is `named`, whose
+list holds complete names. The others also last in an application's transaction, and hold up only
+writers of exactly that key. `group_send` is both: it also keeps the engine from changing the head
+of the FIFO group."""
 
 
 class LockKey(msgspec.Struct, frozen=True):
@@ -36,7 +37,7 @@ class LockKey(msgspec.Struct, frozen=True):
         name = "\n".join(str(values[index]) for index in self.parameters)
         if self.each is None:
             return [name]
-        prefix = "" if self.kind == "limit" else f"{name}\n"
+        prefix = "" if self.kind == "named" else f"{name}\n"
         return [prefix + text for text in json.loads(values[self.each])]
 
 

@@ -321,7 +321,7 @@ def _clear_the_way(
     if round_:
         return False
     if follow_up:
-        yield from follow_up_runner.run_due().start()
+        yield from follow_up_runner.run_due(waits=True).start()
     # Another transaction may have run the follow-ups since the claim, and left a message ready.
     return follow_up is not None or standby is not None
 

@@ -39,7 +39,7 @@ DELETE_FREE: Final = Sql.advisory(
     """
     DELETE FROM mqlite_slots WHERE limit_key IN (SELECT value FROM json_each(?)) AND free_at <= ?
     """,
-    key=LockKey((), each=0, kind="limit"),
+    key=LockKey((), each=0, kind="named"),
 )
 SELECT_USAGE: Final = Sql.no_lock(f"""
     SELECT count(seq), count(*), min({_TAKEN.format("priority")}),

@@ -6,25 +6,46 @@ import json
 from collections import defaultdict
 from typing import Final
 
-from mqlite.engine.state import admission, fifo, job_state, removal, superseded, workflows
-from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, SLOT_DUE, Due, Many, Statement, Steps, operation
+from mqlite.engine.state import (
+    admission,
+    fifo,
+    follow_ups,
+    job_state,
+    removal,
+    superseded,
+    workflows,
+)
+from mqlite.engine.statements import LockKey, Sql
+from mqlite.engine.steps import NOW, SLOT_DUE, Due, Statement, Steps, operation
 
 CHUNK: Final = 500
 
-SELECT_FIRST: Final = Sql.for_update("""
-    SELECT id, kind, queue_id, name, due_at FROM mqlite_follow_ups
+SELECT_FIRST: Final = Sql.no_lock("""
+    SELECT id, queue_id, name, due_at FROM mqlite_follow_ups
      WHERE due_at >= 0 ORDER BY due_at LIMIT ?
 """)
-"""Only short transactions hold these rows. Waiting for them lets a claim find their results."""
-DELETE: Final = Sql.write(
-    "DELETE FROM mqlite_follow_ups WHERE id IN (SELECT value FROM json_each(?))"
+TRY_ALONE: Final = Sql.no_lock(
+    "SELECT 1",
+    postgres="SELECT pg_try_advisory_xact_lock('mqlite_follow_ups'::regclass::oid::int4, 0)",
 )
+"""A commit notifies the maintenance of all processes. If they all waited for the same locks, they
+would hold up settlements."""
+DELETE: Final = Sql.advisory(
+    """
+    DELETE FROM mqlite_follow_ups
+     WHERE id IN (SELECT value FROM json_each(?)) AND length(CAST(? AS TEXT)) > 0
+    RETURNING kind, queue_id, name
+    """,
+    key=LockKey((), each=1, kind="named"),
+)
+"""It locks all the groups and keys at once, and in order. It thereby waits for an operation that is
+running the same follow-ups, so that a claim finds their results."""
 
 
 @operation()
-def run_due(limit: int = CHUNK) -> Steps[int]:
-    """Run a chunk of the follow-ups that are due; returns how many."""
+def run_due(limit: int = CHUNK, *, waits: bool = False) -> Steps[int]:
+    """Run a chunk of the follow-ups that are due; returns how many. Unless it `waits`, it leaves
+    them to another process that is already at work."""
     now: int = yield NOW
     rows = yield Statement(SELECT_FIRST, (limit,))
     due = [row for row in rows if row[-1] <= now]
@@ -32,10 +53,15 @@ def run_due(limit: int = CHUNK) -> Steps[int]:
         yield Due(SLOT_DUE, rows[len(due)][-1])
     if not due:
         return 0
-    yield Many(DELETE, [(json.dumps([row[0] for row in due]),)])
+    [(alone,)] = yield Statement(TRY_ALONE)
+    if not (alone or waits):
+        yield Due(SLOT_DUE, now + follow_ups.RETRY_MS)
+        return 0
+    locks = [f"{queue_id}\n{name}" if queue_id else name for _, queue_id, name, _ in due]
+    taken = yield Statement(DELETE, (json.dumps([row[0] for row in due]), json.dumps(locks)))
     groups: dict[int, set[str]] = defaultdict(set)
     names: dict[str, set[str]] = defaultdict(set)
-    for _, kind, queue_id, name, _ in due:
+    for kind, queue_id, name in taken:
         (groups[queue_id] if kind == "group" else names[kind]).add(name)
     yield from superseded.retire(names["superseded"])
     yield from removal.remove_canceled((yield from workflows.link(names["link"])))

@@ -64,7 +64,7 @@ class KeyLocks(NamedTuple):
     @classmethod
     def of(cls, kind: LockKind, names: Iterable[str], *, in_caller: bool) -> KeyLocks:
         given: frozenset[str] = frozenset(names)
-        if kind in ("engine", "limit"):
+        if kind in ("engine", "named"):
             return cls(given, given)
         rows = frozenset(row_name(kind, name) for name in given)
         if kind == "unique":  # its index keeps version 0.2 out

@@ -110,7 +110,7 @@ class PostgresTransaction(BackendTransaction):
         """Run them now, so that the caller sees all results of its transaction. After an error a
         maintenance pass runs them."""
         with suppress(MqliteError):
-            while self.store.run(follow_up_runner.run_due()) >= follow_up_runner.CHUNK:
+            while self.store.run(follow_up_runner.run_due(waits=True)) >= follow_up_runner.CHUNK:
                 pass
 
     def _rollback(self) -> None:
