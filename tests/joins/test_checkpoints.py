@@ -1,4 +1,4 @@
-"""With no worker, mqlite bounds the write-ahead log without failing the application's statements."""
+"""With no busy worker, mqlite bounds the write-ahead log without failing the application's statements."""
 
 from __future__ import annotations
 
@@ -8,13 +8,17 @@ from pathlib import Path
 
 import pytest
 
+import insight
 import mqlite
+from mqlite.clock import ManualClock
 from mqlite.stores.sqlite.connection import open_second
 from mqlite.stores.sqlite.location import SqliteLocation, log_of
+from mqlite.stores.sqlite.maintenance import checkpoints
 from mqlite.stores.sqlite.maintenance.checkpoints import checkpoint_without_lock
 from mqlite.stores.sqlite.transactions import outbox
 from patience import PATIENCE_S, eventually
 
+from .helpers import noticed
 from .modes import alchemy_caller, django_caller
 
 LIMIT = 200_000
@@ -89,6 +93,38 @@ def test_with_a_second_writer_no_connection_checkpoints_but_the_log_is_reset(
     assert [each.execute("PRAGMA wal_autocheckpoint").fetchone() for each in both] == [(0,), (0,)]
     before = salt()
     eventually(lambda: send(first) or send(second) or salt() != before)
+
+
+@pytest.mark.parametrize("outrun", [False, True])
+def test_an_idle_queue_takes_the_lock_for_a_checkpoint_only_if_writers_outrun_it(
+    file: Path, resources: ExitStack, monkeypatch: pytest.MonkeyPatch, outrun: bool
+) -> None:
+    monkeypatch.setattr(checkpoints, "CHECKPOINT_BYTES", LIMIT)
+    if outrun:
+        monkeypatch.setattr(checkpoints, "_OUTRUN_BYTES", LIMIT)
+    mq = resources.enter_context(mqlite.open(file, clock=ManualClock(), synchronous="OFF"))
+    mq.maintain()
+    mq.maintain()
+    connection = connect(file, resources)
+    probe = resources.enter_context(closing(sqlite3.connect(file, check_same_thread=False)))
+    locked = []
+
+    def read_then_write(_: str) -> None:
+        try:
+            probe.execute("BEGIN")
+            probe.execute("SELECT count(*) FROM rows").fetchall()
+            probe.execute(INSERT)
+        except sqlite3.OperationalError:
+            locked.append(True)
+        probe.rollback()
+
+    insight.housekeeper(mq.core.store)._second.set_trace_callback(read_then_write)
+    with connection:
+        connection.executemany(INSERT, [()] * 20)
+    noticed(mq)
+    mq.maintain()
+    assert file.stat().st_size > 2 * LIMIT
+    assert any(locked) == outrun
 
 
 def test_a_checkpoint_without_the_lock_lets_writers_continue_but_not_reset_the_log(

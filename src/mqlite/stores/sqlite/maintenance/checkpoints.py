@@ -39,6 +39,8 @@ _CROWDED_BYTES: Final = 4 * CHECKPOINT_BYTES
 _LONG_COPY_BYTES: Final = 8 * CHECKPOINT_BYTES
 """From this size on, most of the log is copied before the write lock is taken. Otherwise an
 application's write could time out behind the checkpoint."""
+_OUTRUN_BYTES: Final = 6 * CHECKPOINT_BYTES
+"""From this size on, even an idle process stops the writers, so that the log can be reset."""
 _SYNC_FILE_RANGE_WRITE: Final = 2
 _UNDER_WAY_MS: Final = 250
 READERS_S: Final = 0.05
@@ -78,7 +80,8 @@ class Housekeeper:
         self._exclusive = exclusive
         self.readers: Sequence[Reader] = ()
         self._board = board
-        self._seen = self._checkpoints = 0
+        self._seen = self._seen_own = self._checkpoints = self._copied_frames = 0
+        self._advancing = True
         self._complete = True
         self._retry_s = _RETRY_S
         self._tried = float("-inf")
@@ -115,7 +118,7 @@ class Housekeeper:
     def _rested(self) -> bool:
         return self._complete or monotonic() - self._tried >= self._retry_s
 
-    def checkpoint(self, wait_s: float = WAIT_S) -> bool:
+    def checkpoint(self, wait_s: float = WAIT_S, *, lock: bool = True) -> bool:
         """Copy the log into the file; False where a reader's snapshot or a full disk is in the way.
         Raises Unavailable."""
         self._board.numbers[CHECKPOINT_AT] = _now()
@@ -126,11 +129,11 @@ class Housekeeper:
             self._committer.flushing = False
         try:
             with self._exclusive(monotonic() + wait_s):
-                return self._copy_log(wait_s)
+                return self._copy_log(wait_s, lock)
         finally:
             self._board.numbers[CHECKPOINT_AT] = 0
 
-    def _copy_log(self, wait_s: float = WAIT_S) -> bool:
+    def _copy_log(self, wait_s: float = WAIT_S, lock: bool = True) -> bool:
         """`checkpoint` for the holder of the writer's turn. False, too, where the file cannot grow
         by as much as it must: to try would take what room is left, for nothing."""
         growth = self._growth_bytes()
@@ -140,7 +143,7 @@ class Housekeeper:
             self._retry_s = _RETRY_S / 32 if self._complete else min(2 * self._retry_s, _RETRY_S)
             self._tried, self._complete = monotonic(), False
             if growth <= self._reserve.growable_bytes:
-                self._complete = self._try_to_copy_log(wait_s)
+                self._complete = self._try_to_copy_log(wait_s) if lock else self._copy_unlocked()
         finally:
             if lent:
                 self._reserve.keep()
@@ -170,6 +173,26 @@ class Housekeeper:
             self._committer.rollback()
         self._presence.look()
         if row[0] or row[1] != row[2]:  # busy, frames in the log, frames copied
+            return False
+        self._committer.copied = written
+        self._reserve.watch(0)
+        return True
+
+    def _copy_unlocked(self) -> bool:
+        self._presence.look()
+        written = self._committer.written
+        try:
+            frames, copied = checkpoint_without_lock(self._connection, self._second)
+        except sqlite3.Error as error:
+            refuse(error)
+            raise
+        finally:
+            self._committer.release_file()
+        self._presence.look()
+        self._advancing = copied not in (-1, self._copied_frames)  # -1: another checkpoint runs
+        if self._advancing:
+            self._copied_frames = copied
+        if not 0 <= copied == frames:
             return False
         self._committer.copied = written
         self._reserve.watch(0)
@@ -240,7 +263,9 @@ class Housekeeper:
         """A pass: when the log is large, or nothing has been written since the last look."""
         written = self._committer.written
         quiet = written == self._seen
-        self._seen = written
+        own = written - max(self._committer.foreign.seen - 1, 0)
+        idle = own - self._seen_own <= 1  # that may be a heartbeat
+        self._seen, self._seen_own = written, own
         checkpoints = self._board.numbers[CHECKPOINTS]
         if not quiet:
             self._checkpoints = checkpoints
@@ -251,7 +276,13 @@ class Housekeeper:
                 _flush(self._log)  # as durable, without the lock
                 self._committer.copied = written
             elif quiet or self.pressing():
-                self.checkpoint()
+                # SQLite fails another connection's statement that needs the lock during a read.
+                if idle and written != own:
+                    self.checkpoint(lock=False)
+                    if not quiet and self._advancing and has_reached(self._log, _OUTRUN_BYTES):
+                        self.checkpoint()
+                else:
+                    self.checkpoint()
         yield from ()
 
     def reclaim_if_due(self) -> Plan[None]:
