@@ -179,3 +179,20 @@ def test_limited_and_plain_jobs_share_a_queue(world: World, mq: MQ, batched: boo
         order += message.text
         message.complete()
     assert order == "LppLppLppLppL"
+
+
+def test_a_strict_worker_leaves_a_slot_to_the_queue_that_it_prefers(world: World, mq: MQ) -> None:
+    def claim(queue: str) -> list:
+        order = {"served_queues": ["first", "q"], "strict_order": True}
+        return mq._receive(Receive(queue=queue, max_messages=9, worker=True, **order))
+
+    mq.create_queue("first")
+    two = mqlite.limit("host", concurrency=2)
+    mq.enqueue_batch(mqlite.job("q", body, limit=two) for body in "abc")
+    preferred = mq.enqueue("first", limit=two)
+    assert bodies(claim("q")) == [b"a"]
+    assert claim("q") == []
+    assert states(mq, preferred) == ["queued"]
+    mq.pause_queue("first")
+    world.later(SECOND)
+    assert bodies(claim("q")) == [b"b"]

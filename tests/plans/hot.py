@@ -224,7 +224,7 @@ HOT: Final[dict[str, list[str]]] = {
     "admission.SET_PHASE": [ROWID],
     "admission.INSERT_SLOT": [],
     "admission.DELETE_SLOTS": ["mqlite_slots_holder (seq=?)"],
-    "admission.SELECT_KEYS": [ROWID],
+    "standbys.SELECT_KEYS": [ROWID],
     "follow_up_runner.SELECT_FIRST": ["mqlite_follow_ups_due (due_at>?)"],
     "follow_up_runner.TRY_ALONE": [],
     "follow_up_runner.DELETE": [ROWID],

@@ -24,7 +24,7 @@ DIGESTS = {
     "0011_activity.sql": "508a5cbcf2dce883d88b7f2cdfe9a603dedda4913128b72066550ce0f073283f",
     "0012_job_indexes.sql": "011e9932e5e565fbe86454aeea7b4c7f4d35fff52c72ec1d4e29a5ff3b71bcfc",
     "0013_worker_keys.sql": "26224a1e8172a4ff42e0ab27258c0ccda2eab298809fecf36405cc330d5c6d2e",
-    "0014_follow_ups.sql": "05a99a70be35dd73cc3123d5a14d1ab9446b78fe10f3fa63dd4ccfdd92d07f53",
+    "0014_follow_ups.sql": "f047e45c33e599f84c918f7223906d79bd2dcfe6605b5bd4fdc6d8de06762c8f",
 }
 
 

@@ -31,7 +31,7 @@ from mqlite.wire.responses import NO_SUCH_PATH, Answer
 
 T = TypeVar("T")
 
-_DISPENSABLE: Final[dict[str, Any]] = {"call_id": 0, "served_queues": []}
+_DISPENSABLE: Final[dict[str, Any]] = {"call_id": 0, "served_queues": [], "strict_order": False}
 """Fields that only refine what a request does, with their defaults."""
 
 

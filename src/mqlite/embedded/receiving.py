@@ -97,6 +97,7 @@ class Receiving:
             worker=request.worker,
             max_last=None if last is None else max(last, 0),
             served_queues=request.served_queues,
+            strict_order=request.strict_order,
         )
         claim.brief = limit <= _FEW
         claim.claims_from = request.queue

@@ -27,8 +27,8 @@ class Receive(Request[Received]):
     """`receive_mode` 1 is receive-and-delete; every other number is peek-lock. With `report_due` each
     message has `visible_at_ms`, from which workers measure how long it waited. `worker`: the caller renews
     the leases for as long as it works. `max_last_deliveries`: at most so many of the messages may be on
-    their last delivery. `served_queues`: all queues of the worker; its claim may take a limit's
-    slot from a job in one of them at any time."""
+    their last delivery. `served_queues` are all queues of the worker, which it empties in that order if
+    `strict_order` is set. They decide which queue gets a limit's slot."""
 
     queue: str = ""
     max_messages: Int64 = 0
@@ -39,6 +39,7 @@ class Receive(Request[Received]):
     worker: bool = False
     max_last_deliveries: Int64 | None = None
     served_queues: list[str] = []
+    strict_order: bool = False
 
 
 class Readiness(msgspec.Struct, omit_defaults=True):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from operator import itemgetter
 from typing import Final
@@ -16,12 +16,12 @@ from mqlite.engine.messages.restoring import Taken
 from mqlite.engine.names import key_of
 from mqlite.engine.sizes import SIZE, page, portions, size_of
 from mqlite.engine.state import (
-    admission,
     follow_up_runner,
     job_state,
     lease_expiry,
     removal,
     retries,
+    standbys,
     worker_leases,
 )
 from mqlite.engine.state.fifo import REF, MessageRef
@@ -249,7 +249,8 @@ def claim(
     taker: Taker | None = None,
     worker: bool = False,
     max_last: int | None = None,
-    served_queues: Collection[str] = (),
+    served_queues: Sequence[str] = (),
+    strict_order: bool = False,
 ) -> Steps[ClaimedMessages]:
     """Claim up to `limit` messages in order of priority, then sequence.
 
@@ -257,7 +258,7 @@ def claim(
     queue's lock duration. A retry under the same `attempt_id` answers the first batch. The
     leases of a `remote` receiver outlive this process; for those of a `worker` see `worker_leases`. The
     batch ends before it would have more than `max_last` messages on their last delivery. For a worker's
-    `served_queues` see `admission.take_over`. Raises NotFound,
+    `served_queues` and `strict_order` see `standbys.Claimant`. Raises NotFound,
     InvalidArgument, and what `room` raises, with nothing claimed.
     """
     queue = yield from existing_queue(queue_name)
@@ -290,8 +291,10 @@ def claim(
             yield from _take(queue, claimed, limit, now, room)
         else:
             yield from lock(queue, claimed, now, until, room, token, final)
-        served = served_queues if worker else None
-        if claimed or not (yield from _clear_the_way(queue, limit, now, served, round_, final)):
+        if claimed:
+            break
+        claimant = standbys.Claimant(worker, served_queues, strict_order)
+        if not (yield from _clear_the_way(queue, limit, now, claimant, round_, final)):
             break
     else:
         claimed.more = True
@@ -307,7 +310,7 @@ def claim(
 
 
 def _clear_the_way(
-    queue: Queue, limit: int, now: int, served: Collection[str] | None, round_: int, final: bool
+    queue: Queue, limit: int, now: int, claimant: standbys.Claimant, round_: int, final: bool
 ) -> Steps[bool]:
     """After a claim has taken nothing: settle the standbys that stopped it, or run the follow-ups
     that may make messages claimable. Returns whether to try again."""
@@ -315,8 +318,8 @@ def _clear_the_way(
     [(standby, follow_up)] = yield Last(check) if final and not round_ else check
     if standby:
         rows = yield Statement(LOCK_FIRST, (queue.id, now, limit))
-        if standbys := [seq for seq, marked in rows if marked]:
-            yield from admission.take_over(queue.id, standbys, limit, served)
+        if seqs := [seq for seq, marked in rows if marked]:
+            yield from standbys.take_over(queue, seqs, limit, claimant)
             return True
     if round_:
         return False

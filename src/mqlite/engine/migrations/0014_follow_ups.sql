@@ -14,7 +14,7 @@ CREATE TABLE mqlite_locks (
     hash INTEGER PRIMARY KEY
 ) STRICT;
 
--- 1: the job has no slot, and a claim must first take one over from a job in another queue.
+-- 1: jobs in several queues compete for a limit's slot, and a claim must first decide who gets it.
 ALTER TABLE mqlite_messages ADD COLUMN standby INTEGER NOT NULL DEFAULT 0;
 
 -- The unique key of a debounced job. It stays when the job ends.

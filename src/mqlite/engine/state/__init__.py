@@ -20,6 +20,7 @@ if not TYPE_CHECKING:
         "receipts",
         "removal",
         "retries",
+        "standbys",
         "stored_values",
         "superseded",
         "ttl_expiry",

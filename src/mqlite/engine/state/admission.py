@@ -4,8 +4,9 @@ A free slot goes to the best waiting job, by priority and then by age. That make
 claimable, so an ordinary claim does no work for limits. Until the job starts it can lose the slot:
 
 - to a job of higher priority, as soon as that waits;
-- to a job in another queue, when a worker claims from that queue. For this the best waiting job of
-  each queue is a *standby*: its message is active, but a claim must call `take_over` first.
+- to a job in another queue, depending on which queue a worker claims from. For this the best waiting
+  job of each queue is a *standby*: its message is active, but a claim must call `standbys.take_over` first.
+  The jobs that have the slots get the same mark, because the worker may prefer a standby's queue.
 
 Each step is one statement for all keys: PostgreSQL merges the statements of a tuple.
 """
@@ -72,7 +73,8 @@ SELECT_NEXT_QUEUES: Final = Sql.no_lock(
 )
 """The best waiting job of the next queue, or of all further ones. Turso has no recursive queries."""
 SELECT_UNSTARTED: Final = Sql.no_lock("""
-    SELECT j.priority, -j.seq, j.queue_id, j.queue_name, s.kept_until
+    SELECT j.priority, -j.seq, j.queue_id, j.queue_name, s.kept_until,
+           (SELECT m.standby FROM mqlite_messages AS m WHERE m.seq = s.seq)
       FROM mqlite_slots AS s CROSS JOIN mqlite_jobs AS j ON j.seq = s.seq
      WHERE s.limit_key = ?1 AND s.free_at IS NULL AND s.attempts = (
         SELECT m.delivery_count FROM mqlite_messages AS m
@@ -102,10 +104,9 @@ INSERT_SLOT: Final = Sql.write("""
     VALUES (?, ?, ?, ?, ?, ?, ?)
 """)
 DELETE_SLOTS: Final = Sql.write(f"DELETE FROM mqlite_slots WHERE {_THESE} AND seq IS NOT NULL")
-SELECT_KEYS: Final = Sql.no_lock(f"SELECT seq, limit_key, phase FROM mqlite_jobs WHERE {_THESE}")
 
 
-class _WaitingJob(NamedTuple):
+class WaitingJob(NamedTuple):
     seq: int
     queue_id: int
     priority: int
@@ -115,7 +116,7 @@ class _WaitingJob(NamedTuple):
     missed: int
 
 
-class _UnstartedJob(NamedTuple):
+class UnstartedJob(NamedTuple):
     """A job that has a slot and has not started. The one that should lose it first sorts first."""
 
     priority: int
@@ -123,13 +124,14 @@ class _UnstartedJob(NamedTuple):
     queue_id: int
     queue_name: str
     kept_until: int
+    marked: int
 
     @property
     def seq(self) -> int:
         return -self.negative_seq
 
 
-class _KeyState:
+class KeyState:
     """The slots of one key, and the best job that waits for one."""
 
     def __init__(self, name: str, usage: Row, first: Row) -> None:
@@ -139,16 +141,16 @@ class _KeyState:
         """The slots that count for a rate: those taken, and those of attempts that just ended."""
         self.lowest_priority: int | None = usage[2]
         self.spans_queues = len({*usage[3:], *first[-2:]} - {None}) > 1
-        self.next: _WaitingJob | None = _WaitingJob(*first[:-2])
+        self.next: WaitingJob | None = WaitingJob(*first[:-2])
         self.skipped: set[int] = set()
         """Jobs that another transaction holds."""
 
-    def free_for(self, job: _WaitingJob) -> int:
+    def free_for(self, job: WaitingJob) -> int:
         """How many slots are free, by the numbers that this job was enqueued with."""
         by_rate = job.rate - self.recent if job.rate else MAX_LIMIT
         return min((job.concurrency or MAX_LIMIT) - self.taken, by_rate)
 
-    def fitting(self, jobs: Sequence[_WaitingJob]) -> Sequence[_WaitingJob]:
+    def fitting(self, jobs: Sequence[WaitingJob]) -> Sequence[WaitingJob]:
         """The first of these jobs, as far as there are slots for them."""
         full = (number for number, job in enumerate(jobs) if self.free_for(job) <= number)
         return jobs[: next(full, len(jobs))]
@@ -158,63 +160,67 @@ class _KeyState:
         self.recent += slots
 
 
-_JobsOfKeys = Sequence[tuple[_KeyState, _WaitingJob]]
+_JobsOfKeys = Sequence[tuple[KeyState, WaitingJob]]
 
 
 def admit(
-    names: Iterable[str], in_place: Collection[int] = (), *, displace: bool = True
+    names: Iterable[str], in_place: Collection[int] = (), *, claiming: int = 0
 ) -> Steps[None]:
     """Give the slots of these keys to the jobs that should have them. The jobs `in_place` have only
-    just become ready, and keep their places in their queues."""
+    just become ready, and keep their places in their queues. The queue that the caller is `claiming`
+    from keeps its slots."""
     if not (wanted := sorted({*names})):
         return
     if (yield IN_CALLER):
         yield from follow_ups.record("limit", wanted)
         return
-    keys = yield from _lock_keys(wanted)
+    keys = yield from lock_keys(wanted)
     yield from _fill(keys, in_place)
-    while displace and (displaced := (yield from _displace(keys))):
+    while not claiming and (displaced := (yield from _displace(keys))):
         yield from _fill(displaced, in_place)
-    yield from _add_standbys([key for key in keys if key.next and key.spans_queues], in_place)
+    spanning = [key for key in keys if key.next and key.spans_queues]
+    yield from _add_standbys(spanning, in_place, claiming)
     yield from follow_ups.retry("limit", [key.name for key in keys if key.skipped])
 
 
-def _lock_keys(names: Sequence[str]) -> Steps[list[_KeyState]]:
+def lock_keys(names: Sequence[str]) -> Steps[list[KeyState]]:
     """Lock the keys, and return those for which a job waits."""
     now: int = yield NOW
     yield Many(DELETE_FREE, [(json.dumps(names), now)])
     firsts = yield tuple(Statement(SELECT_FIRST, (name,)) for name in names)
     waiting = {name: rows[0] for name, rows in zip(names, firsts, strict=True) if rows}
-    usages = yield from _each(SELECT_USAGE, [(name,) for name in waiting])
+    usages = yield from select_each(SELECT_USAGE, [(name,) for name in waiting])
     return [
-        _KeyState(name, usage, first)
+        KeyState(name, usage, first)
         for (name, first), [usage] in zip(waiting.items(), usages, strict=True)
     ]
 
 
-def _each(sql: Sql, parameters: Sequence[Row]) -> Steps[list[list[Row]]]:
+def select_each(sql: Sql, parameters: Sequence[Row]) -> Steps[list[list[Row]]]:
     """The rows of a SELECT for each set of parameters."""
     return (yield tuple(Statement(sql, each) for each in parameters)) if parameters else []
 
 
-def _fill(keys: Sequence[_KeyState], in_place: Collection[int]) -> Steps[None]:
+def _fill(keys: Sequence[KeyState], in_place: Collection[int]) -> Steps[None]:
     """Give out the free slots, and leave each key with the first job that got none."""
     while sizes := {
         key: free + len(key.skipped) + 1
         for key in keys
         if key.next and (free := key.free_for(key.next)) > 0
     }:
-        found = yield from _each(SELECT_NEXT, [(key.name, size) for key, size in sizes.items()])
-        chosen: list[tuple[_KeyState, _WaitingJob]] = []
+        found = yield from select_each(
+            SELECT_NEXT, [(key.name, size) for key, size in sizes.items()]
+        )
+        chosen: list[tuple[KeyState, WaitingJob]] = []
         for key, rows in zip(sizes, found, strict=True):
-            jobs = [_WaitingJob(*row) for row in rows if row[0] not in key.skipped]
+            jobs = [WaitingJob(*row) for row in rows if row[0] not in key.skipped]
             fitting = key.fitting(jobs[:-1] if len(rows) == sizes[key] else jobs)
             chosen += [(key, job) for job in fitting]
             key.next = jobs[len(fitting)] if len(fitting) < len(jobs) else None
-        yield from _give_slots(chosen, in_place)
+        yield from give_slots(chosen, in_place)
 
 
-def _give_slots(chosen: _JobsOfKeys, in_place: Collection[int]) -> Steps[None]:
+def give_slots(chosen: _JobsOfKeys, in_place: Collection[int]) -> Steps[None]:
     deliveries = yield from _let_in(chosen, in_place, standby=False)
     now: int = yield NOW
     slots = []
@@ -275,7 +281,7 @@ def _places(moving: dict[tuple[int, int], dict[int, int]]) -> Steps[dict[int, li
     now: int = yield NOW
     places: dict[int, list[int]] = defaultdict(list)
     tied: list[int] = []
-    fronts = yield from _each(SELECT_FRONT, [*moving])
+    fronts = yield from select_each(SELECT_FRONT, [*moving])
     for jobs, front in zip(moving.values(), fronts, strict=True):
         plain = [index for index, (_, _, limit_key) in enumerate(front) if not limit_key]
         at = now
@@ -291,14 +297,14 @@ def _places(moving: dict[tuple[int, int], dict[int, int]]) -> Steps[dict[int, li
     return places
 
 
-def _unstarted(keys: Sequence[_KeyState]) -> Steps[list[list[_UnstartedJob]]]:
-    found = yield from _each(SELECT_UNSTARTED, [(key.name,) for key in keys])
-    return [sorted(_UnstartedJob(*row) for row in rows) for rows in found]
+def unstarted_jobs(keys: Sequence[KeyState]) -> Steps[list[list[UnstartedJob]]]:
+    found = yield from select_each(SELECT_UNSTARTED, [(key.name,) for key in keys])
+    return [sorted(UnstartedJob(*row) for row in rows) for rows in found]
 
 
-def _evict(
-    losers: Sequence[tuple[_KeyState, _UnstartedJob]], *, standby: bool
-) -> Steps[list[_KeyState]]:
+def evict(
+    losers: Sequence[tuple[KeyState, UnstartedJob]], *, standby: bool
+) -> Steps[list[KeyState]]:
     """Take their slots from these jobs, unless a claim comes first. Returns the keys that gain one."""
     if not losers:
         return []
@@ -317,7 +323,7 @@ def _evict(
     return [*dict.fromkeys(key for key, job in losers if job.seq in evicted)]
 
 
-def _displace(keys: Sequence[_KeyState]) -> Steps[list[_KeyState]]:
+def _displace(keys: Sequence[KeyState]) -> Steps[list[KeyState]]:
     """Free the slots of unstarted jobs for waiting jobs of higher priority."""
     keys = [
         key
@@ -326,84 +332,50 @@ def _displace(keys: Sequence[_KeyState]) -> Steps[list[_KeyState]]:
     ]
     unstarted = {
         key: free
-        for key, jobs in zip(keys, (yield from _unstarted(keys)), strict=True)
+        for key, jobs in zip(keys, (yield from unstarted_jobs(keys)), strict=True)
         if (free := [job for job in jobs if job.seq not in key.skipped])
     }
     sizes = [(key.name, len(jobs) + len(key.skipped)) for key, jobs in unstarted.items()]
-    found = yield from _each(SELECT_NEXT, sizes)
+    found = yield from select_each(SELECT_NEXT, sizes)
     losers = []
     for (key, jobs), rows in zip(unstarted.items(), found, strict=True):
-        waiting = (_WaitingJob(*row) for row in rows if row[0] not in key.skipped)
+        waiting = (WaitingJob(*row) for row in rows if row[0] not in key.skipped)
         pairs = zip(jobs, waiting, strict=False)
         losers += [(key, job) for job, other in pairs if other.priority > job.priority]
-    return (yield from _evict(losers, standby=False))
+    return (yield from evict(losers, standby=False))
 
 
-def _add_standbys(keys: Sequence[_KeyState], in_place: Collection[int]) -> Steps[None]:
-    """Make a queue's best waiting job a standby if another queue has a slot that it does not use."""
-    holding = {
-        key: Counter(job.queue_id for job in jobs)
-        for key, jobs in zip(keys, (yield from _unstarted(keys)), strict=True)
-        if jobs
-    }
-    totals = {key: counts.total() for key, counts in holding.items()}
-    chosen = []
-    after = dict.fromkeys(holding, 0)
+def best_of_queues(keys: Sequence[KeyState]) -> Steps[_JobsOfKeys]:
+    """The best waiting job of each queue, for each key."""
+    best: list[tuple[KeyState, WaitingJob]] = []
+    after = dict.fromkeys(keys, 0)
     while after:
-        found = yield from _each(
+        found = yield from select_each(
             SELECT_NEXT_QUEUES, [(key.name, id_) for key, id_ in after.items()]
         )
-        firsts = [
-            (key, _WaitingJob(*row)) for key, rows in zip(after, found, strict=True) for row in rows
+        more = [
+            (key, WaitingJob(*row)) for key, rows in zip(after, found, strict=True) for row in rows
         ]
-        for key, job in firsts:
-            elsewhere = totals[key] - holding[key][job.queue_id]
-            if elsewhere and key.free_for(job) + elsewhere > 0:
-                chosen.append((key, job))
-        after = {key: job.queue_id for key, job in firsts}
-    yield from _let_in(chosen, in_place, standby=True)
+        best += more
+        after = {key: job.queue_id for key, job in more}
+    return best
 
 
-def take_over(
-    queue_id: int, standbys: Sequence[int], most: int, served: Collection[str] | None
+def _add_standbys(
+    keys: Sequence[KeyState], in_place: Collection[int], claiming: int
 ) -> Steps[None]:
-    """A claim for `most` messages has met these standbys, and has locked them. Each gets a slot, as do
-    the jobs of its key behind it, or is set aside. `served` are the queues of the worker that
-    claims, or None if it is no worker."""
-    now: int = yield NOW
-    names = {name for _, name, _ in (yield Statement(SELECT_KEYS, (json.dumps(standbys),)))}
-    keys = yield from _lock_keys(sorted(names))
-    found = yield from _each(SELECT_NEXT_IN, [(key.name, queue_id, most) for key in keys])
-    waiting = {
-        key: [_WaitingJob(*row) for row in rows] for key, rows in zip(keys, found, strict=True)
+    """Make a queue's best waiting job a standby if another queue has a slot that it does not use."""
+    unstarted = {
+        key: jobs for key, jobs in zip(keys, (yield from unstarted_jobs(keys)), strict=True) if jobs
     }
-    losers: list[tuple[_KeyState, _UnstartedJob]] = []
-    kept: dict[str, int] = {}
-    for (key, jobs), unstarted in zip(waiting.items(), (yield from _unstarted(keys)), strict=True):
-        others = []
-        for other in (job for job in unstarted if job.queue_id != queue_id):
-            if other.kept_until <= now or other.queue_name in (served or ()):
-                others.append(other)
-            else:
-                kept[key.name] = other.kept_until
-        if jobs and key.free_for(jobs[0]) + len(others) > 0:
-            losers += [(key, job) for job in others[: max(len(jobs) - key.free_for(jobs[0]), 0)]]
-    yield from _evict(losers, standby=True)
-    chosen = [(key, job) for key, jobs in waiting.items() for job in key.fitting(jobs)]
-    yield from _give_slots(chosen, {job.seq for _, job in chosen})
-    # The claim is about to take these jobs, so no job of another queue displaces them.
-    yield from admit({key.name for key, _ in (*losers, *chosen)}, displace=False)
-    yield from _end_standby(standbys, missed=served is not None)
-    yield from follow_ups.retry("limit", [key.name for key in keys if key.skipped])
-    for name, until in kept.items():
-        yield from follow_ups.record("limit", [name], at=until)
-
-
-def _end_standby(seqs: Sequence[int], *, missed: bool) -> Steps[None]:
-    """Set aside those that got no slot. A process of version 0.2 gives a slot and leaves the mark."""
-    rows = yield Statement(SELECT_KEYS, (json.dumps(seqs),))
-    yield Many(SET_STANDBY, [(0, json.dumps(seqs))])
-    if left := [seq for seq, _, phase in rows if phase == "limited"]:
-        yield Many(SET_ASIDE, [(json.dumps(left),)])
-        if missed:
-            yield Many(SET_PHASE, [("limited", 1, json.dumps(left))])
+    holding = Counter((key, job.queue_id) for key, jobs in unstarted.items() for job in jobs)
+    chosen = []
+    for key, job in (yield from best_of_queues([*unstarted])):
+        elsewhere = len(unstarted[key]) - holding[key, job.queue_id]
+        if elsewhere and key.free_for(job) + elsewhere > 0:
+            chosen.append((key, job))
+    yield from _let_in(chosen, in_place, standby=True)
+    contested = (job for key in {key for key, _ in chosen} for job in unstarted[key])
+    if seqs := [job.seq for job in contested if not job.marked and job.queue_id != claiming]:
+        rows = yield Statement(LOCK_WAITING, (json.dumps(seqs),))
+        yield Many(SET_STANDBY, [(1, json.dumps([row[0] for row in rows if row[1] == "active"]))])

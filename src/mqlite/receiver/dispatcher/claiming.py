@@ -42,7 +42,9 @@ class Claimer:
         self._begin = begin
         self._fail = fail
         self._wait_for_queues = wait_for_queues
-        self._poller = Poller(source, [lane.queue for lane in lanes])
+        self._poller = Poller(
+            source, [lane.queue for lane in lanes], strict_order=inflight.strict_order
+        )
         self._watch = QueueWatch(source.calls, lanes, inflight, fail)
         self.thread = daemon(self._run, "mqlite claims")
 

@@ -51,12 +51,12 @@ class InFlight:
     ) -> None:
         self._lanes = {lane.queue: lane for lane in lanes}
         self._most = pool.max_running or NEVER
-        self._strict = pool.strict_order
+        self.strict_order = pool.strict_order
         # Prefetched messages would run before those of a queue that goes first.
         self._ordered = (
             bool(pool.max_running)
             and len(lanes) > 1
-            and (self._strict or len({lane.settings.weight for lane in lanes}) > 1)
+            and (self.strict_order or len({lane.settings.weight for lane in lanes}) > 1)
         )
         self._clock = clock
         self._changed_while_stopping = changed
@@ -71,7 +71,7 @@ class InFlight:
         self._rank = 0.0
         self._paused = False
         self._stopped = False
-        for place, lane in enumerate(lanes if self._strict else ()):
+        for place, lane in enumerate(lanes if self.strict_order else ()):
             lane.rank = place
 
     def reserve(self) -> SlotReservation | None:
@@ -142,7 +142,7 @@ class InFlight:
             # A claim holds one last delivery at most, and ends before a second.
             maybe_last = singly and (len(batches) == 1 or lane.redelivered)
             lane.must_begin = batches[-1] if maybe_last else None
-            if not self._strict:
+            if not self.strict_order:
                 lane.rank += len(batches) / lane.settings.weight
             if self._stopped:
                 self._changed_while_stopping()
@@ -173,7 +173,7 @@ class InFlight:
             new = [lane for queue in queues if (lane := self._lanes[queue]) not in self._ready]
             for lane in new:
                 self._ready[lane] = None
-                if not self._strict:  # an empty queue saves up no turns
+                if not self.strict_order:  # an empty queue saves up no turns
                     lane.rank = max(lane.rank, self._rank)
         if new:
             self._room.set()

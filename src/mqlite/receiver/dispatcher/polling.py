@@ -78,10 +78,11 @@ class LongPolls(ABC):
 class Poller:
     """Receives, for one thread."""
 
-    def __init__(self, source: Source, queues: list[str]) -> None:
+    def __init__(self, source: Source, queues: list[str], *, strict_order: bool) -> None:
         self._source = source
         named = len(queues) > 1 and not (source.remote and len(queues) > _MOST_NAMED)
         self._served = queues if named else []
+        self._strict_order = named and strict_order
         self._old_broker = False
         self._poke = threading.Event()
         self._stopped = False
@@ -143,7 +144,7 @@ class Poller:
         )
         if not self._old_broker:
             request.report_due = True
-            request.served_queues = self._served
+            request.served_queues, request.strict_order = self._served, self._strict_order
             request.worker = lane.settings.auto_renew
             request.max_last_deliveries = last if last < most else None
         try:
