@@ -54,6 +54,7 @@ def test_a_single_statement_stores_what_a_transaction_does(tmp_path, kind, setti
             answers = [send(mq), send(mq)]
             counts = [each for each in mq.observe().messages if each.count]
         with closing(sqlite3.connect(tmp_path / name)) as connection:
+            connection.execute("UPDATE mqlite_jobs SET call_id = call_id > 0")  # it is random
             tables = ("messages", "payloads", "jobs")
             rows = [connection.execute(f"SELECT * FROM mqlite_{t}").fetchall() for t in tables]
         return answers, counts, rows
