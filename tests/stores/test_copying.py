@@ -51,7 +51,7 @@ def contents(file: Path) -> dict[str, list[tuple[Any, ...]]]:
             name: sorted(connection.execute(f"SELECT * FROM {name}"), key=repr) for name in names
         }
         numbers = connection.execute(
-            "SELECT name, seq FROM sqlite_sequence WHERE name <> 'mqlite_effects'"
+            "SELECT name, seq FROM sqlite_sequence WHERE name <> 'mqlite_effects' AND seq > 0"
         )
         return found | {"": sorted(numbers)}
 

@@ -24,9 +24,9 @@ from mqlite.stores.urls import normalized
 Rows = Generator[Row, None, None]
 Tell = Callable[[str], object]
 
-_PASSING: Final = "mqlite_effects"
-"""Not copied: pending wake-ups mean nothing in a database that is opened anew."""
-_BOOKKEEPING: Final = (_PASSING, "mqlite_ledger", "mqlite_meta", "mqlite_catalogue")
+_PASSING: Final = ("mqlite_effects", "mqlite_locks")
+"""Not copied: pending wake-ups and lock rows mean nothing in a database that is opened anew."""
+_BOOKKEEPING: Final = (*_PASSING, "mqlite_ledger", "mqlite_meta", "mqlite_catalogue")
 """Ours, and not copied: the target has its own."""
 _CHUNK_ROWS: Final = 5_000
 _CHUNK_BYTES: Final = 8 * 1024 * 1024
@@ -179,7 +179,7 @@ def tables() -> Sequence[CopiedTable]:
         return [
             _described(connection, name, bool(numbered))
             for name, numbered in connection.execute(_SELECT_TABLES).fetchall()
-            if name != _PASSING
+            if name not in _PASSING
         ]
 
 
