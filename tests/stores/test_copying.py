@@ -22,6 +22,7 @@ from mqlite.activity import TaskSample, WorkerReport
 from mqlite.clock import ManualClock
 from mqlite.errors import DatabaseLocked, InvalidArgument, MqliteError, SchemaMismatch
 from mqlite.requests.activity import Heartbeat
+from mqlite.requests.receiving import Receive
 from mqlite.stores import factory
 from mqlite.stores.factory import examine
 from mqlite.stores.postgres import copying as servers
@@ -68,6 +69,10 @@ def fill(database: str | Path, clock: ManualClock) -> list[mqlite.Message]:
         limit = mqlite.limit("key", concurrency=1, rate=5)
         mq.enqueue_batch(mqlite.chain(*(mqlite.job("jobs", limit=limit) for _ in range(3))))
         mq.receive("jobs")[0].complete(result={"done": 1})
+        mq.create_queue("preferred")
+        mq.enqueue("preferred", limit=limit)
+        # The claim leaves the slot to the other queue, which takes a follow-up.
+        mq.do(Receive(queue="jobs", served_queues=["preferred", "jobs"], strict_order=True))
         mq.create_queue("plain", keep_leases=True, lock_duration="1h", dedup_window="1h")
         mq.create_queue("kept", retain_completed="1d", retry_initial_delay="1s", retry_jitter=0.25)
         mq.create_queue("groups", ordering_mode="group_fifo", default_ttl="1d")
