@@ -137,6 +137,10 @@ class InCaller(_Step, frozen=True):
     It must then leave the rows that they need to a follow-up: see `state/follow_ups.py`."""
 
 
+class FollowUpsExpected(_Step, frozen=True):
+    """Whether an application's transaction has lately recorded follow-ups through this store."""
+
+
 class Holder(_Step, frozen=True):
     """What marks this process in its lease tokens; "" where the store cannot tell that it died."""
 
@@ -236,6 +240,7 @@ STATEMENT_ROWS: Final = 64
 NOW: Final = Now()
 UNLOCKED: Final = Unlocked()
 IN_CALLER: Final = InCaller()
+FOLLOW_UPS_EXPECTED: Final = FollowUpsExpected()
 HOLDER: Final = Holder()
 POSTPONED: Final = Postponed()
 REPEATABLE: Final = Repeatable()
@@ -257,6 +262,7 @@ Step = (
     | Append
     | Unlocked
     | InCaller
+    | FollowUpsExpected
     | Holder
     | Postponed
     | Now

@@ -20,6 +20,7 @@ from mqlite.engine.steps import (
     Earliest,
     Effect,
     Event,
+    FollowUpsExpected,
     Gone,
     HasSpace,
     HeldBack,
@@ -79,6 +80,7 @@ class Driver(ABC):
         """Answers `HasSpace`; a store that keeps a disk reserve replaces it."""
         self.unlocked = False
         self.in_caller = False
+        self.expects_follow_ups: Callable[[], bool] = bool
         self.holder = ""
         self.postponed: Callable[[], int] = int
         self._clock = clock
@@ -96,6 +98,7 @@ class Driver(ABC):
             Now: self._now,
             Unlocked: lambda _: self.unlocked,
             InCaller: lambda _: self.in_caller,
+            FollowUpsExpected: lambda _: self.expects_follow_ups(),
             Holder: lambda _: self.holder,
             Postponed: lambda _: self.postponed(),
             Repeatable: self._may_repeat,

@@ -29,6 +29,7 @@ from mqlite.engine.state.ttl_expiry import expire_active
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     EXPIRY_DUE,
+    FOLLOW_UPS_EXPECTED,
     HOLDER,
     LOCK_DUE,
     NOW,
@@ -281,6 +282,10 @@ def claim(
         yield from expire_active(queue, now)
     if (yield UNLOCKED) and not (yield Statement(ANY_READY, (queue.id, now))):
         return claimed
+    if (
+        yield FOLLOW_UPS_EXPECTED
+    ):  # so that a program that commits and then claims sees all results
+        yield from follow_up_runner.run_due(waits=True).start()
     until = now + (lease_ms or queue.config.lock_duration_ms)
     token = lease_expiry.new_token(None if remote else (yield HOLDER))
     token = worker_leases.marked(token) if worker else token

@@ -80,6 +80,7 @@ class PostgresJoined:
         schema: str,
         tables: Tables | None = None,
         announce: Callable[[], None] = lambda: None,
+        on_follow_up: Callable[[], None] = lambda: None,
     ) -> None:
         """`tables` is which ones they have to be, if that is known. `announce` is called before every
         operation; it raises where the queue takes no work."""
@@ -88,6 +89,7 @@ class PostgresJoined:
         self._schema = schema
         self._tables = tables
         self._announce = announce
+        self._on_follow_up = on_follow_up
 
     @cached_property
     def caller(self) -> PostgresCaller:
@@ -145,7 +147,10 @@ class PostgresJoined:
 
     def _tell(self, runner: PostgresRunner) -> None:
         effects = runner.take_effects()
-        ready = {FOLLOW_UP} if has_follow_ups(effects) else set()
+        ready = set()
+        if has_follow_ups(effects):
+            ready.add(FOLLOW_UP)
+            self._on_follow_up()
         for effect in effects:
             if isinstance(effect, Ready):
                 ready.add(str(effect.queue_id))
@@ -207,10 +212,11 @@ def join(
     schema: str,
     tables: Tables | None = None,
     announce: Callable[[], None] = lambda: None,
+    on_follow_up: Callable[[], None] = lambda: None,
 ) -> PostgresJoined | AsyncPostgresJoined:
     """The caller's transaction in the database of a queue. Raises InvalidArgument."""
     check_schema(schema)
-    joined = PostgresJoined(connection, clock, schema, tables, announce)
+    joined = PostgresJoined(connection, clock, schema, tables, announce, on_follow_up)
     if is_async(connection):
         return AsyncPostgresJoined(joined)
     _ = joined.caller

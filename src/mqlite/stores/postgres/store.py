@@ -66,6 +66,8 @@ plans go soonest, and an idle connection pays nothing."""
 _LOOK_MS: Final = 1000
 _NO_WAIT_S: Final = 0.25
 """The lock timeout of an operation with `no_wait`: enough for one of our own transactions to end."""
+_COMMIT_WITHIN_S: Final = 10.0
+"""For so long after a joined transaction has recorded a follow-up, claims run follow-ups first."""
 _CALLER_S: Final = 1.0
 """How long closing waits for a caller's own send: a signal handler may be closing in its midst."""
 _MOST_OVERTAKEN: Final = 2
@@ -109,6 +111,7 @@ class PostgresStore(RemoteStore):
         self._caller = threading.Lock()
         """Held by the one caller who runs an operation on its own thread."""
         self._caller_exposed = False
+        self._follow_ups_until = float("-inf")
         self._line = Line(self._run, self.location.connections, _SETTLING)
         self._wakeups = Wakeups(
             self.location.schema, self._connect, self._set_clock, self.waiters, self._logger
@@ -231,6 +234,7 @@ class PostgresStore(RemoteStore):
                 encoding=connection.info.parameter_status("server_encoding") or "UTF8",
                 queue_floors=self._floors,
             )
+            found.expects_follow_ups = lambda: monotonic() < self._follow_ups_until
             self._runners[connection] = found
         return found
 
@@ -256,7 +260,17 @@ class PostgresStore(RemoteStore):
 
     def join(self, connection: Any) -> JoinedTransaction | AsyncJoinedTransaction:
         self.admit()
-        return joined.join(connection, self.clock, self.location.schema, self._tables, self.admit)
+        return joined.join(
+            connection,
+            self.clock,
+            self.location.schema,
+            self._tables,
+            self.admit,
+            self._expect_follow_ups,
+        )
+
+    def _expect_follow_ups(self) -> None:
+        self._follow_ups_until = monotonic() + _COMMIT_WITHIN_S
 
     def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
         # What falls due by another process's send is not known here before a pass has looked.
