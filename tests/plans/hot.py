@@ -226,7 +226,7 @@ HOT: Final[dict[str, list[str]]] = {
     "admission.DELETE_SLOTS": ["mqlite_slots_holder (seq=?)"],
     "standbys.SELECT_KEYS": [ROWID],
     "follow_up_runner.SELECT_FIRST": ["mqlite_follow_ups_due (due_at>?)"],
-    "follow_up_runner.TRY_ALONE": [],
+    "follow_ups.TRY_ALONE": [],
     "follow_up_runner.DELETE": [ROWID],
     "follow_ups.INSERT": [],
     "job_state.LET_IN": [ROWID],

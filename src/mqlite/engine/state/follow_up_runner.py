@@ -24,12 +24,6 @@ SELECT_FIRST: Final = Sql.no_lock("""
     SELECT id, queue_id, name, due_at FROM mqlite_follow_ups
      WHERE due_at >= 0 ORDER BY due_at LIMIT ?
 """)
-TRY_ALONE: Final = Sql.no_lock(
-    "SELECT 1",
-    postgres="SELECT pg_try_advisory_xact_lock('mqlite_follow_ups'::regclass::oid::int4, 0)",
-)
-"""A commit notifies the maintenance of all processes. If they all waited for the same locks, they
-would hold up settlements."""
 DELETE: Final = Sql.advisory(
     """
     DELETE FROM mqlite_follow_ups
@@ -53,9 +47,7 @@ def run_due(limit: int = CHUNK, *, waits: bool = False) -> Steps[int]:
         yield Due(SLOT_DUE, rows[len(due)][-1])
     if not due:
         return 0
-    [(alone,)] = yield Statement(TRY_ALONE)
-    if not (alone or waits):
-        yield Due(SLOT_DUE, now + follow_ups.RETRY_MS)
+    if not (waits or (yield from follow_ups.is_alone())):
         return 0
     locks = [f"{queue_id}\n{name}" if queue_id else name for _, queue_id, name, _ in due]
     taken = yield Statement(DELETE, (json.dumps([row[0] for row in due]), json.dumps(locks)))

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import Final, Literal
 
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, SLOT_DUE, Due, Many, Steps
+from mqlite.engine.steps import NOW, SLOT_DUE, Due, Many, Statement, Steps
 
 FollowUpKind = Literal["group", "limit", "link", "followers", "superseded"]
 """What is to be done with the name:
@@ -31,6 +31,10 @@ RETRY_MS: Final = 50
 INSERT: Final = Sql.write(
     "INSERT INTO mqlite_follow_ups (kind, queue_id, name, due_at) VALUES (?, ?, ?, ?)"
 )
+TRY_ALONE: Final = Sql.no_lock(
+    "SELECT 1",
+    postgres="SELECT pg_try_advisory_xact_lock('mqlite_follow_ups'::regclass::oid::int4, 0)",
+)
 
 
 def record(kind: FollowUpKind, names: Iterable[str], queue_id: int = 0, at: int = 0) -> Steps[None]:
@@ -45,6 +49,16 @@ def retry(kind: FollowUpKind, names: Iterable[str], queue_id: int = 0) -> Steps[
     if held := [*names]:
         now: int = yield NOW
         yield from record(kind, held, queue_id, now + RETRY_MS)
+
+
+def is_alone() -> Steps[bool]:
+    """Whether no other process is running the pass for keys; otherwise it is due again soon. All
+    processes learn of the same work, and would hold up settlements if they all waited for its locks."""
+    [(alone,)] = yield Statement(TRY_ALONE)
+    if not alone:
+        now: int = yield NOW
+        yield Due(SLOT_DUE, now + RETRY_MS)
+    return bool(alone)
 
 
 def next_pass(due: int, now: int) -> int:

@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from mqlite.engine.catalog import Queue
-from mqlite.engine.state import admission
+from mqlite.engine.state import admission, follow_ups
 from mqlite.engine.state.worker_leases import held_by_worker
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, SLOT_DUE, Due, Many, Statement, Steps, operation
@@ -94,6 +94,8 @@ def free_slots(limit: int = CHUNK) -> Steps[int]:
     now: int = yield NOW
     rows = yield Statement(SELECT_FREE_FIRST, (limit,))
     keys = [key for key, free_at in rows if free_at <= now]
+    if keys and not (yield from follow_ups.is_alone()):
+        return 0
     yield from admission.admit(keys)
     if len(keys) < len(rows):
         yield Due(SLOT_DUE, rows[len(keys)][1])
