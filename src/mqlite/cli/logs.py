@@ -1,4 +1,4 @@
-"""Where the log of a broker goes, from which level, and in which form."""
+"""Where the log of a broker or worker goes, from which level, and in which form."""
 
 from __future__ import annotations
 
@@ -9,19 +9,29 @@ from typing import Any
 
 import msgspec
 
-from mqlite.broker.requestlog import LineFormatter, RequestRecord
+from mqlite.broker.requestlog import LOGGER, LineFormatter, RequestRecord
+from mqlite.receiver.job_records import ATTRIBUTES
 from mqlite.runtime.quoting import safe_json
 
 
 class JsonFormatter(logging.Formatter):
-    """An object a line, with `time`, `level` and `msg`; a line of its own for every request."""
+    """An object a line, with `time`, `level` and `msg`, and the attributes of a job; a line of its own
+    for every request."""
 
     def format(self, record: logging.LogRecord) -> str:
         requests: list[RequestRecord] | None = getattr(record, "requests", None)
-        if requests is not None:
+        if requests is not None and record.name == LOGGER.name:
             return "\n".join(map(_request, requests))
         message = super().format(record)  # with the traceback, if there is one
-        return _line(record.created, record.levelno, message, logger=record.name)
+        job = {name: _plain(vars(record)[name]) for name in ATTRIBUTES if name in vars(record)}
+        return _line(record.created, record.levelno, _plain(message), logger=record.name, **job)
+
+
+def _plain(value: Any) -> Any:
+    """What JSON can hold; the application may have set an attribute to anything."""
+    if value is None or type(value) is int:
+        return value
+    return str(value).encode(errors="backslashreplace").decode()
 
 
 def _request(one: RequestRecord) -> str:

@@ -27,8 +27,10 @@ from mqlite.cli.worker_app import (
     StoreAddress,
     WorkerArguments,
     load,
-    log_to_stderr,
     open_queue,
+    own_loggers,
+    set_up_logging,
+    stderr_handler,
     target_variables,
 )
 from mqlite.durations import to_ms
@@ -39,6 +41,7 @@ from mqlite.receiver.logins import is_refusal
 from mqlite.receiver.options import DEFAULT_DRAIN, MAX_CONCURRENCY, MAX_WEIGHT
 from mqlite.runtime.quoting import in_one_line
 from mqlite.supervisor.children import ChildHandle, ChildOptions
+from mqlite.supervisor.log_relay import LogRelay
 from mqlite.supervisor.monitor import Redeclared
 from mqlite.supervisor.supervise import Supervisor, dismiss, start_child
 
@@ -72,6 +75,7 @@ _log: Final = logging.getLogger(__name__)
 @flag("--no-tracebacks", help="do not store tracebacks (or MQLITE_TRACEBACKS=off)")
 @flag("--in-process", help="run handlers in this process, unsupervised, as for a debugger")
 @option("--log-level", type=OneOf(*LEVELS), default="info", help=", ".join(LEVELS))
+@option("--log-format", type=OneOf("text", "json"), default="text", help="text or json")
 @flag("--reload", help="restart when a Python file changes; needs the reload extra")
 def worker(session: Session, app: str, **flags: Any) -> None:
     if flags["reload"]:
@@ -88,7 +92,8 @@ def worker(session: Session, app: str, **flags: Any) -> None:
     ended: tuple[Workers | Supervisor, bool] | None = None
     # A child could not import the running script.
     if not (flags["in_process"] or app.startswith("__main__:")):
-        ended = _supervise(options, processes)
+        with _relayed(arguments) as relay:
+            ended = _supervise(options, processes, relay)
     if ended is None:
         if (processes or 1) > 1 or options.max_jobs or options.max_memory:
             raise CommandError(
@@ -114,7 +119,7 @@ def _arguments(session: Session, app: str, flags: dict[str, Any]) -> WorkerArgum
         weights=dict(map(_weight, flags["weights"])),
         timeouts={name: _seconds(name, text) for name, text in durations.items()},
         level=flags["log_level"] or "info",
-        live=sys.stderr.isatty(),
+        live=sys.stderr.isatty() and flags["log_format"] != "json",
         spawn=bool(flags["processes"]),
         endpoint=session.target.endpoint,
         token=session.target.token,
@@ -122,6 +127,7 @@ def _arguments(session: Session, app: str, flags: dict[str, Any]) -> WorkerArgum
         target_variables=target_variables(),
         argv=sys.argv,
         tracebacks=not flags["no_tracebacks"],
+        json_log=flags["log_format"] == "json",
     )
 
 
@@ -148,12 +154,34 @@ def _size(text: str | None) -> int:
     return size
 
 
-def _supervise(options: ChildOptions, processes: int | None) -> tuple[Supervisor, bool] | None:
+@contextmanager
+def _relayed(arguments: WorkerArguments) -> Iterator[LogRelay]:
+    """The records of this process go to a child, unless it has the application's logging itself, as under
+    Django's `manage.py`."""
+    root, relay = logging.root, LogRelay(stderr_handler(arguments))
+    level = root.level
+    if any(logger.handlers for logger in (root, *own_loggers())):
+        set_up_logging(arguments)
+        yield relay
+        return
+    root.addHandler(relay)
+    root.setLevel(arguments.level.upper())
+    try:
+        yield relay
+    finally:
+        root.removeHandler(relay)
+        root.setLevel(level)
+        relay.close()
+
+
+def _supervise(
+    options: ChildOptions, processes: int | None, relay: LogRelay
+) -> tuple[Supervisor, bool] | None:
     """None where the application's queue cannot be shared with children."""
-    arguments, supervisor = options.arguments, Supervisor(options, processes)
+    arguments, supervisor = options.arguments, Supervisor(options, processes, relay)
     refused: tuple[StoreAddress, MqliteError] | None = None
     while True:
-        child = start_child(options)
+        child = start_child(options, relay)
         assert child.hello is not None
         store = msgspec.convert(child.hello.store, StoreAddress)
         if not store.shared:
@@ -162,7 +190,8 @@ def _supervise(options: ChildOptions, processes: int | None) -> tuple[Supervisor
         if refused is not None and refused[0] == store:
             dismiss(child)
             raise refused[1]
-        log_to_stderr(arguments)
+        if not store.location:  # this process imports the application, and so has its logging
+            logging.root.removeHandler(relay)
         try:
             with _opened(store, arguments, child) as mq, _shown(supervisor, arguments):
                 queues = child.hello.queues
@@ -186,7 +215,9 @@ def _opened(store: StoreAddress, arguments: WorkerArguments, child: ChildHandle)
         if store.location:
             opening = store.opened()
         else:
-            opening = open_queue(load(arguments), arguments).blocking()
+            application = load(arguments)
+            set_up_logging(arguments)
+            opening = open_queue(application, arguments).blocking()
         with opening as mq:
             if isinstance(mq, mqlite.Embedded):
                 mq.core.store.start(broker=True)  # so that it goes first in maintenance
@@ -198,7 +229,7 @@ def _opened(store: StoreAddress, arguments: WorkerArguments, child: ChildHandle)
 
 def _run_here(arguments: WorkerArguments) -> tuple[Workers, bool]:
     application = load(arguments)
-    log_to_stderr(arguments)
+    set_up_logging(arguments)
     workers, mq = application.workers, open_queue(application, arguments)
     _log.info("running handlers in this process, without a supervisor")
     names = [(w.queue, getattr(w, "__qualname__", "a handler"), w.options) for w in workers]

@@ -19,12 +19,16 @@ from mqlite.cli.streams import CommandError
 from mqlite.durations import to_ms
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.frontend.workers import Workers
+from mqlite.receiver.job_records import annotate_all_records
 from mqlite.receiver.options import RunOptions, read_pool
 from mqlite.runtime.safe_logging import LineHandler
 
 _OURS: Final = os.path.dirname(mqlite.__file__)
 CLEAR_LINE: Final = "\r\x1b[K"
 _DURATIONS: Final = ("dlq_max_age", "retain_runs", "timeout", "connect_timeout", "retry_for")
+_CANARY: Final = logging.getLogger(__name__)
+"""Disabled only by `dictConfig` and `fileConfig`, which by default disable all existing loggers. Ours
+exist merely because the command is imported before the application."""
 _DRIVER_VARIABLE: Final = re.compile(r"(MQLITE_|PG|SSL_|KRB5).*|\w+_PROXY", re.IGNORECASE)
 
 
@@ -49,6 +53,7 @@ class WorkerArguments(msgspec.Struct):
     target_variables: list[str | None]
     argv: list[str]
     tracebacks: bool = True
+    json_log: bool = False
 
     def target(self) -> Address:
         """Importing the application may have changed the environment, as `load_dotenv` does."""
@@ -243,7 +248,30 @@ def _set_driver_variables(wanted: dict[bytes, bytes]) -> None:
         del os.environ[os.fsdecode(name)]
 
 
-def log_to_stderr(arguments: WorkerArguments) -> None:
-    """Unless the application has set up logging."""
-    handler = LineHandler(CLEAR_LINE if arguments.live else "")
+def stderr_handler(arguments: WorkerArguments) -> logging.Handler:
+    if not arguments.json_log:
+        return LineHandler(CLEAR_LINE if arguments.live else "")
+    from mqlite.cli.logs import JsonFormatter  # it imports parts of the broker
+
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(JsonFormatter())
+    return handler
+
+
+def set_up_logging(arguments: WorkerArguments) -> None:
+    """After the application was imported. It logs to standard error unless the application has set up
+    logging; `--log-format json` also applies to the application's handlers for the standard streams."""
+    handler = stderr_handler(arguments)
     logging.basicConfig(level=arguments.level.upper(), handlers=[handler])
+    for each in logging.root.handlers if arguments.json_log else ():
+        if getattr(each, "stream", None) in (sys.stdout, sys.stderr):
+            each.setFormatter(handler.formatter)
+    if _CANARY.disabled:
+        for logger in own_loggers():
+            logger.disabled = False
+    annotate_all_records()
+
+
+def own_loggers() -> list[logging.Logger]:
+    names = [name for name in [*logging.root.manager.loggerDict] if name.split(".")[0] == "mqlite"]
+    return [*map(logging.getLogger, names)]

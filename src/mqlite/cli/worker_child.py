@@ -17,9 +17,9 @@ from mqlite.cli.worker_app import (
     StoreAddress,
     WorkerArguments,
     load,
-    log_to_stderr,
     open_queue,
     reason,
+    set_up_logging,
 )
 from mqlite.errors import MqliteError, Unavailable
 from mqlite.queue import AsyncMQ
@@ -64,7 +64,7 @@ def _prepare_process(arguments: WorkerArguments) -> None:
 
 def _serve(link: Link, arguments: WorkerArguments) -> None:
     application = load(arguments)
-    log_to_stderr(arguments)
+    set_up_logging(arguments)
     workers, mq = application.workers, open_queue(application, arguments)
     if (cap := link.launch.max_memory) and (used := memory_of(os.getpid())) >= cap:
         raise CommandError(

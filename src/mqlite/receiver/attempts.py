@@ -12,6 +12,7 @@ from mqlite.api.messages import BaseMessage
 from mqlite.durations import to_ms
 from mqlite.model import MAX_ERROR_BYTES
 from mqlite.receiver.claims import AsyncDelivery, Batch, Claim, Delivery, give
+from mqlite.receiver.job_records import note_running
 from mqlite.receiver.lanes import QueueLane
 from mqlite.receiver.outcomes import (
     Abandon,
@@ -117,6 +118,7 @@ class QueueHandler:
         for claim in batch.claims:
             claim.batch = batch
             messages.append(claim.message)
+        note_running(messages)
         if log.isEnabledFor(logging.INFO):
             for message in messages:
                 self.lane.reporter.began(message)

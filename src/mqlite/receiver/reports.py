@@ -11,13 +11,35 @@ from typing import Any, Final
 import msgspec
 
 from mqlite.api.messages import BaseMessage
-from mqlite.runtime.safe_logging import LineHandler, get_logger
+from mqlite.receiver.job_records import about, expand
+from mqlite.runtime.safe_logging import LineHandler, get_logger, sanitize
 
 OnError = Callable[[BaseException, BaseMessage | None], object]
 
 HANDLER_FAILED: Final = "handler failed"
 
 log: Final = get_logger("mqlite.receiver")
+log.addFilter(expand)
+_PARENT: Final = logging.getLogger("mqlite")
+_OWN_FILTERS: Final = [sanitize, expand]
+
+
+def _only_handler() -> LineHandler | None:
+    """Our own handler, if nothing else would see or change a record of `log`."""
+    handlers = logging.root.handlers
+    if len(handlers) != 1 or type(handler := handlers[0]) is not LineHandler:
+        return None
+    untouched = (
+        not (log.handlers or _PARENT.handlers or handler.filters or handler.level)
+        and log.propagate
+        and _PARENT.propagate
+        and log.filters == _OWN_FILTERS
+        and handler.formatter is handler.own_formatter
+        and logging.getLogRecordFactory() is logging.LogRecord
+        # Error trackers replace this method to collect breadcrumbs.
+        and getattr(logging.Logger.callHandlers, "__globals__", None) is vars(logging)
+    )
+    return handler if untouched else None
 
 
 class Counts(msgspec.Struct, frozen=True):
@@ -67,7 +89,7 @@ class Reporter:
         trace: BaseException | None,
     ) -> None:
         if not self.hand_on(error, message):
-            self.log(logging.WARNING, "%s: %s", text, error, exc_info=trace)
+            self.log(logging.WARNING, "%s: %s", text, error, exc_info=trace, message=message)
 
     def hand_on(self, error: BaseException, message: BaseMessage | None) -> bool:
         """Whether there is an `on_error`, which is called then."""
@@ -78,35 +100,44 @@ class Reporter:
                 self._on_error(error, message)
             except BaseException:
                 text = "on_error of the receiver of %r failed"
-                self.log(logging.ERROR, text, self._queue, exc_info=True)
+                self.log(logging.ERROR, text, self._queue, exc_info=True, message=message)
         return True
 
-    def log(self, level: int, text: str, *values: object, exc_info: Any = None) -> None:
+    def log(
+        self,
+        level: int,
+        text: str,
+        *values: object,
+        exc_info: Any = None,
+        message: BaseMessage | None = None,
+    ) -> None:
         """A log that fails must not end the thread that tells it something."""
         with suppress(Exception):
-            log.log(level, text, *values, exc_info=exc_info)
+            extra = None if message is None else about(message)
+            log.log(level, text, *values, exc_info=exc_info, extra=extra)
 
     def began(self, message: BaseMessage) -> None:
         again = f", delivery {n}" if (n := message.delivery_count) > 1 else ""
-        self._note(f"started {self._named(message)}{again}")
+        self._note(message, f"started {self._named(message)}{again}")
 
     def ended(self, message: BaseMessage, outcome: str, ms: int) -> None:
-        self._note(f"{outcome} {self._named(message)} in {ms} ms")
+        self._note(message, f"{outcome} {self._named(message)} in {ms} ms")
 
-    def _note(self, line: str) -> None:
+    def _note(self, message: BaseMessage, line: str) -> None:
         """A log record costs more than a quick job, so our own handler is given the line itself."""
-        handlers = logging.root.handlers
-        if len(handlers) == 1 and type(handlers[0]) is LineHandler and not log.handlers:
-            handlers[0].write_info(line)
+        if handler := _only_handler():
+            handler.write_info(line)
         else:
-            self.log(logging.INFO, "%s", line)
+            self.log(logging.INFO, "%s", line, message=message)
 
     def canceled(self, message: BaseMessage) -> None:
         self.add("canceled")
-        self.log(logging.INFO, "%s was canceled", self._named(message))
+        self.log(logging.INFO, "%s was canceled", self._named(message), message=message)
 
     def dead_lettered(self, message: BaseMessage, why: str) -> None:
-        self.log(logging.WARNING, "dead-lettered %s: %s", self._named(message), why)
+        self.log(
+            logging.WARNING, "dead-lettered %s: %s", self._named(message), why, message=message
+        )
 
     def _named(self, message: BaseMessage) -> str:
         task = f", {message.subject[:255]!r}" if message.subject else ""

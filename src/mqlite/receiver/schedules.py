@@ -33,6 +33,8 @@ PREFIX: Final = "cron."
 
 _MODULE: Final = "mqlite.module"
 """The property of a schedule's message that records which module declared it."""
+PERIODIC: Final = "mqlite.periodic"
+"""The property that tells the schedule of a periodic task from one that an operator made."""
 _MARGIN_MS: Final = 10_000
 
 _log: Final = logging.getLogger("mqlite.receiver")

@@ -33,7 +33,8 @@ class LineHandler(logging.StreamHandler[TextIO]):
 
     def __init__(self, prefix: str = "") -> None:
         super().__init__(sys.stderr)
-        self.setFormatter(SafeFormatter(f"{prefix}%(asctime)s %(levelname)s %(message)s"))
+        self.own_formatter = SafeFormatter(f"{prefix}%(asctime)s %(levelname)s %(message)s")
+        self.setFormatter(self.own_formatter)
         self._prefix = prefix
         self._second = 0, ""
 

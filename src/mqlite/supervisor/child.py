@@ -5,6 +5,7 @@ from __future__ import annotations
 import _thread
 import asyncio
 import os
+import queue
 import socket
 import sys
 import threading
@@ -29,6 +30,7 @@ from mqlite.receiver.reports import log
 from mqlite.receiver.tracebacks import location_of, raised
 from mqlite.runtime.threads import daemon
 from mqlite.supervisor import processes, protocol
+from mqlite.supervisor.log_relay import write_offer
 from mqlite.supervisor.protocol import Declared, Frames, ToChild, ToSupervisor
 from mqlite.supervisor.slots import Slots
 
@@ -166,6 +168,7 @@ class Child:
         self._jobs: dict[int, _Job] = {}
         self._retired = False
         self._memory = 0
+        self._offers: queue.SimpleQueue[protocol.LogRecords] = queue.SimpleQueue()
 
     def serve(self, mq: Any) -> None:
         """Run plain functions until the supervisor says to exit."""
@@ -203,6 +206,7 @@ class Child:
             )
             for worker in self._workers
         ]
+        daemon(self._write_logs, "mqlite supervisor log").start()
         self.link.send(protocol.Hello(os.getpid(), queues, self._workers.pool, self._store))
         daemon(partial(self._listen, exit_), "mqlite supervisor link").start()
 
@@ -216,6 +220,11 @@ class Child:
         except BaseException:  # no thread could be started, for one
             log.exception("cannot take work from the supervisor")
             os._exit(1)
+
+    def _write_logs(self) -> None:
+        """In a thread of its own: a log handler may be slow, or locked by a job that hangs."""
+        while True:
+            self.link.send(protocol.Logged(write_offer(self._offers.get())))
 
     def _obey(self, message: ToChild) -> None:
         match message:
@@ -244,6 +253,8 @@ class Child:
                     [claim] = self._local.give(lane, [protocol.message_of(fields)])
                     claim.state, about = ClaimState.LOST, claim.message
                 self._call_back(partial(lane.reporter.hand_on, protocol.error_of(error), about))
+            case protocol.LogRecords():
+                self._offers.put(message)
             case protocol.CutOff():
                 self._local.cut_off([*self._jobs.values()])
 

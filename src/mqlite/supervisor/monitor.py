@@ -60,6 +60,7 @@ class Monitor:
         self.main = first
         self.killing_all = False
         self._pool = pool
+        self._relay = pool.shared.relay
         self._options = options
         self._now = clock.elapsed
         self._selector = selectors.DefaultSelector()
@@ -82,6 +83,8 @@ class Monitor:
 
     def start(self) -> None:
         self._pause_claims()
+        self._relay.wakers.append(self.wake)
+        self._pump_log(self._now())
         self._thread.start()
 
     def wake(self) -> None:
@@ -135,6 +138,7 @@ class Monitor:
                 child.process.close()
             self.children.clear()
         finally:
+            self._relay.wakers.remove(self.wake)
             for each in (self._selector, self._bell, self._ringer):
                 each.close()
 
@@ -153,7 +157,8 @@ class Monitor:
                 else:
                     key.data.flush()
                     self._read(key.data)
-            if (now := self._now()) >= self._check_at:
+            self._pump_log(now := self._now())
+            if now >= self._check_at:
                 self._check_all(now)
             self._pool.assign()
             self._pause_claims()
@@ -163,6 +168,10 @@ class Monitor:
             self._polled = main if main is not None and _has_prefetched(main) else None
             for child in self.children:
                 child.slots.set_polled(child is self._polled)
+
+    def _pump_log(self, now: int) -> None:
+        if self._relay.busy:
+            self._relay.pump(sorted(self.children, key=lambda c: c is not self.main), now)
 
     def _pause_claims(self) -> None:
         if (paused := self.main is None or not self.main.available) != self._paused:
@@ -182,6 +191,9 @@ class Monitor:
         now, was_connected = self._now(), child.connected
         completed = [protocol.Completed(*each) for each in child.slots.finished()]
         for message in child.read():
+            if isinstance(message, protocol.Logged):  # no sign that it can begin a job
+                self._relay.responded(child, message.count)
+                continue
             child.heard, child.stalled = now, False
             match message:
                 case protocol.Completed():
@@ -271,7 +283,7 @@ class Monitor:
         busy = any(
             c.assignments or c.retired or not (c.hello and c.connected) for c in self.children
         )
-        waits = self._pool.waiting or self._pool.suspects or self.main is None
+        waits = self._pool.waiting or self._pool.suspects or self.main is None or self._relay.busy
         # Resting between two jobs of a steady stream would cost a wake-up for each.
         recent = any(now - child.last_ended < _BUSY_MS for child in self.children)
         self._check_at = now + (_BUSY_MS if busy or waits or recent else _IDLE_MS)
@@ -305,7 +317,8 @@ class Monitor:
         idle = child.isolated and child.hello and now - child.heard > _ISOLATED_IDLE_MS
         if self._stopped or (idle and not child.assignments and not self._pool.suspects):
             child.retired = True
-        if child.retired and child.connected and not (child.assignments or child.exiting):
+        needed = child.assignments or self._relay.needs(child, now, last=self._stopped)
+        if child.retired and child.connected and not (needed or child.exiting):
             child.exiting = True
             child.kill_by(now + _EXIT_MS * (child.hello is not None), "it did not exit in time")
             child.send(protocol.Exit())
@@ -375,6 +388,7 @@ class Monitor:
         self._select(child)
         child.process.close()
         self.children.remove(child)
+        self._relay.responded(child, 0)
         if child is self.main:
             self.main = None
         if not (child.exiting or child.killed) or (child.hello is None and not self._stopped):
@@ -400,6 +414,7 @@ class Monitor:
         self._back_off(now)
         text = "a process failed to start; retrying in %g s: %s"
         log.error(text, self._pause_ms / 1000, reason)
+        self._relay.hurry(now)
         pool = self._pool
         pool.run.hand_back([*pool.suspects, *(() if self.main else pool.waiting)])
         pool.suspects.clear()

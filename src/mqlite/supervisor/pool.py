@@ -23,6 +23,7 @@ from mqlite.receiver.claims import Batch, Claim, ClaimState
 from mqlite.receiver.dispatcher.heartbeats import Heartbeats
 from mqlite.receiver.dispatcher.polling import Source
 from mqlite.receiver.dispatcher.run_loop import Run
+from mqlite.receiver.job_records import about
 from mqlite.receiver.lanes import QueueLane
 from mqlite.receiver.logins import LoginWatch
 from mqlite.receiver.options import ReceiverSettings
@@ -32,6 +33,7 @@ from mqlite.runtime.threads import daemon
 from mqlite.supervisor import crashes, protocol
 from mqlite.supervisor.children import Assignment, ChildHandle, ChildOptions
 from mqlite.supervisor.crashes import live
+from mqlite.supervisor.log_relay import LogRelay
 from mqlite.supervisor.monitor import Monitor
 
 if TYPE_CHECKING:
@@ -54,6 +56,7 @@ class SharedByPools(NamedTuple):
     offenders: Offenders
     stop_worker: Callable[[bool], object]
     heartbeats: Heartbeats
+    relay: LogRelay
     login: LoginWatch
     follow: Callable[[Any], bool]
 
@@ -112,7 +115,8 @@ class ChildPool:
                     child, protocol.Report(queue, protocol.error_fields(error), fields)
                 )
                 return
-        log.warning("queue %r: %s", queue, describe(error))
+        extra = None if message is None else about(message)
+        log.warning("queue %r: %s", queue, describe(error), extra=extra)
 
     def give(self, lane: QueueLane, messages: Sequence[BaseMessage]) -> list[Claim]:
         clock = self._mq.clock
@@ -275,7 +279,10 @@ class ChildPool:
         assignment.respond_by, batch.hung_at = NEVER, report.raised
         if report.raised is not None and report.raised.location:
             blocker = report.blocker and f", while the event loop was running {report.blocker}"
-            log.warning("%s timed out at %s%s", batch.claims[0], report.raised.location, blocker)
+            claim, location = batch.claims[0], report.raised.location
+            log.warning(
+                "%s timed out at %s%s", claim, location, blocker, extra=about(claim.message)
+            )
 
     def completed(self, child: ChildHandle, reports: Iterable[protocol.Completed]) -> None:
         """Under the lock: a child has reported plain completions."""

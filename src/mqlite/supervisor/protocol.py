@@ -82,11 +82,39 @@ class CutOff(_Frame):
     """The shutdown waits no longer: cancel all tasks."""
 
 
+class RecordFields(msgspec.Struct, array_like=True):
+    logger: str
+    level: int
+    path: str
+    line: int
+    function: str | None
+    text: str
+    attributes: dict[str, Any]
+
+
+class LogRecords(_Frame):
+    """For the application's logging. From `until` on, on the monotonic clock, they go elsewhere."""
+
+    records: list[RecordFields]
+    until: int
+
+
 class Exit(_Frame):
     pass
 
 
-ToChild = Launch | StartJobs | JudgeFrame | Revoke | LostFrame | TimeOut | Report | CutOff | Exit
+ToChild = (
+    Launch
+    | StartJobs
+    | JudgeFrame
+    | Revoke
+    | LostFrame
+    | TimeOut
+    | Report
+    | CutOff
+    | LogRecords
+    | Exit
+)
 
 
 class Declared(msgspec.Struct):
@@ -198,6 +226,12 @@ class StopWorker(_Frame):
     abandon: bool
 
 
+class Logged(_Frame):
+    """The response to `LogRecords`: how many of them were logged."""
+
+    count: int
+
+
 ToSupervisor = (
     Hello
     | Failed
@@ -209,6 +243,7 @@ ToSupervisor = (
     | SettledFrame
     | Retire
     | StopWorker
+    | Logged
 )
 
 READ_BYTES: Final = 1 << 16

@@ -19,6 +19,7 @@ from mqlite.receiver.logins import PATIENCE_MS, LoginWatch
 from mqlite.receiver.reports import Counts, log
 from mqlite.supervisor import protocol
 from mqlite.supervisor.children import ChildHandle, ChildOptions
+from mqlite.supervisor.log_relay import LogRelay
 from mqlite.supervisor.pool import ChildPool, Offenders, SharedByPools
 from mqlite.supervisor.processes import describe_exit
 
@@ -34,22 +35,23 @@ class StartFailed(MqliteError):
     """A child has ended before it was ready."""
 
 
-def start_child(options: ChildOptions) -> ChildHandle:
+def start_child(options: ChildOptions, relay: LogRelay) -> ChildHandle:
     """A child that has said `hello`. Waits while the database is locked. Raises StartFailed."""
     while True:
         try:
-            return _start_child(options)
+            return _start_child(options, relay)
         except Unavailable as error:
             log.warning("waiting to start: %s", error)
+            relay.hurry(SystemClock().elapsed())
 
 
-def _start_child(options: ChildOptions) -> ChildHandle:
+def _start_child(options: ChildOptions, relay: LogRelay) -> ChildHandle:
     try:
         child = ChildHandle(options, SystemClock().elapsed())
     except OSError as error:
         raise StartFailed(f"cannot start a process: {error}") from None
     try:
-        _wait_for_hello(child)
+        _wait_for_hello(child, relay)
     except BaseException:
         child.process.kill()
         child.process.close()
@@ -57,11 +59,12 @@ def _start_child(options: ChildOptions) -> ChildHandle:
     return child
 
 
-def _wait_for_hello(child: ChildHandle) -> None:
+def _wait_for_hello(child: ChildHandle, relay: LogRelay) -> None:
     with selectors.DefaultSelector() as selector:
         selector.register(child.process.socket, selectors.EVENT_READ)
         while True:
             child.flush()
+            relay.pump((), SystemClock().elapsed())
             selector.select(_LOOK_S)
             code = child.process.poll()
             for message in child.read():
@@ -92,7 +95,8 @@ class Supervisor:
     """Keeps `processes` children at work. If that is None there is one, and a handler that calls
     `workers.stop()` stops the worker, not just its process."""
 
-    def __init__(self, options: ChildOptions, processes: int | None) -> None:
+    def __init__(self, options: ChildOptions, processes: int | None, relay: LogRelay) -> None:
+        self._relay = relay
         self._options = options
         self._processes = processes
         self._pools: list[ChildPool] = []
@@ -106,7 +110,9 @@ class Supervisor:
         gc.freeze()
         gc.set_threshold(_GC_THRESHOLD)
         login = LoginWatch(PATIENCE_MS + 3 * (first.ready_at - first.started))
-        shared = SharedByPools(self._offenders, self._stop, Heartbeats(mq, login), login, follow)
+        shared = SharedByPools(
+            self._offenders, self._stop, Heartbeats(mq, login), self._relay, login, follow
+        )
         pools = [
             ChildPool(mq, self._options, first.hello, child, shared)
             for child in [first, *[None] * ((self._processes or 1) - 1)]

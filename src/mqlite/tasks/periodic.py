@@ -10,12 +10,12 @@ from msgspec.structs import replace
 
 from mqlite.errors import NameConflict, NotFound, VersionConflict
 from mqlite.receiver.reports import log
+from mqlite.receiver.schedules import PERIODIC
 from mqlite.requests.base import Asking
 from mqlite.requests.schedules import CreateSchedule, DeleteSchedule, UpdateSchedule, list_schedules
 from mqlite.schedules import Schedule, ScheduleConfig
 
-_MARK: Final = {"mqlite.periodic": "1"}
-"""The property that tells a declared schedule from one that an operator made."""
+_MARK: Final = {PERIODIC: "1"}
 
 Schedules = Mapping[tuple[str, str], ScheduleConfig]
 """By queue and task name."""

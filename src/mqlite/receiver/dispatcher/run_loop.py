@@ -237,7 +237,7 @@ class Run:
             for claim in claims:
                 claim.renew_at = claim.deadline
         self._cancellations.look_after(claims)
-        self._skipped.look_after(claims[0])
+        self._skipped.look_after(claims)
         self._watch.due(min([claim.deadline for claim in claims]))
 
     def _begin(self, batches: list[Batch]) -> None:

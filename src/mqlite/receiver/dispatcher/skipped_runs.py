@@ -1,7 +1,8 @@
-"""Logs the runs of cron functions that were skipped, mostly because the run before had not finished."""
+"""Logs the runs of cron functions and periodic tasks that were skipped."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -10,13 +11,23 @@ from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.claims import Claim
 from mqlite.receiver.dispatcher.lease_renewal import Held, Rounds
 from mqlite.receiver.reports import log
-from mqlite.receiver.schedules import PREFIX
+from mqlite.receiver.schedules import PERIODIC, PREFIX
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _EVERY_MS: Final = 1000
 _LATEST: Final = 20
+
+_Key = tuple[str, str]
+"""The queue and name of a schedule."""
+
+
+def _schedule_of(claim: Claim) -> _Key | None:
+    if claim.queue.startswith(PREFIX):
+        return claim.queue, claim.queue.removeprefix(PREFIX)
+    message = claim.message
+    return (claim.queue, message.subject) if PERIODIC in message.properties else None
 
 
 class SkippedRuns(Rounds):
@@ -27,30 +38,33 @@ class SkippedRuns(Rounds):
         super().__init__("skipped runs", mq.clock)
         self._mq = mq
         self._held = held
-        self._since: dict[str, int] = {}
-        """By queue: runs that were skipped before this time are not logged."""
-        self._logged: dict[str, set[str]] = {}
+        self._since: dict[_Key, int] = {}
+        """Runs that were skipped before this time are not logged."""
+        self._logged: dict[_Key, set[str]] = {}
 
-    def look_after(self, claim: Claim) -> None:
-        if claim.queue.startswith(PREFIX):
-            self._since.setdefault(claim.queue, claim.message.enqueued_at_ms)
-            if self._thread.ident is None:
-                self.start()
-            self.due(0)
+    def look_after(self, claims: Iterable[Claim]) -> None:
+        for claim in claims:
+            if key := _schedule_of(claim):
+                self._since.setdefault(key, claim.message.enqueued_at_ms)
+                if self._thread.ident is None:
+                    self.start()
+                self.due(0)
 
     def _round(self, now: int) -> int:
-        for queue, since in self._since.copy().items():
-            if not any(claim.queue == queue for claim in self._held()):
-                del self._since[queue]
+        watched = self._since.copy()
+        running = {*map(_schedule_of, self._held())}
+        for key, since in watched.items():
+            if key not in running:
+                del self._since[key]
             with suppress(MqliteError):  # claims report what is wrong
-                self._log(queue, since)
+                self._log(key, since)
         return now + _EVERY_MS if self._since else NEVER
 
-    def _log(self, queue: str, since: int) -> None:
-        name = queue.removeprefix(PREFIX)
+    def _log(self, key: _Key, since: int) -> None:
+        queue, name = key
         runs = self._mq.schedule_runs(name, queue=queue, limit=_LATEST)
         skipped = [run for run in runs if run.status == "skipped" and run.finished_at_ms >= since]
         for run in reversed(skipped):
-            if run.id not in self._logged.get(queue, ()):
+            if run.id not in self._logged.get(key, ()):
                 log.warning("skipped a run of schedule %r: %s", name, run.error)
-        self._logged[queue] = {run.id for run in skipped}
+        self._logged[key] = {run.id for run in skipped}

@@ -23,6 +23,7 @@ _PASSED_ON: Final = {
     "--max-jobs-per-child": "replace a process after this many tasks",
     "--max-memory-per-child": "replace a process above this size, e.g. 500MB",
     "--log-level": "debug, info, warning or error",
+    "--log-format": "text or json",
 }
 _SWITCHES: Final = {
     "--strict-order": "with --max-running: take queues in the order of --queue",

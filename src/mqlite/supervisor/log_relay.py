@@ -1,0 +1,164 @@
+"""Passes the supervisor's log records to a child, because only children have the application's logging.
+
+Warnings arise just when children hang or die. So nothing here waits: a record that no child
+acknowledges goes to another child, and in the end to standard error.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from itertools import islice
+from typing import Any, Final
+
+from mqlite.clock import SystemClock
+from mqlite.receiver.job_records import ATTRIBUTES
+from mqlite.supervisor import protocol
+from mqlite.supervisor.children import ChildHandle
+
+_RESPONSE_MS: Final = 1000
+_HOLD_MS: Final = 10_000
+"""How long a record waits for a child, such as the replacement of one that has crashed."""
+_HURRIED_MS: Final = 250
+_MOST_OFFERED: Final = 200
+_MOST_HELD: Final = 10_000
+_COPIED: Final = ("created", "msecs", "process", "thread", "threadName", *ATTRIBUTES)
+
+_now: Final = SystemClock().elapsed
+_formatter: Final = logging.Formatter()
+
+
+class _HeldRecord:
+    def __init__(self, record: logging.LogRecord) -> None:
+        self.record = record
+        self.until = _now() + _HOLD_MS
+        self.written = False
+        self.fields = _fields_of(record)
+
+
+class LogRelay(logging.Handler):
+    """Holds records until `pump` finds a child for them. `wakers` are called when there is one to pump.
+    Any thread may use it."""
+
+    def __init__(self, fallback: logging.Handler) -> None:
+        super().__init__()
+        self.wakers: list[Callable[[], object]] = []
+        self._fallback = fallback
+        self._held: deque[_HeldRecord] = deque()
+        self._guard = threading.RLock()
+        self._offers: dict[ChildHandle, list[_HeldRecord]] = {}
+        """What each child has not responded to. It is offered nothing more until it does."""
+        self._awaited: ChildHandle | None = None
+        self._awaited_until = 0
+
+    @property
+    def busy(self) -> bool:
+        return bool(self._held)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            self._held.append(_HeldRecord(record))
+        except Exception:
+            self.handleError(record)
+        if len(self._held) == 1:
+            for wake in self.wakers:
+                wake()
+
+    def pump(self, children: Iterable[ChildHandle], now: int) -> None:
+        """Offer the oldest records to the first of these children that can take them. One offer at a time
+        keeps the order."""
+        if not self._held:
+            return
+        with self._guard:
+            if now < self._awaited_until:
+                return
+            while self._held and (self._held[0].until <= now or len(self._held) > _MOST_HELD):
+                self._write(self._held.popleft())
+            child = next(filter(self._can_take, children), None)
+            if child is not None and self._held:
+                offer = self._offers[child] = [*islice(self._held.copy(), _MOST_OFFERED)]
+                self._awaited, self._awaited_until = child, now + _RESPONSE_MS
+                child.send(protocol.LogRecords([e.fields for e in offer], self._awaited_until))
+
+    def _can_take(self, child: ChildHandle) -> bool:
+        ready = child.hello is not None and child.connected
+        return ready and not (child.exiting or child.killed or child in self._offers)
+
+    def needs(self, child: ChildHandle, now: int, *, last: bool) -> bool:
+        """Whether the child should not exit yet. It is among the `last` if none will replace it."""
+        if last and self._held and self._can_take(child):
+            return True
+        return child is self._awaited and now < self._awaited_until
+
+    def responded(self, child: ChildHandle, written: int) -> None:
+        """The child has written this many of the records that it was offered, or has ended."""
+        with self._guard:
+            for each in self._offers.pop(child, [])[:written]:
+                each.written = True
+            while self._held and self._held[0].written:
+                self._held.popleft()
+            if child is self._awaited:
+                self._awaited, self._awaited_until = None, 0
+
+    def hurry(self, now: int) -> None:
+        """A child has failed to start, so only those that are ready now can take what is held."""
+        for each in self._held.copy():
+            each.until = min(each.until, now + _HURRIED_MS)
+
+    def close(self) -> None:
+        with self._guard:
+            while self._held:
+                self._write(self._held.popleft())
+        super().close()
+
+    def _write(self, held: _HeldRecord) -> None:
+        if not held.written:
+            self._fallback.handle(held.record)
+
+
+def _fields_of(record: logging.LogRecord) -> protocol.RecordFields:
+    trace = record.exc_text
+    if record.exc_info and not trace:
+        trace = _formatter.formatException(record.exc_info)
+    copied = {name: _plain(vars(record)[name]) for name in _COPIED if name in vars(record)}
+    return protocol.RecordFields(
+        record.name,
+        record.levelno,
+        _plain(record.pathname),
+        record.lineno,
+        record.funcName,
+        _plain(record.getMessage()),
+        copied | {"exc_text": _plain(trace)},
+    )
+
+
+def _plain(value: Any) -> Any:
+    if value is None or isinstance(value, int | float):
+        return value
+    return str(value).encode(errors="backslashreplace").decode()
+
+
+def write_offer(offer: protocol.LogRecords) -> int:
+    """In a child: log the records until the offer expires, and return how many that were."""
+    for written, each in enumerate(offer.records):
+        if _now() >= offer.until:
+            return written
+        logger = logging.getLogger(each.logger)
+        with suppress(Exception):  # a filter or handler of the application may raise
+            if logger.isEnabledFor(each.level):
+                record = logger.makeRecord(
+                    each.logger,
+                    each.level,
+                    each.path,
+                    each.line,
+                    each.text,
+                    (),
+                    None,
+                    each.function,
+                )
+                vars(record).update(each.attributes)
+                logger.handle(record)
+    return len(offer.records)
