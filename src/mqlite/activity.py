@@ -92,7 +92,8 @@ class RunningJob(msgspec.Struct, kw_only=True, omit_defaults=True):
 class WorkerReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The status that a worker reports. `capacity` is how many jobs it can run concurrently, `busy`
     how many it is running, and `running` lists up to 1,000 of them. `memory_bytes` includes its
-    child processes."""
+    child processes. `problem` says why it cannot run jobs. `process_mark` lets a process on the same
+    machine recognize the worker's."""
 
     id: str
     host: str = ""
@@ -103,10 +104,13 @@ class WorkerReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     busy: Amount = 0
     memory_bytes: Amount = 0
     running: list[RunningJob] = []
+    problem: str = ""
+    process_mark: str = ""
 
 
 class WorkerInfo(WorkerReport, kw_only=True, omit_defaults=True):
-    """A worker as of its last heartbeat. It is `dead` after 30 seconds without one."""
+    """A worker as of its last heartbeat. It is `dead` after 30 seconds without one, and while it has a
+    `problem`."""
 
     state: WorkerState
     started_at_ms: int

@@ -20,6 +20,7 @@ from mqlite.supervisor import protocol
 from mqlite.supervisor.children import Assignment, ChildHandle, ChildOptions, lease_deadline
 from mqlite.supervisor.crashes import describe_overdue, is_void
 from mqlite.supervisor.processes import describe_exit
+from mqlite.supervisor.start_watch import StartWatch
 
 if TYPE_CHECKING:
     from mqlite.supervisor.pool import ChildPool
@@ -61,6 +62,7 @@ class Monitor:
         self.killing_all = False
         self._pool = pool
         self._relay = pool.shared.relay
+        self._starts = StartWatch(pool.shared.start_ms)
         self._options = options
         self._now = clock.elapsed
         self._selector = selectors.DefaultSelector()
@@ -238,6 +240,8 @@ class Monitor:
         child.first_memory = child.process.memory()
         self._check_at = 0
         child.ready_at = self._now()
+        if not child.isolated:
+            self._starts.ready()
         change = ""
         if not child.hello.same_work(self._pool.hello):
             change = "declares other queues or options"
@@ -277,6 +281,7 @@ class Monitor:
         self._check_login(now)
         if self.main is not None and self.main.retired:
             self.main = None
+        self._check_starts(now)
         self._pool.judge_overdue(now)
         if not self._stopped and now >= self._spawn_at:
             self._spawn_missing(now)
@@ -287,6 +292,14 @@ class Monitor:
         # Resting between two jobs of a steady stream would cost a wake-up for each.
         recent = any(now - child.last_ended < _BUSY_MS for child in self.children)
         self._check_at = now + (_BUSY_MS if busy or waits or recent else _IDLE_MS)
+
+    def _check_starts(self, now: int) -> None:
+        run = self._pool.run
+        if run.stopping or (self.main is not None and self.main.hello is not None):
+            self._starts.ready()
+            run.problem = ""
+        else:
+            run.problem = self._starts.problem(now)
 
     def _check_login(self, now: int) -> None:
         """Only a new child can read new credentials, and the old one needs them too."""
@@ -415,6 +428,7 @@ class Monitor:
         text = "a process failed to start; retrying in %g s: %s"
         log.error(text, self._pause_ms / 1000, reason)
         self._relay.hurry(now)
+        self._starts.failed(reason)
         pool = self._pool
         pool.run.hand_back([*pool.suspects, *(() if self.main else pool.waiting)])
         pool.suspects.clear()

@@ -51,7 +51,7 @@ Offenders = dict[tuple[str, int], None]
 
 class SharedByPools(NamedTuple):
     """`follow` takes over the login of a new child's `Hello.store`; it returns False if that child uses
-    another database."""
+    another database. `start_ms` is how long the first child took to start."""
 
     offenders: Offenders
     stop_worker: Callable[[bool], object]
@@ -59,6 +59,7 @@ class SharedByPools(NamedTuple):
     relay: LogRelay
     login: LoginWatch
     follow: Callable[[Any], bool]
+    start_ms: int
 
 
 class ChildPool:

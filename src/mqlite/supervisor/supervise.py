@@ -109,9 +109,10 @@ class Supervisor:
         # Only our own objects live here, and few are in cycles: collections would be a sixth of a drain.
         gc.freeze()
         gc.set_threshold(_GC_THRESHOLD)
-        login = LoginWatch(PATIENCE_MS + 3 * (first.ready_at - first.started))
+        start_ms = first.ready_at - first.started
+        login = LoginWatch(PATIENCE_MS + 3 * start_ms)
         shared = SharedByPools(
-            self._offenders, self._stop, Heartbeats(mq, login), self._relay, login, follow
+            self._offenders, self._stop, Heartbeats(mq, login), self._relay, login, follow, start_ms
         )
         pools = [
             ChildPool(mq, self._options, first.hello, child, shared)

@@ -12,6 +12,7 @@ from mqlite.cli.output import named, shown
 from mqlite.cli.streams import CommandError
 from mqlite.cli.times import moment
 from mqlite.queue import MQ
+from mqlite.receiver.process_marks import has_ended
 
 _MIB = 1024 * 1024
 _SHOWN_QUEUES = 10
@@ -34,6 +35,10 @@ def _workers(mq: MQ) -> list[WorkerInfo]:
     workers = mq.list_workers()
     if len(workers) >= MAX_WORKERS:
         streams.note(f"there may be more: these are the {MAX_WORKERS:,} workers seen last")
+    # The queue learns of a killed worker only by its silence, but its own machine knows at once.
+    for worker in workers:
+        if worker.process_mark and has_ended(worker.pid, worker.process_mark):
+            worker.state, worker.problem = "dead", "its process has ended"
     return workers
 
 
@@ -49,6 +54,7 @@ def _line(worker: WorkerInfo) -> str:
         "busy": f"{worker.busy}/{worker.capacity}",
         "memory": f"{worker.memory_bytes / _MIB:.0f}MiB" if worker.memory_bytes else "",
         "heartbeat": moment(worker.last_heartbeat_ms),
+        "problem": worker.problem,
     }
     return f"{worker.state:<8} {shown(worker.id)}{named(facts)}"
 
@@ -79,7 +85,9 @@ def drain(session: Session, ids: tuple[str, ...], host: str, everyone: bool | No
         if unknown := set(ids).difference(worker.id for worker in workers):
             raise CommandError(f"worker {min(unknown)!r} does not exist")
         chosen = [*dict.fromkeys(ids)] or [
-            worker.id for worker in workers if worker.state != "dead" and host in ("", worker.host)
+            worker.id
+            for worker in workers
+            if (worker.state != "dead" or worker.problem) and host in ("", worker.host)
         ]
         if host and not chosen:
             raise CommandError(f"no worker runs on host {host!r}")
@@ -90,7 +98,7 @@ def drain(session: Session, ids: tuple[str, ...], host: str, everyone: bool | No
 
 @store_command(
     "health",
-    help="Exit with 0 if a worker on this host has sent a heartbeat in the last 30 seconds, else"
+    help="Exit with 0 if a worker on this host is alive and can run jobs, else"
     " with 1. For the health check of a worker's container.",
 )
 @option("--host", default="", help="check this host instead")
@@ -107,6 +115,11 @@ def health(session: Session, host: str, pid: int | None, queue: str) -> None:
     if not workers:
         raise CommandError(f"no such worker is registered on host {host!r}")
     if not (alive := sum(worker.state != "dead" for worker in workers)):
-        last = moment(max(worker.last_heartbeat_ms for worker in workers))
+        latest = max(workers, key=lambda worker: worker.last_heartbeat_ms)
+        if latest.problem:
+            raise CommandError(
+                f"worker {shown(latest.id)} cannot run jobs: {shown(latest.problem)}"
+            )
+        last = moment(latest.last_heartbeat_ms)
         raise CommandError(f"the last heartbeat of a worker on host {host!r} was at {last}")
     session.out.done(action="health", host=host, workers=alive)

@@ -117,10 +117,14 @@ def list_workers() -> Steps[list[WorkerInfo]]:
     found = []
     for started_at, seen_at, drain, text in rows:
         state: WorkerState = "draining" if drain else "running"
+        report = msgspec.json.decode(text, type=WorkerReport)
+        if now - seen_at >= DEAD_AFTER_MS and not locked:
+            state, report.problem = "dead", ""
         found.append(
             WorkerInfo(
-                **asdict(msgspec.json.decode(text, type=WorkerReport)),
-                state="dead" if now - seen_at >= DEAD_AFTER_MS and not locked else state,
+                **asdict(report),
+                # Clients of earlier releases cannot decode a further state.
+                state="dead" if report.problem else state,
                 started_at_ms=started_at,
                 last_heartbeat_ms=seen_at,
             )

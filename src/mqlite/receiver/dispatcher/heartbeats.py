@@ -33,6 +33,7 @@ from mqlite.receiver.attempt_reports import report_of, waited_ms
 from mqlite.receiver.claims import Batch, Claim
 from mqlite.receiver.lanes import WorkerStamp
 from mqlite.receiver.logins import LoginWatch
+from mqlite.receiver.process_marks import own_mark
 from mqlite.receiver.replies import PREFIX as REPLIES
 from mqlite.receiver.reports import log
 from mqlite.requests.activity import Heartbeat
@@ -46,6 +47,7 @@ _NEWS_S: Final = 1.0
 """How often it checks whether there is anything new to report."""
 _FAILED: Final = {"completed": False, "abandoned": True, "rejected": True}
 """The outcomes that end an attempt."""
+_MAX_PROBLEM_CHARS: Final = 500
 _LAST_BUCKET: Final = len(BOUNDS_MS) - 1
 
 
@@ -60,6 +62,7 @@ class Heartbeats:
         self._host = socket.gethostname().encode(errors="replace").decode()
         self._worker = WorkerStamp(self._new_id(), clock.now() - clock.elapsed())
         self._supported = True
+        self._mark = ""
         self._runs: list[Run] = []
         self._live: set[Run] = set()
         self._lock = threading.Lock()
@@ -112,13 +115,18 @@ class Heartbeats:
         self._ended.append((claim.queue, message.subject, failed, waited, ran))
 
     def _run(self) -> None:
+        self._mark = own_mark()
         told: object = None
         due, failing = 0.0, False
         while True:
             last = self._stop.is_set()
             self._sum_up()
             running, draining = self._running(), any(run.stopping for run in self._runs)
-            news = [(job.seq_number, job.delivery_count) for job in running], draining
+            news = (
+                [(job.seq_number, job.delivery_count) for job in running],
+                draining,
+                self._problem(),
+            )
             if last or self._samples or news != told or time.monotonic() >= due:
                 try:
                     if last and self._unconfirmed:
@@ -162,6 +170,8 @@ class Heartbeats:
             busy=sum(run.running.total() for run in self._runs),
             memory_bytes=self._memory(),
             running=running,
+            problem=self._problem(),
+            process_mark=self._mark,
         )
         asked = self._clock.elapsed()
         reply = self._mq.do(
@@ -181,6 +191,11 @@ class Heartbeats:
             log.info("stopping: a drain of this worker was requested")
             for run in self._runs:
                 run.stop()
+
+    def _problem(self) -> str:
+        """Empty while any dispatcher can run jobs."""
+        problems = [run.problem for run in self._runs]
+        return problems[0][:_MAX_PROBLEM_CHARS] if all(problems) else ""
 
     def _sum_up(self) -> None:
         samples, take = self._samples, self._ended.popleft

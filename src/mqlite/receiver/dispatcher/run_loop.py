@@ -52,6 +52,8 @@ class Run:
     ) -> None:
         self.error: BaseException | None = None
         self.clean = True
+        self.problem = ""
+        """Set by the executor while it cannot run jobs."""
         self.lanes = {lane.queue: lane for lane in lanes}
         slots = sum(lane.concurrency for lane in lanes)
         self.capacity = min(slots, pool.max_running or slots)
