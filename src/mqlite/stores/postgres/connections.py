@@ -9,8 +9,8 @@ from __future__ import annotations
 import os
 import re
 import secrets
-from dataclasses import dataclass, field
-from functools import cache
+from dataclasses import dataclass, field, replace
+from functools import cache, partial
 from importlib import reload
 from math import ceil
 from socket import gethostname
@@ -28,6 +28,7 @@ from psycopg.types.numeric import Int8Dumper
 from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument
 from mqlite.runtime import forks
+from mqlite.stores.postgres.silence import WatchedConnection, is_direct as is_direct
 from mqlite.stores.transactions.orm import unproxied
 
 CONNECTIONS: Final = 8
@@ -150,7 +151,7 @@ def _adapters() -> AdaptersMap:
 ADAPTERS: Final = _adapters()
 
 
-class _Unflushed(psycopg.Connection[Row]):
+class _Unflushed(WatchedConnection):
     """Its commits do not wait for the server's disk."""
 
     def commit(self) -> None:
@@ -166,6 +167,23 @@ def connect(
 ) -> Connection:
     """A new connection, on which every statement commits by itself, within so many seconds where
     the URL does not say how many. Raises the driver's OperationalError."""
+    connection = _open(location, timeout, flushed=flushed)
+    connection.connect_again = partial(_open_beside, location)
+    return connection
+
+
+def _open_beside(
+    location: PostgresLocation, silent: WatchedConnection, timeout: float
+) -> WatchedConnection:
+    """Another connection to the same server, also if the URL names several."""
+    info = silent.info
+    same = {"host": info.host, "hostaddr": info.hostaddr, "port": info.port}
+    quick = {"connect_timeout": ceil(timeout), "target_session_attrs": "any"}
+    parameters = location.parameters | same | quick
+    return _open(replace(location, parameters=parameters, prepares=False), timeout, flushed=True)
+
+
+def _open(location: PostgresLocation, timeout: float | None, *, flushed: bool) -> WatchedConnection:
     parameters: dict[str, Any] = {
         **_KEEPALIVES,
         # Of several hosts, or a name that moves, only what can write is of use.
@@ -177,14 +195,14 @@ def connect(
     if forks.patched("select"):
         _wait_cooperatively()
     parameters.update(location.parameters, client_encoding="UTF8")
-    opened = (psycopg.Connection if flushed else _Unflushed).connect(
+    opened = (WatchedConnection if flushed else _Unflushed).connect(
         **parameters,
         autocommit=True,
         context=ADAPTERS,
         prepare_threshold=5 if location.prepares else None,
     )
     # Tracing tools add a proxy or a cursor class, and would record every poll of an idle queue.
-    connection: Connection = unproxied(opened)
+    connection: WatchedConnection = unproxied(opened)
     connection.cursor_factory = RawCursor
     connection.isolation_level = IsolationLevel.READ_COMMITTED
     return connection
@@ -195,12 +213,6 @@ def _wait_cooperatively() -> None:
     """psycopg chooses how to wait when it is imported. If that was before gevent patched, it waits in
     C and blocks all greenlets, also one that holds the lock it waits for. So it must choose again."""
     reload(psycopg.waiting)
-
-
-def is_direct(connection: Connection) -> bool:
-    """Whether the connection has a server session of its own, with no pooler in between."""
-    [(session,)] = connection.execute("SELECT pg_backend_pid()").fetchall()
-    return bool(session == connection.info.backend_pid)
 
 
 def may_prepare(connection: Connection) -> bool:

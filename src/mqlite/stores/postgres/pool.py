@@ -128,8 +128,10 @@ class ConnectionPool:
     def _keeper(self, connection: Connection) -> Callable[[], None] | None:
         """Roll back what is open. Returns the C call that makes the connection idle, if it is usable."""
         now = monotonic()
+        # Where one has gone silent the others probably have, and each would take as long to show it.
+        oldest = now if getattr(connection, "went_silent", False) else now - _IDLE_S
         with suppress(IndexError):
-            while self._idle and self._idle[0][0] < now - _IDLE_S:
+            while self._idle and self._idle[0][0] < oldest:
                 self._idle.popleft()[1].close()
         if connection.pgconn.transaction_status != TransactionStatus.IDLE:
             with suppress(psycopg.Error):

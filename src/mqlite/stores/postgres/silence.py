@@ -1,0 +1,145 @@
+"""Ends a call on a connection that has gone silent, as behind a proxy whose server has vanished.
+
+A timeout alone would cut off a long statement. So a call that has heard nothing for a while asks the
+server, on a new connection, whether it is still working on the statement.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from contextlib import suppress
+from enum import Enum
+from time import monotonic
+from typing import Any, Final, TypeVar
+
+import psycopg
+
+from mqlite.engine.steps import Row
+
+T = TypeVar("T")
+
+SILENT_S = 10.0
+"""After so long without a response, a call asks the server. Half of it is the timeout for that."""
+_MOST_UNREACHABLE: Final = 2
+_MOST_UNANSWERED: Final = 60
+"""A server that is full or refuses the login cannot be asked, but is there."""
+
+_WORKS: Final = """
+    (state IS NULL OR state = 'disabled' OR (
+        state NOT LIKE 'idle%' AND wait_event IS DISTINCT FROM 'ClientRead'
+        AND wait_event IS DISTINCT FROM 'ClientWrite'))
+"""
+_OURS: Final = "usename = session_user AND datname = current_database() AND pid <> pg_backend_pid()"
+_RECENTLY: Final = "clock_timestamp() - make_interval(secs => $1)"
+_SELECT_SESSION: Final = f"""
+    SELECT {_WORKS} OR state_change > {_RECENTLY} FROM pg_stat_activity WHERE {_OURS} AND pid = $2
+"""
+"""The response to a statement that has just ended may be on its way."""
+_SELECT_ANY_SESSION: Final = f"""
+    SELECT true FROM pg_stat_activity
+     WHERE {_OURS} AND {_WORKS} AND coalesce(query_start < {_RECENTLY}, true) LIMIT 1
+"""
+"""Behind a pooler the session is not known, so any long statement may be ours."""
+_END_SESSION: Final = f"""
+    SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+     WHERE {_OURS} AND pid = $1 AND application_name = $2 AND xact_start IS NOT NULL
+"""
+
+
+class _Finding(Enum):
+    WORKING = "working"
+    LOST = "the server is not running the statement"
+    UNREACHABLE = "the server accepts no new connection"
+    UNANSWERED = "the server does not say whether it is running the statement"
+
+
+class WatchedConnection(psycopg.Connection[Row]):
+    """Raises OperationalError from a call that the server is not working on, and is closed then.
+    Without `connect_again` it is the one that asks, and has a plain timeout."""
+
+    connect_again: Callable[[WatchedConnection, float], WatchedConnection] | None = None
+    went_silent = False
+
+    def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
+        return super().wait(self._watched(gen), *args, **kwargs)
+
+    def _watched(self, gen: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
+        """The driver resumes this several times a second, with what the socket is ready for."""
+        silence: _Silence | None = None
+        try:
+            awaited = next(gen)
+            while True:
+                if ready := (yield awaited):
+                    silence = None
+                elif silence is None:
+                    silence = _Silence(self)
+                else:
+                    silence.check()
+                awaited = gen.send(ready)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+
+
+class _Silence:
+    """One period without a response."""
+
+    def __init__(self, connection: WatchedConnection) -> None:
+        self._connection = connection
+        self._began = monotonic()
+        self._ask_at = self._began + (SILENT_S if connection.connect_again else SILENT_S / 2)
+        self._findings: list[_Finding] = []
+        self._verdict: _Finding | None = None
+
+    def check(self) -> None:
+        """A verdict takes effect at the next call, so that a response that came meanwhile is read."""
+        if self._verdict is not None:
+            self._give_up(self._verdict)
+        if monotonic() < self._ask_at:
+            return
+        finding = self._ask()
+        self._findings = [] if finding is _Finding.WORKING else [*self._findings, finding]
+        if (
+            finding is _Finding.LOST
+            or self._findings.count(_Finding.UNREACHABLE) >= _MOST_UNREACHABLE
+            or len(self._findings) >= _MOST_UNANSWERED
+        ):
+            self._verdict = finding
+        self._ask_at = monotonic() + SILENT_S / (2 if finding is _Finding.UNREACHABLE else 1)
+
+    def _ask(self) -> _Finding:
+        silent = self._connection
+        if silent.connect_again is None:
+            return _Finding.LOST
+        try:
+            other = silent.connect_again(silent, SILENT_S / 2)
+        except psycopg.Error as error:
+            return _Finding.UNANSWERED if "FATAL:" in str(error) else _Finding.UNREACHABLE
+        try:
+            if is_direct(other):
+                found = other.execute(_SELECT_SESSION, (SILENT_S / 2, silent.info.backend_pid))
+            else:
+                found = other.execute(_SELECT_ANY_SESSION, (SILENT_S / 2,))
+            return _Finding.WORKING if any(works for (works,) in found) else _Finding.LOST
+        except psycopg.Error:
+            return _Finding.UNANSWERED
+        finally:
+            other.close()
+
+    def _give_up(self, verdict: _Finding) -> None:
+        silent = self._connection
+        if verdict is _Finding.LOST and silent.connect_again is not None:
+            # The server may still have the session, and its transaction would keep its locks.
+            session = silent.info.backend_pid, silent.info.parameter_status("application_name")
+            with suppress(psycopg.Error), silent.connect_again(silent, SILENT_S / 2) as other:
+                other.execute(_END_SESSION, session)
+        silent.went_silent = True
+        silent.pgconn.finish()
+        seconds = monotonic() - self._began
+        raise psycopg.OperationalError(f"no response for {seconds:.0f} s, and {verdict.value}")
+
+
+def is_direct(connection: psycopg.Connection[Row]) -> bool:
+    """Whether the connection has a server session of its own, with no pooler in between."""
+    [(session,)] = connection.execute("SELECT pg_backend_pid()").fetchall()
+    return bool(session == connection.info.backend_pid)
