@@ -181,7 +181,8 @@ def _supervise(
     arguments, supervisor = options.arguments, Supervisor(options, processes, relay)
     refused: tuple[StoreAddress, MqliteError] | None = None
     while True:
-        child = start_child(options, relay)
+        # Changed declarations are a new release, but new credentials are not.
+        child = start_child(options, relay, joins=refused is not None)
         assert child.hello is not None
         store = msgspec.convert(child.hello.store, StoreAddress)
         if not store.shared:

@@ -23,6 +23,7 @@ from mqlite.cli.worker_app import (
 )
 from mqlite.errors import MqliteError, Unavailable
 from mqlite.queue import AsyncMQ
+from mqlite.receiver import reconciler
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.requests import base
 from mqlite.supervisor import protocol
@@ -63,6 +64,7 @@ def _prepare_process(arguments: WorkerArguments) -> None:
 
 
 def _serve(link: Link, arguments: WorkerArguments) -> None:
+    reconciler.suspend(link.launch.joins)
     application = load(arguments)
     set_up_logging(arguments)
     workers, mq = application.workers, open_queue(application, arguments)

@@ -5,16 +5,17 @@ from __future__ import annotations
 import inspect
 import logging
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
 from mqlite.api.messages import BaseMessage
-from mqlite.errors import InvalidArgument, NameConflict, VersionConflict
+from mqlite.errors import InvalidArgument
 from mqlite.receiver.outcomes import Handler
 from mqlite.receiver.payloads import check_takes_message, preparing_for
+from mqlite.receiver.reconciler import DeclaredSchedules, reconcile, same
 from mqlite.receiver.signatures import (
     POSITIONAL,
     is_async,
@@ -25,7 +26,6 @@ from mqlite.receiver.signatures import (
 )
 from mqlite.requests.base import READ_CLOCK, Asking
 from mqlite.requests.queues import ListQueues, create_queue
-from mqlite.requests.schedules import CreateSchedule, ListSchedules, UpdateSchedule
 from mqlite.schedules import Schedule, ScheduleConfig
 
 PREFIX: Final = "cron."
@@ -99,40 +99,41 @@ def _takes_message(function: Handler) -> bool:
 
 
 def establish(declared: Sequence[CronFunction]) -> Asking[None]:
-    """See to it that there are these schedules, and their queues. Processes may do so at the same
-    time. What is there already, and is the same, stays as it is.
+    """Create or update these schedules and their queues. One that is not declared here is only logged:
+    another program on the same database may declare it. Raises InvalidArgument, before it changes
+    anything, if a function would overwrite the schedule of another module."""
+    return reconcile(_CronFunctions(declared))
 
-    A schedule that nobody here declares is named in the log and goes on: another program on the
-    same queue may be the one that declares it. Raises InvalidArgument, before it changes anything,
-    if a function would overwrite the schedule of another module."""
-    listed: list[Schedule] = yield ListSchedules()
-    present = {(s.queue, s.name): s for s in listed if s.queue.startswith(PREFIX)}
-    queues = {each.name for each in (yield ListQueues())} if declared else set()
-    pairs = [(f, present.pop((PREFIX + f.config.name, f.config.name), None)) for f in declared]
-    for function, known in pairs:
-        if known is not None:
-            _check_owner(known, function)
-    for function, known in pairs:
-        queue, config = PREFIX + function.config.name, function.stored
-        if queue not in queues:
-            yield create_queue(queue)
-        try:
-            if known is None:
-                yield CreateSchedule(queue=queue, schedule=config)
-            elif (yield from _outdated(known, function)):
-                yield UpdateSchedule(
-                    queue=queue, name=config.name, schedule=config, version=known.version
-                )
-                _report_change(known, function)
-        except (NameConflict, VersionConflict):
-            _log.debug("another process has just set schedule %s", config.name)
-    for queue, name in present:
-        _log.warning(
-            "schedule %s of queue %s still runs, but this worker has no function for it; if its code"
-            " was removed, delete it (mqlite schedules delete)",
-            name,
-            queue,
-        )
+
+class _CronFunctions(DeclaredSchedules):
+    def __init__(self, declared: Sequence[CronFunction]) -> None:
+        self._functions = {(PREFIX + f.config.name, f.config.name): f for f in declared}
+        self.wanted = {key: function.stored for key, function in self._functions.items()}
+
+    def prepare(self, present: Mapping[tuple[str, str], Schedule]) -> Asking[None]:
+        for key, function in self._functions.items():
+            if key in present:
+                _check_owner(present[key], function)
+        queues = {each.name for each in (yield ListQueues())} if self.wanted else set()
+        for queue, _ in self.wanted:
+            if queue not in queues:
+                yield create_queue(queue)
+
+    def is_outdated(self, known: Schedule) -> Asking[bool]:
+        return _outdated(known, self._functions[known.queue, known.name])
+
+    def updated(self, known: Schedule) -> None:
+        _report_change(known, self._functions[known.queue, known.name])
+
+    def is_obsolete(self, undeclared: Schedule) -> bool:
+        if undeclared.queue.startswith(PREFIX):
+            _log.warning(
+                "schedule %s of queue %s still runs, but this worker has no function for it; if its"
+                " code was removed, delete it (mqlite schedules delete)",
+                undeclared.name,
+                undeclared.queue,
+            )
+        return False
 
 
 def _owner(schedule: Schedule) -> str:
@@ -183,7 +184,4 @@ def _same(schedule: Schedule, config: ScheduleConfig) -> bool:
     """Whether the settings are equal, whichever module is recorded."""
     properties = {k: v for k, v in schedule.message.properties.items() if k != _MODULE}
     stored = replace(schedule, message=replace(schedule.message, properties=properties))
-    return all(
-        getattr(stored, field) == getattr(config, field)
-        for field in ScheduleConfig.__struct_fields__
-    )
+    return same(stored, config)

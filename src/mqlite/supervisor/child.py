@@ -19,6 +19,7 @@ from typing import Any, Final, ParamSpec, TypeVar, cast
 from mqlite.api.messages import BaseMessage
 from mqlite.clock import Clock, SystemClock
 from mqlite.errors import Unavailable
+from mqlite.receiver import reconciler
 from mqlite.receiver.attempts import describe
 from mqlite.receiver.claims import Batch, Claim, ClaimState
 from mqlite.receiver.frontend.shutdown import SIGNAL_POLL_S, caught
@@ -197,6 +198,7 @@ class Child:
         self._local = local
         local.listener = self
         self._workers.attach(self)
+        reconciler.suspend(False)
         self._memory = processes.memory_of(os.getpid())
         queues = [
             Declared.of(

@@ -57,9 +57,12 @@ def lease_deadline(batch: Batch) -> int:
 
 
 class ChildHandle:
-    """Starts a child. One that is `isolated` runs one batch at a time. Raises OSError."""
+    """Starts a child. One that is `isolated` runs one batch at a time; for `joins` see `Launch`. Raises
+    OSError."""
 
-    def __init__(self, options: ChildOptions, now: int, *, isolated: bool = False) -> None:
+    def __init__(
+        self, options: ChildOptions, now: int, *, isolated: bool = False, joins: bool = True
+    ) -> None:
         self.slots = Slots()
         try:
             self.process = Process(options.entry, self.slots.name, options.environment)
@@ -98,7 +101,7 @@ class ChildHandle:
         self.connected = True
         self.unsent = bytearray()
         self._frames: Frames[ToSupervisor] = Frames(ToSupervisor)
-        self.send(protocol.Launch(options.arguments, self.slots.name, options.max_memory))
+        self.send(protocol.Launch(options.arguments, self.slots.name, options.max_memory, joins))
 
     @property
     def available(self) -> bool:

@@ -30,11 +30,13 @@ class _Frame(msgspec.Struct, tag=True, array_like=True, gc=False):
 
 
 class Launch(_Frame):
-    """The first message. `arguments` say what to load; `memory` names the shared memory."""
+    """The first message. `arguments` say what to load; `memory` names the shared memory. A child that
+    `joins` a running worker leaves the stored schedules as they are."""
 
     arguments: Any
     memory: int | str
     max_memory: int
+    joins: bool
 
 
 class StartJobs(_Frame):

@@ -35,19 +35,19 @@ class StartFailed(MqliteError):
     """A child has ended before it was ready."""
 
 
-def start_child(options: ChildOptions, relay: LogRelay) -> ChildHandle:
+def start_child(options: ChildOptions, relay: LogRelay, *, joins: bool) -> ChildHandle:
     """A child that has said `hello`. Waits while the database is locked. Raises StartFailed."""
     while True:
         try:
-            return _start_child(options, relay)
+            return _start_child(options, relay, joins)
         except Unavailable as error:
             log.warning("waiting to start: %s", error)
             relay.hurry(SystemClock().elapsed())
 
 
-def _start_child(options: ChildOptions, relay: LogRelay) -> ChildHandle:
+def _start_child(options: ChildOptions, relay: LogRelay, joins: bool) -> ChildHandle:
     try:
-        child = ChildHandle(options, SystemClock().elapsed())
+        child = ChildHandle(options, SystemClock().elapsed(), joins=joins)
     except OSError as error:
         raise StartFailed(f"cannot start a process: {error}") from None
     try:

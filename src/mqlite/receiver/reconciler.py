@@ -1,0 +1,72 @@
+"""Makes the stored schedules match those that the code declares: cron functions and periodic tasks."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from contextlib import suppress
+
+from mqlite.errors import NameConflict, NotFound, VersionConflict
+from mqlite.requests.base import Asking
+from mqlite.requests.schedules import CreateSchedule, DeleteSchedule, UpdateSchedule, list_schedules
+from mqlite.schedules import Schedule, ScheduleConfig
+
+Schedules = Mapping[tuple[str, str], ScheduleConfig]
+"""By queue and name."""
+
+_suspended = False
+
+
+def suspend(suspended: bool) -> None:
+    """For a child that joins a running worker, whose code may be older than the stored schedules. It
+    holds for the process, because the application may call `prepare` when it is imported."""
+    global _suspended
+    _suspended = suspended
+
+
+class DeclaredSchedules(ABC):
+    """The `wanted` schedules of one kind, and the rules of that kind."""
+
+    wanted: Schedules
+
+    def prepare(self, present: Mapping[tuple[str, str], Schedule]) -> Asking[None]:
+        """Runs before any schedule changes, and may raise."""
+        yield from ()
+
+    def is_outdated(self, known: Schedule) -> Asking[bool]:
+        yield from ()
+        return not same(known, self.wanted[known.queue, known.name])
+
+    @abstractmethod
+    def updated(self, known: Schedule) -> None:
+        """Log that it was replaced."""
+
+    @abstractmethod
+    def is_obsolete(self, undeclared: Schedule) -> bool:
+        """Whether to delete a stored schedule that is not wanted. Logs what an operator should know."""
+
+
+def reconcile(declared: DeclaredSchedules) -> Asking[None]:
+    """Create, update and delete schedules. Several processes may do so concurrently."""
+    if _suspended:
+        return
+    present = {(each.queue, each.name): each for each in (yield from list_schedules())}
+    yield from declared.prepare(present)
+    for (queue, name), config in declared.wanted.items():
+        known = present.pop((queue, name), None)
+        with suppress(NameConflict, VersionConflict):  # another process was faster
+            if known is None:
+                yield CreateSchedule(queue=queue, schedule=config)
+            elif (yield from declared.is_outdated(known)):
+                yield UpdateSchedule(queue=queue, name=name, schedule=config, version=known.version)
+                declared.updated(known)
+    for (queue, name), schedule in present.items():
+        if declared.is_obsolete(schedule):
+            with suppress(NotFound):
+                yield DeleteSchedule(queue=queue, name=name)
+
+
+def same(schedule: Schedule, config: ScheduleConfig) -> bool:
+    return all(
+        getattr(schedule, field) == getattr(config, field) for field in config.__struct_fields__
+    )
