@@ -29,14 +29,14 @@ class Site:
     def declare(self, queues, **settings):
         (self.folder / "settings.json").write_text(json.dumps({"queues": queues, **settings}))
 
-    def start(self, *flags, app="application:workers", **options):
+    def start(self, *flags, app="application:workers", within=(), **options):
         """A worker; unless something is declared, for the queue `q` with these options."""
         if not (self.folder / "settings.json").exists():
             self.declare({"q": options})
         inherited = {k: v for k, v in os.environ.items() if not k.startswith("MQLITE_")}
         with (self.folder / "log").open("a") as log:
             worker = subprocess.Popen(
-                [sys.executable, "-m", "mqlite", "worker", app, *flags],
+                [*within, sys.executable, "-m", "mqlite", "worker", app, *flags],
                 cwd=self.folder,
                 env=inherited | self.environment,
                 stdout=log,

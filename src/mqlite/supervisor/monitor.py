@@ -19,7 +19,7 @@ from mqlite.runtime.threads import daemon
 from mqlite.supervisor import protocol
 from mqlite.supervisor.children import Assignment, ChildHandle, ChildOptions, lease_deadline
 from mqlite.supervisor.crashes import describe_overdue, is_void
-from mqlite.supervisor.processes import describe_exit
+from mqlite.supervisor.processes import describe_exit, reap_orphans
 from mqlite.supervisor.start_watch import StartWatch
 
 if TYPE_CHECKING:
@@ -278,6 +278,7 @@ class Monitor:
                 self._reap(child, code, now)
             else:
                 self._check(child, now)
+        reap_orphans()
         self._check_login(now)
         if self.main is not None and self.main.retired:
             self.main = None

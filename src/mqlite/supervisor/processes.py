@@ -11,6 +11,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -27,6 +28,11 @@ _BOOTSTRAP: Final = (
 )
 
 
+_own: Final[set[int]] = set()
+"""The children whose exit codes their `Process` needs."""
+_starting: Final = threading.Lock()
+
+
 class Process:
     """A new interpreter that calls `main` of the module `entry`. It shares no state with this one, as with
     `spawn`. Raises OSError."""
@@ -40,8 +46,9 @@ class Process:
             _PATH_VARIABLE: os.pathsep.join(map(str, sys.path)),
         }
         try:
-            with theirs:
+            with theirs, _starting:
                 self._popen, self._tether = _spawn(command, environment, theirs, memory)
+                _own.add(self._popen.pid)
         except BaseException:
             self.socket.close()
             raise
@@ -77,8 +84,19 @@ class Process:
     def close(self) -> None:
         """Wait for its end, and end what is left of its group."""
         self._popen.wait()
+        _own.discard(self._popen.pid)
         self.socket.close()
         _end_group(self._popen.pid, self._tether)
+
+
+def reap_orphans() -> None:
+    """Process 1 of a container inherits what jobs leave behind, and nothing else would reap that."""
+    if sys.platform == "linux" and os.getpid() == 1:
+        with _starting, suppress(ChildProcessError):
+            while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+                if ended.si_pid in _own:  # the next call finds the others
+                    return
+                os.waitpid(ended.si_pid, os.WNOHANG)
 
 
 def memory_of(pid: int) -> int:
