@@ -37,14 +37,28 @@ BOUNDS_MS: Final[tuple[int, ...]] = tuple(
 
 Amount = Annotated[int, msgspec.Meta(ge=0, le=2**53)]
 WorkerState = Literal["running", "draining", "dead"]
-AttemptOutcome = Literal["running", "completed", "failed", "rejected", "canceled"]
+AttemptOutcome = Literal[
+    "running",
+    "completed",
+    "failed",
+    "rejected",
+    "canceled",
+    "interrupted",
+    "released",
+    "snoozed",
+    "deferred",
+]
+"""The last four do not count against the limit of attempts."""
+UNKNOWN_TASK: Final = "UnknownTask"
+"""Begins the reason why a job was released by a worker that does not know its task."""
 
 
 class AttemptReport(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
     """What a worker adds to a settlement, for `attempts` and `failure_groups`.
 
     `waited_ms` is the time from when the message was due until its handler started. `number` and
-    `max_attempts` default to those of the queue. `location` is where the exception was raised."""
+    `max_attempts` default to those of the queue. `location` is where the exception was raised.
+    `reason` says why a start that does not count has ended."""
 
     worker: str = ""
     waited_ms: Amount | None = None
@@ -54,6 +68,7 @@ class AttemptReport(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
     error_type: str = ""
     location: str = ""
     traceback: str = ""
+    reason: str = ""
 
 
 class JobAttempt(msgspec.Struct, kw_only=True, omit_defaults=True):

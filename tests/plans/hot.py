@@ -53,6 +53,11 @@ HOT: Final[dict[str, list[str]]] = {
         "rowid (rowid=?)",
         "mqlite_failures_message (seq=?)",
     ],
+    "uncounted_starts.SELECT_HELD": [ROWID, "mqlite_failures_message (seq=?)"],
+    "uncounted_starts.DELETE_OLDEST": [
+        "mqlite_failures_message (seq=? AND id<?)",
+        "mqlite_failures_message (seq=?)",
+    ],
     "timeline.SELECT_JOB": ["mqlite_jobs_id (job_id=?)"],
     "timeline.SELECT_JOB_OF_MESSAGE": ["rowid (rowid=?)"],
     "timeline.SELECT_MESSAGE": ["rowid (rowid=?)"],

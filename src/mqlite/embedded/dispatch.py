@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar, cast
 
+from mqlite.activity import AttemptOutcome
 from mqlite.embedded import activity_plans
 from mqlite.embedded.core import Core
 from mqlite.embedded.receiving import Waits
@@ -18,7 +19,7 @@ from mqlite.embedded.renewals import can_postpone, renew_or_postpone, renew_or_p
 from mqlite.embedded.sending import Outgoing, Sender, target_of
 from mqlite.embedded.watches import watch, watch_async
 from mqlite.engine import filters
-from mqlite.engine.activity import timeline, workers
+from mqlite.engine.activity import timeline, uncounted_starts, workers
 from mqlite.engine.admin import (
     inventory,
     keys as access,
@@ -260,6 +261,31 @@ def _complete_batch(request: settling.CompleteBatch) -> Operation[Any]:
     return settle_batch.complete_batch(request.queue, leases, by_lease, reports)
 
 
+def _uncounted(operation: Operation[T], request: Any, outcome: AttemptOutcome) -> Operation[T]:
+    if request.attempt is None:
+        return operation
+    reports = {(request.seq_number, request.lock_token): request.attempt}
+    return uncounted_starts.recorded_with(operation, request.queue, outcome, reports)
+
+
+def _abandon(r: settling.Abandon) -> Operation[bool]:
+    operation = _settlement(
+        settle.abandon(*_held(r), r.delay_ms, r.snooze, r.error, r.attempt), [r]
+    )
+    return _uncounted(operation, r, "snoozed") if r.snooze else operation
+
+
+def _release_batch(request: settling.ReleaseBatch) -> Operation[Any]:
+    leases = _leases(request)
+    operation = settle_batch.release_batch(request.queue, leases)
+    if not request.attempts:
+        return operation
+    if len(request.attempts) != len(leases):
+        raise InvalidArgument(f"attempts must be none or {len(leases)}, one for each message")
+    reports = dict(zip(leases, request.attempts, strict=True))
+    return uncounted_starts.recorded_with(operation, request.queue, "released", reports)
+
+
 def _create_queue(request: queues.CreateQueue) -> Operation[Any]:
     kind = (request.config and request.config.kind) or "queue"
     return engine_queues.create_queue(request.name, kind, settings.named(request.config))
@@ -290,19 +316,17 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
     receiving.Stats: lambda r: browse.stats(r.queue),
     receiving.Failures: lambda r: failure_history.failures(r.queue, r.seq_number),
     settling.Complete: _complete,
-    settling.Abandon: lambda r: _settlement(
-        settle.abandon(*_held(r), r.delay_ms, r.snooze, r.error, r.attempt), [r]
+    settling.Abandon: _abandon,
+    settling.Release: lambda r: _uncounted(
+        _settlement(settle.release(*_held(r), r.after_ms), [r]), r, "released"
     ),
-    settling.Release: lambda r: _settlement(settle.release(*_held(r), r.after_ms), [r]),
     settling.Reject: lambda r: _settlement(
         settle.reject(*_held(r), r.dead_letter_reason, r.dead_letter_description, r.attempt), [r]
     ),
-    settling.Defer: lambda r: _settlement(settle.defer(*_held(r)), [r]),
-    settling.Renew: lambda r: renew.renew(*_held(r)),
+    settling.Defer: lambda r: _uncounted(_settlement(settle.defer(*_held(r)), [r]), r, "deferred"),
+    settling.Renew: lambda r: _uncounted(renew.renew(*_held(r)), r, "interrupted"),
     settling.CompleteBatch: lambda r: _settlement(_complete_batch(r), r.messages),
-    settling.ReleaseBatch: lambda r: _settlement(
-        settle_batch.release_batch(r.queue, _leases(r)), r.messages
-    ),
+    settling.ReleaseBatch: lambda r: _settlement(_release_batch(r), r.messages),
     settling.RenewBatch: lambda r: renew.renew_batch(r.queue, _leases(r)),
     jobs.ListJobs: lambda r: job_search.list_jobs(
         job_search.JobFilter(queue=r.queue, state=r.state, workflow=r.workflow),
@@ -321,7 +345,7 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
     ),
     activity.ListWorkers: lambda r: workers.list_workers(),
     activity.DrainWorker: lambda r: workers.drain_worker(r.id),
-    activity.ListAttempts: lambda r: timeline.attempts(r.id, r.queue, r.seq_number),
+    activity.ListAttempts: lambda r: timeline.attempts(r.id, r.queue, r.seq_number, r.uncounted),
     jobs.CancelJob: lambda r: job_tracking.cancel_job(r.id, r.reason),
     jobs.ReportProgress: lambda r: job_tracking.report_progress(*_held(r), r.progress, r.note),
     queues.CreateQueue: _create_queue,

@@ -23,7 +23,7 @@ from mqlite.embedded.transaction import (
 )
 from mqlite.engine.messages import receive
 from mqlite.errors import MqliteError
-from mqlite.model import Received
+from mqlite.model import Received, RenewResult
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.requests import maintenance
 from mqlite.requests.base import Request, awaited, blocking
@@ -87,6 +87,8 @@ class _Handle:
         """The engine's result, with lease deadlines on the monotonic clock."""
         if not hasattr(result, "recheck"):  # only claims and renewals have leases
             return result
+        if isinstance(result, RenewResult):  # a single Renew returns nothing, as over HTTP
+            return None
         clock = self.opened.clock
         ahead = clock.elapsed() - clock.now()
         if isinstance(result, receive.ClaimedMessages):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -15,6 +15,14 @@ from mqlite.requests.base import Request
 
 if TYPE_CHECKING:
     from mqlite.receiver.claims import Batch
+
+_REPORTED: Final = (
+    settling.Complete,
+    settling.Abandon,
+    settling.Reject,
+    settling.Release,
+    settling.Defer,
+)
 
 
 def waited_ms(batch: Batch, message: BaseMessage) -> int | None:
@@ -47,11 +55,10 @@ def with_report(
 ) -> Request[Any]:
     """A handler's own settlement, with a report if it has none. A failure gets the traceback of the
     exception that is being handled."""
-    kinds = settling.Complete, settling.Abandon, settling.Reject
-    if batch is None or not isinstance(request, kinds) or request.attempt or request.snooze:
+    if batch is None or not isinstance(request, _REPORTED) or request.attempt:
         return request
     cause = None
-    if isinstance(request, settling.Complete):
+    if request.snooze or not isinstance(request, settling.Abandon | settling.Reject):
         if not message.job_id:
             return request
     elif (error := sys.exception()) is not None:

@@ -22,7 +22,7 @@ from mqlite.receiver.claims import AsyncDelivery, Batch, Claim, Delivery
 from mqlite.receiver.executor import AttemptListener
 from mqlite.receiver.lanes import QueueLane
 from mqlite.receiver.options import PoolSettings
-from mqlite.receiver.outcomes import RELEASE, Decided
+from mqlite.receiver.outcomes import CUT_OFF, RELEASE, Decided
 from mqlite.runtime.threads import daemon
 
 MOST_HANGING: Final = 20
@@ -373,7 +373,7 @@ class _Tasks:
     def _failure(self, batch: Batch, error: BaseException) -> Decided:
         """Cut off, it was interrupted; canceled by anybody else, it has failed."""
         interrupted = self.cutting and isinstance(error, asyncio.CancelledError)
-        return RELEASE if interrupted and not batch.once else error
+        return CUT_OFF if interrupted and not batch.once else error
 
     def _end(self, batch: Batch, decided: Sequence[Decided]) -> None:
         self._tasks.pop(batch, None)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
 from mqlite.durations import Duration, to_ms
 from mqlite.errors import InvalidArgument, Unsupported
 from mqlite.model import Lease
 from mqlite.requests import checks, settling
+from mqlite.requests.base import run
 from mqlite.requests.settling import Settlement
 
 if TYPE_CHECKING:
@@ -116,6 +118,7 @@ class Release(Outcome):
 
     counted_as = "released"
     delay: Duration = 0
+    _reason: str = ""
 
     def __init__(self, delay: Duration = 0) -> None:
         super().__init__(delay)
@@ -123,8 +126,16 @@ class Release(Outcome):
         self.delay = delay
 
 
+def released(reason: str, delay: Duration = 0) -> Release:
+    """A release whose reason goes to the job's attempts."""
+    outcome = Release(delay)
+    outcome._reason = reason
+    return outcome
+
+
 COMPLETE: Final = Complete()
 RELEASE: Final = Release()
+CUT_OFF: Final = released("the worker stopped before the job had finished")
 
 
 Decided = Outcome | BaseException
@@ -177,6 +188,9 @@ def settle(
     """Settle one message; answers whether it is a dead letter now. Raises what the operation
     raises."""
     held = queue, *lease
+    if attempt is not None and (request := _uncounted(queue, lease, outcome, attempt)):
+        with suppress(Unsupported):  # an older broker does not record such starts
+            return bool(run(mq, request))
     match outcome:
         case Abandon(delay=delay, error=error):
             return mq.abandon(*held, delay=delay, error=error, attempt=attempt)
@@ -192,6 +206,22 @@ def settle(
         case _:
             mq.complete(*held, result=result, attempt=attempt)
     return False
+
+
+def _uncounted(
+    queue: str, lease: Lease, outcome: Outcome, attempt: AttemptReport
+) -> Settlement[Any] | None:
+    """The request for an outcome that ends a start without counting it."""
+    held: Any = {"queue": queue, "seq_number": lease[0], "lock_token": lease[1], "attempt": attempt}
+    match outcome:
+        case Snooze(delay=delay):
+            return settling.Abandon(**held, delay_ms=to_ms(delay, "delay"), snooze=True)
+        case Defer():
+            return settling.Defer(**held)
+        case Release(delay=delay):
+            attempt.reason = outcome._reason
+            return settling.Release(**held, after_ms=to_ms(delay, "delay"))
+    return None
 
 
 def _snooze(mq: BaseMQ, held: tuple[str, int, str], delay: Duration) -> bool:

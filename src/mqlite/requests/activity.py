@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
+from msgspec.structs import replace
+
 from mqlite.activity import (
     MAX_WINDOW_MS,
     Amount,
@@ -14,10 +18,10 @@ from mqlite.activity import (
     WorkerReport,
 )
 from mqlite.durations import Duration
-from mqlite.errors import InvalidArgument
+from mqlite.errors import InvalidArgument, Unsupported
 from mqlite.model import Int64
 from mqlite.requests import checks
-from mqlite.requests.base import Request
+from mqlite.requests.base import Asking, Request
 from mqlite.requests.jobs import JobRef, id_of
 
 
@@ -42,11 +46,13 @@ class DrainWorker(Request[None]):
 
 
 class ListAttempts(Request[list[JobAttempt]]):
-    """Of the job with this `id`, or of a message."""
+    """Of the job with this `id`, or of a message. `uncounted` adds the starts that did not count, whose
+    outcomes clients of earlier releases cannot decode."""
 
     id: str = ""
     queue: str = ""
     seq_number: Int64 = 0
+    uncounted: bool = False
 
 
 class ListFailureGroups(Request[list[FailureGroup]]):
@@ -75,16 +81,18 @@ def drain_worker(worker: WorkerInfo | str) -> Request[None]:
     return DrainWorker(id=id_)
 
 
-def attempts(
-    job: JobRef = "", *, queue: str = "", seq_number: int = 0
-) -> Request[list[JobAttempt]]:
+def attempts(job: JobRef = "", *, queue: str = "", seq_number: int = 0) -> Asking[list[JobAttempt]]:
     """The attempts of a job, or of the message `seq_number` of a `queue`, oldest first: worker, waiting
-    and running time, error and traceback. The latest 100 failures are kept. Raises NotFound."""
-    return ListAttempts(
+    and running time, error and traceback. For a job also the starts that did not count. The latest
+    100 of those, and of the failures, are kept. Raises NotFound."""
+    request = ListAttempts(
         id=id_of(job, "job"),
         queue=checks.text(queue, "queue"),
         seq_number=checks.bound(seq_number, "seq_number"),
     )
+    with suppress(Unsupported):  # an older broker records none
+        return [*(yield replace(request, uncounted=True))]
+    return [*(yield request)]
 
 
 def failure_groups(

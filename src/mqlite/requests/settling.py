@@ -44,6 +44,7 @@ class Abandon(Settlement[bool]):
 class Release(Settlement[None]):
     after_ms: Int64 = 0
     """Not `delay_ms`, which older brokers accept here and ignore."""
+    attempt: AttemptReport | None = None
 
 
 class Reject(Settlement[None]):
@@ -51,11 +52,14 @@ class Reject(Settlement[None]):
 
 
 class Defer(Settlement[None]):
-    pass
+    attempt: AttemptReport | None = None
 
 
 class Renew(Settlement[None]):
-    """Answers nothing: `RenewBatch` reports the new deadline."""
+    """Answers nothing: `RenewBatch` reports the new deadline. `attempt` is a start that was interrupted,
+    after which the job starts again under the same lease."""
+
+    attempt: AttemptReport | None = None
 
 
 class LeaseItem(Fields):
@@ -75,6 +79,7 @@ class CompleteBatch(Request[list[SettleResult]]):
 class ReleaseBatch(Request[list[SettleResult]]):
     queue: str = ""
     messages: list[LeaseItem] = []
+    attempts: list[AttemptReport | None] = []
 
 
 class RenewBatch(Request[list[RenewResult]]):

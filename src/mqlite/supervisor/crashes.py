@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from mqlite.errors import MqliteError, WorkerCrashed
+from mqlite.errors import LockLost, MqliteError, WorkerCrashed
 from mqlite.model import MAX_RENEW_BATCH
+from mqlite.receiver.attempt_reports import report_of
 from mqlite.receiver.claims import Batch, Claim, ClaimState
 from mqlite.receiver.dispatcher.lease_renewal import Renewer
 from mqlite.requests.receiving import WaitForMessages
+from mqlite.requests.settling import Renew
 from mqlite.supervisor.children import Assignment, ChildHandle
 from mqlite.supervisor.processes import describe_exit
 
@@ -29,12 +32,13 @@ class Interrupted(NamedTuple):
 
 
 class Findings(NamedTuple):
-    """`suspects`: one of the `interrupted` has caused it."""
+    """`suspects`: one of the `interrupted` has caused it. `cause` says how the process has ended."""
 
     guilty: list[tuple[Batch, Exception]]
     canceled: list[Batch]
     interrupted: list[Interrupted]
     suspects: bool
+    cause: str
 
 
 def examine(child: ChildHandle, code: int, now: int) -> Findings:
@@ -47,7 +51,7 @@ def examine(child: ChildHandle, code: int, now: int) -> Findings:
     frozen = silent if len(silent) > 1 else []
     child.had_bystanders |= bool(starved or frozen)
     suspects = child.suspicious or bool(starved or frozen) or not child.killed
-    findings = Findings([], [], [], suspects)
+    findings = Findings([], [], [], suspects, f"its process {cause}")
     for each in running:
         batch = each.batch
         if is_void(batch):
@@ -106,6 +110,20 @@ def still_held(renewer: Renewer, batches: Sequence[Batch]) -> bool:
         for claims in by_queue.values()
         for at in range(0, len(claims), MAX_RENEW_BATCH)
     )
+
+
+def record_interrupted(mq: BaseMQ, batches: Sequence[Batch], reason: str) -> None:
+    """Add these starts to the history of their jobs, which start again under the same lease. A
+    failure to do so must not keep them from that."""
+    with suppress(MqliteError):
+        for batch in batches:
+            for claim in [claim for claim in live(batch) if claim.message.job_id]:
+                report = report_of(batch, claim.message, batch.ended, None)
+                report.reason, (seq, token) = reason, claim.lease
+                with suppress(LockLost):
+                    mq.do(
+                        Renew(queue=claim.queue, seq_number=seq, lock_token=token, attempt=report)
+                    )
 
 
 def is_void(batch: Batch) -> bool:

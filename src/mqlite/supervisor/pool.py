@@ -27,7 +27,7 @@ from mqlite.receiver.job_records import about
 from mqlite.receiver.lanes import QueueLane
 from mqlite.receiver.logins import LoginWatch
 from mqlite.receiver.options import ReceiverSettings
-from mqlite.receiver.outcomes import RELEASE, Outcome, Reject
+from mqlite.receiver.outcomes import RELEASE, Outcome, Reject, released
 from mqlite.receiver.reports import log
 from mqlite.runtime.threads import daemon
 from mqlite.supervisor import crashes, protocol
@@ -257,6 +257,7 @@ class ChildPool:
         """Under the lock: these have not begun, and go to the next child."""
         for batch in batches:
             batch.began = batch.failure = batch.hung_at = None
+            batch.ended = 0
         if self.run.stopping:
             self.run.hand_back(batches)
         else:
@@ -349,6 +350,8 @@ class ChildPool:
         for batch, error in found.guilty:
             self._remember(batch, child)
             self._fail(batch, error)
+        for batch, _ in found.interrupted:
+            batch.ended = self._now()
         if found.interrupted and not self.monitor.killing_all:
             daemon(partial(self._resume, found), "mqlite crash").start()
 
@@ -366,6 +369,8 @@ class ChildPool:
         single = crashes.single_attempt(self._mq, {e.batch.lane.queue for e in found.interrupted})
         again = [b for b, _ in found.interrupted if not (b.once or b.lane.queue in single)]
         rerun = found.suspects and again and crashes.still_held(self.run.renewer, again)
+        if rerun:
+            crashes.record_interrupted(self._mq, again, found.cause)
         with self.lock:
             for each in found.interrupted:
                 if each.batch not in again:
@@ -374,7 +379,7 @@ class ChildPool:
                 log.warning("rerunning %d jobs, each in a process of its own", len(again))
                 self.put_back(again, isolated=True)
             else:
-                self.run.hand_back(again)
+                self.run.hand_back(again, released(found.cause))
         self.monitor.wake()
 
     def _fail(self, batch: Batch, error: Exception) -> None:

@@ -7,12 +7,15 @@ from inspect import isawaitable
 from types import CoroutineType
 from typing import Any, Final
 
+from mqlite.activity import UNKNOWN_TASK
 from mqlite.api.messages import BaseMessage
 from mqlite.durations import Duration, to_ms
+from mqlite.errors import MqliteError, Unavailable
 from mqlite.model import QueueSettings
-from mqlite.receiver.outcomes import Abandon, Handler, Outcome, Reject, Release
+from mqlite.receiver.outcomes import Abandon, Handler, Outcome, Reject, Release, released
 from mqlite.receiver.reports import log
 from mqlite.receiver.routes import Route
+from mqlite.requests.activity import ListAttempts
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.tasks.context import DecodeResult, TaskScope
 from mqlite.tasks.retries import MAX_ATTEMPTS
@@ -93,16 +96,34 @@ class UnknownTasks:
 
     def outcome(self, message: Any, problem: str) -> Release | Reject:
         """Releases the message uncounted, ever less often, until it has waited too long."""
-        age = max(message.mq.clock.now() - message.enqueued_at_ms, 0)
+        now = message.mq.clock.now()
+        age = max(now - _waiting_since(message, now), 0)
         if age >= self._wait_ms:
-            return Reject("UnknownTask", problem)
+            return Reject(UNKNOWN_TASK, problem)
         if problem not in self._reported and len(self._reported) < _MOST_REPORTED:
             self._reported.add(problem)
             log.warning(
                 "%s; its jobs wait up to %g s for a newer worker", problem, self._wait_ms / 1000
             )
         pause = min(max(age // 10, _SHORTEST_PAUSE_MS), _LONGEST_PAUSE_MS, self._wait_ms - age)
-        return Release(pause / 1000)
+        return released(f"{UNKNOWN_TASK}: {problem}; waiting for a newer worker", pause / 1000)
 
     def route(self, problem: str) -> Route:
         return Route(lambda message: self.outcome(message, problem), scope=TaskScope)
+
+
+def _waiting_since(message: Any, now: int) -> int:
+    """When a worker first met the job without knowing its task. Only jobs record that, and an older
+    broker does not: then the wait is counted from the enqueue."""
+    if not message.job_id:
+        return int(message.enqueued_at_ms)
+    request = ListAttempts(queue=message.queue, seq_number=message.seq_number, uncounted=True)
+    try:
+        with message.mq.blocking() as mq:
+            ended = [each for each in mq.do(request) if each.outcome != "running"]
+    except Unavailable:
+        return now
+    except MqliteError:
+        return int(message.enqueued_at_ms)
+    waits = ended and ended[-1].outcome == "released" and ended[-1].error.startswith(UNKNOWN_TASK)
+    return int(ended[-1].finished_at_ms) if waits else now

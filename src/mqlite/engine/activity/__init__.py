@@ -12,5 +12,6 @@ if not TYPE_CHECKING:
         "task_counts",
         "task_history",
         "timeline",
+        "uncounted_starts",
         "workers",
     )

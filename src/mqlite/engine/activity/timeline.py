@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from mqlite.activity import AttemptOutcome, AttemptReport, JobAttempt
+from mqlite.engine.activity.uncounted_starts import OUTCOMES
 from mqlite.engine.activity.workers import list_workers
 from mqlite.engine.catalog import Queue, existing_queue
 from mqlite.engine.jobs.job_tracking import no_job
@@ -72,8 +73,10 @@ class _Timeline:
 
 
 @operation(reads=True)
-def attempts(job_id: str, queue_name: str, seq: int) -> Steps[list[JobAttempt]]:
-    """Oldest first. Raises InvalidArgument, NotFound."""
+def attempts(
+    job_id: str, queue_name: str, seq: int, uncounted: bool = False
+) -> Steps[list[JobAttempt]]:
+    """Oldest first; with `uncounted` also the starts that did not count. Raises InvalidArgument, NotFound."""
     if bool(job_id) == bool(queue_name or seq):
         raise InvalidArgument("give either a job's id, or a queue and a seq_number")
     queue: Queue | None
@@ -95,6 +98,11 @@ def attempts(job_id: str, queue_name: str, seq: int) -> Steps[list[JobAttempt]]:
         raise NotFound(f"queue {queue_name!r} has no message {seq}")
     line, failures, reported = _Timeline(queue), 0, None
     for rejected, deliveries, failures, at, timing, *texts in failed:
+        if rejected in OUTCOMES:
+            if uncounted:
+                report = failure_history.reported(timing)
+                line.add(OUTCOMES[rejected], deliveries, failures, at, report).error = texts[0]
+            continue
         outcome: AttemptOutcome = "rejected" if rejected else "failed"
         reported = texts[0] if rejected else None
         before = failures if rejected else failures - 1

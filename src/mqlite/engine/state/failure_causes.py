@@ -17,7 +17,8 @@ _TYPE_CHARS: Final = 100
 
 LATEST_FAILURE: Final = """
     LEFT JOIN mqlite_failures AS f ON f.id = (
-        SELECT l.id FROM mqlite_failures AS l WHERE l.seq = m.seq ORDER BY l.id DESC LIMIT 1)
+        SELECT l.id FROM mqlite_failures AS l WHERE l.seq = m.seq AND l.rejected < 2
+         ORDER BY l.id DESC LIMIT 1)
 """
 COLUMNS: Final = f"""
     m.state, m.failure_count, m.dead_lettered_at, m.dead_letter_reason,

@@ -33,13 +33,13 @@ INSERT_FAILURE: Final = Sql.write(
     diagnostics=True,
 )
 DELETE_OLDEST: Final = Sql.write("""
-    DELETE FROM mqlite_failures WHERE seq = ? AND id <= (
-        SELECT id FROM mqlite_failures WHERE seq = ? ORDER BY id DESC LIMIT 1 OFFSET ?)
+    DELETE FROM mqlite_failures WHERE seq = ? AND rejected < 2 AND id <= (
+        SELECT id FROM mqlite_failures WHERE seq = ? AND rejected < 2 ORDER BY id DESC LIMIT 1 OFFSET ?)
 """)
 SELECT_FAILURES: Final = Sql.no_lock("""
     SELECT id, failure_count, delivery_count, failed_at, error, error_type, location, traceback
       FROM mqlite_failures
-     WHERE seq = ? AND id < ? ORDER BY id DESC LIMIT ?
+     WHERE seq = ? AND id < ? AND rejected < 2 ORDER BY id DESC LIMIT ?
 """)
 SELECT_MESSAGE: Final = Sql.no_lock("""
     SELECT 1 FROM mqlite_messages WHERE seq = ? AND queue_id = ?

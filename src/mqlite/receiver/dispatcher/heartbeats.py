@@ -104,9 +104,13 @@ class Heartbeats:
     def record(self, batch: Batch, claim: Claim) -> None:
         """Note an attempt that has ended with `claim.outcome`, and give the claim its report."""
         failed = _FAILED.get(claim.outcome.counted_as)
-        if failed is None or batch.began is None or not self._supported:
+        if batch.began is None or not self._supported:
             return
         message, ended = claim.message, batch.ended or self._clock.elapsed()
+        if failed is None:  # it is in a job's history, but in no statistics
+            if message.job_id:
+                claim.attempt = report_of(batch, message, ended, None)
+            return
         if failed or message.job_id:
             report = claim.attempt = report_of(batch, message, ended, claim.raised)
             waited, ran = report.waited_ms, report.ran_ms

@@ -24,7 +24,7 @@ from mqlite.receiver.executor import Executor
 from mqlite.receiver.lanes import QueueLane
 from mqlite.receiver.logins import LoginWatch
 from mqlite.receiver.options import PoolSettings
-from mqlite.receiver.outcomes import COMPLETE, RELEASE, Outcome, Reject
+from mqlite.receiver.outcomes import COMPLETE, CUT_OFF, Outcome, Reject
 from mqlite.receiver.reports import Reporter
 from mqlite.runtime.threads import daemon
 
@@ -200,13 +200,15 @@ class Run:
                 self._settler.forget(claim)
         self._settler.put(left)
 
-    def hand_back(self, batches: Sequence[Batch]) -> None:
+    def hand_back(self, batches: Sequence[Batch], release: Outcome = CUT_OFF) -> None:
         """Release messages whose handlers have not begun, or will not end in time."""
         for batch in self._inflight.ended(batches):
-            outcome = _INTERRUPTED if batch.once and batch.began is not None else RELEASE
+            outcome = _INTERRUPTED if batch.once and batch.began is not None else release
             held = [claim for claim in batch.claims if claim.forfeit(outcome)]
             for claim in batch.claims:
-                if claim not in held:
+                if claim in held:
+                    self._heartbeats.record(batch, claim)
+                else:
                     self._settler.forget(claim)
             self._settler.put(held)
 

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from msgspec.structs import replace
+
 from mqlite.clock import Clock
 from mqlite.errors import (
     InvalidArgument,
@@ -26,6 +28,8 @@ from mqlite.receiver.lanes import QueueLane
 from mqlite.receiver.outcomes import Complete, Release, settle
 from mqlite.receiver.replies import failure_of, send_replies
 from mqlite.receiver.reports import Reporter
+from mqlite.requests.base import run
+from mqlite.requests.settling import ReleaseBatch, release_batch
 from mqlite.runtime.threads import daemon
 
 if TYPE_CHECKING:
@@ -162,7 +166,15 @@ class Settler:
         )
 
     def _release(self, claims: Sequence[Claim]) -> list[SettleResult]:
-        return self._mq.release_batch(claims[0].queue, [claim.lease for claim in claims])
+        request = release_batch(claims[0].queue, [claim.lease for claim in claims])
+        for claim in claims:
+            if claim.attempt is not None and isinstance(claim.outcome, Release):
+                claim.attempt.reason = claim.outcome._reason
+        attempts = [None if claim.canceled else claim.attempt for claim in claims]
+        if any(attempts) and isinstance(request, ReleaseBatch):
+            with suppress(Unsupported):  # an older broker does not record such starts
+                return run(self._mq, replace(request, attempts=attempts))
+        return run(self._mq, request)
 
     def _settle_together(
         self, claims: Sequence[Claim], settle_all: Callable[[Sequence[Claim]], list[SettleResult]]

@@ -6,11 +6,13 @@ import { href } from "./page.js";
 import { badge, card, copyable } from "./parts.js";
 
 const TONES = { running: "locked", completed: "completed", failed: "dead_lettered", rejected: "dead_lettered", canceled: "canceled" };
+const UNCOUNTED = ["interrupted", "released", "snoozed", "deferred"];
+for (const outcome of UNCOUNTED) TONES[outcome] = "scheduled";
 
 /** The attempts of `which`: {id}, or {queue, seq_number}. None if it is gone. */
 export async function loadAttempts(page, which) {
   try {
-    return (await page.ask("QueueService/ListAttempts", which)).attempts;
+    return (await page.ask("QueueService/ListAttempts", { ...which, uncounted: true })).attempts;
   } catch (problem) {
     if (problem.status !== 404) throw problem;
     return [];
@@ -47,6 +49,7 @@ function timing({ outcome, worker, started_at_ms, finished_at_ms, waited_ms, ran
 }
 
 function failure({ outcome, error, location, traceback }, open) {
+  if (UNCOUNTED.includes(outcome)) return h("p.quiet", "Not counted", error ? `: ${error}` : ".");
   if (outcome !== "failed" && outcome !== "rejected") return null;
   return [
     h("pre.short", { tabindex: 0 }, error || "The receiver gave no reason."),

@@ -75,7 +75,7 @@ export const failureGroup = {
   async load(page) {
     const group = (await loadGroups(page)).find(({ id }) => id === page.params.id);
     const attempts = group ? await loadAttempts(page, { queue: group.queue, seq_number: group.seq_number }) : [];
-    return { group, latest: attempts.findLast(({ outcome }) => outcome !== "running") };
+    return { group, latest: attempts.findLast(({ outcome }) => outcome === "failed" || outcome === "rejected") };
   },
   view({ data: { group, latest } }) {
     if (!group) {

@@ -1,0 +1,86 @@
+"""Records the starts of jobs that end without counting as an attempt.
+
+They share the table of failures, in which `rejected` above 1 tells them apart. Only `timeline` reads them.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from mqlite.activity import UNKNOWN_TASK, AttemptOutcome, AttemptReport
+from mqlite.engine.catalog import Queue
+from mqlite.engine.names import check_present
+from mqlite.engine.state import failure_history, job_state
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import NOW, Many, Operation, Resolve, Row, Statement, Steps
+from mqlite.model import Lease
+
+T = TypeVar("T")
+
+OUTCOMES: Final[dict[int, AttemptOutcome]] = {
+    2: "interrupted",
+    3: "released",
+    4: "snoozed",
+    5: "deferred",
+}
+_CODES: Final = {outcome: code for code, outcome in OUTCOMES.items()}
+
+SELECT_HELD: Final = Sql.no_lock("""
+    SELECT m.seq, m.lock_token, m.failure_count, m.delivery_count, f.rejected, f.error, f.attempt
+      FROM mqlite_messages AS m LEFT JOIN mqlite_failures AS f ON f.id = (
+        SELECT l.id FROM mqlite_failures AS l WHERE l.seq = m.seq ORDER BY l.id DESC LIMIT 1)
+     WHERE m.seq IN (SELECT value FROM json_each(?)) AND m.queue_id = ? AND m.job_id <> ''
+""")
+DELETE_OLDEST: Final = Sql.write("""
+    DELETE FROM mqlite_failures WHERE seq = ? AND rejected > 1 AND id <= (
+        SELECT id FROM mqlite_failures WHERE seq = ? AND rejected > 1 ORDER BY id DESC LIMIT 1 OFFSET ?)
+""")
+
+
+def recorded_with(
+    operation: Operation[T],
+    queue_name: str,
+    outcome: AttemptOutcome,
+    reports: Mapping[Lease, AttemptReport | None],
+) -> Operation[T]:
+    """The operation on these leases, which also records the reported starts of those that are held."""
+    given = {lease: report for lease, report in reports.items() if report and lease[1]}
+    if not given:
+        return operation
+
+    def start() -> Steps[T]:
+        check_present(queue_name)
+        queue = yield Resolve(queue_name)
+        if isinstance(queue, Queue):
+            seqs = json.dumps([seq for seq, _ in given])
+            held = yield Statement(SELECT_HELD, (seqs, queue.id))
+            yield from _record(held, outcome, given)
+        return (yield from operation.start())
+
+    return replace(operation, start=start, brief=False, merge=None)
+
+
+def _record(
+    held: list[Row], outcome: AttemptOutcome, reports: Mapping[Lease, AttemptReport]
+) -> Steps[None]:
+    now: int = yield NOW
+    rows = []
+    for seq, token, failures, deliveries, last_kind, last_reason, last_timing in held:
+        if (report := reports.get((seq, token))) is None:
+            continue
+        reason = yield from failure_history.kept(report.reason)
+        timing = json.dumps(failure_history.timing(report))
+        if reason.startswith(UNKNOWN_TASK):
+            if (last_reason or "").startswith(UNKNOWN_TASK) and last_kind == _CODES[outcome]:
+                continue  # the wait is counted from the first
+            yield Many(job_state.SET_ERROR, [(reason, json.dumps([seq]))])
+        elif outcome == "interrupted" and timing == last_timing:
+            continue  # a renewal keeps the lease, so its retry gets here too
+        rows.append((seq, failures, deliveries, now, reason, _CODES[outcome], timing, "", "", ""))
+    if rows:
+        yield Many(failure_history.INSERT_FAILURE, rows)
+        yield Many(DELETE_OLDEST, [(row[0], row[0], failure_history.KEPT) for row in rows])
