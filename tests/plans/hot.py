@@ -266,6 +266,7 @@ HOT: Final[dict[str, list[str]]] = {
     "settle.SELECT_HELD": [ROWID],
     "settle.DEFER": [ROWID],
     "renew.RENEW": [ROWID],
+    "renew.RENEW_DURABLY": [ROWID],
     "settle_batch.COMPLETE": [ROWID],
     "settle_batch.RECORD": [ROWID],
     "settle_batch.SELECT_HELD": [ROWID],

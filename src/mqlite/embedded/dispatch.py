@@ -324,7 +324,7 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
         settle.reject(*_held(r), r.dead_letter_reason, r.dead_letter_description, r.attempt), [r]
     ),
     settling.Defer: lambda r: _uncounted(_settlement(settle.defer(*_held(r)), [r]), r, "deferred"),
-    settling.Renew: lambda r: _uncounted(renew.renew(*_held(r)), r, "interrupted"),
+    settling.Renew: lambda r: _uncounted(renew.renew(*_held(r), r.durable), r, "interrupted"),
     settling.CompleteBatch: lambda r: _settlement(_complete_batch(r), r.messages),
     settling.ReleaseBatch: lambda r: _settlement(_release_batch(r), r.messages),
     settling.RenewBatch: lambda r: renew.renew_batch(r.queue, _leases(r)),

@@ -28,8 +28,10 @@ from mqlite.receiver.replies import reply_of
 from mqlite.receiver.reports import HANDLER_FAILED, log
 from mqlite.receiver.routes import Route, Router
 from mqlite.receiver.signatures import is_async
+from mqlite.receiver.single_starts import secure_claim
 from mqlite.receiver.tracebacks import raised
 from mqlite.requests import checks
+from mqlite.requests.base import run, run_async
 
 AroundJob = Callable[[Any], AbstractContextManager[object]]
 """Called with the message, or the list of a batch handler."""
@@ -85,6 +87,10 @@ class QueueHandler:
             return Route(lambda _: failure)
 
     def call(self, batch: Batch) -> list[Decided]:
+        if batch.once:
+            message: Any = batch.claims[0].message
+            if refusal := run(message._doer, secure_claim(message)):
+                return [refusal]
         handler, messages = self._begin(batch)
         given, decide = self._prepare(messages)
         try:
@@ -101,6 +107,13 @@ class QueueHandler:
         self, batch: Batch, replace: Callable[[BaseException], Decided]
     ) -> list[Decided]:
         """`call` for a coroutine function. What it raises goes through `replace`."""
+        if batch.once:
+            message: Any = batch.claims[0].message
+            try:
+                if refusal := await run_async(message._doer, secure_claim(message)):
+                    return [refusal]
+            except BaseException as error:  # its task was canceled
+                return [replace(error)]
         handler, messages = self._begin(batch)
         given, decide = self._prepare(messages)
         try:

@@ -57,9 +57,11 @@ class Defer(Settlement[None]):
 
 class Renew(Settlement[None]):
     """Answers nothing: `RenewBatch` reports the new deadline. `attempt` is a start that was interrupted,
-    after which the job starts again under the same lease."""
+    after which the job starts again under the same lease. With `durable` the lease then survives a crash
+    of PostgreSQL, whose claims and renewals otherwise do not wait for the disk."""
 
     attempt: AttemptReport | None = None
+    durable: bool = False
 
 
 class LeaseItem(Fields):

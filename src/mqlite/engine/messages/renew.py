@@ -23,6 +23,7 @@ RENEW: Final = Sql.write(
     """,
     lease=True,
 )
+RENEW_DURABLY: Final = Sql.write(RENEW.text)
 RENEW_BATCH: Final = Sql.write(
     f"""
     UPDATE mqlite_messages AS m SET locked_until = max(m.locked_until, ?)
@@ -71,7 +72,7 @@ class Renewal(RenewResult, frozen=True):
 
 
 @operation(settles=True, brief=True)
-def renew(queue_name: str, seq: int, token: str) -> Steps[Renewal]:
+def renew(queue_name: str, seq: int, token: str, durable: bool = False) -> Steps[Renewal]:
     """Extend a live lease by the queue's lock duration, never shortening it. Raises NotFound,
     LockLost."""
     queue = yield from existing_queue(queue_name)
@@ -79,7 +80,9 @@ def renew(queue_name: str, seq: int, token: str) -> Steps[Renewal]:
         raise lock_lost(seq)
     now: int = yield NOW
     until = now + queue.config.lock_duration_ms
-    rows = yield Last(Statement(RENEW, (until, seq, queue.id, token, now)))
+    rows = yield Last(
+        Statement(RENEW_DURABLY if durable else RENEW, (until, seq, queue.id, token, now))
+    )
     if not rows:
         raise lock_lost(seq)
     yield Due(LOCK_DUE, rows[0][0])

@@ -22,6 +22,7 @@ from mqlite.receiver.backoff import NEVER, lasting, wait_until
 from mqlite.receiver.claims import AsyncDelivery, Batch, Claim, ClaimState, Delivery, give
 from mqlite.receiver.reports import OnError, Reporter
 from mqlite.runtime.threads import daemon
+from mqlite.sleep_watch import SleepWatch
 
 if TYPE_CHECKING:
     from mqlite.api.operations import AsyncBaseMQ, BaseMQ
@@ -34,6 +35,7 @@ IN_VAIN_MS: Final = 100
 """For so long a message that was fetched ahead waits for a handler; then others may have it."""
 _RETRY_MS: Final = 100
 _POSTPONED_MS: Final = 500
+_SLEEP_CHECK_MS: Final = 1000
 _UNTOLD_MS: Final = 3000
 """Taken for the length of a lease of which the broker tells neither length nor end."""
 
@@ -153,6 +155,7 @@ class Renewer(Rounds):
         self._fail = fail
         self._told: set[bool] = set()
         self._batches = True
+        self._sleep = SleepWatch(clock)
 
     def plan(self, claims: Iterable[Claim]) -> None:
         """Decide when to renew these, which were claimed or renewed together."""
@@ -163,6 +166,9 @@ class Renewer(Rounds):
 
     def _round(self, now: int) -> int:
         live = [claim for claim in self._held() if _wants_renewal(claim)]
+        if self._sleep.has_slept():  # by the queue's clock they have run out
+            for claim in live:
+                claim.renew_at = min(claim.renew_at, now)
         queues = {claim.queue for claim in live if claim.renew_at <= now}
         due: dict[str, list[Claim]] = defaultdict(list)
         for claim in live:
@@ -172,7 +178,8 @@ class Renewer(Rounds):
         for claims in due.values():
             for start in range(0, len(claims), MAX_RENEW_BATCH):
                 self.renew(claims[start : start + MAX_RENEW_BATCH])
-        return min((claim.renew_at for claim in live if _wants_renewal(claim)), default=NEVER)
+        first = min((claim.renew_at for claim in live if _wants_renewal(claim)), default=NEVER)
+        return min(first, now + _SLEEP_CHECK_MS) if live and self._sleep.applies else first
 
     def renew(self, claims: Sequence[Claim]) -> bool:
         """Renew these, of one queue, now and on whatever thread; returns whether the queue responded."""

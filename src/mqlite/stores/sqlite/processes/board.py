@@ -34,6 +34,8 @@ MAINTAINED_AT: Final = 8
 """When any process was last seen running its maintenance threads."""
 INODE: Final = 9
 """The number of the database file that the processes have open."""
+CLOCK_OFFSET: Final = 14
+"""Wall time minus monotonic time, which grows while the machine sleeps."""
 POSTPONED: Final = 15
 """No lease of a worker expires before this: see `embedded.renewals`."""
 ADDRESSES: Final = 16

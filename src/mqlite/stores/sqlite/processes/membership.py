@@ -10,6 +10,7 @@ from typing import Final
 from mqlite.clock import Clock
 from mqlite.engine.steps import Due, Effect, Gone, HeldBack, Signal
 from mqlite.observation.recorder import Recorder
+from mqlite.sleep_watch import SleepWatch
 from mqlite.stores.sqlite.processes import board, wakeups
 from mqlite.stores.sqlite.processes.access import FileAccess
 from mqlite.stores.sqlite.processes.board import Board
@@ -20,6 +21,8 @@ _SOON_MS: Final = 2_000
 """Other processes find work that falls due later than this by their own regular look."""
 _SEEN_MS: Final = 1_000
 _MOST_POSTPONED_MS: Final = 10_000
+_AFTER_SLEEP_MS: Final = 8_000
+"""Workers have so long to renew their leases after the machine has slept."""
 
 
 class Membership:
@@ -36,6 +39,7 @@ class Membership:
         self.listener = Listener(database, self.board)
         self.counters = SharedCounters(database, recorder)
         self._clock = clock
+        self._sleep = SleepWatch(clock)
         self._recorder = recorder
         self._listening = False
 
@@ -53,6 +57,8 @@ class Membership:
         assert self.access is not None
         self.access.enter(self._clock.now())
         self._use_slot(self.access.registry.slot)
+        if self.access.alone:
+            self.board.numbers[board.CLOCK_OFFSET] = self._sleep.offset
         self._recorder.started_at_ms = self.board.numbers[board.OPENED_AT]
         self._recorder.merge_others = self.counters.merge
         self._recorder.storage.mirror = self.counters.time
@@ -82,7 +88,13 @@ class Membership:
     def postpone_expiry(self, until: int = 0) -> int:
         """See `Store.postpone_expiry`. A time far ahead was written before the clock was set back."""
         numbers = self.board.numbers
-        if until:
+        offset = self._sleep.offset
+        if slept := self._sleep.has_slept(numbers[board.CLOCK_OFFSET]):
+            numbers[board.POSTPONED] = self._clock.now() + _AFTER_SLEEP_MS
+        # Written only after a change here: a container may have another monotonic clock.
+        if slept or self._sleep.offset < offset - _SEEN_MS:
+            numbers[board.CLOCK_OFFSET] = self._sleep.offset
+        if until and not slept:
             numbers[board.POSTPONED] = until
         until = numbers[board.POSTPONED]
         return until if until < self._clock.now() + _MOST_POSTPONED_MS else 0
