@@ -7,19 +7,18 @@ API get an error earlier, from the checks in `mqlite.requests`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar, cast
 
-from mqlite.activity import AttemptOutcome
-from mqlite.embedded import activity_plans
+from mqlite.embedded import activity_plans, settlements
 from mqlite.embedded.core import Core
 from mqlite.embedded.receiving import Waits
 from mqlite.embedded.renewals import can_postpone, renew_or_postpone, renew_or_postpone_async
 from mqlite.embedded.sending import Outgoing, Sender, target_of
 from mqlite.embedded.watches import watch, watch_async
 from mqlite.engine import filters
-from mqlite.engine.activity import timeline, uncounted_starts, workers
+from mqlite.engine.activity import timeline, workers
 from mqlite.engine.admin import (
     inventory,
     keys as access,
@@ -35,22 +34,17 @@ from mqlite.engine.messages import (
     deliveries,
     delivery_status,
     receive,
-    renew,
     send,
-    settle,
-    settle_batch,
     undo_claims,
 )
 from mqlite.engine.schedules import runs, schedules as engine_schedules
 from mqlite.engine.state import delayed, failure_history, stored_values
-from mqlite.engine.state.worker_leases import is_marked
 from mqlite.engine.steps import Operation, Plan, Work
 from mqlite.errors import InvalidArgument
-from mqlite.model import DEFAULT_PEEK, MAX_PEEK, STATES, FilterTest, Lease, PeekedMessages
+from mqlite.model import DEFAULT_PEEK, MAX_PEEK, STATES, FilterTest, PeekedMessages
 from mqlite.requests import (
     activity,
     bulk,
-    checks,
     deadletters,
     jobs,
     keys,
@@ -145,7 +139,7 @@ def dispatch(
     if isinstance(request, WatchRequest):
         return deliver(watch(store, request, context.waits))
     if kind is settling.RenewBatch and can_postpone(store, renewal := cast(Any, request)):
-        return deliver(renew_or_postpone(store, renewal.queue, _leases(renewal)))
+        return deliver(renew_or_postpone(store, renewal.queue, settlements.leases_of(renewal)))
     if kind in _NEED_THREADS:
         store.start()
     elif kind not in _PRODUCING:
@@ -174,7 +168,7 @@ async def dispatch_async(
         )
         claimed = await store.run_async(claim, abandoned=receiver.give_back)
     elif isinstance(request, settling.RenewBatch) and can_postpone(store, request):
-        return await renew_or_postpone_async(store, request.queue, _leases(request))
+        return await renew_or_postpone_async(store, request.queue, settlements.leases_of(request))
     elif (operation := _OPERATIONS_FOR[store.merges].get(type(request))) is not None:
         return await store.run_async(operation(request))
     elif isinstance(request, Outgoing):
@@ -223,69 +217,6 @@ def _one_step(step: Operation[Any] | Work) -> Plan[Any]:
     return (yield step)
 
 
-def _held(request: settling.Settlement[Any]) -> tuple[str, int, str]:
-    return request.queue, request.seq_number, request.lock_token
-
-
-def _leases(
-    request: settling.CompleteBatch | settling.ReleaseBatch | settling.RenewBatch,
-) -> list[Lease]:
-    return [(item.seq_number, item.lock_token) for item in request.messages]
-
-
-def _stored(result: Any) -> bytes:
-    return bytes(checks.result(result) or b"")
-
-
-def _settlement(operation: Operation[T], leases: Sequence[Any]) -> Operation[T]:
-    """A worker has other messages to settle, so it does not wait for a transaction that holds one."""
-    operation.no_wait = bool(leases) and is_marked(leases[0].lock_token)
-    return operation
-
-
-def _complete(request: settling.Complete) -> Operation[None]:
-    result = b"" if request.result is None else _stored(request.result)
-    return settle.complete(
-        request.queue, request.seq_number, request.lock_token, result, request.attempt
-    )
-
-
-def _complete_batch(request: settling.CompleteBatch) -> Operation[Any]:
-    leases, results = _leases(request), request.results
-    if results and len(results) != len(leases):
-        raise InvalidArgument(f"results must be none or {len(leases)}, one for each message")
-    by_lease = dict(zip(leases, map(_stored, results), strict=False))
-    if request.attempts and len(request.attempts) != len(leases):
-        raise InvalidArgument(f"attempts must be none or {len(leases)}, one for each message")
-    reports = {seq: each for (seq, _), each in zip(leases, request.attempts, strict=False) if each}
-    return settle_batch.complete_batch(request.queue, leases, by_lease, reports)
-
-
-def _uncounted(operation: Operation[T], request: Any, outcome: AttemptOutcome) -> Operation[T]:
-    if request.attempt is None:
-        return operation
-    reports = {(request.seq_number, request.lock_token): request.attempt}
-    return uncounted_starts.recorded_with(operation, request.queue, outcome, reports)
-
-
-def _abandon(r: settling.Abandon) -> Operation[bool]:
-    operation = _settlement(
-        settle.abandon(*_held(r), r.delay_ms, r.snooze, r.error, r.attempt), [r]
-    )
-    return _uncounted(operation, r, "snoozed") if r.snooze else operation
-
-
-def _release_batch(request: settling.ReleaseBatch) -> Operation[Any]:
-    leases = _leases(request)
-    operation = settle_batch.release_batch(request.queue, leases)
-    if not request.attempts:
-        return operation
-    if len(request.attempts) != len(leases):
-        raise InvalidArgument(f"attempts must be none or {len(leases)}, one for each message")
-    reports = dict(zip(leases, request.attempts, strict=True))
-    return uncounted_starts.recorded_with(operation, request.queue, "released", reports)
-
-
 def _create_queue(request: queues.CreateQueue) -> Operation[Any]:
     kind = (request.config and request.config.kind) or "queue"
     return engine_queues.create_queue(request.name, kind, settings.named(request.config))
@@ -315,19 +246,7 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
     receiving.ReceiveDeferred: lambda r: receive.receive_deferred(r.queue, r.seq_numbers),
     receiving.Stats: lambda r: browse.stats(r.queue),
     receiving.Failures: lambda r: failure_history.failures(r.queue, r.seq_number),
-    settling.Complete: _complete,
-    settling.Abandon: _abandon,
-    settling.Release: lambda r: _uncounted(
-        _settlement(settle.release(*_held(r), r.after_ms), [r]), r, "released"
-    ),
-    settling.Reject: lambda r: _settlement(
-        settle.reject(*_held(r), r.dead_letter_reason, r.dead_letter_description, r.attempt), [r]
-    ),
-    settling.Defer: lambda r: _uncounted(_settlement(settle.defer(*_held(r)), [r]), r, "deferred"),
-    settling.Renew: lambda r: _uncounted(renew.renew(*_held(r), r.durable), r, "interrupted"),
-    settling.CompleteBatch: lambda r: _settlement(_complete_batch(r), r.messages),
-    settling.ReleaseBatch: lambda r: _settlement(_release_batch(r), r.messages),
-    settling.RenewBatch: lambda r: renew.renew_batch(r.queue, _leases(r)),
+    **settlements.OPERATIONS,
     jobs.ListJobs: lambda r: job_search.list_jobs(
         job_search.JobFilter(queue=r.queue, state=r.state, workflow=r.workflow),
         r.before_seq,
@@ -347,7 +266,9 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
     activity.DrainWorker: lambda r: workers.drain_worker(r.id),
     activity.ListAttempts: lambda r: timeline.attempts(r.id, r.queue, r.seq_number, r.uncounted),
     jobs.CancelJob: lambda r: job_tracking.cancel_job(r.id, r.reason),
-    jobs.ReportProgress: lambda r: job_tracking.report_progress(*_held(r), r.progress, r.note),
+    jobs.ReportProgress: lambda r: job_tracking.report_progress(
+        *settlements.held(r), r.progress, r.note
+    ),
     queues.CreateQueue: _create_queue,
     queues.DeleteQueue: lambda r: engine_queues.delete_queue(
         r.name, r.generation, r.discard_messages
@@ -385,7 +306,9 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
 _MERGEABLE: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
     **_OPERATIONS,
     settling.Complete: lambda r: (
-        batching.complete(*_held(r)) if r.result is None and r.attempt is None else _complete(r)
+        batching.complete(*settlements.held(r))
+        if r.result is None and r.attempt is None
+        else settlements.complete(r)
     ),
 }
 _OPERATIONS_FOR: Final = {False: _OPERATIONS, True: _MERGEABLE}

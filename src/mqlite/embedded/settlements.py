@@ -1,0 +1,103 @@
+"""Maps the requests that settle or renew leases to their operations."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final, TypeVar
+
+from mqlite.activity import AttemptOutcome
+from mqlite.engine.activity import uncounted_starts
+from mqlite.engine.messages import (
+    renew,
+    settle,
+    settle_batch,
+)
+from mqlite.engine.state.worker_leases import is_marked
+from mqlite.engine.steps import Operation
+from mqlite.errors import InvalidArgument
+from mqlite.model import Lease
+from mqlite.requests import (
+    checks,
+    settling,
+)
+from mqlite.requests.base import Request
+
+T = TypeVar("T")
+
+
+def held(request: settling.Settlement[Any]) -> tuple[str, int, str]:
+    return request.queue, request.seq_number, request.lock_token
+
+
+def leases_of(
+    request: settling.CompleteBatch | settling.ReleaseBatch | settling.RenewBatch,
+) -> list[Lease]:
+    return [(item.seq_number, item.lock_token) for item in request.messages]
+
+
+def _stored(result: Any) -> bytes:
+    return bytes(checks.result(result) or b"")
+
+
+def _settlement(operation: Operation[T], leases: Sequence[Any]) -> Operation[T]:
+    """A worker has other messages to settle, so it does not wait for a transaction that holds one."""
+    operation.no_wait = bool(leases) and is_marked(leases[0].lock_token)
+    return operation
+
+
+def complete(request: settling.Complete) -> Operation[None]:
+    result = b"" if request.result is None else _stored(request.result)
+    return settle.complete(
+        request.queue, request.seq_number, request.lock_token, result, request.attempt
+    )
+
+
+def _complete_batch(request: settling.CompleteBatch) -> Operation[Any]:
+    leases, results = leases_of(request), request.results
+    if results and len(results) != len(leases):
+        raise InvalidArgument(f"results must be none or {len(leases)}, one for each message")
+    by_lease = dict(zip(leases, map(_stored, results), strict=False))
+    if request.attempts and len(request.attempts) != len(leases):
+        raise InvalidArgument(f"attempts must be none or {len(leases)}, one for each message")
+    reports = {seq: each for (seq, _), each in zip(leases, request.attempts, strict=False) if each}
+    return settle_batch.complete_batch(request.queue, leases, by_lease, reports)
+
+
+def _uncounted(operation: Operation[T], request: Any, outcome: AttemptOutcome) -> Operation[T]:
+    if request.attempt is None:
+        return operation
+    reports = {(request.seq_number, request.lock_token): request.attempt}
+    return uncounted_starts.recorded_with(operation, request.queue, outcome, reports)
+
+
+def _abandon(r: settling.Abandon) -> Operation[bool]:
+    operation = _settlement(settle.abandon(*held(r), r.delay_ms, r.snooze, r.error, r.attempt), [r])
+    return _uncounted(operation, r, "snoozed") if r.snooze else operation
+
+
+def _release_batch(request: settling.ReleaseBatch) -> Operation[Any]:
+    leases = leases_of(request)
+    operation = settle_batch.release_batch(request.queue, leases)
+    if not request.attempts:
+        return operation
+    if len(request.attempts) != len(leases):
+        raise InvalidArgument(f"attempts must be none or {len(leases)}, one for each message")
+    reports = dict(zip(leases, request.attempts, strict=True))
+    return uncounted_starts.recorded_with(operation, request.queue, "released", reports)
+
+
+OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
+    settling.Complete: complete,
+    settling.Abandon: _abandon,
+    settling.Release: lambda r: _uncounted(
+        _settlement(settle.release(*held(r), r.after_ms), [r]), r, "released"
+    ),
+    settling.Reject: lambda r: _settlement(
+        settle.reject(*held(r), r.dead_letter_reason, r.dead_letter_description, r.attempt), [r]
+    ),
+    settling.Defer: lambda r: _uncounted(_settlement(settle.defer(*held(r)), [r]), r, "deferred"),
+    settling.Renew: lambda r: _uncounted(renew.renew(*held(r), r.durable), r, "interrupted"),
+    settling.CompleteBatch: lambda r: _settlement(_complete_batch(r), r.messages),
+    settling.ReleaseBatch: lambda r: _settlement(_release_batch(r), r.messages),
+    settling.RenewBatch: lambda r: renew.renew_batch(r.queue, leases_of(r)),
+}
