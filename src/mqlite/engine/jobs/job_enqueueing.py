@@ -86,7 +86,7 @@ class _Position(NamedTuple):
 
 
 def enqueue(wanted: Sequence[OutJob], max_bytes: int, call_id: int = 0) -> Operation[list[Job]]:
-    """Enqueue jobs in one transaction; answers each, or the one that stands in for it. A job that an
+    """Enqueue jobs in one transaction; returns each, or the one that stands in for it. A job that an
     earlier try with the same `call_id` has enqueued is no duplicate. Raises InvalidArgument,
     MessageTooLarge, NotFound, GroupRequired."""
     size = send.weight([job.message for job in wanted])
@@ -200,7 +200,7 @@ def _shape(job: OutJob, now: int) -> send.Shape:
 def _insert_messages(
     new: Sequence[OutJob], queues: Mapping[str, Queue], now: int
 ) -> Steps[list[int]]:
-    """Write the messages of jobs, in order; answers their numbers."""
+    """Write the messages of jobs, in order; returns their numbers."""
     for job in new:
         queue = queues[job.queue]
         send.check_groups(queue, [job.message])

@@ -113,7 +113,7 @@ _FIT_OF: Final = f"""(
         ) AS summed
      WHERE before < ? AND obstructed = 0) AS fit
 """
-"""Those that fit into one answer; the one that crosses the line still does. None, if a standby is
+"""Those that fit into one response; the one that crosses the line still does. None, if a standby is
 among them: see `_clear_the_way`."""
 _FIT: Final = _FIT_OF.format(size=SIZE)
 MEASURE: Final = Sql.no_lock(f"SELECT coalesce(sum(size), 0) FROM {_FIT}")

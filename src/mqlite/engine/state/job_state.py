@@ -279,7 +279,7 @@ def _reason(ending: str, cause: str) -> str:
 
 def _cancel_followers(reasons: Mapping[str, str]) -> Steps[RefsByQueue]:
     """Cancel all that waits for these jobs, which have just failed or were canceled, with the reason
-    given for each. Starts the failure handlers that then wait no longer. Answers as `end`."""
+    given for each. Starts the failure handlers that then wait no longer. Returns what `end` returns."""
     canceled: RefsByQueue = defaultdict(list)
     over, depth = [*reasons], 0
     while followers := (yield from _followers(reasons, _ORDINARY)):
@@ -313,7 +313,7 @@ def _merged(canceled: RefsByQueue, more: RefsByQueue) -> RefsByQueue:
 
 
 def update_followers(ids: Collection[str]) -> Steps[RefsByQueue]:
-    """The follow-up for jobs that have ended or were redriven. Answers as `end`."""
+    """The follow-up for jobs that have ended or were redriven. Returns what `end` returns."""
     rows = (yield Statement(SELECT_FOLLOWERS, (json.dumps([*ids]), *_BOTH_KINDS))) if ids else []
     canceled, skipped = yield from recount([*{seq for seq, _ in rows}])
     yield from follow_ups.retry("followers", (id_ for seq, id_ in rows if seq in skipped))
@@ -431,14 +431,14 @@ def _count_down(numbers: Mapping[int, int]) -> Steps[list[Row]]:
 
 
 def _unblock(ended: Sequence[str], kinds: tuple[int, int]) -> Steps[RefsByQueue]:
-    """Start the followers that have waited only for these jobs. Answers as `end`."""
+    """Start the followers that have waited only for these jobs. Returns what `end` returns."""
     followers = yield from _followers(ended, kinds)
     counted = yield from _count_down({each.ref.seq: len(each.after) for each in followers})
     return (yield from _start_free(counted))
 
 
 def _start_free(counted: Sequence[Row]) -> Steps[RefsByQueue]:
-    """Start those of the jobs from `_count_down` that wait no longer. Answers as `end`."""
+    """Start those of the jobs from `_count_down` that wait no longer. Returns what `end` returns."""
     free = [row for row in counted if not row[1]]
     canceled = yield from cancel_unneeded([seq for seq, _, _, if_failed in free if if_failed])
     gone = {ref.seq for refs in canceled.values() for ref in refs}
