@@ -61,6 +61,8 @@ class Scene:
         assert self.joined.text_factory is str
         self.other.execute("BEGIN IMMEDIATE")
         self.other.execute("ROLLBACK")
+        sent = self.own.send("q", b"committed")
+        assert self.other.execute("SELECT 1 FROM mqlite_messages WHERE seq = ?", (sent,)).fetchall()
         start(self.own.send, "q", b"other").result(PATIENCE_S)
         self.complete()
         eventually(lambda: self.own.stats("q").locked == 0, 5)

@@ -359,6 +359,10 @@ class Committer:
         # to the error that led to it.
         with suppress(sqlite3.Error):
             self._connection.rollback()
+            # An interrupt before a fetch leaves a statement active, which a rollback does not end.
+            # SQLite would then postpone the commit of later sends that have no transaction.
+            self._execute("")
+            self._unlocked.execute("")
         if self._hurry.usual:
             self._hurry.end()
         self.runner.effects.clear()
