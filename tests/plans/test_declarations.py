@@ -85,5 +85,5 @@ def test_postgresql_gets_the_declared_row_locks() -> None:
         assert text.endswith(" FOR UPDATE SKIP LOCKED") == (sql.lock == "skip_locked"), name
         assert text.endswith(" FOR NO KEY UPDATE SKIP LOCKED") == (sql.lock == "try_update"), name
         assert text.endswith(" FOR KEY SHARE") == (sql.lock == "keep"), name
-        assert ("pg_try_advisory_xact_lock" in text) == sql.lines, name
+        assert ("line IS NULL OR (pg_try_advisory_xact_lock" in text) == sql.lines, name
         assert (statements.UNFLUSHED in text) == sql.lease, name
