@@ -196,3 +196,13 @@ def test_a_strict_worker_leaves_a_slot_to_the_queue_that_it_prefers(world: World
     mq.pause_queue("first")
     world.later(SECOND)
     assert bodies(claim("q")) == [b"b"]
+
+
+@pytest.mark.parametrize("state", ["queued", "limited"])
+def test_a_bulk_action_takes_a_standby_for_limited(mq: MQ, state: str) -> None:
+    mq.create_queue("other")
+    jobs = {"queued": mq.enqueue("q", limit=ONE), "limited": mq.enqueue("other", limit=ONE)}
+    assert mq.stats("other").active == 1
+    other = "other" if state == "queued" else "q"
+    assert mq.cancel_matching(queue=other, state=state) == 0
+    assert mq.cancel_matching(queue=jobs[state].queue, state=state) == 1

@@ -105,8 +105,10 @@ def test_calls_delay_a_debounced_job_no_longer_than_its_maximum(world: World, mq
         world.later(SECOND)
         assert call(str(second)).due_at_ms == start + due * SECOND
     world.later(SECOND)
-    assert call("last").state == "queued"
-    assert one(mq, "q").text == "last"
+    assert not call("next").duplicate
+    assert one(mq, "q").text == "2"
+    world.later(2 * SECOND)
+    assert one(mq, "q").text == "next"
     with pytest.raises(mqlite.InvalidArgument, match="max_debounce needs debounce"):
         mq.enqueue("q", unique="u", max_debounce="1s")
 

@@ -54,6 +54,7 @@ class Expected:
     seq_number: int = 0
     enqueued_at: int = 0
     debounced: bool = False
+    redriven: bool = False
     attempts: int = 0
     expires: int = 0
     finished_at: int = 0
@@ -62,6 +63,11 @@ class Expected:
     """Then its attempt goes on, also after a release."""
     result: Any = None
     message: Any = None
+
+
+def _latest(first_call: int, given: OutJob) -> int:
+    """Until when this call may delay a debounced job."""
+    return first_call + (getattr(given, "max_debounce_ms", 0) or 10**9)
 
 
 class JobModel:
@@ -190,6 +196,8 @@ class JobModel:
         elif how == "release":
             self.writer.release(*lease)
             job.state, job.attempts = "ready", job.attempts - 1
+            if self._has_successor(job):
+                self._finish(job, "canceled")
         else:
             self.writer.defer(*lease)
             job.state, job.was_deferred = "deferred", True
@@ -238,6 +246,7 @@ class JobModel:
         replaced = [job for job in dead if self._has_successor(job)]
         for job in dead:
             job.debounced &= target == queue
+            job.redriven = True
             job.state, job.queue, job.attempts, job.dead_letter = "ready", target, 0, False
             if target != queue:
                 job.expires = 0
@@ -311,24 +320,22 @@ class JobModel:
             return [job for job in same if job.given.if_failed == given.if_failed]
         plain = [job for job in jobs if not (job.after or self._has_successor(job))]
         if given.debounce_ms:
-            return [job for job in plain[-1:] if not job.attempts]
+            unstarted = [job for job in plain[-1:] if not job.attempts]
+            return [job for job in unstarted if self.clock.now() < _latest(job.enqueued_at, given)]
         return plain[-1:] or [job for job in jobs if job.after and job.state != "blocked"]
 
     def _enqueue(self, given: OutJob, after: list[Expected], earlier: Expected | None) -> None:
         now = self.clock.now()
-        first = earlier.enqueued_at if earlier else now
-        latest = first + (getattr(given, "max_debounce_ms", 0) or 10**9)
-        due = max(min(now + given.debounce_ms, latest), now) + given.delay_ms
+        latest = _latest(earlier.enqueued_at if earlier else now, given)
+        due = min(now + given.debounce_ms, latest) + given.delay_ms
         if earlier is None:
             job = Expected(given, given.queue, given.message.body, given.unique, after, due)
             job.enqueued_at, job.debounced = now, bool(given.debounce_ms)
             self.jobs[given.id] = job
         elif given.debounce_ms and given.id not in self.jobs:
             earlier.body, earlier.debounced = given.message.body, True
-            if due > now or earlier.state != "ready":
-                earlier.due = due
-                self._start(earlier)
-                earlier.state = "scheduled"
+            earlier.due = due
+            self._start(earlier)
 
     def _has_successor(self, job: Expected) -> bool:
         if job.after or not (job.debounced or job.unique):
@@ -340,7 +347,8 @@ class JobModel:
     def _follow_all(self) -> None:
         """Jobs react to what has become of other jobs."""
         for job in self._in("", "blocked", "scheduled", "ready", "deferred"):
-            if job.state not in FINISHED and self._has_successor(job):
+            tried = job.attempts or job.redriven
+            if job.state not in FINISHED and tried and self._has_successor(job):
                 self._finish(job, "canceled")
             elif job.state == "blocked":
                 self._follow(job)

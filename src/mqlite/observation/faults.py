@@ -106,7 +106,7 @@ statement that the database does not understand: its schema is not ours."""
 _BY_REASON: Final = {
     "overloaded": _BUSY,
     "database_locked": _BUSY,
-    "open_transaction": _BUSY,
+    "open_transaction": _REJECTED,  # the caller expects it, and retries
     "disk_full": _FULL,
     "database_gone": _GONE,
     "read_only": _IO,

@@ -39,7 +39,8 @@ class TaskPass:
             try:
                 return run(operation)
             except BaseException as error:
-                self.errors.append((operation.name, error))
+                if getattr(error, "reason", "") != "open_transaction":  # the pass returns to it
+                    self.errors.append((operation.name, error))
                 raise
 
         return watching

@@ -169,12 +169,23 @@ def test_a_debounced_job_is_settled_next_to_its_uncommitted_successor(mq, own) -
     assert (mq.get_job(older).state, texts(mq)) == ("canceled", ["newer"])
 
 
-def test_a_schedule_whose_group_is_held_lets_the_others_run(mq, own) -> None:
+def test_overlapping_transactions_delay_no_job_beyond_its_maximum(mq, own) -> None:
+    options = {"unique": "k", "debounce": "1s", "max_debounce": "1s"}
+    mq.enqueue("q", "first", **options)
+    mq.clock.advance(1000)
+    mq.join(own).enqueue("q", "second", **options)
+    mq.maintain()
+    assert texts(mq) == ["first"]
+    own.commit()
+
+
+def test_a_schedule_whose_group_is_held_lets_the_others_run(mq, own, caplog) -> None:
     mq.create_schedule("held", queue="q", cron="* * * * *", body="held", group_id="g")
     mq.create_schedule("free", queue="q", cron="* * * * *", body="free")
     mq.join(own).send("q", "", group_id="g")
     later(mq, 60_000)
     assert texts(mq) == ["free"]
+    assert "failure" not in caplog.text
     own.rollback()
     later(mq)
     assert texts(mq) == ["held"]

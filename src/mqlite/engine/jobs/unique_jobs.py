@@ -42,7 +42,7 @@ SELECT_LAST_DEBOUNCED: Final = Sql.no_lock("""
      ORDER BY seq DESC LIMIT 1
 """)
 LOCK_UNSTARTED: Final = Sql.for_update(f"""
-    SELECT seq, state, payload_id FROM mqlite_messages
+    SELECT seq, payload_id FROM mqlite_messages
      WHERE {_THESE} AND delivery_count = 0 AND state <> 'dead_lettered'
 """)
 REPLACE_CONTENT: Final = Sql.write("""
@@ -100,7 +100,7 @@ def screen(jobs: Sequence[OutJob], queues: Mapping[str, Queue], now: int) -> Ste
     that stand in for them."""
     if not any(job.unique for job in jobs):
         return ScreenedJobs([*jobs], {}, set())
-    stored = _StoredKeys(queues)
+    stored = _StoredKeys(queues, now)
     yield from stored.load(jobs)
     new: dict[str, OutJob] = {}
     newest: dict[_Key, str] = {}
@@ -134,11 +134,12 @@ def screen(jobs: Sequence[OutJob], queues: Mapping[str, Queue], now: int) -> Ste
 class _StoredKeys:
     """The stored jobs that hold the keys of a batch."""
 
-    def __init__(self, queues: Mapping[str, Queue]) -> None:
+    def __init__(self, queues: Mapping[str, Queue], now: int) -> None:
         self.taken: set[_Key] = set()
-        self.unstarted: dict[int, tuple[str, int | None]] = {}
-        """The state and payload of each locked holder that a debounced call can still change."""
+        self.unstarted: dict[int, int | None] = {}
+        """The payload of each locked holder that a debounced call can still change."""
         self._queues = queues
+        self._now = now
         self._holders: dict[_Key, list[_KeyHolder]] = {}
         self._steps: dict[_Key, _KeyHolder] = {}
         """For plain keys without a holder: a step that waits for no other job any more."""
@@ -151,10 +152,16 @@ class _StoredKeys:
         return queue_id, f"{job.unique}\n{hashlib.sha256(waits.encode()).hexdigest()[:32]}"
 
     def stand_in(self, job: OutJob, key: _Key) -> _KeyHolder | None:
-        holder = max(self._holders.get(key, ()), default=None)
         if job.debounce_ms:
+            holder = self._postponable(job, key)
             return holder if holder and holder.seq in self.unstarted else None
-        return holder or self._steps.get(key)
+        return max(self._holders.get(key, ()), default=None) or self._steps.get(key)
+
+    def _postponable(self, job: OutJob, key: _Key) -> _KeyHolder | None:
+        """A job whose maximum wait is over is left alone. Otherwise overlapping transactions could
+        keep it locked, and no worker would get it."""
+        holder = max(self._holders.get(key, ()), default=None)
+        return holder if holder and debounce_delay(job, self._now - holder.enqueued_at) else None
 
     def load(self, jobs: Sequence[OutJob]) -> Steps[None]:
         """A step's key depends on the stand-ins of its predecessors, so this takes a round for each
@@ -183,10 +190,9 @@ class _StoredKeys:
             return
         yield Statement(LOCK_KEYS, (json.dumps([f"{id_} {key}" for id_, key in to_write]),))
         yield from self._read(to_write)
-        newest = [max(self._holders[key], default=None) for job, key in wanted if job.debounce_ms]
+        newest = [self._postponable(job, key) for job, key in wanted if job.debounce_ms]
         if seqs := [holder.seq for holder in newest if holder]:
-            rows = yield Statement(LOCK_UNSTARTED, (json.dumps(seqs),))
-            self.unstarted |= {seq: (state, payload_id) for seq, state, payload_id in rows}
+            self.unstarted |= dict((yield Statement(LOCK_UNSTARTED, (json.dumps(seqs),))))
 
     def _read(self, wanted: Sequence[_Key]) -> Steps[None]:
         if not (keys := [*dict.fromkeys(wanted)]):
@@ -230,7 +236,7 @@ def _debounced(earlier: OutJob, later: OutJob) -> OutJob:
 
 
 def _update(
-    updates: Mapping[_KeyHolder, OutJob], unstarted: Mapping[int, tuple[str, int | None]], now: int
+    updates: Mapping[_KeyHolder, OutJob], unstarted: Mapping[int, int | None], now: int
 ) -> Steps[None]:
     """Give stored jobs the content and the time of later calls."""
     if not updates:
@@ -239,15 +245,10 @@ def _update(
     rows, due = [], {}
     for (holder, job), stored in zip(updates.items(), placed, strict=True):
         rows.append((job.message.content_type, len(job.message.body), *stored, holder.seq))
-        delay = debounce_delay(job, now - holder.enqueued_at)
-        # A job that has waited for its maximum keeps its place in the queue, and its slot.
-        if delay or unstarted[holder.seq][0] == "scheduled":
-            due[holder.seq] = now + delay
+        due[holder.seq] = now + debounce_delay(job, now - holder.enqueued_at)
     yield Many(REPLACE_CONTENT, rows)
     yield Many(SET_DEBOUNCE_KEY, [(job.unique, holder.seq) for holder, job in updates.items()])
-    yield from content.drop(unstarted[holder.seq][1] for holder in updates)
-    if not due:
-        return
+    yield from content.drop(unstarted[holder.seq] for holder in updates)
     yield Many(PUT_OFF, [(at, seq) for seq, at in due.items()])
     waiting = yield Statement(WAIT_FOR_TIME, (json.dumps([*due]),))
     yield from job_limits.vacate({seq: key for seq, key, _ in waiting})

@@ -29,7 +29,8 @@ SELECT_UNFINISHED: Final = Sql.no_lock("""
      WHERE job_id IN (SELECT value FROM json_each(?)) AND forget_at + 0 = 0
 """)
 LOCK_MESSAGES: Final = Sql.skip_locked(f"""
-    SELECT queue_id, state, {REF} FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
+    SELECT queue_id, state, delivery_count, {REF} FROM mqlite_messages
+     WHERE seq IN (SELECT value FROM json_each(?))
 """)
 
 
@@ -45,27 +46,31 @@ def cancel_replaced(seqs: Sequence[int]) -> Steps[None]:
 
 
 def retire(ids: Collection[str]) -> Steps[None]:
-    """These jobs may have a new successor. One that is running may finish its attempt."""
+    """These jobs may have a new successor. One that is running may finish its attempt, and one
+    that has waited for its maximum still gets its first."""
     if not ids:
         return
     if (yield IN_CALLER):
         yield from follow_ups.record("superseded", ids)
         return
     rows = yield Statement(SELECT_UNFINISHED, (json.dumps([*ids]),))
-    yield from cancel_replaced([seq for seq, _ in rows])
+    yield from cancel((yield from successors([seq for seq, _ in rows])), unstarted=False)
 
 
-def cancel(replaced: Mapping[str, str]) -> Steps[None]:
-    """Cancel the jobs that `successors` found. A running one stays locked until the commit, so that
-    its settlement sees the successor."""
+def cancel(replaced: Mapping[str, str], *, unstarted: bool = True) -> Steps[None]:
+    """Cancel the jobs that `successors` found, if `unstarted` also those that have had no attempt. A
+    running one stays locked until the commit, so that its settlement sees the successor."""
     if not replaced:
         return
     unfinished = dict((yield Statement(SELECT_UNFINISHED, (json.dumps([*replaced]),))))
-    for queue_id, state, *row in (yield Statement(LOCK_MESSAGES, (json.dumps([*unfinished]),))):
+    for queue_id, state, deliveries, *row in (
+        yield Statement(LOCK_MESSAGES, (json.dumps([*unfinished]),))
+    ):
         ref = MessageRef(*row)
         del unfinished[ref.seq]
         queue: Queue | None = yield QueueById(queue_id)
-        if queue is not None and state not in ("locked", "dead_lettered"):
+        waits = state not in ("locked", "dead_lettered")
+        if queue is not None and waits and (unstarted or deliveries or ref.dead_lettered_at):
             reason = f"superseded by job {replaced[ref.job_id]}, a later call with its debounce key"
             yield from removal.finish(queue, [ref], "canceled", reason)
             yield Event("canceled", queue_id)
