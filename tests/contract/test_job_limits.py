@@ -150,7 +150,7 @@ def test_a_queue_without_a_worker_keeps_no_slot_from_the_others(mq: MQ) -> None:
 
 def test_a_worker_that_came_in_second_gets_the_next_slot(world: World, mq: MQ) -> None:
     def claim(queue: str, *served: str) -> list:
-        return mq.do(Receive(queue=queue, worker=True, served_queues=[*served]))
+        return mq.do(Receive(queue=queue, worker=True, served_queues=[*served])).messages
 
     mq.create_queue("other")
     mq.enqueue("other", limit=ONE)
@@ -184,7 +184,7 @@ def test_limited_and_plain_jobs_share_a_queue(world: World, mq: MQ, batched: boo
 def test_a_strict_worker_leaves_a_slot_to_the_queue_that_it_prefers(world: World, mq: MQ) -> None:
     def claim(queue: str) -> list:
         order = {"served_queues": ["first", "q"], "strict_order": True}
-        return mq.do(Receive(queue=queue, max_messages=9, worker=True, **order))
+        return mq.do(Receive(queue=queue, max_messages=9, worker=True, **order)).messages
 
     mq.create_queue("first")
     two = mqlite.limit("host", concurrency=2)
