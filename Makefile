@@ -44,11 +44,12 @@ test-newest:
 	python=$$(sh tools/get_python.sh $(NEWEST_PYTHON)) && \
 		PYTHON=$$python $(MAKE) test VENV=$(VENV)/python$(NEWEST_PYTHON)
 
-# A program that cannot be had skips its tests; with CI=true it fails them.
+# A program that cannot be had skips its tests; with CI=true it fails them. Many of these tests wait
+# for other processes, so three at a time keep two cores busy.
 test-slow: $(READY)
 	-@$(BIN)/python -m pip install --quiet --disable-pip-version-check --group servers
 	-@sh tools/get_programs.sh
-	$(BIN)/pytest -n 2 -q -m slow
+	$(BIN)/pytest -n 3 -q -m slow
 
 test-libsql: $(READY)
 	-@sh tools/get_programs.sh
