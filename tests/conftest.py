@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import faulthandler
 import gc
 import signal
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,7 @@ import pytest
 pytest_plugins = ["guard", "tiers"]
 
 _ON_LIBSQL = 3
+_TEARDOWN_S = 120
 
 
 def pytest_configure() -> None:
@@ -41,6 +44,16 @@ def pytest_collection_finish() -> None:
     """Otherwise each full collection walks all test items, and pauses every thread of a test."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown() -> Iterator[None]:
+    """pytest-timeout stops its timer when a test fails, which is just when a teardown may hang."""
+    faulthandler.dump_traceback_later(_TEARDOWN_S, exit=True, file=sys.__stderr__)
+    try:
+        return (yield)
+    finally:
+        faulthandler.cancel_dump_traceback_later()
 
 
 def _descend(frames: int) -> None:

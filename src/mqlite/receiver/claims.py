@@ -101,6 +101,11 @@ class Claim:
         back."""
         return self.lost_at(self.now())
 
+    @property
+    def draining(self) -> bool:
+        """Whether the worker is shutting down, so that its handler should stop where it can."""
+        return self.batch is not None and self.batch.lane.draining
+
     def lost_at(self, now: int) -> bool:
         state = self.state
         return self.forfeited or state is _LOST or (state is _HELD and now >= self.deadline)

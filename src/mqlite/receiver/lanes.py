@@ -32,6 +32,7 @@ class QueueLane:
         self.reporter = reporter or Reporter(settings.queue, settings.on_error)
         self.concurrency = min(settings.concurrency, pool.max_running or settings.concurrency)
         self.worker = WorkerStamp()
+        self.draining = False
         self.taken = 0
         """Slots that are reserved for a claim, or hold a batch."""
         self.unsettled = 0

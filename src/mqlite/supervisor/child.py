@@ -103,6 +103,10 @@ class _ChildClaim(Claim):
     def __init__(self, message: BaseMessage, clock: Clock) -> None:
         super().__init__(message, _clock)
 
+    @property
+    def draining(self) -> bool:
+        return self.child.slots.draining
+
     def lost_at(self, now: int) -> bool:
         if now >= self.deadline and self.state is ClaimState.HELD:
             self.deadline = self.child.slots.deadline(self.ticket)

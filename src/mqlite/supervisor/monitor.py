@@ -312,6 +312,8 @@ class Monitor:
 
     def _check(self, child: ChildHandle, now: int) -> None:
         self._read(child)  # it may have used the ring just as polling ended
+        if self._pool.run.stopping:
+            child.slots.note_drain()
         # Most quick jobs end before they are this old, and need no look.
         aged = [*takewhile(lambda each: now - each.sent >= _BUSY_MS, child.assignments.values())]
         for each in aged:

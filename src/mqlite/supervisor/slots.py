@@ -31,7 +31,8 @@ _RING: Final = _WIDTH * CAPACITY
 """Plain completions, each in one number so that it is seen whole: its time, and its ticket plus 1."""
 _TICKET_BITS: Final = 16
 _POLLED: Final = _RING + CAPACITY
-_SIZE: Final = 8 * (_POLLED + 1)
+_DRAINING: Final = _POLLED + 1
+_SIZE: Final = 8 * (_DRAINING + 1)
 _VISIBLE_S: Final = 0.001
 
 
@@ -97,6 +98,13 @@ class Slots:
 
     def set_polled(self, polled: bool) -> None:
         self._numbers[_POLLED] = polled
+
+    @property
+    def draining(self) -> bool:
+        return bool(self._numbers[_DRAINING])
+
+    def note_drain(self) -> None:
+        self._numbers[_DRAINING] = 1
 
     def finished(self) -> Iterator[tuple[int, int]]:
         """For the supervisor: the tickets and times of new completions."""

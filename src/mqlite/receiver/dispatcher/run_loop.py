@@ -103,6 +103,8 @@ class Run:
         if not self.stopping:
             self._stopped_at = self._clock.elapsed()
         self._stop.set()
+        for lane in self.lanes.values():
+            lane.draining = True
         self._inflight.stop()
         self._claimer.stop()
         self._poke.set()
