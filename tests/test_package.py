@@ -218,4 +218,5 @@ def test_every_entry_point_loads():
     project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
     groups = [project["scripts"], *project["entry-points"].values()]
     for target in (target for group in groups for target in group.values()):
-        assert callable(pkgutil.resolve_name(target))
+        loaded = pkgutil.resolve_name(target)
+        assert callable(loaded) or target.endswith(":SERIALIZER")  # kombu unpacks a tuple

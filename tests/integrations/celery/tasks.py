@@ -10,8 +10,6 @@ from celery.exceptions import Reject
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
-import mqlite.integrations.celery  # noqa: F401
-
 
 def make_app(url, **settings):
     app = Celery("tests", broker=url, backend=url, set_as_current=False)

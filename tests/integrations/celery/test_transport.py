@@ -260,10 +260,10 @@ def test_a_wrong_url_is_refused(url, cause):
 @pytest.mark.parametrize(
     ("settings", "cause"),
     [
-        ({"broker_transport_options": {"visibility_timeout": 1}}, "'visibility_timeout'; leases"),
+        ({"broker_transport_options": {"global_keyprefix": "a"}}, "'global_keyprefix'; give each"),
         ({"broker_transport_options": {"lease": "soon"}}, "lease"),
         ({"broker_transport_options": {"priority_order": "up"}}, "must be 'high_first' or"),
-        ({"result_backend_transport_options": {"master_name": "m"}}, "support 'master_name'"),
+        ({"result_backend_transport_options": {"leas": 1}}, "support 'leas'"),
         ({"task_queues": [Queue("celery", max_length=5)]}, "'x-max-length'"),
         ({"task_queues": [Queue("celery", Exchange("x", "headers"))]}, "the type 'headers'"),
     ],

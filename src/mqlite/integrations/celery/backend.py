@@ -16,11 +16,10 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str
 from vine import promise
 
-from mqlite.errors import MessageTooLarge, MqliteError, VersionConflict
-from mqlite.integrations.celery import chords, settings
+from mqlite.errors import InTransaction, MessageTooLarge, MqliteError, VersionConflict
+from mqlite.integrations.celery import chords, redis_options, settings
 from mqlite.integrations.celery.database import (
     SharedDatabase,
-    in_app_transaction,
     is_transient,
     logger,
     shared_database,
@@ -53,14 +52,16 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         super().__init__(url=url, expires_type=float, **kwargs)
         conf = self.app.conf
         self._address = settings.parse_url(url)
-        self.options = dict(conf.result_backend_transport_options or {})
+        given = conf.result_backend_transport_options or {}
+        self.options = redis_options.for_backend(self._address, given)
         settings.check_backend_options(self._address, self.options)
         broker = str(conf.broker_write_url)
         self._is_broker = (
             broker.startswith("mqlite") and settings.parse_url(broker) == self._address
         )
         if self._is_broker:
-            self.options = {**conf.broker_transport_options, **self.options}
+            inherited = settings.handle_options(self._address, conf.broker_transport_options)
+            self.options = inherited | self.options
         self.retry_policy: dict[str, Any] = self.retry_policy | self.options.get("retry_policy", {})
         self._chords = chords.ChordCounter(self)
 
@@ -82,8 +83,10 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def retrying(self, call: Callable[[MQ | Outbox], T]) -> T:
         """Call it with the handle, again after transient errors as the retry policy says."""
-        if self._is_broker and in_app_transaction():
-            return call(self._database.sender())
+        database = self._database
+        connection = database.app_connection() if self._is_broker else database.lock_holder()
+        if connection is not None:
+            return call(database.sender(connection))
         policy, retries = self.retry_policy, 0
         while True:
             try:
@@ -219,6 +222,11 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
                 keys = [*islice(pending, _WATCHED)]
                 ticks = len(pending) > _WATCHED or _does_something(on_interval)
                 wait = min(max(deadline - now, 0), _TICK_S if ticks else MAX_WAIT_MS / 1000)
+                if wait and self._database.lock_holder() is not None:
+                    raise InTransaction(
+                        "no worker can store the result while this atomic block holds SQLite's"
+                        " write lock; wait for it after the block"
+                    )
             for key, value in self._changed(keys, known, wait).items():
                 known[key] = value.version
                 meta = self.decode_result(value.data)

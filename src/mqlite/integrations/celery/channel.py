@@ -18,7 +18,7 @@ from mqlite.api.messages import Message
 from mqlite.errors import MessageTooLarge, MqliteError, NotFound, PermissionDenied
 from mqlite.integrations.celery import envelope, hooks
 from mqlite.integrations.celery.commands import CommandOrder
-from mqlite.integrations.celery.database import in_app_transaction, logger
+from mqlite.integrations.celery.database import logger
 from mqlite.integrations.celery.fetcher import Fetcher, PrefetchWindow
 from mqlite.integrations.celery.leases import LeaseKeeper, Verdict
 from mqlite.integrations.celery.queues import QueueAdmin, QueueDeclaration
@@ -119,7 +119,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         if declared.expiring:
             self._mark(declared)
         backlog = 0
-        if in_app_transaction():  # the send creates it, on the caller's connection
+        if self._transport.database.in_app_transaction():  # the send creates it there
             self._declared_in_transaction = True
         else:
             with suppress(PermissionDenied):  # a token may be for sending only

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast
 
 import mqlite
 from mqlite.errors import Closed, InvalidArgument, OutcomeUnknown, Unavailable
+from mqlite.integrations import celery_plugin
+from mqlite.integrations.celery import django_site
 from mqlite.integrations.celery.directories import anchor_paths
 from mqlite.integrations.celery.settings import DatabaseAddress, handle_options
 from mqlite.model import MAX_MESSAGE_BYTES
@@ -49,10 +51,6 @@ def transaction(connection: Any) -> Generator[None]:
         _connection.reset(token)
 
 
-def in_app_transaction() -> bool:
-    return _connection.get() is not None
-
-
 def is_transient(error: BaseException) -> bool:
     return isinstance(error, TRANSIENT_ERRORS) and not isinstance(error, Closed)
 
@@ -67,6 +65,9 @@ class SharedDatabase:
         self._mq: MQ | None = None
         self._opening = threading.Lock()
         self._services: dict[Callable[..., Any], Any] = {}
+        if address.kind == "sqlite":
+            celery_plugin.watch_django()
+            django_site.adopt(address.location)
 
     @property
     def mq(self) -> MQ:
@@ -80,9 +81,22 @@ class SharedDatabase:
             return mqlite.connect(self.address.location, token=self.address.token, **self._options)
         return mqlite.open(self.address.location, **self._options)
 
-    def sender(self) -> MQ | Outbox:
-        """The application's transaction inside a `transaction` block; otherwise the handle."""
+    def lock_holder(self) -> Any:
+        """This thread's Django connection, if its transaction holds the write lock of this file."""
+        on_file = self.address.kind == "sqlite"
+        return django_site.lock_holder(self.address.location) if on_file else None
+
+    def app_connection(self) -> Any:
+        """The application's connection whose transaction a send joins, or None."""
         connection = _connection.get()
+        return self.lock_holder() if connection is None else connection
+
+    def in_app_transaction(self) -> bool:
+        return self.app_connection() is not None
+
+    def sender(self, connection: Any = None) -> MQ | Outbox:
+        """The application's transaction if there is one to join; otherwise the handle."""
+        connection = self.app_connection() if connection is None else connection
         if connection is None:
             return self.mq
         if self.address.kind == "http":

@@ -7,19 +7,25 @@ changed its directory. It has no extension point that passes the app to a transp
 from __future__ import annotations
 
 from functools import wraps
-from typing import Any, Final
+from typing import Any
 
 from celery import Celery
+from celery._state import _get_active_apps
 
+from mqlite.integrations import celery_plugin
 from mqlite.integrations.celery.settings import absolute_url
 from mqlite.stores.urls import current_directory, relative_to
 
-_AT_IMPORT: Final = current_directory()
-"""For apps that were created before this module was imported."""
+
+def directory_of(app: Any) -> str:
+    """An app that was created before this module was loaded has no directory of its own."""
+    return str(vars(app).get("_mqlite_directory", celery_plugin.start_directory))
 
 
-def _directory_of(app: Any) -> str:
-    return str(vars(app).get("_mqlite_directory", _AT_IMPORT))
+def default_directory() -> str:
+    """For a connection that `anchor_paths` has not seen. A program without an app uses kombu alone."""
+    early = any("_mqlite_directory" not in vars(app) for app in [*_get_active_apps()])
+    return celery_plugin.start_directory if early else current_directory()
 
 
 def anchor_paths() -> None:
@@ -33,12 +39,12 @@ def anchor_paths() -> None:
     @wraps(connection)
     def anchored_connection(app: Any, url: Any, *arguments: Any, **options: Any) -> Any:
         if isinstance(url, str):
-            url = absolute_url(url, _directory_of(app))
+            url = absolute_url(url, directory_of(app))
         return connection(app, url, *arguments, **options)
 
     @wraps(backend)
     def anchored_backend(app: Any) -> Any:
-        with relative_to(_directory_of(app)):
+        with relative_to(directory_of(app)):
             return backend(app)
 
     Celery.__init__, Celery._connection = init_here, anchored_connection

@@ -6,14 +6,47 @@ import logging
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import partial, wraps
+from importlib import import_module
 from typing import Any, Final
 
+from celery.exceptions import ImproperlyConfigured
+
+from mqlite.integrations import celery_plugin
 from mqlite.integrations.celery import settings
 
 _SCHEDULED_SHOWN: Final = 500
 _SCHEDULED_BYTES: Final = 512 * 1024
 """The reply to `inspect scheduled` must fit in a message."""
+_COMMON_MODULES: Final = ("integrations.celery.transport", "integrations.celery.backend")
+_STORE_MODULES: Final = {
+    "sqlite": ("embedded", "stores.sqlite.store"),
+    "postgresql": ("embedded", "stores.postgres.store"),
+    "http": ("client.sync",),
+}
+
+
+def prepare_new_apps() -> None:
+    from celery import Celery
+
+    init = Celery.__init__
+
+    @wraps(init)
+    def prepared_init(app: Any, *arguments: Any, **options: Any) -> None:
+        init(app, *arguments, **options)
+        app.on_after_configure.connect(_import_stores)
+        celery_plugin.watch_django()  # Celery has imported Django if the program uses it
+
+    Celery.__init__ = prepared_init
+
+
+def _import_stores(source: Any, **_: Any) -> None:
+    """Import what the first send needs, since a caller such as Airflow puts a timeout on it."""
+    for url in (source.broker_write_url, source.result_backend):
+        if isinstance(url, str) and url.startswith("mqlite"):
+            with suppress(ImproperlyConfigured, ImportError):  # the first use reports it
+                for module in (*_COMMON_MODULES, *_STORE_MODULES[settings.kind_of(url)]):
+                    import_module(f"mqlite.{module}")
 
 
 def prepare_worker(**_: Any) -> None:

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from mqlite.errors import VersionConflict
-from mqlite.integrations.celery.database import SharedDatabase, in_app_transaction
+from mqlite.integrations.celery.database import SharedDatabase
 from mqlite.wire.celery import ROUTES_KEY, CeleryRoutes, ExchangeBinding
 
 EXCHANGE_TYPES: Final = frozenset({"direct", "topic", "fanout"})
@@ -58,7 +58,7 @@ class RoutingTable:
         if found:
             version = found[ROUTES_KEY].version
             routes = msgspec.json.decode(found[ROUTES_KEY].data, type=CeleryRoutes)
-            if not in_app_transaction():  # which may roll back
+            if not self._database.in_app_transaction():  # which may roll back
                 self._cached = version, routes
         return version, routes
 

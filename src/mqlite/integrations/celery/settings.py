@@ -49,9 +49,7 @@ _KOMBU_OPTIONS: Final = frozenset(
 )
 """kombu reads these itself, and copies a producer's retry policy among the options."""
 _ADVICE: Final = {
-    "visibility_timeout": "leases are renewed while a task runs, so remove it",
-    "priority_steps": "all priorities are distinct; see priority_order",
-    "polling_interval": "nothing polls, so remove it",
+    "global_keyprefix": "give each application its own file, PostgreSQL schema or broker",
 }
 
 
@@ -80,14 +78,26 @@ class TransportOptions:
 
 def parse_url(url: str | None) -> DatabaseAddress:
     """Raises ImproperlyConfigured, which repeats no secret."""
+    kind, (scheme, _, rest) = kind_of(url), _split(url)
+    if kind == "postgresql":
+        return DatabaseAddress(kind, f"{scheme}://{rest}")
+    return _file(rest) if kind == "sqlite" else _broker(scheme, rest)
+
+
+def _split(url: str | None) -> tuple[str, str, str]:
     scheme, separator, rest = unwrapped(url or "").removeprefix("mqlite+").partition("://")
-    scheme = scheme.lower()
+    return scheme.lower(), separator, rest
+
+
+def kind_of(url: str | None) -> str:
+    """The `kind` of the URL's address. Raises ImproperlyConfigured."""
+    scheme, separator, _ = _split(url)
     if separator and scheme == "sqlite":
-        return _file(rest)
+        return "sqlite"
     if separator and _POSTGRES.fullmatch(scheme):
-        return DatabaseAddress("postgresql", f"{scheme}://{rest}")
+        return "postgresql"
     if separator and scheme in ("http", "https", "mqlite", "mqlites"):
-        return _broker(scheme, rest)
+        return "http"
     advice = "; reach libSQL through `mqlite serve`" if scheme == "libsql" else ""
     shown = f" {scheme!r}" if separator and scheme.isalnum() else ""
     raise ImproperlyConfigured(f"unsupported mqlite URL{shown}: expected {_EXAMPLES}{advice}")

@@ -13,17 +13,18 @@ from kombu.exceptions import ChannelError
 from kombu.transport import base
 
 import mqlite
-from mqlite.integrations.celery import settings
+from mqlite.integrations.celery import redis_options, settings
 from mqlite.integrations.celery.channel import KombuChannel
 from mqlite.integrations.celery.database import (
     TRANSIENT_ERRORS,
     SharedDatabase,
-    in_app_transaction,
     shared_database,
 )
+from mqlite.integrations.celery.directories import default_directory
 from mqlite.integrations.celery.queues import QueueDeclaration
 from mqlite.integrations.celery.routing import EXCHANGE_TYPES, RoutingTable
 from mqlite.runtime import forks
+from mqlite.stores.urls import relative_to
 
 _TURN_S: Final = 0.005
 """For so long deliveries may occupy the event loop: the solo pool runs its tasks in them."""
@@ -69,11 +70,21 @@ class Doorbell:
             each.close()
 
 
+class _Bindings(base.Management):  # type: ignore[misc]
+    """For `celery list bindings`."""
+
+    def get_bindings(self) -> list[dict[str, str]]:
+        bindings = self.transport.database.service(RoutingTable).bindings()
+        rows = sorted((each.queue, each.exchange, each.pattern) for each in bindings)
+        return [{"destination": q, "source": e, "routing_key": key} for q, e, key in rows]
+
+
 class KombuTransport(base.Transport):  # type: ignore[misc]
     """Raises ImproperlyConfigured for a wrong URL or option."""
 
     driver_type = driver_name = "mqlite"
     can_parse_url = True
+    Management = _Bindings
     connection_errors = recoverable_connection_errors = TRANSIENT_ERRORS
     channel_errors = (ChannelError,)
     implements = base.Transport.implements.extend(asynchronous=True, exchange_type=EXCHANGE_TYPES)
@@ -81,8 +92,10 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
     def __init__(self, client: Any, **_: Any) -> None:
         super().__init__(client)
         self._url = _take_url(client)
-        self._address = settings.parse_url(self._url)
-        self._given = client.transport_options
+        # The URL is still relative if this connection is what made Celery load mqlite.
+        with relative_to(default_directory()):
+            self._address = settings.parse_url(self._url)
+        self._given = redis_options.for_broker(self._address, client.transport_options)
         self.options = settings.broker_options(self._address, self._given)
         self.doorbell = Doorbell()
         self.channels: list[KombuChannel] = []
@@ -110,7 +123,7 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
         return url if include_password else settings.masked(url, mask)
 
     def establish_connection(self) -> KombuTransport:
-        if not in_app_transaction():
+        if not self.database.in_app_transaction():
             self.database.service(RoutingTable).bindings()  # fails if nothing is reachable
         return self
 

@@ -203,6 +203,22 @@ def install(connection: Any, mode: AtomicLock, aliases: Aliases | None = None) -
         vars(connection).pop("_start_transaction_under_autocommit", None)
 
 
+def current_or(connection: Any, aliases: Aliases) -> tuple[AtomicLock, Aliases]:
+    """The arguments for an `install` that keeps what the Django app has set."""
+    locking = _locking_of(connection) or _Locking()
+    return locking.mode, locking.aliases or aliases
+
+
+def holds_lock(connection: Any) -> bool:
+    """Whether the connection's open transaction has the write lock."""
+    locking, driver = _locking_of(connection), connection.connection
+    if locking is None or not driver.in_transaction:
+        return False
+    own_mode = getattr(connection, "transaction_mode", None)
+    locks_at_begin = own_mode != "DEFERRED" if own_mode else locking.mode == "first_write"
+    return locks_at_begin or locking._has_lock or driver.total_changes != locking.changes_before
+
+
 def is_unwritten_transaction(connection: Any) -> bool:
     """Whether the connection has a transaction open that has changed no row."""
     locking, driver = _locking_of(connection), connection.connection

@@ -1,0 +1,106 @@
+"""Lets a Django site share its SQLite file with Celery's queues and results.
+
+Workers commit all the time, and SQLite fails a transaction that writes after a stale read. So the
+site's connections get the locking of mqlite's Django app. A block that holds the write lock would
+wait for itself if it sent a task on another connection, so the task joins its transaction.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import sys
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from celery._state import _get_active_apps
+from celery.exceptions import ImproperlyConfigured
+
+from mqlite.errors import InvalidArgument
+from mqlite.integrations.celery import settings
+from mqlite.integrations.celery.directories import directory_of
+from mqlite.stores.urls import relative_to
+
+_PREPARED: Final = "_mqlite_celery_file"
+"""The attribute of a prepared connection that holds its resolved path."""
+
+_files: Final[set[str]] = set()
+"""The resolved paths of the files that Celery has used in this process."""
+
+
+def adopt(path: str) -> None:
+    """Prepare this thread's open connections to the file, and all later ones."""
+    _files.add(os.path.realpath(path))
+    for connection in _open_connections():
+        if connection.vendor == "sqlite":
+            prepare_if_shared(connection)
+
+
+def prepare_if_shared(connection: Any) -> None:
+    from mqlite.stores.sqlite.caller_connections import main_file
+    from mqlite.stores.transactions.orm import unproxied
+
+    if connection.is_in_memory_db():
+        return
+    driver = unproxied(connection.connection)
+    try:
+        file = os.path.realpath(main_file(driver))
+    except InvalidArgument:  # a temporary database has no path
+        return
+    if file in _files or any(file in _files_of(app, driver) for app in [*_get_active_apps()]):
+        _prepare(connection, file)
+
+
+def _files_of(app: Any, driver: sqlite3.Connection) -> set[str]:
+    """Reading an app's settings runs its configuration hooks, so a site without a queue is spared."""
+    found: set[str] = set()
+    if app.configured or _has_queue(driver):
+        for url in (app.conf.broker_read_url, app.conf.broker_write_url, app.conf.result_backend):
+            if isinstance(url, str) and url.startswith("mqlite+sqlite:"):
+                with suppress(ImproperlyConfigured), relative_to(directory_of(app)):
+                    found.add(os.path.realpath(settings.parse_url(url).location))
+    return found
+
+
+def _has_queue(driver: sqlite3.Connection) -> bool:
+    with suppress(sqlite3.Error):  # the site's own first query reports it
+        query = "SELECT 1 FROM sqlite_master WHERE name = 'mqlite_ledger'"
+        return bool(sqlite3.Cursor(driver).execute(query).fetchall())
+    return False
+
+
+def _prepare(connection: Any, file: str) -> None:
+    from mqlite.stores.sqlite.caller_connections import remember_engine
+    from mqlite.stores.sqlite.transactions import connection_setup, django_setup
+
+    connections = sys.modules["django.db"].connections
+    remember_engine(connections)
+    setattr(connection, _PREPARED, file)
+    aliases = django_setup.Aliases(Path(file), False, partial(connections.all, True))
+    connection_setup.configure_for_app(connection, *django_setup.current_or(connection, aliases))
+
+
+def lock_holder(path: str) -> Any:
+    """This thread's connection that holds the file's write lock in a transaction, or None."""
+    for connection in _open_connections():
+        file = getattr(connection, _PREPARED, None)
+        if file and connection.connection.in_transaction and file == os.path.realpath(path):
+            from mqlite.stores.sqlite.transactions import django_setup
+
+            if django_setup.holds_lock(connection):
+                return connection
+    return None
+
+
+def _open_connections() -> list[Any]:
+    """Django's settings are not loaded for this: a program may import Django without using it."""
+    connections = getattr(sys.modules.get("django.db"), "connections", None)
+    if connections is None or "settings" not in vars(connections):
+        return []
+    return [
+        each
+        for each in connections.all(initialized_only=True)
+        if each.connection is not None and not each.closed_in_transaction
+    ]

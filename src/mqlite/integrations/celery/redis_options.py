@@ -1,0 +1,110 @@
+"""Ignores the options of Celery's Redis broker and backend that have no meaning for mqlite."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from celery._state import _get_active_apps
+from celery.exceptions import ImproperlyConfigured
+
+from mqlite.integrations.celery.directories import directory_of
+from mqlite.integrations.celery.settings import DatabaseAddress, parse_url
+from mqlite.stores.urls import relative_to
+
+_MEANINGLESS: Final = frozenset(
+    [
+        "ack_emulation",
+        "additional_connection_errors",
+        "client_name",
+        "fanout_patterns",
+        "fanout_prefix",
+        "health_check_interval",
+        "master_name",
+        "max_connections",
+        "min_other_sentinels",
+        "polling_interval",
+        "priority_steps",
+        "reauth_check_interval",
+        "retry_on_timeout",
+        "sentinel_fanout_compat",
+        "sentinel_kwargs",
+        "sep",
+        "socket_connect_timeout",
+        "socket_keepalive",
+        "socket_keepalive_options",
+        "socket_timeout",
+        "unacked_index_key",
+        "unacked_key",
+        "unacked_mutex_expire",
+        "unacked_mutex_key",
+        "unacked_restore_interval",
+        "unacked_restore_limit",
+        "unacked_restore_throttle",
+        "visibility_timeout",
+    ]
+)
+
+_warned: Final[dict[DatabaseAddress, set[str]]] = {}
+"""By database, the options that this process has reported."""
+
+
+def _ignored_by_broker(given: Mapping[str, Any]) -> set[str]:
+    """A key prefix separates applications, so only an empty one can be ignored."""
+    unused = {"result_chord_ordered", "retry_policy"}  # Redis reads them only as a backend
+    if not given.get("global_keyprefix"):
+        unused.add("global_keyprefix")
+    return given.keys() & (_MEANINGLESS | unused)
+
+
+def _ignored_by_backend(given: Mapping[str, Any]) -> set[str]:
+    return given.keys() & (_MEANINGLESS | {"queue_order_strategy"})
+
+
+def for_broker(address: DatabaseAddress, given: Mapping[str, Any]) -> dict[str, Any]:
+    """The options that remain."""
+    kept = _without(address, given, _ignored_by_broker(given))
+    if "priority_steps" in given:  # the application numbers its priorities for Redis
+        kept.setdefault("priority_order", "low_first")
+    return kept
+
+
+def for_backend(address: DatabaseAddress, given: Mapping[str, Any]) -> dict[str, Any]:
+    """The options that remain."""
+    return _without(address, given, _ignored_by_backend(given))
+
+
+def _without(address: DatabaseAddress, given: Mapping[str, Any], names: set[str]) -> dict[str, Any]:
+    _warn_once(address, names)
+    return {name: value for name, value in given.items() if name not in names}
+
+
+def _warn_once(address: DatabaseAddress, names: set[str]) -> None:
+    """One warning covers the broker and the backend of an app, whichever is used first."""
+    if names <= _warned.get(address, set()):
+        return
+    addresses = {address}
+    for app in [*_get_active_apps()]:
+        if app.configured and address in (ignored := _ignored_by_address(app)):
+            addresses.update(ignored)
+            names = names.union(*ignored.values())
+    for each in addresses:
+        _warned.setdefault(each, set()).update(names)
+    logging.getLogger("mqlite.celery").warning(
+        "mqlite ignores these Redis transport options: %s", ", ".join(sorted(names))
+    )
+
+
+def _ignored_by_address(app: Any) -> dict[DatabaseAddress, set[str]]:
+    conf = app.conf
+    found: dict[DatabaseAddress, set[str]] = {}
+    for url, ignored in (
+        (conf.broker_write_url, _ignored_by_broker(conf.broker_transport_options or {})),
+        (conf.result_backend, _ignored_by_backend(conf.result_backend_transport_options or {})),
+    ):
+        if isinstance(url, str) and url.startswith("mqlite"):
+            with suppress(ImproperlyConfigured), relative_to(directory_of(app)):
+                found.setdefault(parse_url(url), set()).update(ignored)
+    return found
