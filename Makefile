@@ -1,13 +1,18 @@
 # From a fresh clone you need only make and Python 3.11 or newer; slow tests fetch their servers.
-# The virtual environment is made on first use, and again when pyproject.toml changes.
+# The virtual environment is made on first use, and again when pyproject.toml changes. `serve`
+# installs only the broker into it; the other targets add the development tools.
 
 ADDR ?= 127.0.0.1:6754
 DATA ?= data
 VENV ?= .venv
 BIN := $(VENV)/$(if $(filter Windows_NT,$(OS)),Scripts,bin)
 READY := $(VENV)/ready
+SERVING := $(VENV)/serving
 LOWEST := $(VENV)/lowest
 NEWEST_PYTHON := 3.15
+# A working environment keeps its Python, because a second version would not see its packages.
+MAKE_VENV = $(BIN)/python -m pip --version >/dev/null 2>&1 || \
+	{ python=$$(sh tools/find_python.sh) && "$$python" -m venv $(VENV); }
 
 # Without byte code, every process that a test starts would compile mqlite again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -31,7 +36,7 @@ help:
 	@echo 'make docs         build the documentation into site/'
 	@echo 'make dist         build the wheel and the source archive into dist/'
 
-serve: $(READY)
+serve: $(SERVING)
 	@echo 'another address: make serve ADDR=127.0.0.1:6755'
 	@# The messages are for nobody else on this machine, also where files were made before.
 	@umask 077 && mkdir -p $(DATA) && find $(DATA)/ -name 'mq.db*' -exec chmod go= {} + && \
@@ -97,11 +102,16 @@ dist: $(READY)
 clean:
 	rm -rf $(VENV) site dist .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
 
+$(SERVING): pyproject.toml tools/find_python.sh
+	$(MAKE_VENV)
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[broker]'
+	@touch $@
+
 $(READY): pyproject.toml tools/find_python.sh
-	python=$$(sh tools/find_python.sh) && "$$python" -m venv $(VENV)
+	$(MAKE_VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade 'pip>=25.1'
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[broker,mcp,postgres]' --group dev
-	@touch $@
+	@touch $(SERVING) $@
 
 # Only uv can resolve to the lowest versions, and some of those know no newer Python.
 $(LOWEST)/ready: pyproject.toml tools/find_python.sh

@@ -20,7 +20,7 @@ ROOT = Path(__file__).parents[2]
 @contextmanager
 def served(data: Path) -> Iterator[None]:
     """`make serve` with this environment as it is, ready until the block ends."""
-    command = ["make", "-o", f"{sys.prefix}/ready", "serve", f"VENV={sys.prefix}"]
+    command = ["make", "-o", f"{sys.prefix}/serving", "serve", f"VENV={sys.prefix}"]
     command += [f"DATA={data}", "ADDR=127.0.0.1:0"]
     with subprocess.Popen(
         command, cwd=ROOT, stderr=subprocess.PIPE, text=True, umask=0o022, start_new_session=True
@@ -46,3 +46,18 @@ def test_others_cannot_read_the_database(tmp_path: Path, existed: bool) -> None:
         assert modes.keys() >= {"mq.db", "mq.db-wal", "mq.db-shm", "mq.db.lock", "mq.db.owner"}
         assert not any(modes.values()), modes
         assert existed or data.stat().st_mode & 0o077 == 0
+
+
+def installs(target: str, venv: Path) -> list[str]:
+    """The pip commands that make would run."""
+    command = ["make", "--dry-run", target, f"VENV={venv}"]
+    lines = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
+    return [line for line in lines if "pip install" in line]
+
+
+def test_serve_installs_only_the_broker_and_the_tests_add_the_rest(tmp_path: Path) -> None:
+    [install] = installs("serve", tmp_path)
+    assert install.endswith("--editable '.[broker]'")
+    (tmp_path / "serving").touch()
+    assert installs("serve", tmp_path) == []
+    assert installs("test", tmp_path)[-1].endswith("--group dev")
