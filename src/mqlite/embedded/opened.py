@@ -13,6 +13,7 @@ from mqlite.embedded.publish_buffer import BackgroundPublisher
 from mqlite.errors import Closed, MqliteError
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import undisturbed
+from mqlite.stores.urls import url_text
 
 _all: Final[set[Opened]] = set()
 """Those that are not closed. Messages and brokers may outlive the handle."""
@@ -25,6 +26,7 @@ class Opened:
 
     def __init__(self, database: str | os.PathLike[str], options: OpenOptions) -> None:
         """Raises what `Core.open` does."""
+        database = url_text(database)
         self.options = options
         self._closed = False
         self._reopening: dict[object, threading.Lock] = {}

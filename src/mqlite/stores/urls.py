@@ -7,16 +7,56 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Final, TypeGuard
+from typing import Any, Final, Protocol, TypeGuard
+from urllib.parse import unquote
 
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.text_input import unwrapped
 
 _SERVER_URL: Final = re.compile(r"(postgres(?:ql)?)(\+\w+)?://|(libsql|https?)://", re.IGNORECASE)
 _UNEXPANDED: Final = r"\$\{[^}]*\}|[:/=]\$[A-Z_][A-Z0-9_]*(?:[:@&]|$)"
+_DRIVER_OPTIONS: Final = frozenset(
+    """
+    async_fallback command_timeout direct_tls max_cacheable_statement_size
+    max_cached_statement_lifetime plugin prepare_threshold prepared_statement_cache_size
+    prepared_statement_name_func statement_cache_size timeout
+    """.split()  # noqa: SIM905
+)
+"""Parameters of SQLAlchemy, asyncpg and psycopg, which concern only the application's connections."""
+_PARTS: Final = re.compile(r"((?:[^/@]*@)?[^?]*)\??(.*)", re.DOTALL)
+"""What comes before the query, and the query. A password may contain a question mark."""
 
 base_directory: Final = ContextVar("mqlite_directory", default="")
 """What a relative database name refers to; empty for the current directory."""
+
+
+class _SqlalchemyUrl(Protocol):
+    def render_as_string(self, hide_password: bool = ...) -> str: ...
+
+
+class _PydanticUrl(Protocol):
+    def unicode_string(self) -> str: ...
+
+
+class _Secret(Protocol):
+    def get_secret_value(self) -> Any: ...
+
+
+UrlObject = _SqlalchemyUrl | _PydanticUrl | _Secret
+
+
+def url_text(location: Any) -> Any:
+    """The text, with its password, of a SQLAlchemy `URL` or of pydantic's URLs and secrets. Any
+    other value is returned unchanged."""
+    if hasattr(type(location), "get_secret_value"):
+        location = location.get_secret_value()
+    if hasattr(type(location), "unicode_string"):
+        return str(location)
+    if not hasattr(type(location), "render_as_string"):
+        return location
+    text = location.render_as_string(hide_password=False)
+    # A driver's name makes `normalized` read the URL as SQLAlchemy does.
+    return re.sub(r"^postgresql://", "postgresql+psycopg://", text)
 
 
 def on_server(database: str | os.PathLike[str]) -> TypeGuard[str]:
@@ -35,7 +75,7 @@ def _scheme(database: str | os.PathLike[str]) -> re.Match[str] | None:
 
 
 def normalized(database: str) -> str:
-    """A server's URL as its store reads it: without whitespace, quotes or SQLAlchemy's driver name.
+    """A server's URL as its store reads it: without whitespace, quotes or what only SQLAlchemy reads.
     The name of a file is unchanged. Raises InvalidArgument, which repeats nothing of the URL."""
     scheme = _scheme(database)
     if scheme is None:
@@ -45,9 +85,31 @@ def normalized(database: str) -> str:
         raise InvalidArgument(
             "the database URL has a variable that was not expanded; a literal $ is written %24"
         )
-    if scheme[2] == "+asyncpg":
-        rest = re.sub(r"(?<=[?&])ssl=(?!true)", "sslmode=", rest)
+    if scheme[1]:
+        rest = _for_libpq(rest, (scheme[2] or "").lower())
     return f"{(scheme[1] or scheme[3]).lower()}://{rest}"
+
+
+def _for_libpq(rest: str, driver: str) -> str:
+    """What follows the scheme of a PostgreSQL URL that may have been written for SQLAlchemy."""
+    parts = _PARTS.fullmatch(rest)
+    assert parts is not None
+    place = parts[1].replace(" ", "%20") if driver else parts[1]
+    kept, hosts = [], []
+    for pair in filter(None, parts[2].split("&")):
+        name, _, value = pair.partition("=")
+        if name == "ssl" and value != "true":
+            pair = f"sslmode={value}"
+        elif name in ("options", "application_name") and driver:
+            pair = pair.replace("+", "%20")
+        if name == "host" and re.fullmatch(r"[\w.-]+:\d+", unquote(value)):
+            hosts.append(unquote(value).split(":"))
+        elif name not in _DRIVER_OPTIONS:
+            kept.append(pair)
+    if hosts:  # SQLAlchemy's form for several servers is host=one:5432&host=two:5432
+        names, ports = zip(*hosts, strict=True)
+        kept += [f"host={','.join(names)}", f"port={','.join(ports)}"]
+    return f"{place}?{'&'.join(kept)}" if kept else place
 
 
 def current_directory() -> str:

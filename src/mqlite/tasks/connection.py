@@ -27,7 +27,15 @@ from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.text_input import unwrapped
 from mqlite.stores.factory import packages_of_postgres
 from mqlite.stores.transactions.orm import is_async, on_postgres
-from mqlite.stores.urls import current_directory, normalized, on_libsql, on_server, relative_to
+from mqlite.stores.urls import (
+    UrlObject,
+    current_directory,
+    normalized,
+    on_libsql,
+    on_server,
+    relative_to,
+    url_text,
+)
 from mqlite.tasks.execution import QUEUE_SETTINGS
 from mqlite.tasks.options import warn
 from mqlite.transport.endpoint import same_endpoint
@@ -35,7 +43,7 @@ from mqlite.wire.codec import MAX_REQUEST_BYTES
 
 T = TypeVar("T")
 
-AppLocation = str | os.PathLike[str] | MQ | Callable[[], MQ] | None
+AppLocation = str | os.PathLike[str] | UrlObject | MQ | Callable[[], MQ] | None
 
 _PUBLIC: Final = "public"
 _BROKER: Final = re.compile(r"(https?|mqlites?)://", re.IGNORECASE)
@@ -54,6 +62,7 @@ class AppConnection:
 
     def __init__(self, location: AppLocation, token: str = "", schema: str = _PUBLIC) -> None:
         """Raises InvalidArgument."""
+        location = url_text(location)
         if not (
             location is None or callable(location) or isinstance(location, str | os.PathLike | MQ)
         ):
@@ -61,7 +70,7 @@ class AppConnection:
                 "the location must be a path, a URL, a sync handle or a function that opens one, got"
                 f" {type(location).__name__}"
             )
-        self.location = location
+        self.location: str | os.PathLike[str] | MQ | Callable[[], MQ] | None = location
         self._token = token
         self._schema = schema
         self._directory = current_directory()
@@ -105,20 +114,31 @@ class AppConnection:
                 log.warning("%s", problem)
             return opened
         if endpoint := self._endpoint():
-            ambient = same_endpoint(endpoint, _variable("MQLITE_ENDPOINT"))
-            token = self._token or (_variable("MQLITE_TOKEN") if ambient else "")
-            return mqlite.connect(endpoint, token=token)
+            return mqlite.connect(endpoint, token=self._token_for(endpoint))
         return self._open_database()
+
+    def _token_for(self, endpoint: str) -> str:
+        ambient = same_endpoint(endpoint, _variable("MQLITE_ENDPOINT"))
+        return self._token or (_variable("MQLITE_TOKEN") if ambient else "")
+
+    def named(self) -> tuple[str, str | None] | None:
+        """The broker with its token, or the database with None, without creating it. None if only
+        an open handle shows where the queue is."""
+        if callable(self.location) or isinstance(self.location, MQ):
+            return None
+        if endpoint := self._endpoint():
+            return endpoint, self._token_for(endpoint)
+        return os.fspath(self._database()), None
+
+    def relocated(self, database: str) -> AppConnection:
+        """A connection to another database, in the same schema."""
+        return AppConnection(lambda: _open(self._resolve(database)))
 
     def _open_database(self) -> MQ:
         if self.location is None:
             for problem in self._unused_options(None):
                 log.warning("%s", problem)
-        return mqlite.open(
-            self._database(),
-            synchronous=_variable("MQLITE_SYNC").upper() or "NORMAL",
-            max_message_bytes=_max_message_bytes(),
-        )
+        return _open(self._database())
 
     def opener(self, endpoint: str, token: str) -> Callable[[], MQ] | None:
         """How a worker opens the queue, given the broker and token of its command. None if the app
@@ -186,8 +206,7 @@ class AppConnection:
 
     def enqueue(self, wanted: list[OutJob], queue_names: Collection[str], on: Any) -> list[Job]:
         """Enqueue, in the transaction `on` if there is one. Creates the queues if one is missing."""
-        if on is not None and _is_awaited(on):
-            raise InvalidArgument("on= is an async connection or transaction; await aenqueue")
+        check_not_awaited(on)
         target = self.mq if on is None else self._joined(on)
         try:
             return run(target, jobs.Enqueue(jobs=wanted))
@@ -274,12 +293,22 @@ class AppConnection:
         return self._async[key][0]
 
 
+def _open(database: str | os.PathLike[str]) -> MQ:
+    synchronous = _variable("MQLITE_SYNC").upper() or "NORMAL"
+    return mqlite.open(database, synchronous=synchronous, max_message_bytes=_max_message_bytes())
+
+
 async def _close_with_loop(client: AsyncMQ) -> AsyncGenerator[None]:
     """An async client belongs to one event loop, which closes its generators when it ends."""
     try:
         yield
     finally:
         await client.close()
+
+
+def check_not_awaited(on: Any) -> None:
+    if on is not None and _is_awaited(on):
+        raise InvalidArgument("on= is an async connection or transaction; await aenqueue")
 
 
 def _is_handle(on: Any) -> bool:

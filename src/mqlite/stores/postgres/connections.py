@@ -22,7 +22,7 @@ import psycopg.waiting
 from psycopg import IsolationLevel, RawCursor
 from psycopg.adapt import AdaptersMap, Dumper, Loader
 from psycopg.conninfo import conninfo_to_dict
-from psycopg.pq import TransactionStatus
+from psycopg.pq import Conninfo, TransactionStatus
 from psycopg.types.numeric import Int8Dumper
 
 from mqlite.engine.steps import Row
@@ -101,6 +101,7 @@ def parse_location(url: str) -> PostgresLocation:
     except psycopg.ProgrammingError:
         raise InvalidArgument(
             "the database URL is not valid: it takes libpq's parameters, schema and connections"
+            + _unknown_parameter(query)
         ) from None
     except UnicodeError:  # whose repr has the password
         raise InvalidArgument(
@@ -116,6 +117,17 @@ def parse_location(url: str) -> PostgresLocation:
     if not number.isdecimal() or not 1 <= int(number) <= 1000:
         raise InvalidArgument("connections must be a number from 1 to 1000")
     return PostgresLocation(parameters, schema, int(number))
+
+
+def _unknown_parameter(query: str) -> str:
+    """Names the first one, unless it may be part of a password that was not escaped."""
+    known = {*_OWN, "ssl", *(each.keyword.decode() for each in Conninfo.get_defaults())}
+    for name in [] if "@" in query else re.findall(r"(?:^|&)([^=&]*)=", query):
+        if "password" in name:
+            break
+        if name not in known and re.fullmatch(r"[A-Za-z_]{1,40}", name):
+            return f", not {name!r}"
+    return ""
 
 
 def check_schema(name: str) -> None:

@@ -1,0 +1,64 @@
+"""One URL serves SQLAlchemy and the app, and Alembic leaves the queue's tables alone."""
+
+import pytest
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+from pydantic import PostgresDsn, SecretStr, TypeAdapter
+from sqlalchemy import URL, MetaData, create_engine, make_url
+
+import mqlite
+import postgres
+from mqlite.integrations import alembic
+from mqlite.stores.postgres.connections import parse_location
+from mqlite.stores.urls import normalized, url_text
+
+LOGIN = {"user": "u", "password": "p@ s/?", "host": "h", "dbname": "d"}
+TEXT = "postgresql+asyncpg://u:p%40%20s%2F%3F@h/d"
+
+
+def parameters(url):
+    return parse_location(normalized(url_text(url))).parameters
+
+
+@pytest.mark.parametrize(
+    "wrap", [str, make_url, SecretStr, TypeAdapter(PostgresDsn).validate_python]
+)
+def test_the_forms_of_a_url(wrap):
+    url = wrap(f"{TEXT}?prepared_statement_cache_size=0&ssl=require&command_timeout=5")
+    assert parameters(url) == LOGIN | {"sslmode": "require"}
+
+
+def test_sqlalchemys_spelling_of_options_and_of_several_hosts():
+    query = {"host": ["a:1", "b:2"], "options": "-c lock_timeout=5s"}
+    expected = {"dbname": "d", "host": "a,b", "port": "1,2", "options": "-c lock_timeout=5s"}
+    assert parameters(URL.create("postgresql", database="d", query=query)) == expected
+
+
+def test_an_unknown_parameter_is_named_unless_it_may_be_part_of_a_password():
+    with pytest.raises(mqlite.InvalidArgument, match="not 'pool_size'"):
+        parameters(f"{TEXT}?sslmode=require&pool_size=5")
+    for url in ("postgresql://h/d?password=a&hidden=b", "postgresql://u:a/b?hidden=c@h/d"):
+        with pytest.raises(mqlite.InvalidArgument) as caught:
+            parameters(url)
+        assert "hidden" not in str(caught.value)
+
+
+@pytest.mark.parametrize("hook", ["include_name", "include_object"])
+@pytest.mark.parametrize("store", ["file", "postgres"])
+def test_alembic_drops_only_the_applications_tables(tmp_path, store, hook):
+    url, options, schema = make_url(f"sqlite:///{tmp_path}/app.db"), {}, None
+    if store == "postgres":
+        base, _, schema = postgres.fresh_schema().partition("&schema=")
+        url = make_url(f"{base}&options=-c+search_path%3D{schema}")
+        url, options = url.set(drivername="postgresql+psycopg"), {"schema": schema}
+    app, engine = mqlite.App(url, **options), create_engine(url)
+    app.prepare()
+    app.close()
+    with engine.begin() as connection:
+        connection.exec_driver_sql("CREATE TABLE old (n integer)")
+        unfiltered = compare_metadata(MigrationContext.configure(connection), MetaData())
+        context = MigrationContext.configure(connection, opts={hook: getattr(alembic, hook)})
+        changes = compare_metadata(context, MetaData())
+    engine.dispose()
+    assert len(unfiltered) > 20
+    assert [(change, table.name) for change, table in changes] == [("remove_table", "old")]
