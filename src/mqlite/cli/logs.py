@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import sys
+from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -13,24 +14,35 @@ from mqlite.broker.requestlog import LOGGER, LineFormatter, RequestRecord
 from mqlite.receiver.job_records import ATTRIBUTES
 from mqlite.runtime.quoting import safe_json
 
+_NOT_EXTRA: Final = {
+    *vars(logging.LogRecord("", 0, "", 0, "", (), None)),
+    *("message", "asctime", "time", "level", "logger"),
+    *("color_message", "_logger", "_name", "_from_structlog"),  # internals of uvicorn and structlog
+}
+
 
 class JsonFormatter(logging.Formatter):
-    """An object a line, with `time`, `level` and `msg`, and the attributes of a job; a line of its own
-    for every request."""
+    """An object a line, with `time`, `level` and `msg`, the attributes of a job and any `extra`;
+    a line of its own for every request."""
 
     def format(self, record: logging.LogRecord) -> str:
         requests: list[RequestRecord] | None = getattr(record, "requests", None)
         if requests is not None and record.name == LOGGER.name:
             return "\n".join(map(_request, requests))
         message = super().format(record)  # with the traceback, if there is one
-        job = {name: _plain(vars(record)[name]) for name in ATTRIBUTES if name in vars(record)}
-        return _line(record.created, record.levelno, _plain(message), logger=record.name, **job)
+        fields = vars(record)
+        names = [*ATTRIBUTES, *(name for name in fields if name not in _NOT_EXTRA)]
+        extra = {_plain(str(name)): _plain(fields[name]) for name in names if name in fields}
+        return _line(record.created, record.levelno, _plain(message), logger=record.name, **extra)
 
 
 def _plain(value: Any) -> Any:
     """What JSON can hold; the application may have set an attribute to anything."""
-    if value is None or type(value) is int:
+    if value is None or type(value) in (int, bool, float):
         return value
+    if type(value) in (dict, list, tuple):
+        with suppress(TypeError, ValueError, RecursionError, OverflowError):
+            return msgspec.Raw(msgspec.json.encode(value, enc_hook=str))
     return str(value).encode(errors="backslashreplace").decode()
 
 
@@ -40,7 +52,7 @@ def _request(one: RequestRecord) -> str:
     return _line(one.time, one.level, "request", **about, **{str(k): v for k, v in notes.items()})
 
 
-def _line(seconds: float, level: int, message: str, **more: Any) -> str:
+def _line(seconds: float, level: int, message: str, /, **more: Any) -> str:
     time = datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds")
     said = {"time": time, "level": logging.getLevelName(level), "msg": message, **more}
     return safe_json(msgspec.json.encode(said))

@@ -28,12 +28,23 @@ class SafeFormatter(logging.Formatter):
         return super().format(record)
 
 
+class _JobFormatter(SafeFormatter):
+    """Adds the logger and the job to what a handler logs. mqlite's own messages already name them."""
+
+    def formatMessage(self, record: logging.LogRecord) -> str:
+        line, job = super().formatMessage(record), getattr(record, "job_id", "")
+        if not job or record.name.partition(".")[0] == "mqlite":
+            return line
+        about = f"logger={record.name} task={getattr(record, 'task', '')} job={job}"
+        return f"{line} [{in_one_line(about)}]"
+
+
 class LineHandler(logging.StreamHandler[TextIO]):
     """Writes `prefix`, time, level and message to standard error."""
 
     def __init__(self, prefix: str = "") -> None:
         super().__init__(sys.stderr)
-        self.own_formatter = SafeFormatter(f"{prefix}%(asctime)s %(levelname)s %(message)s")
+        self.own_formatter = _JobFormatter(f"{prefix}%(asctime)s %(levelname)s %(message)s")
         self.setFormatter(self.own_formatter)
         self._prefix = prefix
         self._second = 0, ""
