@@ -33,7 +33,7 @@ def test_the_default_database_is_in_the_working_directory(
 ) -> None:
     monkeypatch.delenv("MQLITE_DB")
     monkeypatch.chdir(tmp_path)
-    assert cli("list").code == 0
+    assert cli("create-queue", "q").code == 0
     assert (tmp_path / "mq.db").exists()
 
 

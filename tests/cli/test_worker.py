@@ -106,7 +106,7 @@ def ended(process: subprocess.Popen[str]) -> tuple[int, str, str]:
 @pytest.mark.parametrize(
     ("app", "complaint"),
     [
-        ("tasks", "give the workers as <module:name>"),
+        ("tasks", "give tasks:workers or tasks:empty"),
         ("nowhere:workers", "cannot import nowhere: ModuleNotFoundError"),
         ("broken:workers", "cannot import broken: ZeroDivisionError: division by zero (broken.py, line 2)"),
         ("typo:workers", "cannot import typo: AttributeError"),

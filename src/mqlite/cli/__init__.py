@@ -126,7 +126,7 @@ GROUPS: Final[dict[str, tuple[Entry, ...]]] = {
     ),
     "Operation": (
         Entry("serve", "serve.serve", "run a broker on the database"),
-        Entry("worker", "worker.worker", "run the message handlers that a module declares"),
+        Entry("worker", "worker.worker", "run the tasks or handlers of a module"),
         Entry("demo", "demo.demo", "fill an empty database with the queues of a small shop"),
         Entry("mcp", "mcp.mcp", "offer a broker's operations as tools to an AI agent"),
         Entry("status", "maintenance.status", "describe the store"),
@@ -149,9 +149,9 @@ _META: Final = {
 _INTRODUCTION: Final = (
     "Usage: mqlite <command> [flags] [arguments]\n"
     "\n"
-    "A durable message and job queue. Commands open the database named by MQLITE_DB\n"
-    "(default file:./mq.db); with MQLITE_ENDPOINT or --endpoint they use a running\n"
-    "broker instead. 'mqlite <command> -h' lists the flags of a command.\n"
+    "A durable message and job queue. Commands use the queue of --app module:app, or the\n"
+    "database of --db or MQLITE_DB (default file:./mq.db); with --endpoint or MQLITE_ENDPOINT\n"
+    "they use a running broker. 'mqlite <command> -h' lists the flags of a command.\n"
 )
 
 

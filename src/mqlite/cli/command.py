@@ -8,6 +8,7 @@ whatever it looks like.
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from functools import wraps
@@ -16,7 +17,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from mqlite.cli import streams
-from mqlite.cli.connect import Session, choose_target
+from mqlite.cli.connect import IfMissing, Session, choose_target, overridden
 from mqlite.cli.output import FORMS, Output
 from mqlite.cli.streams import CommandError, refusal
 from mqlite.durations import MAX_MS, parse_duration
@@ -113,6 +114,15 @@ class OneOf(click.ParamType[str | None]):
         return value or None
 
 
+class AnyCaseOf(OneOf):
+    """`OneOf` in upper or lower case."""
+
+    def convert(
+        self, value: str, param: click.Parameter | None, ctx: click.Context | None
+    ) -> str | None:
+        return super().convert(value.lower(), param, ctx)
+
+
 class DurationText(click.ParamType[str]):
     """A duration in Go's syntax plus `d` and `w`; passed on as text."""
 
@@ -137,6 +147,13 @@ SEQ: Final = Integer(1)
 DURATION: Final = DurationText()
 _FORM: Final = OneOf(*FORMS)
 _BOOLEANS: Final = (["true"], ["false"])
+_CREATING: Final = ("create-queue", "subscribe", "topics create", "key create", "demo")
+"""The commands that can write something to a new database."""
+_LISTING: Final = (
+    *("list", "list-subscriptions", "topics list", "jobs list", "schedules list", "key list"),
+    *("status", "observe"),
+)
+"""The commands that succeed on an empty database. Scripts rely on their output and exit code."""
 
 
 def option(*names: str, **settings: Any) -> Callable[[CommandFunction], CommandFunction]:
@@ -173,22 +190,80 @@ def command(name: str, *, help: str) -> Callable[[CommandFunction], Command]:
     return click.command(name, cls=Command, help=help, options_metavar="[flags]")
 
 
+def located(body: CommandFunction) -> CommandFunction:
+    """Adds `--app` and `--db`. They replace the variables that name the queue while the command
+    runs, so they also take precedence over a configuration file."""
+
+    @wraps(body)
+    def call(*, app: str | None, db: str | None, **params: Any) -> None:
+        check_one_location(app=app, db=db, endpoint=params.get("endpoint") or None)
+        variables: dict[str, str | None] = {}
+        if app is not None:
+            from mqlite.cli.worker_app import variables_of
+
+            variables = variables_of(app)
+        elif db is not None:
+            variables = {"MQLITE_DB": db, "MQLITE_ENDPOINT": None}
+        with overridden(variables):
+            body(**params)
+
+    # Click reverses this list, so these are the last flags in the help.
+    own = body.__dict__.get("__click_params__", [])
+    call.__dict__["__click_params__"] = [
+        ValueOption(["--db"], metavar="url", help="use this file or database URL (or MQLITE_DB)"),
+        ValueOption(["--app"], metavar="module:app", help="use the queue of this application"),
+        *own,
+    ]
+    return call
+
+
+def check_one_location(**flags: str | None) -> None:
+    """Raises CommandError. A blank flag is usually an unset variable, and must not select the
+    default database."""
+    given = [f"--{name}" for name, value in flags.items() if value is not None]
+    if len(given) > 1:
+        raise CommandError(f"{given[0]} and {given[1]} are mutually exclusive")
+    for name, value in flags.items():
+        if value is not None and not value.strip():
+            raise CommandError(f"--{name} is blank")
+
+
+def is_located() -> bool:
+    """Whether the running command was given `--app` or `--db`."""
+    given = click.get_current_context().params
+    return bool(given["app"] or given["db"])
+
+
 def store_command(
-    name: str, *, help: str, piped: str = "text"
+    name: str, *, help: str, piped: str = "text", locate: bool = True
 ) -> Callable[[CommandFunction], Command]:
     """A command on an embedded store or a broker; it is given a `Session` first. `piped` is the
-    default of `--output` when standard output is not a terminal."""
+    default of `--output` when standard output is not a terminal. Without `locate` the command
+    declares `--app` and `--db` itself."""
 
     def decorate(body: CommandFunction) -> Command:
         @wraps(body)
         def call(*, endpoint: str | None, token: str | None, output: str, **params: Any) -> None:
-            body(Session(choose_target(endpoint, token), Output(output)), **params)
+            target = choose_target(endpoint, token)
+            body(Session(target, Output(output), _if_missing(name)), **params)
 
-        made = command(name, help=help)(call)
+        made = command(name, help=help)(located(call) if locate else call)
         made.params.extend(_connection_options(piped))
         return made
 
     return decorate
+
+
+def _if_missing(name: str) -> IfMissing:
+    """A new, empty file would hide that the command looks in the wrong place. Only a file that
+    MQLITE_DB names is created by any command, because scripts rely on that."""
+    if name in _CREATING:
+        return "create"
+    if is_located():
+        return "refuse"
+    if os.environ.get("MQLITE_DB"):
+        return "create"
+    return "empty" if name in _LISTING else "refuse"
 
 
 def doing(

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, closing, contextmanager
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar, Unpack
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeVar, Unpack
 
 import mqlite
 from mqlite.cli import streams
@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 U = TypeVar("U")
 
+IfMissing = Literal["create", "empty", "refuse"]
+"""What a command does without its database file. "empty" reads an empty queue, with a warning."""
+
 
 class Address(NamedTuple):
     """A broker and its token, or the embedded database where `endpoint` is empty."""
@@ -42,13 +45,22 @@ class Session(NamedTuple):
 
     target: Address
     out: Output
+    if_missing: IfMissing = "create"
 
     @contextmanager
     def connect(self) -> Iterator[MQ]:
         """The store, open until the block ends."""
-        opened = closing(self.open_client()) if self.target.endpoint else embedded()
+        opened = closing(self.open_client()) if self.target.endpoint else embedded(self._database())
         with opened as mq:
             yield mq
+
+    def _database(self) -> str:
+        if self.if_missing == "create" or not (problem := _absence(database())):
+            return database()
+        if self.if_missing == "refuse":
+            raise CommandError(problem)
+        streams.warn(problem)
+        return ":memory:"
 
     def visit(self) -> AbstractContextManager[MQ]:
         """`connect` for a command that inspects a running application."""
@@ -63,7 +75,7 @@ class Session(NamedTuple):
         if not self.target.endpoint:
             from mqlite.embedded import AsyncEmbedded
 
-            return AsyncEmbedded(open_embedded().opened)
+            return AsyncEmbedded(open_embedded(self._database()).opened)
         return await mqlite.connect_async(self.target.endpoint, token=self.target.token)
 
     def open_client(self) -> mqlite.Client:
@@ -114,6 +126,25 @@ def variable(name: str) -> str | None:
     return value and unwrapped(value)
 
 
+@contextmanager
+def overridden(variables: Mapping[str, str | None]) -> Iterator[None]:
+    """Set these environment variables until the block ends. None removes one."""
+
+    def apply(values: Mapping[str, str | None]) -> None:
+        for name, value in values.items():
+            if value is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = value
+
+    before = {name: os.environ.get(name) for name in variables}
+    try:
+        apply(variables)
+        yield
+    finally:
+        apply(before)
+
+
 def open_embedded(name: str | None = None, /, **options: Unpack[OpenOptions]) -> Embedded:
     """The database of MQLITE_DB, opened in this process."""
     said: OpenOptions = {"synchronous": synchronous(), "max_message_bytes": max_message_bytes()}
@@ -137,15 +168,24 @@ def embedded(name: str | None = None, /, **options: Unpack[OpenOptions]) -> Iter
 def visited(name: str | None = None) -> AbstractContextManager[Embedded]:
     """`embedded` beside the application that uses the database. A missing file is an error: a new,
     empty one would hide a wrong path."""
-    from mqlite.stores.sqlite.location import parse_location
+    name = name or database()
+    if problem := _absence(name):
+        raise CommandError(problem)
+    return embedded(name, visit=True)
+
+
+def _absence(name: str) -> str:
+    """The message for a database file that does not exist; otherwise empty."""
     from mqlite.stores.urls import on_server
 
-    name = name or database()
-    if not on_server(name):
-        path = getattr(parse_location(name), "path", None)
-        if path is not None and not os.path.exists(path):
-            raise CommandError(f"there is no database at {path}; MQLITE_DB names it")
-    return embedded(name, visit=True)
+    if on_server(name):
+        return ""
+    from mqlite.stores.sqlite.location import parse_location
+
+    path = parse_location(name).path
+    if path is None or os.path.exists(path):
+        return ""
+    return f"there is no database at {path}; --app, --db or MQLITE_DB names it"
 
 
 def database() -> str:

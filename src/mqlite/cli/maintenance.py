@@ -7,12 +7,22 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
+import click
 import msgspec
 
 import mqlite
 from mqlite.cli import streams
-from mqlite.cli.command import OneOf, command, flag, option, positional, store_command
-from mqlite.cli.connect import Session, database, embedded
+from mqlite.cli.command import (
+    OneOf,
+    command,
+    flag,
+    is_located,
+    located,
+    option,
+    positional,
+    store_command,
+)
+from mqlite.cli.connect import Session, database, embedded, variable
 from mqlite.cli.output import FORMS, Output, Progress, shown
 from mqlite.cli.settings import CONFIG, read_settings
 from mqlite.cli.streams import CommandError
@@ -139,14 +149,25 @@ def backup(session: Session, file: str, verify: bool | None) -> None:
     "copy",
     help="Copy a stopped queue into an empty database, and compare the two row by row. Each is a"
     " file, or a postgresql:// or libsql:// URL; the source may be a file of mqlite v0.3"
-    " (Go). The source is not changed. Run it again to resume an interrupted copy.",
+    " (Go). The source is not changed. Run it again to resume an interrupted copy. --app or --db"
+    " takes the place of <from>.",
 )
-@positional("source", "<from>")
-@positional("target", "<to>")
+@located
+@positional("source", "<from>", required=False)
+@positional("target", "<to>", required=False)
 @option("--output", type=OneOf(*FORMS), default="text", help="text or json")
-def copy(source: str, target: str, output: str) -> None:
+def copy(source: str | None, target: str | None, output: str) -> None:
     from mqlite.stores.factory import copy as copy_queue
 
+    if is_located():
+        if source is None or target is not None:
+            raise CommandError("with --app or --db, give only <to>")
+        if variable("MQLITE_ENDPOINT"):
+            raise CommandError("the application of --app uses a broker; give its database as --db")
+        source, target = database(), source
+    if source is None or target is None:
+        count = "0 arguments" if source is None else "1 argument"
+        raise copy.misused(click.get_current_context(), f"got {count}")
     with Progress() as progress:
         done = copy_queue(source, target, progress.show)
     rows = {name.removeprefix("mqlite_"): count for name, count in done.rows.items()}
@@ -203,7 +224,7 @@ def _report(session: Session) -> BrokerStatus:
             report = client.status()
             assert isinstance(report, BrokerStatus)
             return report
-    with embedded() as mq:
+    with session.connect() as mq:
         report = mq.status()
     if isinstance(report, BrokerStatus):
         return report

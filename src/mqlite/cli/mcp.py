@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import signal
 import sys
+from contextlib import ExitStack
 
 from mqlite import cli
-from mqlite.cli.command import command
-from mqlite.cli.connect import sendable, variable
+from mqlite.cli.command import command, is_located, located
+from mqlite.cli.connect import sendable, variable, visited
 from mqlite.cli.streams import CommandError
+from mqlite.keys import generate_token
 from mqlite.runtime.links import install_hint
 
 
@@ -20,8 +22,10 @@ def main() -> int:
 @command(
     "mcp",
     help="Serve the broker of MQLITE_ENDPOINT to an MCP host on standard input and output. The"
-    " host starts this program; calls follow the permissions of MQLITE_TOKEN.",
+    " host starts this program; calls follow the permissions of MQLITE_TOKEN. With --app or --db it"
+    " serves that database, with all permissions.",
 )
+@located
 def mcp() -> None:
     from mqlite.client.target import Target
 
@@ -33,10 +37,23 @@ def mcp() -> None:
             f"this command needs the mcp extra: {install_hint('mcp')} ({error})"
         ) from None
 
-    endpoint = endpoint_setting(variable("MQLITE_ENDPOINT") or "")
-    token = sendable(variable("MQLITE_TOKEN") or "", "MQLITE_TOKEN")
-    broker = BrokerClient(Target(endpoint, token, {}))
-    # The thread that reads the protocol cannot be interrupted: let a signal end the process.
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signal.SIG_DFL)
-    serve(broker)
+    with ExitStack() as stack:
+        if is_located() and not variable("MQLITE_ENDPOINT"):
+            endpoint, token = _own_broker(stack)
+        else:
+            endpoint = endpoint_setting(variable("MQLITE_ENDPOINT") or "")
+            token = sendable(variable("MQLITE_TOKEN") or "", "MQLITE_TOKEN")
+        broker = BrokerClient(Target(endpoint, token, {}))
+        # The thread that reads the protocol cannot be interrupted: let a signal end the process.
+        for number in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(number, signal.SIG_DFL)
+        serve(broker)
+
+
+def _own_broker(stack: ExitStack) -> tuple[str, str]:
+    """The URL and token of a broker on the loopback interface, since the tools speak HTTP."""
+    mq, token = stack.enter_context(visited()), generate_token()
+    try:
+        return stack.enter_context(mq.serving(tokens=[token])), token
+    except ImportError as error:
+        raise CommandError(str(error)) from None

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 import mqlite
 from mqlite.cli import connect, streams
-from mqlite.cli.command import command, flag, option
+from mqlite.cli.command import command, flag, is_located, located, option
 from mqlite.cli.settings import CONFIG, read_settings
 from mqlite.cli.streams import CommandError
 from mqlite.errors import InvalidArgument
@@ -45,6 +45,7 @@ class Auth(NamedTuple):
 
 
 @command("serve", help="Run a broker on the database of MQLITE_DB until it is stopped.")
+@located
 @CONFIG
 @option("--addr", help="address to listen on (or MQLITE_ADDR; default :6754)")
 @flag("--insecure-allow-remote", help="without auth, accept connections from other machines")
@@ -68,6 +69,8 @@ def serve(
     metrics: bool | None,
     diagnostic_log: str | None,
 ) -> None:
+    if is_located() and connect.variable("MQLITE_ENDPOINT"):
+        raise CommandError("the application of --app uses a broker; give its database as --db")
     settings = read_settings(config)
     with settings.in_environment():
         address = listen_address(addr, connect.variable("MQLITE_ADDR"))

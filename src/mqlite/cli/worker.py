@@ -19,7 +19,16 @@ import msgspec
 
 import mqlite
 from mqlite.cli import main, streams
-from mqlite.cli.command import Integer, OneOf, flag, option, positional, store_command
+from mqlite.cli.command import (
+    AnyCaseOf,
+    Integer,
+    OneOf,
+    check_one_location,
+    flag,
+    option,
+    positional,
+    store_command,
+)
 from mqlite.cli.connect import Session
 from mqlite.cli.streams import CommandError
 from mqlite.cli.worker_app import (
@@ -40,6 +49,7 @@ from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.logins import is_refusal
 from mqlite.receiver.options import DEFAULT_DRAIN, MAX_CONCURRENCY, MAX_WEIGHT
 from mqlite.runtime.quoting import in_one_line
+from mqlite.stores.urls import on_server
 from mqlite.supervisor.children import ChildHandle, ChildOptions
 from mqlite.supervisor.log_relay import LogRelay
 from mqlite.supervisor.monitor import Redeclared
@@ -52,12 +62,20 @@ LEVELS: Final = ("debug", "info", "warning", "error")
 _log: Final = logging.getLogger(__name__)
 
 
-@store_command("worker", help="Run the workers that a module declares until it is stopped.")
-@positional("app", "<module:name>")
+@store_command(
+    "worker", help="Run the tasks or handlers of a module until it is stopped.", locate=False
+)
+@positional("module", "<module[:name]>", required=False)
+@option("--app", metavar="module:app", help="the same as the argument")
+@option("--db", metavar="url", help="use this file or database URL instead of the application's")
 @option(
     "--queue", "queues", multiple=True, metavar="queue", help="only this queue; may be repeated"
 )
-@option("--concurrency", type=Integer(1, MAX_CONCURRENCY), help="concurrent handlers per queue")
+@option(
+    "--concurrency",
+    type=Integer(1, MAX_CONCURRENCY),
+    help="concurrent tasks per process; for mqlite.Workers, per queue",
+)
 @option("--processes", type=Integer(1, 1000), help="number of child processes")
 @option("--max-running", type=Integer(1, MAX_CONCURRENCY), help="concurrent handlers per process")
 @flag("--strict-order", help="with --max-running: take queues in the order of --queue")
@@ -74,10 +92,16 @@ _log: Final = logging.getLogger(__name__)
 )
 @flag("--no-tracebacks", help="do not store tracebacks (or MQLITE_TRACEBACKS=off)")
 @flag("--in-process", help="run handlers in this process, unsupervised, as for a debugger")
-@option("--log-level", type=OneOf(*LEVELS), default="info", help=", ".join(LEVELS))
+@option("--log-level", type=AnyCaseOf(*LEVELS), default="info", help=", ".join(LEVELS))
 @option("--log-format", type=OneOf("text", "json"), default="text", help="text or json")
 @flag("--reload", help="restart when a Python file changes; needs the reload extra")
-def worker(session: Session, app: str, **flags: Any) -> None:
+def worker(session: Session, module: str | None, app: str | None, **flags: Any) -> None:
+    context = click.get_current_context()
+    if module and app:
+        raise CommandError("give the application either as the argument or as --app")
+    if not (app := module or app):
+        raise worker.misused(context, "got 0 arguments")
+    check_one_location(db=flags["db"], endpoint=context.params["endpoint"] or None)
     if flags["reload"]:
         return _reloading()
     arguments = _arguments(session, app, flags)
@@ -128,7 +152,17 @@ def _arguments(session: Session, app: str, flags: dict[str, Any]) -> WorkerArgum
         argv=sys.argv,
         tracebacks=not flags["no_tracebacks"],
         json_log=flags["log_format"] == "json",
+        database=_absolute(flags["db"] or ""),
     )
+
+
+def _absolute(database: str) -> str:
+    """The application may change the directory when it is imported."""
+    if not database or on_server(database):
+        return database
+    from mqlite.stores.sqlite.location import anchored
+
+    return os.fspath(anchored(database, os.getcwd()))
 
 
 def _seconds(name: str, text: str) -> float:

@@ -1,4 +1,4 @@
-"""Loads the application that `mqlite worker` runs, and opens its queue."""
+"""Loads the application of `mqlite worker` or of `--app`, and opens its queue."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
+from functools import partial
 from importlib import import_module
+from types import ModuleType
 from typing import Any, Final, NamedTuple, cast
 
 import msgspec
@@ -35,7 +37,7 @@ _DRIVER_VARIABLE: Final = re.compile(r"(MQLITE_|PG|SSL_|KRB5).*|\w+_PROXY", re.I
 class WorkerArguments(msgspec.Struct):
     """What the command line says; children get it from the supervisor. `live`: the supervisor shows a line
     of counters on the terminal. `endpoint` and `token` were chosen by `target_flags` and
-    `target_variables`."""
+    `target_variables`. `database` is that of `--db`."""
 
     app: str
     queues: list[str]
@@ -54,6 +56,7 @@ class WorkerArguments(msgspec.Struct):
     argv: list[str]
     tracebacks: bool = True
     json_log: bool = False
+    database: str = ""
 
     def target(self) -> Address:
         """Importing the application may have changed the environment, as `load_dotenv` does."""
@@ -77,22 +80,27 @@ def load(arguments: WorkerArguments) -> Application:
     """What `module:name` stands for, with the flags applied. Raises CommandError, InvalidArgument."""
     found = _find(arguments.app)
     concurrency, max_running = arguments.concurrency, arguments.max_running
+    database, hint = arguments.database, ""
     if isinstance(found, Workers):
-        application = Application(found, None)
+        application = Application(found, partial(open_embedded, database) if database else None)
+    elif isinstance(found, mqlite.App):
+        if database:
+            found._connection = found._connection.relocated(database)
+        target = Address("", "") if database else arguments.target()
+        application = Application(*found._worker_setup(*target))
+        hint = "; list the modules with its tasks in App(include=[...])"
+    elif database:
+        raise CommandError(f"--db cannot be used with {arguments.app}, which opens its own queue")
     elif isinstance(found, MQ | AsyncMQ):
         application = Application(found.workers, lambda: found)
-    elif hasattr(type(found), "_worker_setup"):
+    else:
         application = Application(*found._worker_setup(*arguments.target()))
+    if hasattr(type(found), "_worker_setup"):
         max_running = max_running or concurrency
         concurrency = concurrency or max_running
-    else:
-        raise CommandError(
-            f"{arguments.app} is of type {type(found).__name__}; it must be mqlite.Workers,"
-            " mqlite.App, or a queue with workers"
-        )
     workers = application.workers
     if not list(workers):
-        raise CommandError(f"{arguments.app} declares no workers")
+        raise CommandError(f"{arguments.app} declares no workers{hint}")
     changed: RunOptions = {"concurrency": concurrency} if concurrency else {}
     if not arguments.tracebacks:
         changed["tracebacks"] = False
@@ -116,21 +124,94 @@ def _weigh(workers: Workers, arguments: WorkerArguments) -> None:
 
 
 def _find(app: str) -> Any:
-    """Modules are looked for in the current directory first."""
+    """The application at `module:name`, or the only one in `module`. Modules are looked for in the
+    current directory first."""
     module, colon, name = app.partition(":")
-    if not (module and colon and name):
-        raise CommandError(f"give the workers as <module:name>, such as tasks:workers, not {app!r}")
+    if not module or (colon and not name) or name.startswith("//"):
+        raise CommandError("give the application as module or module:name, such as tasks:app")
+    if module.endswith(".py") and os.path.isfile(module):
+        module = os.path.relpath(module).removesuffix(".py").replace(os.sep, ".")
     sys.path.insert(0, os.getcwd())
     try:
         found: Any = import_module(module)
     except (Exception, SystemExit) as error:
         raise CommandError(f"cannot import {module}: {reason(error)}") from None
+    if not name:
+        return _only_application(found)
     try:
         for part in name.split("."):
             found = getattr(found, part)
     except AttributeError:
         raise CommandError(f"{module} has no {name!r}") from None
+    if not _is_application(found):
+        raise CommandError(
+            f"{app} is of type {type(found).__name__}; it must be mqlite.Workers,"
+            " mqlite.App, or a queue with workers"
+        )
     return found
+
+
+def _is_application(value: object) -> bool:
+    """Not `isinstance`, which would evaluate a lazy proxy such as Flask's `request`."""
+    kind = type(value)
+    return issubclass(kind, Workers | MQ | AsyncMQ) or hasattr(kind, "_worker_setup")
+
+
+def _only_application(module: ModuleType) -> Any:
+    """A queue without handlers counts only if there is nothing else. So does the app of an
+    imported task."""
+    values = vars(module)
+    found = {name: value for name, value in values.items() if _is_application(value)}
+    runnable = {
+        name: value
+        for name, value in found.items()
+        if not isinstance(value, MQ | AsyncMQ) or list(value.workers)
+    }
+    tasks = {name: each._app for name, each in values.items() if type(each) is mqlite.Task}
+    candidates = runnable or tasks or found
+    if len({*map(id, candidates.values())}) == 1:
+        return next(iter(candidates.values()))
+    if not (runnable or found):
+        raise CommandError(
+            f"{module.__name__} has no mqlite.App or mqlite.Workers; name the module that has one"
+        )
+    choices = " or ".join(f"{module.__name__}:{name}" for name in runnable or found)
+    raise CommandError(f"{module.__name__} has several applications; give {choices}")
+
+
+def variables_of(app: str) -> dict[str, str | None]:
+    """The environment that makes a command use this application's queue. Raises CommandError, and
+    what opening the queue raises."""
+    with redirect_stdout(sys.stderr):  # what the module prints must not mix with JSON output
+        found = _find(app)
+        if isinstance(found, Workers):
+            return {}
+        if isinstance(found, MQ | AsyncMQ):
+            return _variables_of_handle(found, app)
+        if not isinstance(found, mqlite.App):
+            raise CommandError(f"{app} works only with 'mqlite worker'; give --db")
+        if named := found._connection.named():
+            return _variables(*named)
+        with found._connection.open() as mq:
+            return _variables_of_handle(mq, app)
+
+
+def _variables_of_handle(mq: MQ | AsyncMQ, app: str) -> dict[str, str | None]:
+    store = StoreAddress.of(mq, ambient=False)
+    if not store.location:
+        raise CommandError(f"the queue of {app} can be opened only by the application itself")
+    options = {"synchronous": "MQLITE_SYNC", "max_message_bytes": "MQLITE_MAX_MESSAGE_BYTES"}
+    chosen = {
+        name: str(store.options[key]) for key, name in options.items() if key in store.options
+    }
+    return _variables(store.location, store.token) | chosen
+
+
+def _variables(location: str, token: str | None) -> dict[str, str | None]:
+    """A database has no token."""
+    if token is None:
+        return {"MQLITE_DB": location, "MQLITE_ENDPOINT": None}
+    return {"MQLITE_DB": None, "MQLITE_ENDPOINT": location, "MQLITE_TOKEN": token}
 
 
 def reason(error: BaseException) -> str:

@@ -8,7 +8,7 @@ import webbrowser
 from functools import partial
 
 from mqlite.cli import connect, streams
-from mqlite.cli.command import command, flag, option, positional
+from mqlite.cli.command import command, flag, located, option, positional
 from mqlite.cli.serve import cannot_listen, is_loopback
 from mqlite.cli.streams import CommandError
 from mqlite.keys import generate_token
@@ -22,6 +22,7 @@ DEFAULT_ADDR = "127.0.0.1:6755"
     help="Serve the web console for a database (default: MQLITE_DB) to this machine only, with a"
     " new token. Workers and applications keep running.",
 )
+@located
 @positional("database", "[<database>]", required=False)
 @option(
     "--addr", help=f"loopback address (default {DEFAULT_ADDR}, or a free port if that is in use)"
