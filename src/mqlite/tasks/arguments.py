@@ -99,6 +99,10 @@ class Arguments:
                     return args, kwargs
         return self._called.decode_as_called(body, len(body.args))
 
+    def by_name(self, data: bytes, properties: dict[str, str]) -> dict[str, Any]:
+        """The arguments that a message gives, by parameter. Raises as `decode`."""
+        return self._called.by_name(*self.decode(data, properties))
+
     @cached_property
     def _result_decoder(self) -> Decode | None:
         kind = returned(self._function)
@@ -151,6 +155,11 @@ class _Parameters:
         except TypeError:
             return False
         return True
+
+    def by_name(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        named = dict(self._signature.bind(*args, **kwargs).arguments)
+        keywords: dict[str, Any] = named.pop(self._var_kwargs, {})
+        return named | keywords
 
     def encode(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], limit: Callable[[], int]

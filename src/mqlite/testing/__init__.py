@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
-from typing import Unpack
+from typing import Any, Unpack
 
 from mqlite.clock import ManualClock, SystemClock
 from mqlite.durations import Duration, to_ms
@@ -23,6 +23,7 @@ from mqlite.receiver.outcomes import Handler
 from mqlite.receiver.reports import Counts
 from mqlite.requests.base import run, run_async
 from mqlite.tasks.app import App
+from mqlite.tasks.task import Task
 from mqlite.testing import apps
 from mqlite.testing.inline import Inline
 
@@ -30,6 +31,7 @@ __all__ = [
     "ManualClock",
     "drain",
     "drain_async",
+    "enqueued",
     "later",
     "open_app",
     "open_file",
@@ -51,13 +53,39 @@ def open_file(path: str | os.PathLike[str]) -> Embedded:
 
 
 @contextmanager
-def open_app(app: App, mq: Embedded | None = None) -> Generator[Embedded]:
+def open_app(
+    app: App,
+    mq: Embedded | None = None,
+    *,
+    raise_errors: bool = False,
+    hooks: bool = False,
+    empty: bool = False,
+) -> Generator[Embedded]:
     """For the block, the app uses a new queue in memory, or `mq`, and runs without a worker: `work`
-    runs the jobs that are due, and so does `job.result()`, which skips over delays and retry pauses."""
+    runs the jobs that are due, and so does `job.result()`, which skips over delays and retry pauses.
+
+    - `raise_errors`: these calls raise what a task raises, and JobFailed if a job fails otherwise.
+    - `hooks`: run the start and stop hooks around the block. If one is async, they run around each
+      call that runs jobs, on its event loop.
+    - `empty`: first delete the jobs, messages and schedules of the app's queues in `mq`.
+    """
     with ExitStack() as stack:
         opened = mq or stack.enter_context(open_memory())
-        stack.enter_context(apps.connected(app, opened))
+        if isinstance(opened.clock, _Ahead):
+            # The next test can then open the file, and this handle reopens it if it is used again.
+            stack.callback(opened.opened.suspend)
+        if empty:
+            apps.empty(app, opened)
+        stack.enter_context(apps.connected(app, opened, raise_errors=raise_errors, hooks=hooks))
         yield opened
+
+
+def enqueued(task: Task[..., Any, Any]) -> list[dict[str, Any]]:
+    """The arguments of the task's jobs inside `open_app`, by name, oldest first: those that wait,
+    and those that have run. Defaults are left out."""
+    if not isinstance(task, Task):
+        raise InvalidArgument(f"enqueued takes a task, got {type(task).__name__}")
+    return apps.inline(task._app).enqueued(task)
 
 
 class _Ahead(ManualClock):

@@ -12,7 +12,31 @@ import pytest
 
 from mqlite.clock import ManualClock
 from mqlite.embedded import AsyncEmbedded, Embedded
-from mqlite.testing import open_file, open_memory
+from mqlite.tasks.app import App
+from mqlite.testing import open_app, open_file, open_memory
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line(
+        "markers", "mqlite(raise_errors=True, hooks=False): options of the task_queue fixture"
+    )
+
+
+@pytest.fixture
+def mqlite_app() -> App:
+    """The app of `task_queue`. Define this fixture in your `conftest.py`."""
+    pytest.fail("task_queue needs a fixture mqlite_app that returns your mqlite.App", pytrace=False)
+
+
+@pytest.fixture
+def task_queue(request: pytest.FixtureRequest, mqlite_app: App, mq: Embedded) -> Iterator[Embedded]:
+    """Connects `mqlite_app` to an empty queue, where a task that raises fails the test. The marker
+    `mqlite` takes other options of `open_app`; the closest one wins."""
+    options = {"raise_errors": True, "empty": True}
+    for marker in reversed([*request.node.iter_markers("mqlite")]):
+        options |= marker.kwargs
+    with open_app(mqlite_app, mq, **options) as opened:
+        yield opened
 
 
 @pytest.fixture

@@ -1,0 +1,201 @@
+"""Ties the jobs of a test's queue to SQLAlchemy transactions that the queue cannot join.
+
+A queue in memory is not in the application's database. And in the usual rollback fixture a session
+commits only a savepoint, so no other connection would ever see its jobs. In both cases the jobs are
+held here, enqueued when the session commits, and dropped when it rolls back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from mqlite.embedded import Embedded
+from mqlite.errors import InvalidArgument, NotFound
+from mqlite.jobs import Job, OutJob
+from mqlite.stores.transactions.orm import on_postgres, packages_of
+
+_Batch = list[OutJob]
+
+
+class _Undo(Exception):
+    """Rolls back a trial."""
+
+
+class _OpenTransaction:
+    """The batches of one session or connection: a list for its transaction, and one for each open
+    savepoint. `outer` is the connection of a rollback fixture."""
+
+    def __init__(self, savepoints: int, outer: Any = None) -> None:
+        self.levels: list[list[_Batch]] = [[] for _ in range(savepoints + 1)]
+        self.outer = outer
+
+    def batches(self) -> list[_Batch]:
+        return [batch for level in self.levels for batch in level]
+
+    def begin(self) -> None:
+        self.levels.append([])
+
+    def end(self, *, keep: bool) -> list[_Batch]:
+        """End the innermost level. Returns its batches if that commits them."""
+        batches = self.levels.pop()
+        if not self.levels:
+            self.levels.append([])
+            return batches if keep else []
+        if keep:
+            self.levels[-1] += batches
+        return []
+
+
+class HeldJobs:
+    """The uncommitted jobs of a test."""
+
+    def __init__(self, mq: Embedded) -> None:
+        self._mq = mq
+        self._sessions: dict[Any, _OpenTransaction] = {}
+        self._connections: dict[Any, _OpenTransaction] = {}
+        self._listeners: list[tuple[Any, str, Callable[..., None]]] = []
+        self._committed_on: dict[Any, list[str]] = {}
+
+    def takes(self, on: Any) -> bool:
+        """Whether jobs for `on` are held here. Raises InvalidArgument if they can go nowhere."""
+        if on is None or hasattr(on, "enqueue_batch"):
+            return False
+        in_memory = self._mq.opened.database is None
+        if "sqlalchemy" in packages_of(on):
+            return in_memory or (on_postgres(on) and _outer_connection(_sync(on)) is not None)
+        if in_memory:
+            raise InvalidArgument(
+                "a test queue in memory takes only SQLAlchemy's sessions and connections as on=; for"
+                " this one, use open_app(app, testing.open_file(its_database))"
+            )
+        return False
+
+    def add(self, on: Any, wanted: list[OutJob]) -> list[Job]:
+        """Hold these jobs. Returns and raises what enqueueing them would."""
+        held = self._held(_sync(on))
+        ids = {job.id for job in wanted}
+        related = any(job.unique or job.after for job in wanted)
+        with suppress(_Undo), self._mq.transaction() as trial:
+            for batch in held.batches():
+                if related or any(job.id in ids for job in batch):
+                    trial.enqueue_batch(batch)
+            enqueued = trial.enqueue_batch(wanted)
+            raise _Undo
+        held.levels[-1].append(wanted)
+        return enqueued
+
+    def uncommitted(self) -> list[str]:
+        """The ids of the jobs that are still held. Those of a bare connection outside a savepoint
+        are enqueued first, because in a rollback fixture it never commits."""
+        for held in self._connections.values():
+            self._enqueue(held, held.levels[0])
+            held.levels[0] = []
+        every = (*self._sessions.values(), *self._connections.values())
+        return [job.id for held in every for batch in held.batches() for job in batch]
+
+    def close(self) -> None:
+        for listener in self._listeners:
+            from sqlalchemy import event
+
+            event.remove(*listener)
+        for connection in [*self._committed_on]:
+            self._roll_back(connection)
+
+    def _held(self, owner: Any) -> _OpenTransaction:
+        if hasattr(owner, "get_bind"):
+            if not owner.in_transaction():
+                owner.begin()  # so that a rollback or `close` has a transaction to end
+            return self._sessions.get(owner) or self._watch_session(owner)
+        if not hasattr(owner, "get_nested_transaction"):
+            raise InvalidArgument(
+                f"on= must be a Session or Connection of SQLAlchemy, got {type(owner).__name__}"
+            )
+        if not owner.in_transaction():
+            owner.begin()
+        return self._connections.get(owner) or self._watch_connection(owner)
+
+    def _watch_session(self, session: Any) -> _OpenTransaction:
+        savepoints, transaction = 0, session.get_nested_transaction()
+        while transaction is not None:
+            savepoints, transaction = savepoints + transaction.nested, transaction.parent
+        held = self._sessions[session] = _OpenTransaction(savepoints, _outer_connection(session))
+        committed = False
+
+        def begun(_: Any, transaction: Any) -> None:
+            if transaction.nested:
+                held.begin()
+
+        def commit(_: Any) -> None:
+            nonlocal committed
+            committed = True
+
+        def ended(_: Any, transaction: Any) -> None:
+            nonlocal committed
+            if transaction.nested or transaction.parent is None:  # a flush has one, too
+                keep, committed = committed, False
+                self._enqueue(held, held.end(keep=keep))
+
+        self._listen(session, "after_transaction_create", begun)
+        self._listen(session, "after_commit", commit)
+        self._listen(session, "after_transaction_end", ended)
+        return held
+
+    def _watch_connection(self, connection: Any) -> _OpenTransaction:
+        savepoints, transaction = 0, connection.get_nested_transaction()
+        while transaction is not None:
+            savepoints, transaction = savepoints + 1, transaction._previous_nested
+        held = self._connections[connection] = _OpenTransaction(savepoints)
+
+        def end(*, keep: bool) -> None:
+            batches, held.levels = held.batches(), [[]]
+            self._enqueue(held, batches if keep else [])
+
+        self._listen(connection, "savepoint", lambda *_: held.begin())
+        self._listen(connection, "release_savepoint", lambda *_: held.end(keep=True))
+        self._listen(connection, "rollback_savepoint", lambda *_: held.end(keep=False))
+        self._listen(connection, "commit", lambda *_: end(keep=True))
+        self._listen(connection, "rollback", lambda *_: end(keep=False))
+        return held
+
+    def _listen(self, target: Any, name: str, listener: Callable[..., Any]) -> None:
+        from sqlalchemy import event
+
+        event.listen(target, name, listener)
+        self._listeners.append((target, name, listener))
+
+    def _enqueue(self, held: _OpenTransaction, batches: list[_Batch]) -> None:
+        enqueued = [job for batch in batches for job in self._mq.enqueue_batch(batch)]
+        if held.outer is None or not enqueued:
+            return
+        if held.outer not in self._committed_on:
+            self._listen(held.outer, "rollback", self._roll_back)
+            self._listen(held.outer, "commit", lambda outer: self._committed_on[outer].clear())
+        ids = self._committed_on.setdefault(held.outer, [])
+        ids += [job.id for job in enqueued if not job.duplicate]
+
+    def _roll_back(self, outer: Any) -> None:
+        """The fixture's rollback also removes the jobs that its sessions have committed."""
+        ids = self._committed_on[outer]
+        while ids:
+            with suppress(NotFound):
+                self._mq.delete_matching(workflow=ids.pop(), jobs_only=True)
+
+
+def _sync(on: Any) -> Any:
+    """The `Session` or `Connection` behind a scoped or async one."""
+    if hasattr(on, "session_factory"):
+        on = on()
+    return getattr(on, "sync_session", None) or getattr(on, "sync_connection", None) or on
+
+
+def _outer_connection(session: Any) -> Any:
+    """The connection that a session is bound to, if its transaction is not the session's own."""
+    bind: Any = getattr(session, "bind", None)
+    if not hasattr(bind, "get_nested_transaction") or not bind.in_transaction():
+        return None
+    # SQLAlchemy has no public way to ask whose transaction it is.
+    used = getattr(session.get_transaction(), "_connections", {}).get(bind)
+    owns = used is not None and used[1] is bind.get_transaction() and used[2]
+    return None if owns else bind
