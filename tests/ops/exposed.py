@@ -9,6 +9,8 @@ from typing import Final, NamedTuple
 from prometheus_client.parser import text_string_to_metric_families
 
 from mqlite import errors
+from mqlite.activity import TaskSample
+from mqlite.broker import task_metrics
 from mqlite.broker.metrics import exposition
 from mqlite.model import STATES
 from mqlite.observation import schema, vocabulary
@@ -42,7 +44,9 @@ def selectors(expression: str) -> Iterator[Selector]:
 def series() -> dict[str, dict[str, set[str]]]:
     """By the name of a sample, the values its labels can have."""
     found: dict[str, dict[str, set[str]]] = {}
-    for family in text_string_to_metric_families(exposition(_complete()).decode()):
+    readings = task_metrics.TaskReadings([TaskSample(queue="q", task="t")], {}, [], {})
+    of_tasks = "".join(f"{line}\n" for lines in task_metrics.families(readings) for line in lines)
+    for family in text_string_to_metric_families(exposition(_complete()).decode() + of_tasks):
         for sample in family.samples:
             labels = found.setdefault(sample.name, {})
             for label, value in sample.labels.items():

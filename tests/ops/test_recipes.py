@@ -51,7 +51,7 @@ def test_no_secret_is_among_the_arguments_of_a_program(page: str) -> None:
 def test_a_command_on_the_file_works_also_with_an_endpoint_in_the_environment(page: str) -> None:
     typed = [*commands(page), *re.findall(r"^    (\S.*)$", pages.text(page), re.MULTILINE)]
     found = [line for line in typed if NEEDS_THE_FILE.search(line)]
-    assert [line for line in found if "--endpoint=" not in line] == []
+    assert [line for line in found if not re.search("--endpoint=|--app |--db ", line)] == []
 
 
 def test_commands_on_the_file_are_looked_for() -> None:
@@ -68,7 +68,9 @@ def test_the_files_that_are_named_are_there(page: str) -> None:
 def test_the_secrets_that_are_made_are_those_that_the_pod_reads() -> None:
     made = {}
     for line in commands(DEPLOYMENT):
-        if secret := re.search(r"create secret generic (\S+) --from-file=(\S+)=/dev/stdin$", line):
+        if secret := re.search(
+            r"-n mqlite create secret generic (\S+) --from-file=(\S+)=/dev/stdin$", line
+        ):
             made[secret[1]] = secret[2]
             dry_run(line, secret[2])
     read = [each["valueFrom"]["secretKeyRef"] for each in environment() if "valueFrom" in each]

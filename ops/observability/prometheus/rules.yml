@@ -148,6 +148,58 @@ groups:
           description: A subscription whose filter fails does not get the message.
           runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#a-filter-fails
 
+  # All brokers of a database report the same tasks and workers, so these rules do not add them up.
+  - name: mqlite-tasks
+    rules:
+      - alert: MqliteTaskFailing
+        expr: >
+          sum by (job, instance, queue, task) (increase(mqlite_task_attempts_total{outcome="failed"}[15m]))
+          / sum by (job, instance, queue, task) (increase(mqlite_task_attempts_total[15m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the attempts of {{ $labels.task }} fail"
+          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#tasks-fail
+
+      - alert: MqliteJobsFailed
+        expr: >
+          mqlite_task_jobs{state="failed"}
+          > (mqlite_task_jobs{state="failed"} offset 15m or mqlite_task_jobs{state="failed"} * 0)
+        labels: {severity: warning}
+        annotations:
+          summary: "Jobs of {{ $labels.task }} have failed and will not be retried"
+          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#tasks-fail
+
+      - alert: MqliteTaskWaiting
+        expr: >
+          histogram_quantile(0.95, sum by (job, instance, queue, le) (rate(mqlite_task_waiting_seconds_bucket[10m]))) > 120
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Jobs of {{ $labels.queue }} wait {{ $value | humanizeDuration }} for a worker"
+          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#jobs-wait
+
+      - alert: MqliteWorkersMissing
+        expr: >
+          mqlite_workers{state="running"} == 0
+          and on (job, instance) sum by (job, instance) (mqlite_task_jobs{state=~"queued|running|limited"}) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Jobs are waiting, and {{ $labels.instance }} sees no running worker"
+          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#jobs-wait
+
+      - alert: MqliteQueueUnattended
+        expr: >
+          sum by (job, instance, queue) (mqlite_task_jobs{state="queued"}) > 0
+          unless sum by (job, instance, queue) (mqlite_task_jobs{state="running"}) > 0
+          unless sum by (job, instance, queue) (increase(mqlite_task_attempts_total[10m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "No worker takes the jobs of {{ $labels.queue }}"
+          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#jobs-wait
+
   - name: mqlite-maintenance
     rules:
       - alert: MqliteMaintenanceFailing

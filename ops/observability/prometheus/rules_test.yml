@@ -405,3 +405,98 @@ tests:
         eval_time: 11m
         exp_samples:
           - {labels: '{alertname="MqliteKeysUnreadable"}', value: 1}
+
+  # a task begins to fail
+  - interval: 1m
+    input_series:
+      - series: 'up{job="mqlite", instance="b"}'
+        values: '1x60'
+      - series: 'mqlite_task_attempts_total{job="mqlite", instance="b", queue="q", task="t", outcome="succeeded"}'
+        values: '0+20x20 400x40'
+      - series: 'mqlite_task_attempts_total{job="mqlite", instance="b", queue="q", task="t", outcome="failed"}'
+        values: '0+1x20 40+20x40'
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="MqliteTaskFailing"}', value: 1}
+
+  # the first job of a task fails for good
+  - interval: 1m
+    input_series:
+      - series: 'up{job="mqlite", instance="b"}'
+        values: '1x60'
+      - series: 'mqlite_task_jobs{job="mqlite", instance="b", queue="q", task="t", state="failed"}'
+        values: '_x10 1x50'
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 11m
+        exp_samples:
+          - {labels: '{alertname="MqliteJobsFailed"}', value: 1}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: []
+
+  # jobs start ever later
+  - interval: 1m
+    input_series:
+      - series: 'up{job="mqlite", instance="b"}'
+        values: '1x60'
+      - series: 'mqlite_task_waiting_seconds_bucket{job="mqlite", instance="b", queue="q", task="t", le="120"}'
+        values: '0+10x20 200x40'
+      - series: 'mqlite_task_waiting_seconds_bucket{job="mqlite", instance="b", queue="q", task="t", le="600"}'
+        values: '0+10x60'
+      - series: 'mqlite_task_waiting_seconds_bucket{job="mqlite", instance="b", queue="q", task="t", le="+Inf"}'
+        values: '0+10x60'
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="MqliteTaskWaiting"}', value: 1}
+
+  # no worker runs, which matters once there are jobs
+  - interval: 1m
+    input_series:
+      - series: 'up{job="mqlite", instance="b"}'
+        values: '1x60'
+      - series: 'mqlite_workers{job="mqlite", instance="b", state="running"}'
+        values: '0x60'
+      - series: 'mqlite_task_jobs{job="mqlite", instance="b", queue="q", task="t", state="queued"}'
+        values: '0x20 3x40'
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 27m
+        exp_samples:
+          - {labels: '{alertname="MqliteWorkersMissing"}', value: 1}
+
+  # workers run, but not on this queue
+  - interval: 1m
+    input_series:
+      - series: 'up{job="mqlite", instance="b"}'
+        values: '1x60'
+      - series: 'mqlite_workers{job="mqlite", instance="b", state="running"}'
+        values: '2x60'
+      - series: 'mqlite_task_jobs{job="mqlite", instance="b", queue="q", task="t", state="queued"}'
+        values: '3x60'
+      - series: 'mqlite_task_jobs{job="mqlite", instance="b", queue="q", task="t", state="running"}'
+        values: '1x20 0x40'
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="MqliteQueueUnattended"}', value: 1}
