@@ -230,11 +230,16 @@ class FailureGroup(msgspec.Struct, kw_only=True):
 
 class BulkProgress(msgspec.Struct, kw_only=True, frozen=True):
     """The progress of a bulk action. Of the `examined` messages, `count` matched and were changed,
-    or would be in a dry run. `cursor` continues the action, and is empty at the end."""
+    or would be in a dry run. `cursor` continues the action, and is empty at the end.
+
+    A retry also gives the ids of the dependent jobs that it has `restored`, and of those that are
+    `still_canceled`; at most 1,000 of each."""
 
     examined: int = 0
     count: int = 0
     cursor: str = ""
+    restored: tuple[str, ...] = ()
+    still_canceled: tuple[str, ...] = ()
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True):

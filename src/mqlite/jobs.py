@@ -32,6 +32,8 @@ MAX_DEPENDENCIES: Final = 100_000
 MAX_LIMIT: Final = 10_000
 MAX_RESULT_BYTES: Final = 64 * 1024
 MAX_RESULT_DEPTH: Final = 100
+MAX_ARGUMENT_BYTES: Final = 4096
+"""How much of its body a job shows as `arguments`, and keeps when it has finished."""
 MAX_NOTE_CHARS: Final = 1000
 MAX_LISTED: Final = 1000
 DEFAULT_LISTED: Final = 100
@@ -71,6 +73,7 @@ class OutJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fi
     after: list[str] = []
     if_failed: bool = False
     expire_running: bool = True
+    keep_arguments: bool = True
 
 
 class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -84,6 +87,10 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     `progress`, from 0 to 1, and `note` are reported by its handler. `step` is its depth in the
     workflow. `duplicate` means that an enqueue returned this earlier job with the same `id` or
     `unique` key. Only `get_job` and `cancel_job` return `result` and `after`.
+
+    `arguments` is the body of its message as text, or the start of that if `arguments_cut`. An
+    enqueue does not return it. Only `retry_job` returns the ids of the dependents that it has
+    `restored`, and of those that are `still_canceled`; at most 1,000 of each.
     """
 
     id: str
@@ -104,14 +111,28 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     after: list[str] = []
     result: Any = None
     duplicate: bool = False
+    arguments: str = ""
+    arguments_cut: bool = False
+    restored: list[str] = []
+    still_canceled: list[str] = []
 
     @property
     def finished(self) -> bool:
         """Whether it is completed, failed or canceled."""
         return self.state in ("completed", "failed", "canceled")
 
+    def __eq__(self, other: object) -> bool:
+        """Ignores the arguments, so that the response of an enqueue equals a later snapshot."""
+        if not isinstance(other, Job):
+            return NotImplemented
+        compared = (name for name in self.__struct_fields__ if not name.startswith("arguments"))
+        return all(getattr(self, name) == getattr(other, name) for name in compared)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
     def __repr__(self) -> str:
-        """Never the result."""
+        """Never the result or the arguments."""
         return f"<Job {self.id} of {self.queue!r} {self.state}>"
 
 

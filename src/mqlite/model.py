@@ -443,10 +443,12 @@ class RenewResult(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class MoveResult(msgspec.Struct, frozen=True):
-    """How many dead letters were moved or purged; `complete` is false if the call stopped early."""
+    """How many dead letters were moved or purged; `complete` is false if the call stopped early.
+    `still_canceled` has the ids of up to 1,000 jobs that come after the redriven ones, and do not run."""
 
     count: int
     complete: bool = True
+    still_canceled: tuple[str, ...] = ()
 
 
 class StoreStatus(msgspec.Struct, kw_only=True, frozen=True):

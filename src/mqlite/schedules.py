@@ -31,6 +31,7 @@ class RunJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fi
     unique: str = ""
     limit: Limit | None = None
     expire_running: bool = True
+    keep_arguments: bool = True
 
 
 class ScheduleConfig(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):

@@ -93,7 +93,7 @@ ENDPOINTS = [
     ),
     *(
         f"/mqlite.v1.AdminService/{name}"
-        for name in ["BulkStep", "ObserveRecent", "ListRecentStats"]
+        for name in ["RetryJob", "BulkStep", "ObserveRecent", "ListRecentStats"]
     ),
     *(f"/mqlite.v1.AuthService/{name}" for name in ["CreateKey", "ListKeys", "RevokeKey"]),
 ]

@@ -190,3 +190,16 @@ def test_what_is_wrong_with_a_key_is_not_told(gate: Gate) -> None:
         for who in ("a wrong token", "an unknown key", "an expired key", "a revoked key")
     }
     assert len(replies) == 1
+
+
+@pytest.mark.parametrize(("permission", "shown"), [("send", ""), ("listen", "secret")])
+def test_reading_arguments_needs_listen(permission: Any, shown: str) -> None:
+    with mqlite.open(":memory:") as mq, serving(mq, tokens=["admin-token"]) as url:
+        mq.create_queue("q")
+        job = mq.enqueue("q", "secret", unique="k")
+        permissions = sorted({"send", permission})
+        key = mq.create_key(mqlite.generate_key_id(), name="key", permissions=permissions)
+        with mqlite.connect(url, token=key.token) as client:
+            assert client.enqueue("q", unique="k").arguments == ""
+            found = [client.get_job(job), client.cancel_job(job), client.get_job(job, wait="1s")]
+            assert {each.arguments for each in found} == {shown}

@@ -43,7 +43,8 @@ def test_from_enqueue_to_the_result(ok: Ok, cli: Run, mq: Embedded) -> None:
     token = received.split()[3].removeprefix("lock-token=")
     mq.report_progress("q", 1, token, 0.5, "half way")
     assert ok("jobs", "list") == (
-        'running   a queue=q subject=count attempts=1 progress=50% note="half way"\n'
+        'running   a queue=q subject=count attempts=1 progress=50% note="half way"'
+        " arguments=two words\n"
     )
     assert "--result must be JSON" in cli("complete", "q", "1", token, "--result", "two").err
     assert cli("jobs", "wait", "a", "--timeout", "0") == (1, "", "error: job a is still running\n")
@@ -75,10 +76,42 @@ def test_what_holds_a_job_back(ok: Ok, mq: Embedded) -> None:
         'seq=3 state=deferred held=blocked deliveries=0 job=c body="x"',
     ]
     assert ok("jobs", "list").splitlines()[:3] == [
-        "scheduled d queue=q due=2100-01-01T00:00:00Z",
-        "blocked   c queue=q waiting-for=2",
-        "limited   b queue=q limit-key=k",
+        "scheduled d queue=q due=2100-01-01T00:00:00Z arguments=x",
+        "blocked   c queue=q waiting-for=2 arguments=x",
+        "limited   b queue=q limit-key=k arguments=x",
     ]
+
+
+def test_retries_say_what_becomes_of_dependents(ok: Ok, cli: Run, mq: Embedded) -> None:
+    mq.enqueue_batch(mqlite.chain(*(mqlite.job("q", id=id_) for id_ in "abc")))
+    for command in (["redrive", "q"], ["bulk", "retry", "--queue=q"]):
+        mq.receive("q")[0].reject()
+        assert json.loads(cli(*command, "--dry-run", "--output=json").out)["still_canceled"] == [
+            *"bc"
+        ]
+        done = cli(*command)
+        assert done.out.endswith("=1 still_canceled=2\n")
+        assert "stay canceled: b, c" in done.err
+    for command in (["jobs", "retry", "a"], ["bulk", "retry", "--queue=q", "--restore"]):
+        mq.receive("q")[0].reject()
+        assert ok(*command).endswith(" restored=2\n")
+    assert cli("jobs", "retry", "a") == (
+        1,
+        "",
+        "error: job 'a' is queued; only a failed job is retried\n",
+    )
+
+
+def test_arguments_are_shown_and_searched(ok: Ok, mq: Embedded) -> None:
+    ok("jobs", "enqueue", "q", "order-7 \x1b[2J" + "x" * 100, "--id=a")
+    ok("jobs", "enqueue", "q", "order-7", "--id=b", "--drop-arguments")
+    mq.complete_batch("q", mq.receive("q", max_messages=2))
+    [line] = ok("jobs", "list", "--arguments=ORDER-7").splitlines()
+    assert line.startswith("completed a ")
+    assert line.endswith("x…")
+    assert "x" * 100 in (shown := ok("jobs", "show", "a"))
+    assert "\x1b" not in line + shown
+    assert "arguments" not in ok("jobs", "show", "b")
 
 
 def test_a_debounce(ok: Ok, mq: Embedded) -> None:

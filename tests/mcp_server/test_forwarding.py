@@ -35,6 +35,8 @@ ROUTES = {
     "enqueue": "QueueService/Enqueue",
     "get_job": "QueueService/GetJob",
     "list_jobs": "QueueService/ListJobs",
+    "find_jobs": "QueueService/FindJobs",
+    "retry_job": "AdminService/RetryJob",
     "cancel_job": "QueueService/CancelJob",
     "list_workers": "AdminService/ListWorkers",
     "drain_worker": "AdminService/DrainWorker",

@@ -45,3 +45,12 @@ def test_a_workflow_is_enqueued_once_listed_and_canceled(agent: Agent, mq: Embed
     assert agent.ok("cancel_job", id="a", reason="late")["error"] == "late"
     assert agent.ok("get_job", id="b")["state"] == "canceled"
     assert agent.call("get_job", id="nobody").code == "not_found"
+
+
+def test_a_failed_job_is_found_by_its_arguments_and_retried(agent: Agent, mq: Embedded) -> None:
+    mq.create_queue("q")
+    mq.enqueue("q", "order 8", after=mq.enqueue("q", "order 7", id="a"), id="b")
+    mq.receive("q")[0].reject()
+    [found] = agent.ok("find_jobs", arguments="order 7")["jobs"]
+    assert (found["id"], found["arguments"]) == ("a", "order 7")
+    assert agent.ok("retry_job", id="a")["restored"] == ["b"]

@@ -41,13 +41,21 @@ DOCUMENTED: dict[str, tuple[list[str], list[str]]] = {
     "enqueue": (["queue", "body"], ["id", "subject", "group_id", "delay_ms", "unique", "after"]),
     "get_job": (["id"], ["wait_time_ms"]),
     "list_jobs": ([], ["queue", "state", "workflow", "before_seq", "limit"]),
+    "find_jobs": (
+        [],
+        ["arguments", "task", "error", "queue", "state", "workflow", "before_seq", "limit"],
+    ),
+    "retry_job": (["id"], []),
     "cancel_job": (["id"], ["reason"]),
     "list_workers": ([], []),
     "drain_worker": (["id"], []),
     "list_attempts": ([], ["id", "queue", "seq_number"]),
     "list_failure_groups": ([], ["queue", "task"]),
     "list_task_stats": ([], ["queue", "window_ms"]),
-    "bulk_step": (["action"], ["group", "queue", "task", "error", "states", "dry_run", "cursor"]),
+    "bulk_step": (
+        ["action"],
+        ["group", "queue", "task", "error", "states", "dry_run", "restore", "cursor"],
+    ),
     "create_key": (["id", "name", "permissions"], ["expires_at_ms"]),
     "list_keys": ([], ["after_id", "limit", "sort"]),
     "revoke_key": (["id"], []),
@@ -58,7 +66,7 @@ for paged in (
     *("list_failure_groups", "list_task_stats"),
 ):
     DOCUMENTED[paged][1].extend(["offset", "full"])
-for whole in "receive", "receive_deferred", "peek", "get_job", "list_jobs":
+for whole in "receive", "receive_deferred", "peek", "get_job", "list_jobs", "find_jobs":
     DOCUMENTED[whole][1].append("full")
 
 
@@ -71,6 +79,7 @@ READING = (
     "stats",
     "get_job",
     "list_jobs",
+    "find_jobs",
     "list_keys",
     *("list_workers", "list_attempts", "list_failure_groups", "list_task_stats"),
 )
@@ -123,6 +132,7 @@ def test_arrays_and_closed_vocabularies(listed: dict[str, Tool]) -> None:
         ("peek", "state"): ["active", "locked", "deferred", "scheduled", "dead_lettered"],
         ("enqueue", "after"): {"type": "string"},
         ("list_jobs", "state"): [*JOB_STATES],
+        ("find_jobs", "state"): [*JOB_STATES],
         ("bulk_step", "action"): ["retry", "cancel", "delete"],
         ("bulk_step", "states"): {"type": "string", "enum": [*JOB_STATES]},
         ("create_key", "permissions"): {"type": "string", "enum": ["send", "listen", "manage"]},

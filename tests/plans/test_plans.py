@@ -25,6 +25,7 @@ DIGESTS = {
     "0012_job_indexes.sql": "011e9932e5e565fbe86454aeea7b4c7f4d35fff52c72ec1d4e29a5ff3b71bcfc",
     "0013_worker_keys.sql": "26224a1e8172a4ff42e0ab27258c0ccda2eab298809fecf36405cc330d5c6d2e",
     "0014_follow_ups.sql": "f047e45c33e599f84c918f7223906d79bd2dcfe6605b5bd4fdc6d8de06762c8f",
+    "0015_job_repair.sql": "9a819a81b62c92bf440f670b22fcec1d0420be50e339a5ab707803b916f66dc5",
 }
 
 

@@ -69,6 +69,9 @@ def fill(database: str | Path, clock: ManualClock) -> list[mqlite.Message]:
         limit = mqlite.limit("key", concurrency=1, rate=5)
         mq.enqueue_batch(mqlite.chain(*(mqlite.job("jobs", limit=limit) for _ in range(3))))
         mq.receive("jobs")[0].complete(result={"done": 1})
+        mq.create_queue("failing")
+        mq.enqueue_batch(mqlite.chain(*(mqlite.job("failing", "x" * 5000) for _ in range(2))))
+        mq.receive("failing")[0].reject()
         mq.create_queue("preferred")
         mq.enqueue("preferred", limit=limit)
         # The claim leaves the slot to the other queue, which takes a follow-up.

@@ -202,6 +202,7 @@ class BaseMQ(Settling, BaseHandle):
     wait_job = blocking(jobs.wait_job)
     list_jobs = blocking(jobs.list_jobs)
     find_jobs = blocking(jobs.find_jobs)
+    retry_job = blocking(jobs.retry_job)
     report_progress = blocking(jobs.report_progress)
 
     receive = _claiming(receiving.receive)
@@ -304,6 +305,7 @@ class AsyncBaseMQ(AsyncSettling, BaseHandle):
     wait_job = awaited(jobs.wait_job)
     list_jobs = awaited(jobs.list_jobs)
     find_jobs = awaited(jobs.find_jobs)
+    retry_job = awaited(jobs.retry_job)
     report_progress = awaited(jobs.report_progress)
 
     receive = _claiming_async(receiving.receive)

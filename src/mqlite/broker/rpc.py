@@ -31,6 +31,7 @@ from mqlite.engine.activity import workers
 from mqlite.engine.messages.receive import ClaimedMessages
 from mqlite.engine.messages.send import SequenceNumbers
 from mqlite.errors import Closed, DedupConflict, MqliteError
+from mqlite.jobs import Job
 from mqlite.model import MoveResult
 from mqlite.requests.activity import Heartbeat
 from mqlite.requests.base import Request, WatchRequest
@@ -59,6 +60,8 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
         case WatchRequest():
             seen = await _poll(call, request)
             call.quiet = not seen
+            if isinstance(seen, Job):
+                _hide_arguments(seen, call)
             return rpc.told(seen)
         case Send(results=True):
             return await _send_each(call.core, request)
@@ -79,9 +82,17 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
         call.notes += ("n", result.count)
     elif isinstance(request, CreateKey | RevokeKey):  # only now is the id known to be no secret
         call.notes = ("key", request.id)
+    elif isinstance(result, Job):
+        _hide_arguments(result, call)
     if isinstance(result, ClaimedMessages):
         return responses.Undeferred(result, result.truncated)
     return rpc.told(result)
+
+
+def _hide_arguments(job: Job, call: ServerCall) -> None:
+    """A key that may only send can name other producers' jobs, but must not read their messages."""
+    if "listen" not in call.rights:
+        job.arguments, job.arguments_cut = "", False
 
 
 def _poll(call: ServerCall, request: Receive | WatchRequest[Any]) -> Awaitable[Any]:

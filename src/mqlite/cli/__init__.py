@@ -89,6 +89,7 @@ GROUPS: Final[dict[str, tuple[Entry, ...]]] = {
         Entry("jobs list", "jobs.list_jobs", "list jobs, and what they wait for"),
         Entry("jobs show", "jobs.show", "show a job and its workflow"),
         Entry("jobs wait", "jobs.wait", "wait for a job, and print its result"),
+        Entry("jobs retry", "jobs.retry", "rerun a failed job and its canceled dependents"),
         Entry("jobs cancel", "jobs.cancel", "cancel a job and its dependents"),
     ),
     "Workers and failures": (

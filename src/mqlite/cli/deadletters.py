@@ -3,9 +3,10 @@ that a long run shows progress and can be interrupted between two of them."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 
+from mqlite.cli import streams
 from mqlite.cli.command import (
     DURATION,
     SEQ,
@@ -25,6 +26,8 @@ from mqlite.model import Failure, MoveResult
 from mqlite.queue import MQ
 
 CHUNK: Final = 1000
+_NAMED: Final = 10
+_HOW_TO_RESTORE: Final = "'mqlite jobs retry <id>' restores one, and the jobs after it"
 
 _CHOSEN: Final = several(
     option("--seq", "numbers", metavar="n,n", help="only these sequence numbers"),
@@ -49,10 +52,11 @@ def redrive(
 ) -> None:
     _check_age(older_than)
     chosen = None if numbers is None else read_numbers(numbers)
+    left: dict[str, None] = {}
     with session.connect() as mq:
 
         def move(count: int, dry_run: bool = False) -> MoveResult:
-            return mq.redrive(
+            result = mq.redrive(
                 queue,
                 chosen,
                 target=target,
@@ -60,12 +64,27 @@ def redrive(
                 older_than=older_than,
                 dry_run=dry_run,
             )
+            left.update(dict.fromkeys(result.still_canceled))
+            return result
 
         if dry_run:
-            session.out.done(action="redrive", would_move=move(most, dry_run=True).count)
-            return
-        moved = in_chunks("redriving", move, limit=_limit(mq, queue, most))
-    session.out.done(action="redrive", moved=moved)
+            facts = {"would_move": move(most, dry_run=True).count}
+        else:
+            facts = {"moved": in_chunks("redriving", move, limit=_limit(mq, queue, most))}
+    session.out.done(action="redrive", **facts, **dependents(session, still_canceled=[*left]))
+    note_still_canceled([*left])
+
+
+def dependents(session: Session, **ids: Sequence[str]) -> dict[str, Any]:
+    """The facts about dependent jobs, if there are any: their ids in JSON, otherwise their numbers."""
+    return {name: [*each] if session.out.json else len(each) for name, each in ids.items() if each}
+
+
+def note_still_canceled(ids: Sequence[str], advice: str = _HOW_TO_RESTORE) -> None:
+    if ids:
+        more = ", and more" if len(ids) > _NAMED else ""
+        names = ", ".join(map(shown, ids[:_NAMED]))
+        streams.note(f"these dependent jobs stay canceled: {names}{more}; {advice}")
 
 
 @store_command(

@@ -11,8 +11,18 @@ import msgspec
 
 import mqlite
 from mqlite.cli import streams
-from mqlite.cli.command import DURATION, SEQ, Integer, OneOf, option, positional, store_command
+from mqlite.cli.command import (
+    DURATION,
+    SEQ,
+    Integer,
+    OneOf,
+    flag,
+    option,
+    positional,
+    store_command,
+)
 from mqlite.cli.connect import Session
+from mqlite.cli.deadletters import note_still_canceled
 from mqlite.cli.messages import content_options, read_body, read_fields
 from mqlite.cli.output import named, shown
 from mqlite.cli.streams import CommandError
@@ -23,6 +33,7 @@ from mqlite.queue import MQ
 
 _ID: Final = positional("job_id", "<id>")
 _BOUND: Final = Integer(1, MAX_LIMIT)
+_ARGUMENT_CHARS: Final = 80
 _SHOWN_OF_STEP: Final = 10
 _RANKS: Final = {"failed": -3, "running": -2, "canceled": -1, "completed": 1}
 """Which jobs of a large step are shown: the lowest first. Those that wait have 0."""
@@ -48,6 +59,7 @@ _RANKS: Final = {"failed": -3, "running": -2, "canceled": -1, "completed": 1}
 @option("--per", type=DURATION, help="the period of --rate (default: 1m)")
 @option("--ttl", type=DURATION, help="time to live, from when it is due and not blocked")
 @option("--retain", type=DURATION, help="keep the finished job this long (default: 1d)")
+@flag("--drop-arguments", help="do not show the body with the job, or keep it afterwards")
 @content_options
 def enqueue(
     session: Session, queue: str, words: tuple[str, ...], at: str | None, **given: Any
@@ -55,6 +67,7 @@ def enqueue(
     fields = read_fields(given)
     fields |= {name: given[name] for name in ("id", "after", "unique", "ttl", "retain")}
     fields |= {name: given[name] for name in ("debounce", "max_debounce")}
+    fields["keep_arguments"] = not given["drop_arguments"]
     due = None if at is None else read_time(at, "--at", time.time_ns() // 1_000_000)
     limit, body = _read_limit(given), read_body(words, given)
     with session.connect() as mq:
@@ -75,7 +88,9 @@ def _done(session: Session, action: str, job: Job) -> None:
     if session.out.json:
         session.out.document(job)
     else:
-        more = named({"duplicate": "true" if job.duplicate else "", "error": job.error})
+        facts = {"restored": job.restored, "still_canceled": job.still_canceled}
+        more = named({name: str(len(ids) or "") for name, ids in facts.items()})
+        more += named({"duplicate": "true" if job.duplicate else "", "error": job.error})
         session.out.ok(f"action={action} id={shown(job.id)} state={job.state}{more}")
 
 
@@ -88,6 +103,7 @@ def _done(session: Session, action: str, job: Job) -> None:
 @option("--workflow", default="", metavar="id", help="only the workflow of this job")
 @option("--task", default="", help="only of this task (the subject)")
 @option("--error", default="", metavar="text", help="only if the error contains this")
+@option("--arguments", default="", metavar="text", help="only if the arguments contain this")
 @option("--before", type=SEQ, metavar="seq", help="continue below this sequence number")
 @option("--limit", type=Integer(1, MAX_LISTED), default=20, help="at most this many")
 def list_jobs(
@@ -97,14 +113,17 @@ def list_jobs(
     workflow: str,
     task: str,
     error: str,
+    arguments: str,
     before: int | None,
     limit: int,
 ) -> None:
     with session.connect() as mq:
         wanted: Any = {"state": state, "workflow": workflow, "before_seq": before or 0}
-        found = [] if task or error else mq.list_jobs(queue, **wanted, limit=limit)
-        while (task or error) and len(found) < limit:
-            page = mq.find_jobs(queue, task=task, error=error, **wanted, limit=limit - len(found))
+        search: Any = {"task": task, "error": error, "arguments": arguments}
+        searching = any(search.values())
+        found = [] if searching else mq.list_jobs(queue, **wanted, limit=limit)
+        while searching and len(found) < limit:
+            page = mq.find_jobs(queue, **search, **wanted, limit=limit - len(found))
             found += page.jobs
             if not page.next_before_seq:
                 break
@@ -116,7 +135,13 @@ def list_jobs(
 
 def _line(job: Job) -> str:
     told = {"queue": job.queue, "subject": job.subject, **_standing(job), "error": job.error}
-    return f"{job.state:<9} {shown(job.id)}{named(told)}"
+    return f"{job.state:<9} {shown(job.id)}{named(told)}{_arguments(job, _ARGUMENT_CHARS, ' arguments=')}"
+
+
+def _arguments(job: Job, most: int | None = None, prefix: str = "") -> str:
+    text = job.arguments[:most]
+    text += "…" if job.arguments_cut or text != job.arguments else ""
+    return text and prefix + text
 
 
 def _standing(job: Job) -> dict[str, str]:
@@ -175,6 +200,7 @@ def _facts(job: Job) -> dict[str, str]:
         "queue": job.queue,
         "seq": str(job.seq_number),
         "subject": job.subject,
+        "arguments": _arguments(job),
         "enqueued": moment(job.enqueued_at_ms),
         "finished": moment(job.finished_at_ms) if job.finished else "",
         "after": "\n".join(after),
@@ -210,6 +236,18 @@ def _steps(workflow: list[Job], asked: Job) -> Iterator[str]:
 def wait(session: Session, job_id: str, timeout: str | None) -> None:
     with session.connect() as mq:
         session.out.document(mq.wait_job(job_id, timeout=timeout))
+
+
+@store_command(
+    "jobs retry",
+    help="Run a failed job again, and restore the dependents that its failure has canceled.",
+)
+@_ID
+def retry(session: Session, job_id: str) -> None:
+    with session.connect() as mq:
+        job = mq.retry_job(job_id)
+    _done(session, "jobs-retry", job)
+    note_still_canceled(job.still_canceled, "'mqlite jobs show' lists their workflow")
 
 
 @store_command(

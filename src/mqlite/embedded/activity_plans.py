@@ -85,6 +85,7 @@ def bulk_step(core: Core, request: BulkStep) -> Plan[BulkProgress]:
         jobs_only=request.jobs_only or bool(request.workflow),
         workflow=request.workflow,
         wanted=wanted,
+        restore=request.restore,
     )
     done = yield from bulk_actions.step(request.action, selection, request.cursor, request.dry_run)
     if not (request.dry_run or done.cursor):

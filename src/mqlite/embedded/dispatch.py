@@ -26,7 +26,7 @@ from mqlite.engine.admin import (
     topics as engine_topics,
 )
 from mqlite.engine.content import Room
-from mqlite.engine.jobs import job_enqueueing, job_search, job_tracking
+from mqlite.engine.jobs import job_enqueueing, job_retry, job_search, job_tracking
 from mqlite.engine.messages import (
     batching,
     browse,
@@ -254,7 +254,12 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
     ),
     jobs.FindJobs: lambda r: job_search.find_jobs(
         job_search.JobFilter(
-            queue=r.queue, state=r.state, workflow=r.workflow, task=r.task, error=r.error
+            queue=r.queue,
+            state=r.state,
+            workflow=r.workflow,
+            task=r.task,
+            error=r.error,
+            arguments=r.arguments,
         ),
         r.before_seq,
         r.limit,
@@ -396,6 +401,7 @@ def _preview(request: deadletters.Redrive | deadletters.Purge, target: str = "")
     return dead.preview(
         request.queue,
         target=target,
+        redrive=isinstance(request, deadletters.Redrive),
         limit=request.max,
         older_than_ms=request.older_than_ms,
         chosen=request.seq_numbers,
@@ -433,6 +439,7 @@ _PLANS: Final[dict[type[Request[Any]], Callable[[Core, Any], Plan[Any]]]] = {
     topics.TestFilter: _test_filter,
     schedules.RunSchedule: lambda core, r: runs.run_now(_which(r), force=r.force),
     schedules.NextRuns: _next_runs,
+    jobs.RetryJob: lambda core, r: job_retry.retry_job(r.id),
     deadletters.Redrive: _redrive,
     deadletters.Purge: _purge,
     activity.ListFailureGroups: activity_plans.list_failure_groups,

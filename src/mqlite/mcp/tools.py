@@ -94,6 +94,13 @@ _GROUP: Final = {
     )
 }
 _JOB_ID: Final = {"id": "The id of the job, or the job_id of its message."}
+_JOB_FILTERS: Final = {
+    "queue": "Only jobs of this queue.",
+    "state": "Only jobs in this state.",
+    "workflow": "The id of a job: only that one, and all that are linked to it by after.",
+    "before_seq": "Only jobs with a lower seq_number.",
+    "limit": "At most this many: 100 by default, up to 1000.",
+}
 _KEY_ID: Final = {"id": "Public id of the key: 32 lowercase hexadecimal characters."}
 
 TOOLS: Final = (
@@ -249,7 +256,8 @@ TOOLS: Final = (
         deadletters.Redrive,
         "Make dead letters of a queue active again, oldest first. Use it after the cause "
         "of their failure is fixed. If the response has complete: false, call again to "
-        "continue.",
+        "continue. Jobs that come after a redriven job are listed as still_canceled; retry_job "
+        "restores them.",
         _QUEUE,
         {
             "max": "At most this many; by default all of them.",
@@ -297,7 +305,7 @@ TOOLS: Final = (
     ),
     tool(
         jobs.GetJob,
-        "Return the state of a job, its progress and attempts, and its result or error; or "
+        "Return the state of a job, its arguments, progress and attempts, and its result or error; or "
         "wait until it finishes. It has finished when its state is completed, failed or "
         "canceled; otherwise call again to wait longer. A blocked job waits for its "
         "predecessors, a limited one for others with its limit_key. A finished job is kept "
@@ -311,17 +319,32 @@ TOOLS: Final = (
     ),
     tool(
         jobs.ListJobs,
-        "List jobs, the newest first, without their results. After a full page there may be more:"
+        "List jobs, the newest first, with their arguments but no results. After a full page there may be more:"
         " call it again with the seq_number of the last job as before_seq.",
+        optional=_JOB_FILTERS,
+        kinds={"state": one_of(JOB_STATES)},
+        shown=_WHOLE,
+    ),
+    tool(
+        jobs.FindJobs,
+        "Search jobs by their arguments, task or error, the newest first. One call examines about"
+        " 10,000 jobs. Unless next_before_seq is 0 there may be more, even if it found none: call it"
+        " again with that as before_seq.",
         optional={
-            "queue": "Only jobs of this queue.",
-            "state": "Only jobs in this state.",
-            "workflow": "The id of a job: only that one, and all that are linked to it by after.",
-            "before_seq": "Only jobs with a lower seq_number.",
-            "limit": "At most this many: 100 by default, up to 1000.",
+            "arguments": "Only if the arguments contain this text, in any case.",
+            "task": "Only of this task (the subject).",
+            "error": "Only if the error contains this text, in any case.",
+            **_JOB_FILTERS,
         },
         kinds={"state": one_of(JOB_STATES)},
         shown=_WHOLE,
+    ),
+    tool(
+        jobs.RetryJob,
+        "Run a failed job again, and restore the dependent jobs that its failure has canceled. Use it"
+        " after the cause is fixed. The response lists the ids that are restored, and those that are"
+        " still_canceled, usually because of another failed job. Needs a manage credential.",
+        _JOB_ID,
     ),
     tool(
         jobs.CancelJob,
@@ -387,6 +410,8 @@ TOOLS: Final = (
             "error": "Only if the latest error contains this text.",
             "states": "Only in these states.",
             "dry_run": "true: only count.",
+            "restore": "true, for retry: also restore the dependent jobs that the failures have"
+            " canceled. Otherwise the response lists them as still_canceled.",
             "cursor": "From the previous response.",
         },
         hints=Hints(destroys=True),
@@ -394,6 +419,7 @@ TOOLS: Final = (
             "action": one_of(("retry", "cancel", "delete")),
             "states": array_of(one_of(JOB_STATES)),
             "dry_run": SWITCH,
+            "restore": SWITCH,
         },
     ),
     tool(

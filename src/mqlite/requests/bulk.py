@@ -7,6 +7,7 @@ from typing import TypedDict, Unpack
 
 from mqlite.activity import BulkProgress, FailureGroup
 from mqlite.errors import InvalidArgument
+from mqlite.jobs import MAX_LISTED
 from mqlite.requests import checks
 from mqlite.requests.base import Asking, Request
 from mqlite.requests.jobs import JobRef, id_of
@@ -30,6 +31,7 @@ class BulkStep(Request[BulkProgress]):
     expr: str = ""
     dry_run: bool = False
     cursor: str = ""
+    restore: bool = False
 
 
 class BulkOptions(TypedDict, total=False):
@@ -47,6 +49,7 @@ class BulkOptions(TypedDict, total=False):
     properties: dict[str, str]
     expr: str
     dry_run: bool
+    restore: bool
     progress: Callable[[BulkProgress], object]
 
 
@@ -56,6 +59,9 @@ def retry_matching(**options: Unpack[BulkOptions]) -> Asking[int]:
     All given filters must match, and at least one is required: `queue`; a `group` of `failure_groups`,
     or its id; `task`; `error`, a text in the latest error, in any case; `state`, of jobs or messages;
     `jobs_only`; the `workflow` of a job; and `message_id`, `group_id`, `properties` and `expr`, as in `peek`.
+
+    With `restore`, it also restores the dependents that a job's failure has canceled, as `retry_job`
+    does. Without, they stay canceled, and `progress` gets their ids.
 
     It works in transactions of up to 500 messages, oldest first, and leaves out those that arrive
     meanwhile. `progress` is called with the totals after each. A `dry_run` only counts. Raises
@@ -81,15 +87,28 @@ def _steps(action: str, options: BulkOptions) -> Asking[int]:
     progress = options.get("progress")
     if progress is not None and not callable(progress):
         raise InvalidArgument(f"progress must be a function, got {type(progress).__name__}")
-    examined = count = 0
+    total = BulkProgress()
     while True:
         done: BulkProgress = yield request
-        examined, count = examined + done.examined, count + done.count
+        total = _sum(total, done)
         if progress is not None:
-            progress(BulkProgress(examined=examined, count=count, cursor=done.cursor))
+            progress(total)
         if not done.cursor:
-            return count
+            return total.count
         request.cursor = done.cursor
+
+
+def _sum(total: BulkProgress, step: BulkProgress) -> BulkProgress:
+    """A dependent of several failed jobs is restored only by the step that retries the last."""
+    restored = {*step.restored}
+    left = (id_ for id_ in total.still_canceled + step.still_canceled if id_ not in restored)
+    return BulkProgress(
+        examined=total.examined + step.examined,
+        count=total.count + step.count,
+        cursor=step.cursor,
+        restored=tuple(dict.fromkeys(total.restored + step.restored))[:MAX_LISTED],
+        still_canceled=tuple(dict.fromkeys(left))[:MAX_LISTED],
+    )
 
 
 def _first_step(action: str, options: BulkOptions) -> BulkStep:
@@ -114,4 +133,5 @@ def _first_step(action: str, options: BulkOptions) -> BulkStep:
         properties=checks.properties(options.get("properties", {})),
         expr=checks.text(options.get("expr", ""), "expr"),
         dry_run=checks.flag(options.get("dry_run", False), "dry_run"),
+        restore=checks.flag(options.get("restore", False), "restore"),
     )

@@ -39,7 +39,8 @@ def redrive(
     dry_run: bool = False,
 ) -> Request[MoveResult]:
     """Reactivate dead letters, in place or in the `target` queue, oldest first, or only those in
-    `seq_numbers`. A bound of 0 is no bound. `dry_run` only counts them. Raises NotFound."""
+    `seq_numbers`. A bound of 0 is no bound. `dry_run` only counts them. Jobs that a failure has
+    canceled stay canceled, and the result names them; `retry_job` restores them. Raises NotFound."""
     return Redrive(
         queue=queue,
         target=checks.text(target, "target"),

@@ -37,6 +37,7 @@ class JobOptions(MessageFields, total=False):
     after: JobRef | Iterable[JobRef]
     if_failed: bool
     expire_running: bool
+    keep_arguments: bool
 
 
 class JobFields(JobOptions, SendFields, total=False):
@@ -74,6 +75,7 @@ class FindJobs(Request[JobPage]):
     workflow: str = ""
     task: str = ""
     error: str = ""
+    arguments: str = ""
     before_seq: Int64 = 0
     limit: Int64 = 0
 
@@ -81,6 +83,10 @@ class FindJobs(Request[JobPage]):
 class CancelJob(Request[Job]):
     id: str = ""
     reason: str = ""
+
+
+class RetryJob(Request[Job]):
+    id: str = ""
 
 
 class CanceledJobs(WatchRequest[list[str]]):
@@ -117,6 +123,7 @@ def enqueue(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> Asking
     - `if_failed`, with `after`: the job waits until those jobs have ended, and runs only if one
       failed.
     - `expire_running`: False lets an attempt finish if it started before the `ttl` ended.
+    - `keep_arguments`: False keeps the body out of `Job.arguments`, so it is deleted with the message.
 
     Raises NotFound, GroupRequired, MessageTooLarge.
     """
@@ -168,6 +175,7 @@ def _take_options(made: OutJob, fields: JobFields) -> None:
         raise InvalidArgument("max_debounce needs debounce")
     made.if_failed = checks.flag(fields.pop("if_failed", False), "if_failed")
     made.expire_running = checks.flag(fields.pop("expire_running", True), "expire_running")
+    made.keep_arguments = checks.flag(fields.pop("keep_arguments", True), "keep_arguments")
 
 
 def chain(*steps: OutJob | Iterable[OutJob], on_failure: OutJob | None = None) -> list[OutJob]:
@@ -274,17 +282,20 @@ def find_jobs(
     workflow: JobRef = "",
     task: str = "",
     error: str = "",
+    arguments: str = "",
     before_seq: int = 0,
     limit: int = DEFAULT_LISTED,
 ) -> Request[JobPage]:
-    """`list_jobs` that also filters by `task`, and by a text in the `error`. One call examines about
-    10,000 jobs: it may find none, and still return a `next_before_seq` to continue with."""
+    """`list_jobs` that also filters by `task`, and by a text in the `error` or the `arguments`, in
+    any case. One call examines about 10,000 jobs or 32 MiB of arguments: it may find none, and still
+    return a `next_before_seq` to continue with."""
     return FindJobs(
         queue=checks.text(queue, "queue"),
         state=checks.text(state or "", "state"),
         workflow=id_of(workflow, "workflow"),
         task=checks.text(task, "task"),
         error=checks.text(error, "error"),
+        arguments=checks.text(arguments, "arguments"),
         before_seq=checks.bound(before_seq, "before_seq"),
         limit=checks.integer(limit, "limit", 1, MAX_LISTED),
     )
@@ -295,6 +306,15 @@ def cancel_job(job: JobRef, reason: str = "") -> Request[Job]:
     handler loses its lease: an async one is canceled, and a sync one sees `message.canceled`.
     Raises NotFound."""
     return CancelJob(id=id_of(job, "job"), reason=checks.text(reason, "reason"))
+
+
+def retry_job(job: JobRef) -> Request[Job]:
+    """Run a failed job again, with all its attempts, and restore the dependents that its failure has
+    canceled. Returns the job, which names those that are `restored` and `still_canceled`. It also
+    takes a dependent that an earlier `redrive` has left canceled.
+
+    Raises InvalidArgument for any other job, and NotFound, also if the dead letter was deleted."""
+    return RetryJob(id=id_of(job, "job"))
 
 
 def report_progress(

@@ -49,6 +49,7 @@ class TaskDefaults(TypedDict, total=False):
     timeout: Duration | None
     ttl: Duration | None
     retain: Duration
+    keep_arguments: bool
     timezone: str
 
 
@@ -86,6 +87,7 @@ class EnqueueOptions(TypedDict, total=False):
     priority: int
     ttl: Duration | None
     retain: Duration
+    keep_arguments: bool
     id: str
     unique: str
     debounce: Duration | None

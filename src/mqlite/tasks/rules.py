@@ -21,7 +21,7 @@ from mqlite.tasks.options import TaskBehavior
 from mqlite.tasks.retries import RetryPolicy
 
 _JSON: Final = "application/json"
-_OF_EACH_JOB: Final = ("ttl", "retain", "debounce", "max_debounce")
+_OF_EACH_JOB: Final = ("ttl", "retain", "keep_arguments", "debounce", "max_debounce")
 
 
 class JobTemplate(NamedTuple):

@@ -68,6 +68,15 @@ class TaskJob(Generic[V_co]):
         """`cancel` for async callers."""
         return await self._app._connection.run_async(jobs.cancel_job(self.id, reason))
 
+    def retry(self) -> Job:
+        """Run it again after it has failed, and restore the jobs that its failure has canceled.
+        Returns and raises as `retry_job`."""
+        return self._app._connection.run(jobs.retry_job(self.id))
+
+    async def aretry(self) -> Job:
+        """`retry` for async callers."""
+        return await self._app._connection.run_async(jobs.retry_job(self.id))
+
     def _result(self, job: Job) -> V_co:
         if not job.finished:
             raise TimeoutError(f"job {job.id} is still {job.state}")

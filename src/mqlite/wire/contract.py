@@ -225,6 +225,7 @@ TABLE: Final = (
         activity.ListTaskStats, holding("tasks", list[TaskStats]), READ, right="listen or observe"
     ),
     _admin(activity.DrainWorker, responses.Done, REPEATABLE),
+    _admin(jobs.RetryJob, Job, ONCE),
     _admin(bulk.BulkStep, BulkProgress, ONCE),
     _admin(reports.ObserveRecent, Observation, READ, right="observe"),
     _admin(reports.ListRecentStats, holding("queues", list[QueueOverview]), READ, right="observe"),

@@ -195,19 +195,28 @@ class Redriven(Answer[MoveResult]):
 
     moved: int
     complete: bool = True
+    still_canceled: tuple[str, ...] | UnsetType = UNSET
+
+    @classmethod
+    def of(cls, result: MoveResult) -> Self:
+        return cls(result.count, result.complete, result.still_canceled or UNSET)
+
+    def result(self, arrival: Arrival) -> MoveResult:
+        return MoveResult(self.moved, self.complete, self.still_canceled or ())
+
+
+class Purged(Answer[MoveResult]):
+    """The same of Purge."""
+
+    purged: int
+    complete: bool = True
 
     @classmethod
     def of(cls, result: MoveResult) -> Self:
         return cls(result.count, result.complete)
 
     def result(self, arrival: Arrival) -> MoveResult:
-        return MoveResult(self.moved, self.complete)
-
-
-class Purged(Redriven):
-    """The same of Purge."""
-
-    moved: int = msgspec.field(name="purged")
+        return MoveResult(self.purged, self.complete)
 
 
 class BrokerStatus(StoreStatus, kw_only=True, frozen=True, omit_defaults=True):

@@ -7,6 +7,7 @@ from typing import Any, Final
 from mqlite.activity import BulkProgress, FailureGroup, JobAttempt
 from mqlite.cli.command import SEQ, Command, OneOf, flag, option, positional, several, store_command
 from mqlite.cli.connect import Session
+from mqlite.cli.deadletters import dependents, note_still_canceled
 from mqlite.cli.messages import read_properties
 from mqlite.cli.output import Progress, named, shown, span
 from mqlite.cli.times import moment
@@ -92,24 +93,34 @@ _FILTERS: Final = several(
 )
 
 
-def _bulk(action: str, done: str, help: str) -> Command:
+def _bulk(action: str, done: str, help: str, *more: Any) -> Command:
     @store_command(f"bulk {action}", help=f"{help} Needs a filter; all given ones must match.")
-    @_FILTERS
+    @several(_FILTERS, *more)
     def act(session: Session, prop: tuple[str, ...], **given: Any) -> None:
         options: Any = {name: value for name, value in given.items() if value}
+        total = BulkProgress()
         with session.visit() as mq, Progress() as progress:
 
             def show(so_far: BulkProgress) -> None:
+                nonlocal total
+                total = so_far
                 progress.show(f"{so_far.count:,} of {so_far.examined:,} examined")
 
             options |= {"properties": read_properties(prop), "progress": show}
             count = getattr(mq, f"{action}_matching")(**options)
         said = f"would_{action}" if given["dry_run"] else done
-        session.out.done(action=f"bulk-{action}", **{said: count})
+        steps = dependents(session, restored=total.restored, still_canceled=total.still_canceled)
+        session.out.done(action=f"bulk-{action}", **{said: count}, **steps)
+        note_still_canceled(total.still_canceled)
 
     return act
 
 
-retry: Final = _bulk("retry", "retried", "Retry dead letters, and messages that wait for a retry.")
+retry: Final = _bulk(
+    "retry",
+    "retried",
+    "Retry dead letters, and messages that wait for a retry.",
+    flag("--restore", help="also restore the dependents that their failures have canceled"),
+)
 cancel: Final = _bulk("cancel", "canceled", "Cancel unfinished jobs and messages.")
 delete: Final = _bulk("delete", "deleted", "Delete messages and their jobs.")

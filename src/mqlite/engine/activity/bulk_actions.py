@@ -10,15 +10,15 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from mqlite.activity import BulkProgress
 from mqlite.engine.catalog import Queue, existing_queue
-from mqlite.engine.jobs import job_search
-from mqlite.engine.messages import browse, deadletters
+from mqlite.engine.jobs import job_retry, job_search
+from mqlite.engine.messages import browse, deadletters, dependents
 from mqlite.engine.messages.browse import Wanted
 from mqlite.engine.names import check_choice, check_name
 from mqlite.engine.state import chunks, delayed, fifo, job_retention, removal
@@ -26,8 +26,10 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Event, Operation, Plan, QueueById, Statement, Steps, operation
 from mqlite.errors import InvalidArgument
 from mqlite.integers import MAX_INT64
-from mqlite.jobs import JOB_STATES, STATE_OF_JOB, JobPage
+from mqlite.jobs import JOB_STATES, MAX_LISTED, STATE_OF_JOB, JobPage
 from mqlite.model import STATES, PeekedMessage, PeekedMessages
+
+T = TypeVar("T")
 
 CHUNK: Final = 500
 _QUEUES_PER_STEP: Final = 50
@@ -62,19 +64,24 @@ SELECT_IN_WORKFLOW: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_jobs WHERE seq IN (SELECT value FROM json_each(?))
        AND workflow + 0 = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)
 """)
+SELECT_FAILED_JOBS: Final = Sql.no_lock("""
+    SELECT job_id FROM mqlite_jobs WHERE seq IN (SELECT value FROM json_each(?)) AND phase || '' = 'failed'
+""")
 SELECT_LIVE: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
 """)
 
 
 class Selection(msgspec.Struct, frozen=True, kw_only=True):
-    """What an action applies to. `states` are those of jobs or of messages."""
+    """What an action applies to. `states` are those of jobs or of messages. With `restore`, a retry
+    also applies to the canceled dependents."""
 
     queue: str
     states: Sequence[str]
     jobs_only: bool
     workflow: str
     wanted: Wanted
+    restore: bool = False
 
     def has(self, message: PeekedMessage) -> bool:
         """What `wanted` cannot check."""
@@ -133,6 +140,8 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
         selection.queue or selection.states or selection.jobs_only or selection.wanted.searched
     ):
         raise InvalidArgument(f"{action} needs a filter: a queue, group, task, state or error")
+    if selection.restore and action != "retry":
+        raise InvalidArgument(f"restore is an option of retry, not of {action}")
     finished = selection.finished_states() if action == "delete" else ()
     at = _BulkCursor.parse(cursor) if cursor else _BulkCursor((yield _newest()), -len(_FINISHED), 0)
     # Finished jobs come first: deleting a message can finish others, which did not match.
@@ -148,10 +157,11 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
     states = [state for state in _APPLIES_TO[action] if state in asked or not asked]
     wanted = replace(selection.wanted, states=states, explained=True)
     examined = count = 0
+    found: list[dependents.Dependents] = []
     for number, (queue_id, name) in enumerate(queues if states else ()):
         if count or examined >= CHUNK or number == _QUEUES_PER_STEP:
             rest = _BulkCursor(at.newest, queue_id, 0)
-            return BulkProgress(examined=examined, count=count, cursor=str(rest))
+            return _progress(examined, count, found, str(rest))
         first = at.seq if queue_id == at.place else 0
         page: PeekedMessages = yield from browse.peek(name, wanted, first, CHUNK)
         seqs = [
@@ -164,12 +174,44 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
         if seqs and selection.workflow:
             seqs = yield _in_workflow(selection.workflow, seqs)
         examined += page.examined or len(page)
-        apply = partial(_apply, action, queue_id, states)
-        count += len(seqs) if dry_run else (yield from _in_chunks(apply, seqs))
+        if dry_run:
+            count += len(seqs)
+            if seqs and action == "retry":
+                found.append((yield _preview_dependents(seqs, selection.restore)))
+        else:
+            if seqs and selection.restore:
+                yield job_retry.settle_follow_ups()
+            apply = partial(_apply, action, queue_id, states, selection.restore)
+            for changed, steps in (yield from _in_chunks(apply, seqs)):
+                count += changed
+                found.append(steps)
         if 0 < page.next_from_seq <= at.newest:
             rest = _BulkCursor(at.newest, queue_id, page.next_from_seq)
-            return BulkProgress(examined=examined, count=count, cursor=str(rest))
-    return BulkProgress(examined=examined, count=count)
+            return _progress(examined, count, found, str(rest))
+    return _progress(examined, count, found, "")
+
+
+def _progress(
+    examined: int, count: int, found: Sequence[dependents.Dependents], cursor: str
+) -> BulkProgress:
+    restored = dict.fromkeys(id_ for each in found for id_ in each.restored)
+    left = dict.fromkeys(
+        id_ for each in found for id_ in each.still_canceled if id_ not in restored
+    )
+    return BulkProgress(
+        examined=examined,
+        count=count,
+        cursor=cursor,
+        restored=tuple(restored)[:MAX_LISTED],
+        still_canceled=tuple(left)[:MAX_LISTED],
+    )
+
+
+@operation(reads=True)
+def _preview_dependents(seqs: Sequence[int], restore: bool) -> Steps[dependents.Dependents]:
+    """A dry run names only what would stay canceled without `restore`."""
+    rows = [] if restore else (yield Statement(SELECT_FAILED_JOBS, (json.dumps(seqs),)))
+    return (yield from dependents.leave({id_ for (id_,) in rows}, dry_run=True))
 
 
 def _delete_finished(selection: Selection, at: _BulkCursor, dry_run: bool) -> Plan[BulkProgress]:
@@ -182,29 +224,29 @@ def _delete_finished(selection: Selection, at: _BulkCursor, dry_run: bool) -> Pl
     )
     page: JobPage = yield job_search.find_jobs(search, at.seq or at.newest + 1, CHUNK)
     ids = {job.seq_number: job.id for job in page.jobs}
-    count = yield from _in_chunks(partial(_forget, ids, dry_run), [*ids])
+    spare_steps = "canceled" not in selection.finished_states()
+    count = sum((yield from _in_chunks(partial(_forget, ids, dry_run, spare_steps), [*ids])))
     rest = _BulkCursor(at.newest, at.place + (not page.next_before_seq), page.next_before_seq)
     return BulkProgress(examined=page.examined, count=count, cursor=str(rest))
 
 
-def _in_chunks(change: Callable[[list[int]], Steps[int]], seqs: list[int]) -> Plan[int]:
-    """Apply `change` to all `seqs`, in as many transactions as that needs; returns the sum."""
+def _in_chunks(change: Callable[[list[int]], Steps[T]], seqs: list[int]) -> Plan[list[T]]:
+    """Apply `change` to all `seqs`, in as many transactions as that needs; returns their results."""
 
-    def chunk(size: int) -> Operation[tuple[int, int]]:
+    def chunk(size: int) -> Operation[tuple[int, T]]:
         return bulk_chunk(change, seqs[:size])
 
-    total, size = 0, len(seqs)
+    results, size = [], len(seqs)
     while seqs:
         (handled, changed), size = yield from chunks.fitting(chunk, size)
-        total, seqs = total + changed, seqs[handled:]
-    return total
+        results.append(changed)
+        seqs = seqs[handled:]
+    return results
 
 
 @operation()
-def bulk_chunk(
-    change: Callable[[list[int]], Steps[int]], seqs: list[int]
-) -> Steps[tuple[int, int]]:
-    """Returns how many of the `seqs` it has handled, and how many of those it has changed."""
+def bulk_chunk(change: Callable[[list[int]], Steps[T]], seqs: list[int]) -> Steps[tuple[int, T]]:
+    """Returns how many of the `seqs` it has handled, and the result of `change`."""
     handled = yield from chunks.affordable(seqs)
     return handled, (yield from change(seqs[:handled]))
 
@@ -230,26 +272,36 @@ def _in_workflow(job_id: str, seqs: Sequence[int]) -> Steps[list[int]]:
     return [seq for (seq,) in (yield Statement(SELECT_IN_WORKFLOW, (json.dumps(seqs), job_id)))]
 
 
-def _forget(ids: Mapping[int, str], dry_run: bool, seqs: Sequence[int]) -> Steps[int]:
+def _forget(
+    ids: Mapping[int, str], dry_run: bool, spare_steps: bool, seqs: Sequence[int]
+) -> Steps[int]:
     """Delete the jobs that have no message; one with a dead letter goes with that."""
     live = {seq for (seq,) in (yield Statement(SELECT_LIVE, (json.dumps(seqs),)))}
     gone = [ids[seq] for seq in seqs if seq not in live]
-    return len(gone) if dry_run else (yield from job_retention.delete_finished(gone))
+    if dry_run:
+        return len(gone)
+    return (yield from job_retention.delete_finished(gone, spare_steps=spare_steps))
 
 
-def _apply(action: str, queue_id: int, states: Sequence[str], seqs: Sequence[int]) -> Steps[int]:
-    """Change those of the messages that are still in one of the `states`; returns how many."""
+def _apply(
+    action: str, queue_id: int, states: Sequence[str], restore: bool, seqs: Sequence[int]
+) -> Steps[tuple[int, dependents.Dependents]]:
+    """Change those of the messages that are still in one of the `states`; returns how many, and what
+    became of the dependents of retried jobs."""
+    steps = dependents.Dependents([], [])
     queue: Queue | None = yield QueueById(queue_id)
     if queue is None:
-        return 0
+        return 0, steps
     rows = yield Statement(SELECT_THESE, (json.dumps(seqs), queue_id))
     rows = [row for row in rows if row[-1] in states]
     dead = [fifo.ref(row) for row in rows if row[-1] == "dead_lettered"]
     live = [fifo.ref(row) for row in rows if row[-1] != "dead_lettered"]
     if action == "retry":
-        yield from deadletters.revive(queue, [ref.seq for ref in dead])
+        revived = yield from deadletters.revive(queue, [ref.seq for ref in dead])
+        if jobs := {ref.job_id: ref.seq for ref in dead if ref.job_id and ref.seq in revived}:
+            steps = yield from (job_retry.resume(jobs) if restore else dependents.leave(jobs))
         yield from delayed.deliver_now(queue.name, [ref.seq for ref in live]).start()
-        return len(rows)
+        return len(revived) + len(live), steps
     if live:
         yield from removal.finish(queue, live, "canceled", _REASON, keys_only=action == "delete")
         yield Event("canceled", queue_id, len(live))
@@ -258,4 +310,4 @@ def _apply(action: str, queue_id: int, states: Sequence[str], seqs: Sequence[int
         yield Event("purged", queue_id, len(dead))
     if action == "delete":
         yield from job_retention.delete_finished([ref.job_id for ref in live + dead if ref.job_id])
-    return len(rows)
+    return len(rows), steps

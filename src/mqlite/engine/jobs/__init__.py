@@ -1,8 +1,10 @@
-"""Operations on jobs: enqueue, query and cancel."""
+"""Operations on jobs: enqueue, query, cancel and retry."""
 
 from typing import TYPE_CHECKING
 
 from mqlite.runtime.lazy_imports import defer
 
 if not TYPE_CHECKING:
-    __getattr__ = defer(__name__, "job_enqueueing", "job_search", "job_tracking")
+    __getattr__ = defer(
+        __name__, "job_arguments", "job_enqueueing", "job_retry", "job_search", "job_tracking"
+    )

@@ -51,8 +51,8 @@ INSERT_JOB: Final = Sql.write("""
     INSERT INTO mqlite_jobs (
         seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key, concurrency,
         rate, per_ms, workflow, step, waiting_for, followed, enqueued_at, retain_ms, if_failed,
-        expire_running, debounce_key, call_id)
-    VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
+        expire_running, debounce_key, call_id, keep_arguments)
+    VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 """)
 SELECT_CALLS: Final = Sql.no_lock(
     "SELECT job_id, call_id FROM mqlite_jobs WHERE job_id IN (SELECT value FROM json_each(?))"
@@ -96,7 +96,7 @@ def enqueue(wanted: Sequence[OutJob], max_bytes: int, call_id: int = 0) -> Opera
 
 
 def _is_plain(job: OutJob) -> bool:
-    return job.expire_running and not (job.unique or job.limit or job.after)
+    return job.expire_running and job.keep_arguments and not (job.unique or job.limit or job.after)
 
 
 def _enqueue(wanted: Sequence[OutJob], max_bytes: int, call_id: int) -> Steps[list[Job]]:
@@ -172,6 +172,7 @@ def _insert(
                 *(now, job.retain_ms or DEFAULT_RETAIN_MS, int(job.if_failed)),
                 int(job.expire_running),
                 *(unique_jobs.plain_key(job.unique) if job.debounce_ms else "", call_id),
+                int(job.keep_arguments),
             )
         )
         if (position.waiting_for or job.limit) and _shape(job, now).visible_at == now:

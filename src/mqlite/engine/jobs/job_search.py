@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from mqlite.engine.catalog import SELECT_QUEUES, existing_queue, resolve_queue
+from mqlite.engine.jobs import job_arguments
 from mqlite.engine.jobs.job_tracking import COLUMNS, JOBS, job_in
 from mqlite.engine.messages import browse
 from mqlite.engine.names import check_choice, check_name
@@ -49,19 +50,20 @@ SELECT_LOCKED: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages WHERE state = 'locked' AND +seq < ? ORDER BY +seq DESC LIMIT ?
 """)
 SELECT_THESE: Final = Sql.no_lock(f"""
-    SELECT {COLUMNS} FROM {JOBS}
+    SELECT {job_arguments.COST}, {COLUMNS} FROM {JOBS}
      WHERE j.seq IN (SELECT value FROM json_each(?)) AND ? IN ('', j.queue_name) AND ? IN ('', j.subject)
 """)
 
 
 class JobFilter(msgspec.Struct, frozen=True, kw_only=True):
-    """An empty field matches every job. `error` is a part of the job's, in any case."""
+    """An empty field matches every job. `error` and `arguments` are parts of the job's, in any case."""
 
     queue: str = ""
     state: str = ""
     workflow: str = ""
     task: str = ""
     error: str = ""
+    arguments: str = ""
 
 
 @operation(reads=True)
@@ -86,22 +88,46 @@ def _search(wanted: JobFilter, before: int, limit: int, most: int) -> Steps[JobP
     limit = min(limit, MAX_LISTED) if limit > 0 else DEFAULT_LISTED
     page = JobPage(next_before_seq=before or MAX_INT64)
     size, error = limit + 1, wanted.error.casefold()
-    while page.next_before_seq and len(page.jobs) < limit and page.examined < most:
+    costs: dict[int, int] = {}
+    budget = job_arguments.READ_BYTES
+    while page.next_before_seq and len(page.jobs) < limit and page.examined < most and budget > 0:
         seqs = yield from _candidates(wanted, page.next_before_seq, size, narrow=page.examined > 0)
         rows = yield Statement(SELECT_THESE, (json.dumps(seqs), wanted.queue, wanted.task))
-        jobs = [*map(job_in, rows)]
+        jobs = [job_in(row[1:]) for row in rows]
+        costs |= {job.seq_number: row[0] for job, row in zip(jobs, rows, strict=True)}
         jobs = [j for j in jobs if wanted.state in ("", j.state) and error in j.error.casefold()]
-        page.jobs += sorted(jobs, key=lambda job: -job.seq_number)
-        page.examined += len(seqs)
+        jobs.sort(key=lambda job: -job.seq_number)
         page.next_before_seq = seqs[-1] if len(seqs) == size else 0
+        if wanted.arguments:
+            read, budget = yield from _read_arguments(jobs, costs, budget)
+            if read < len(jobs):
+                page.next_before_seq = jobs[read - 1].seq_number
+            jobs = [job for job in jobs[:read] if job_arguments.contain(job, wanted.arguments)]
+        page.jobs += jobs
+        page.examined += sum(seq >= page.next_before_seq for seq in seqs)
         size = max(min(4 * size, _WINDOW), size)
     if len(page.jobs) > limit:
         del page.jobs[limit:]
         page.next_before_seq = page.jobs[-1].seq_number
+    if not wanted.arguments:
+        read, _ = yield from _read_arguments(page.jobs, costs, budget)
+        for job in page.jobs[read:]:
+            job.arguments_cut = costs[job.seq_number] > 0
     any_job = Statement(SELECT_LATEST["queue"], (wanted.queue, MAX_INT64, 1))
     if wanted.queue and not page.jobs and not (yield any_job):
         yield from existing_queue(wanted.queue)
     return page
+
+
+def _read_arguments(jobs: list[Job], costs: dict[int, int], budget: int) -> Steps[tuple[int, int]]:
+    """Give the first jobs their arguments, until the budget is used up. Returns how many have them,
+    and the bytes that are left."""
+    read = 0
+    while read < len(jobs) and budget > 0:
+        budget -= costs[jobs[read].seq_number]
+        read += 1
+    yield from job_arguments.read([job for job in jobs[:read] if costs[job.seq_number]])
+    return read, budget
 
 
 def _candidates(wanted: JobFilter, before: int, size: int, *, narrow: bool) -> Steps[list[int]]:

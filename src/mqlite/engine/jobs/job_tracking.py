@@ -9,11 +9,12 @@ from typing import Final
 import msgspec
 
 from mqlite.engine.catalog import Queue, existing_queue
+from mqlite.engine.jobs import job_arguments
 from mqlite.engine.messages import settle
 from mqlite.engine.messages.deliveries import cancel_live
 from mqlite.engine.messages.readiness import check_names
 from mqlite.engine.names import check_name
-from mqlite.engine.state import failure_history, fifo, removal
+from mqlite.engine.state import canceled_steps, failure_history, fifo, removal
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Last, Many, QueueById, Row, Statement, Steps, operation
 from mqlite.errors import InvalidArgument, NotFound
@@ -45,7 +46,7 @@ COLUMNS: Final = ", ".join(_LISTED.values())
 JOBS: Final = "mqlite_jobs AS j LEFT JOIN mqlite_messages AS m ON m.seq = j.seq"
 
 SELECT_JOB: Final = Sql.no_lock(
-    f"SELECT j.error, j.result, {COLUMNS} FROM {JOBS} WHERE j.job_id = ?"
+    f"SELECT j.error, j.result, {job_arguments.STORED}, {COLUMNS} FROM {JOBS} WHERE j.job_id = ?"
 )
 SELECT_JOBS: Final = Sql.no_lock(f"""
     SELECT {COLUMNS} FROM {JOBS} WHERE j.job_id IN (SELECT value FROM json_each(?))
@@ -58,6 +59,9 @@ SELECT_UNFINISHED: Final = Sql.for_update(f"""
      WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = ? AND j.forget_at = 0)
        AND state <> 'dead_lettered'
 """)
+LOCK_CANCELED: Final = Sql.write(
+    "UPDATE mqlite_jobs SET former_key = '' WHERE seq = ? AND phase = 'canceled' RETURNING seq"
+)
 SELECT_INTERRUPTED: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_jobs WHERE queue_id = ? AND lease_until > ? AND lease_until > 0
 """)
@@ -94,8 +98,9 @@ def get_job(job_id: str) -> Steps[Job]:
     rows = yield Statement(SELECT_JOB, (job_id,))
     if not rows:
         raise no_job(job_id)
-    job = job_in(rows[0][2:])
-    job.error, result = rows[0][:2]
+    job = job_in(rows[0][3:])
+    job.error, result, arguments = rows[0][:3]
+    job_arguments.fill(job, arguments)
     if result is not None:
         job.result = msgspec.json.decode(result)
     if job.step:
@@ -105,16 +110,23 @@ def get_job(job_id: str) -> Steps[Job]:
 
 @operation(settles=True)
 def cancel_job(job_id: str, reason: str) -> Steps[Job]:
-    """End a job, whoever works on it; one that has ended stays as it is. Raises InvalidArgument,
-    NotFound."""
+    """End a job, whoever works on it; one that has ended stays as it is, but no retry restores it
+    any more. Raises InvalidArgument, NotFound."""
     check_name(job_id, "id")
-    for row in (yield Statement(SELECT_UNFINISHED, (job_id,))):
+    unfinished = yield Statement(SELECT_UNFINISHED, (job_id,))
+    for row in unfinished:
         queue: Queue | None = yield QueueById(row[-1])
         if queue is None:
             yield from removal.discard([fifo.ref(row)])
         else:
             yield from cancel_live(queue, fifo.ref(row), reason)
-    return (yield from get_job(job_id).start())
+    job = yield from get_job(job_id).start()
+    if job.step and job.state == "canceled" and not unfinished:
+        # The lock comes first, because a concurrent retry may be restoring the job.
+        if not (yield Statement(LOCK_CANCELED, (job.seq_number,))):
+            return (yield from cancel_job(job_id, reason).start())
+        yield from canceled_steps.drop([job.seq_number])
+    return job
 
 
 @operation(reads=True)

@@ -10,7 +10,7 @@ two more forms next to the plain key:
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -86,6 +86,10 @@ class ScreenedJobs(NamedTuple):
 def plain_key(stored: str) -> str:
     """The key that a debounced job was given."""
     return stored.partition("\t")[0]
+
+
+def lock_keys(keys: Iterable[_Key]) -> Statement:
+    return Statement(LOCK_KEYS, (json.dumps([f"{id_} {key}" for id_, key in keys]),))
 
 
 def debounce_delay(job: OutJob, waited_ms: int = 0) -> int:
@@ -188,7 +192,7 @@ class _StoredKeys:
         to_write = [key for job, key in wanted if job.debounce_ms or not self.stand_in(job, key)]
         if not to_write:
             return
-        yield Statement(LOCK_KEYS, (json.dumps([f"{id_} {key}" for id_, key in to_write]),))
+        yield lock_keys(to_write)
         yield from self._read(to_write)
         newest = [self._postponable(job, key) for job, key in wanted if job.debounce_ms]
         if seqs := [holder.seq for holder in newest if holder]:

@@ -6,7 +6,7 @@ import json
 from typing import Final
 
 from mqlite.engine import content
-from mqlite.engine.state import chunks, failure_history, finished, removal
+from mqlite.engine.state import canceled_steps, chunks, failure_history, finished, removal
 from mqlite.engine.state.fifo import IN_STATE, REF, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, UNLOCKED, Many, Plan, Statement, Steps, operation
@@ -164,6 +164,8 @@ def drop_orphans() -> Plan[None]:
         after = 0
         while after := (yield drop_orphans_of(table, after)):
             pass
+    while (yield canceled_steps.drop_orphaned_steps()):
+        pass
     yield from forget_receipts(all_of_them=True)
 
 

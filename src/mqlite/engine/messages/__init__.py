@@ -11,6 +11,7 @@ if not TYPE_CHECKING:
         "browse",
         "deadletters",
         "deliveries",
+        "dependents",
         "delivery_status",
         "publishing",
         "receive",

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
 from mqlite.durations import MAX_MS
 from mqlite.engine import columns
 from mqlite.engine.catalog import Queue, existing_queue
+from mqlite.engine.messages import dependents
 from mqlite.engine.messages.browse import COUNT
 from mqlite.engine.state import chunks, failure_history, fifo, job_state, removal, superseded
 from mqlite.engine.state.fifo import REF, REF_WIDTH, MessageRef
@@ -30,9 +31,11 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import Canceled, InvalidArgument, MqliteError
+from mqlite.jobs import MAX_LISTED
 from mqlite.model import MoveResult
 
 CHUNK: Final = 500
+_PREVIEWED: Final = 10_000
 
 SELECT_DEAD: Final = Sql.skip_locked(f"""
     SELECT {REF}, enqueued_at, group_id FROM mqlite_messages
@@ -55,6 +58,15 @@ COUNT_THESE: Final = Sql.no_lock("""
     SELECT count(*) FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'dead_lettered'
        AND enqueued_at < ?
+""")
+SELECT_DEAD_JOBS: Final = Sql.no_lock("""
+    SELECT job_id FROM mqlite_messages
+     WHERE queue_id = ? AND state = 'dead_lettered' AND enqueued_at < ? ORDER BY seq LIMIT ?
+""")
+SELECT_THESE_DEAD_JOBS: Final = Sql.no_lock("""
+    SELECT job_id FROM mqlite_messages
+     WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'dead_lettered'
+       AND enqueued_at < ? ORDER BY +seq LIMIT ?
 """)
 REVIVE: Final = Sql.write("""
     UPDATE mqlite_messages
@@ -92,11 +104,12 @@ class Scope(NamedTuple):
 
 class Chunk(NamedTuple):
     """What one transaction of a plan did: the number of messages, where the next one starts, and
-    whether there is one."""
+    whether there is one. `still_canceled` are the dependents that a redrive has left."""
 
     number: int
     after: int
     more: bool
+    still_canceled: Sequence[str] = ()
 
 
 def redrive(
@@ -150,12 +163,28 @@ def preview(
     limit: int = 0,
     older_than_ms: int = 0,
     chosen: Iterable[int] | None = None,
+    redrive: bool = False,
 ) -> Plan[MoveResult]:
     """How many dead letters a redrive or purge would mean. Raises as they do."""
     _check_bounds(max=limit, older_than_ms=older_than_ms)
     scope: Scope = yield survey(queue_name, target, older_than_ms, chosen)
     number: int = yield count(queue_name, scope)
-    return MoveResult(min(number, limit) if limit else number)
+    number = min(number, limit) if limit else number
+    left: list[str] = (yield _dependents(queue_name, scope, number)) if redrive and number else []
+    return MoveResult(number, still_canceled=tuple(left[:MAX_LISTED]))
+
+
+@operation(reads=True)
+def _dependents(queue_name: str, scope: Scope, number: int) -> Steps[list[str]]:
+    """What a redrive would leave canceled, judged by its first dead letters."""
+    queue = yield from existing_queue(queue_name)
+    bounds = queue.id, scope.before, min(number, _PREVIEWED)
+    if scope.chosen is None:
+        rows = yield Statement(SELECT_DEAD_JOBS, bounds)
+    else:
+        rows = yield Statement(SELECT_THESE_DEAD_JOBS, (json.dumps(scope.chosen), *bounds))
+    ids = {id_ for (id_,) in rows if id_}
+    return (yield from dependents.leave(ids, dry_run=True)).still_canceled
 
 
 @operation(reads=True)
@@ -184,21 +213,23 @@ def _move(
     """Run chunk after chunk. Once something was moved, a failure or a stop ends the plan with
     what was done, so that the count is not lost."""
     moved, after, more, size = 0, 0, True, min(rate or CHUNK, CHUNK)
+    left: tuple[str, ...] = ()
     try:
         while more and (not limit or moved < limit):
             wanted = min(size, limit - moved) if limit else size
             done, fitted = yield from chunks.fitting(partial(chunk, scope, after), wanted)
             size = fitted if fitted < wanted else size
             moved, after, more = moved + done.number, done.after, done.more
+            left = tuple(dict.fromkeys((*left, *done.still_canceled)))[:MAX_LISTED]
             if rate and more:
                 yield Pause(1000 * max(done.number, 1) // rate)
     except Canceled:
-        return MoveResult(moved, complete=False)
+        return MoveResult(moved, False, left)
     except MqliteError:
         if not moved:
             raise
-        return MoveResult(moved, complete=False)
-    return MoveResult(moved)
+        return MoveResult(moved, False, left)
+    return MoveResult(moved, True, left)
 
 
 @operation()
@@ -224,13 +255,16 @@ def redrive_chunk(
 ) -> Steps[Chunk]:
     queue = yield from existing_queue(queue_name)
     selected = yield from _select(queue, scope, after, limit)
-    if selected.refs:
-        if target:
-            yield from _move_over((yield from existing_queue(target)), selected)
-        else:
-            yield from _revive(queue, selected)
-        yield Event("redriven", queue.id, len(selected.refs))
-    return selected.chunk
+    if not selected.refs:
+        return selected.chunk
+    if target:
+        replaced = yield from _move_over((yield from existing_queue(target)), selected)
+    else:
+        replaced = yield from _revive(queue, selected)
+    yield Event("redriven", queue.id, len(selected.refs))
+    left = yield from dependents.leave({ref.job_id for ref in selected.refs if ref.job_id})
+    number = len(selected.refs) - len(replaced)
+    return selected.chunk._replace(number=number, still_canceled=left.still_canceled)
 
 
 @operation()
@@ -279,17 +313,20 @@ def _selected(rows: list[Row], chunk: Chunk) -> Selected:
 
 
 def revive(queue: Queue, seqs: Iterable[int]) -> Steps[set[int]]:
-    """Make these messages active again, where they are dead letters of the queue; answers which
-    were."""
+    """Make these messages active again, where they are dead letters of the queue; returns those
+    that run again, which a superseded job does not."""
     rows = yield Statement(SELECT_THESE_DEAD, (json.dumps([*seqs]), queue.id))
     found = {row[0] for row in rows}
-    if found:
-        yield from _revive(queue, _selected(rows, Chunk(len(rows), 0, False)))
-        yield Event("redriven", queue.id, len(found))
-    return found
+    if not found:
+        return found
+    selected = _selected(rows, Chunk(len(rows), 0, False))
+    replaced = yield from _revive(queue, selected)
+    yield Event("redriven", queue.id, len(found))
+    return {ref.seq for ref in selected.refs if ref.job_id not in replaced}
 
 
-def _revive(queue: Queue, selected: Selected) -> Steps[None]:
+def _revive(queue: Queue, selected: Selected) -> Steps[Collection[str]]:
+    """Returns the ids of the jobs that are canceled instead, because they were superseded."""
     now: int = yield NOW
     seqs = _seqs(selected)
     strict, sort_at = queue.strict, queue.sort_at(now)
@@ -300,12 +337,14 @@ def _revive(queue: Queue, selected: Selected) -> Steps[None]:
     yield from _enter(queue, selected, sum(row[0] for row in rows))
     jobs = {ref.job_id: ref.seq for ref in selected.refs if ref.job_id}
     yield from job_state.reopen(queue, jobs)
-    yield from superseded.cancel_replaced([*jobs.values()])
+    replaced = yield from superseded.successors([*jobs.values()])
+    yield from superseded.cancel(replaced)
+    return replaced
 
 
-def _move_over(target: Queue, selected: Selected) -> Steps[None]:
+def _move_over(target: Queue, selected: Selected) -> Steps[Collection[str]]:
     """New messages in the target, with the same content; the originals go in the same
-    transaction."""
+    transaction. Returns what `_revive` returns."""
     now: int = yield NOW
     seqs = _seqs(selected)
     strict, sort_at = target.strict, target.sort_at(now)
@@ -317,6 +356,7 @@ def _move_over(target: Queue, selected: Selected) -> Steps[None]:
     yield from job_state.reopen(target, {id_: seq for id_, seq in copies if id_})
     yield from failure_history.forget_all(selected.refs)
     yield from superseded.cancel(replaced)
+    return replaced
 
 
 def _enter(queue: Queue, selected: Selected, unlined: int) -> Steps[None]:

@@ -47,6 +47,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument
+from mqlite.jobs import MAX_ARGUMENT_BYTES
 from mqlite.model import MAX_DEFERRED_BATCH, RESPONSE_BODY_BYTES, Lease, MessageData, ReceiveMode
 
 _READY: Final = """
@@ -445,7 +446,10 @@ def _take(
         yield from restoring.keep_keys(queue, deleted, refs, now)
         yield from removal.gone(queue.id, refs)
         if of_jobs := [each.message for each in deleted if each.message.job_id]:
-            yield Many(job_state.KEEP_ATTEMPTS, [(m.delivery_count, m.seq_number) for m in of_jobs])
+            kept = [
+                (m.delivery_count, m.body[: MAX_ARGUMENT_BYTES + 1], m.seq_number) for m in of_jobs
+            ]
+            yield Many(job_state.KEEP_ATTEMPTS, kept)
             yield from removal.end_jobs(refs, "completed")
         taken.taken += deleted
         taken.extend(each.message for each in deleted)

@@ -8,6 +8,7 @@ if not TYPE_CHECKING:
     __getattr__ = defer(
         __name__,
         "admission",
+        "canceled_steps",
         "dedup",
         "delayed",
         "failure_history",

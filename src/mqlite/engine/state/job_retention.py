@@ -1,4 +1,4 @@
-"""Deletes finished jobs, unless a redrive or a dependent job may still need them."""
+"""Deletes finished jobs, unless a retry or a dependent job may still need them."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import json
 from collections.abc import Sequence
 from typing import Final
 
-from mqlite.engine.state import chunks, failure_history
+from mqlite.engine.state import canceled_steps, chunks, failure_history
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, Statement, Steps, operation
+from mqlite.engine.steps import NOW, Many, Statement, Steps, operation
 
 CHUNK: Final = 500
 _KEPT_ON_MS: Final = 3600 * 1000
@@ -27,12 +27,13 @@ KEEP_ON: Final = Sql.write(f"""
          WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL)
     RETURNING job_id
 """)
+PUT_OFF: Final = Sql.write(f"UPDATE mqlite_jobs SET forget_at = ? WHERE {_NAMED}")
 # The addition keeps newer versions of SQLite from scanning the index of finished jobs.
 SELECT_SETTLED: Final = Sql.skip_locked(f"""
     SELECT job_id FROM mqlite_jobs WHERE {_NAMED} AND forget_at + 0 > 0 AND lease_until <= ?
 """)
 FORGET: Final = (
-    Sql.write(f"DELETE FROM mqlite_jobs WHERE {_NAMED} RETURNING seq"),
+    Sql.write(f"DELETE FROM mqlite_jobs WHERE {_NAMED} RETURNING seq, step"),
     Sql.write(f"DELETE FROM mqlite_dependencies WHERE {_NAMED}"),
 )
 
@@ -40,28 +41,32 @@ FORGET: Final = (
 @operation()
 def forget_jobs(limit: int = CHUNK) -> Steps[int]:
     """Delete jobs that were retained for as long as they asked; returns how many were that old, or
-    `limit` if it has left some for the next chunk. One stays while it can be redriven, or another may
-    still ask for its result."""
+    `limit` if it has left some for the next chunk. One stays while it can be redriven or restored, or
+    another may still ask for its result."""
     now: int = yield NOW
     old = yield Statement(SELECT_OLD, (now, limit))
     number = yield from chunks.affordable([seq for seq, _ in old])
-    yield from _forget({id_ for _, id_ in old[:number]}, now)
+    yield from _forget({id_ for _, id_ in old[:number]}, now, spare_steps=True)
     return limit if number < len(old) else number
 
 
-def delete_finished(ids: Sequence[str]) -> Steps[int]:
+def delete_finished(ids: Sequence[str], *, spare_steps: bool = False) -> Steps[int]:
     """Delete finished jobs now; returns how many. One stays as in `forget_jobs`, and while a worker
-    may not know that it was canceled."""
+    may not know that it was canceled. Only with `spare_steps` does it stay for a retry's sake."""
     now: int = yield NOW
     rows = (yield Statement(SELECT_SETTLED, (json.dumps(ids), now))) if ids else []
-    return (yield from _forget({id_ for (id_,) in rows}, now))
+    return (yield from _forget({id_ for (id_,) in rows}, now, spare_steps=spare_steps))
 
 
-def _forget(ids: set[str], now: int) -> Steps[int]:
+def _forget(ids: set[str], now: int, *, spare_steps: bool) -> Steps[int]:
+    if spare_steps and (needed := (yield from canceled_steps.needed(ids))):
+        yield Many(PUT_OFF, [(now + _KEPT_ON_MS, json.dumps([*needed]))])
+        ids = ids - needed
     if not ids:
         return 0
     kept = yield Statement(KEEP_ON, (now + _KEPT_ON_MS, json.dumps([*ids])))
     gone = json.dumps([*ids - {id_ for (id_,) in kept}])
     deleted, *_ = yield tuple(Statement(sql, (gone,)) for sql in FORGET)
-    yield from failure_history.forget([seq for (seq,) in deleted])
+    yield from canceled_steps.drop([seq for seq, step in deleted if step])
+    yield from failure_history.forget([seq for seq, _ in deleted])
     return len(deleted)

@@ -16,6 +16,7 @@ from typing import Final, Literal, NamedTuple, get_args
 import msgspec
 
 from mqlite.activity import AttemptReport
+from mqlite.engine import content
 from mqlite.engine.catalog import Queue
 from mqlite.engine.state import admission, failure_history, follow_ups, job_limits
 from mqlite.engine.state.failure_history import SMALL_BYTES
@@ -35,6 +36,7 @@ from mqlite.engine.steps import (
     Steps,
 )
 from mqlite.errors import Unavailable
+from mqlite.jobs import MAX_ARGUMENT_BYTES
 from mqlite.model import MAX_WAIT_MS
 
 _DEEP: Final = 16
@@ -43,6 +45,8 @@ _SHORT_RESULT_BYTES: Final = 256
 """Such results are written by `END`, as one JSON text that SQLite searches for every row."""
 _KEYED_ROWS: Final = 48
 """SQLite searches a JSON object linearly, for each row: so many rows share one."""
+_SPARE_BYTES: Final = 16 * 1024 * 1024
+"""With less space than this, arguments are dropped, so that finishing jobs frees the disk."""
 
 Ending = Literal["completed", "failed", "canceled"]
 ENDINGS: Final = get_args(Ending)
@@ -57,6 +61,10 @@ PHASE: Final = """(
 it is a standby: see `admission`."""
 _THESE: Final = "seq IN (SELECT value FROM json_each(?))"
 _OF_MESSAGE: Final = "(SELECT m.{} FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)"
+ARGUMENTS: Final = f"""(
+    SELECT substr({content.BODY}, 1, {MAX_ARGUMENT_BYTES + 1})
+      FROM mqlite_messages AS b WHERE b.seq = {{}}.seq)"""
+"""The start of the body of the job with this alias. The extra byte shows that there is more."""
 DECIDE: Final = Sql.write(f"""
     UPDATE mqlite_jobs
        SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'
@@ -82,7 +90,8 @@ POSTPONE: Final = Sql.write(
 REOPEN: Final = Sql.write("""
     UPDATE mqlite_jobs
        SET seq = ?1, queue_id = ?2, queue_name = ?3, finished_at = 0, forget_at = 0, progress = 0,
-           note = '', error = '', debounce_key = CASE WHEN queue_id = ?2 THEN debounce_key ELSE '' END
+           note = '', error = '', arguments = NULL,
+           debounce_key = CASE WHEN queue_id = ?2 THEN debounce_key ELSE '' END
      WHERE job_id = ?4
 """)
 KEEP_RESULT: Final = Sql.write("UPDATE mqlite_jobs SET result = ? WHERE seq = ? AND forget_at = 0")
@@ -90,7 +99,7 @@ SELECT_FREED: Final = Sql.no_lock(f"""
     SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
      WHERE {_THESE} AND 0 = (SELECT retain_completed_ms FROM mqlite_queues WHERE id = queue_id)
 """)
-KEEP_ATTEMPTS: Final = Sql.write("UPDATE mqlite_jobs SET attempts = ? WHERE seq = ?")
+KEEP_ATTEMPTS: Final = Sql.write("UPDATE mqlite_jobs SET attempts = ?, arguments = ? WHERE seq = ?")
 """For a job whose message is deleted before it ends."""
 END: Final = Sql.write(
     f"""
@@ -98,6 +107,9 @@ END: Final = Sql.write(
        SET phase = ?, error = ?, finished_at = ?, forget_at = ? + retain_ms, unique_key = '',
            waiting_for = 0, attempts = coalesce({_OF_MESSAGE.format("delivery_count")}, attempts),
            lease_until = CASE WHEN ? = 1 THEN coalesce({_OF_MESSAGE.format("locked_until")}, 0) ELSE 0 END,
+           former_key = CASE WHEN ? = 1 THEN unique_key ELSE '' END,
+           arguments = CASE WHEN keep_arguments = ?
+                            THEN coalesce({ARGUMENTS.format("mqlite_jobs")}, arguments) END,
            result = coalesce(CAST(json_extract(?, '$."' || seq || '"') AS BLOB), result),
            last_attempt = json_extract(?, '$."' || seq || '"')
      WHERE {_THESE} AND forget_at = 0
@@ -383,7 +395,8 @@ def _record(
     if not seqs:
         return []
     now: int = yield NOW
-    interrupts = int(ending == "canceled")
+    has_space = yield HasSpace(_SPARE_BYTES + len(seqs) * MAX_ARGUMENT_BYTES)
+    flags = int(ending == "canceled"), int(ending != "completed"), 1 if has_space else -1
     reports, results = reports or {}, results or {}
     size = _KEYED_ROWS if reports or results else len(seqs)
     statements = []
@@ -392,7 +405,7 @@ def _record(
         timings = {seq: failure_history.timing(reports[seq]) for seq in some if seq in reports}
         kept = {seq: results[seq] for seq in some if seq in results}
         keyed = [msgspec.json.encode(each).decode() for each in (kept, timings, some)]
-        statements.append(Statement(END, (ending, error, now, now, interrupts, *keyed)))
+        statements.append(Statement(END, (ending, error, now, now, *flags, *keyed)))
     found = [(yield statements[0])] if len(statements) == 1 else (yield tuple(statements))
     ended = [_Ended(*row) for row in sorted(chain.from_iterable(found))]
     for job in ended:

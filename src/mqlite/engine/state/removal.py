@@ -9,7 +9,7 @@ from typing import Final, Literal
 from mqlite.activity import AttemptReport
 from mqlite.engine import content
 from mqlite.engine.catalog import Queue
-from mqlite.engine.state import failure_history, fifo, finished, job_state
+from mqlite.engine.state import canceled_steps, failure_history, fifo, finished, job_state
 from mqlite.engine.state.fifo import MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Event, Many, Steps
@@ -70,6 +70,7 @@ def end_jobs(
 
 def remove_canceled(by_queue: Mapping[int, Sequence[MessageRef]]) -> Steps[None]:
     """Delete the messages of jobs that were canceled because one before them did not complete."""
+    yield from canceled_steps.keep([ref.seq for refs in by_queue.values() for ref in refs])
     for queue_id, refs in by_queue.items():
         yield from remove(queue_id, refs)
         yield Event("canceled", queue_id, len(refs))

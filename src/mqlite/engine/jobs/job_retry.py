@@ -1,0 +1,239 @@
+"""Reruns failed jobs, and restores the steps that their failures have canceled."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from mqlite.engine import columns
+from mqlite.engine.catalog import Queue
+from mqlite.engine.jobs import job_enqueueing, job_tracking, unique_jobs
+from mqlite.engine.messages import deadletters, dependents
+from mqlite.engine.messages.dependents import CanceledStep, Dependents
+from mqlite.engine.names import check_name
+from mqlite.engine.state import (
+    canceled_steps,
+    fifo,
+    follow_up_runner,
+    job_state,
+    removal,
+    superseded,
+)
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    ACTIVATION_DUE,
+    NOW,
+    Due,
+    Event,
+    Many,
+    Plan,
+    QueueById,
+    Statement,
+    Steps,
+    operation,
+)
+from mqlite.errors import InvalidArgument, NotFound
+from mqlite.jobs import MAX_LISTED, Job
+
+_THESE: Final = "seq IN (SELECT value FROM json_each(?))"
+
+SELECT_JOB: Final = Sql.no_lock("SELECT seq, phase, queue_id FROM mqlite_jobs WHERE job_id = ?")
+SELECT_FORMER_KEYS: Final = Sql.no_lock(f"""
+    SELECT seq, queue_id, former_key FROM mqlite_jobs
+     WHERE {_THESE} AND former_key <> '' AND debounce_key = ''
+""")
+SELECT_HOLDER: Final = Sql.no_lock(
+    "SELECT seq FROM mqlite_jobs WHERE queue_id = ?1 AND unique_key = ?2 AND unique_key <> ''"
+)
+RETAKE_KEYS: Final = Sql.write(
+    f"UPDATE mqlite_jobs SET unique_key = former_key WHERE {_THESE} AND forget_at + 0 = 0"
+)
+_IS_LATER: Final = "CASE WHEN visible_at > ? THEN 'scheduled' ELSE 'deferred' END"
+RESTORE_MESSAGES: Final = Sql.write(f"""
+    INSERT INTO mqlite_messages (
+        seq, queue_id, state, line, head, sort_at, visible_at, enqueued_at, ttl_ms, expires_at, job_id,
+        {columns.SENT})
+    SELECT seq, ?, {_IS_LATER}, CASE WHEN ? = 1 THEN '' ELSE group_id END,
+           CASE WHEN ? = 1 OR group_id IS NOT NULL THEN 0 ELSE 1 END,
+           visible_at, visible_at, enqueued_at, ttl_ms, 0,
+           (SELECT j.job_id FROM mqlite_jobs AS j WHERE j.seq = f.seq), {columns.SENT}
+      FROM mqlite_finished AS f WHERE {_THESE}
+    RETURNING state, visible_at
+""")
+RESTORE_JOBS: Final = Sql.write(f"""
+    UPDATE mqlite_jobs
+       SET phase = (SELECT CASE WHEN m.state = 'scheduled' THEN 'open' ELSE 'blocked' END
+                      FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
+           waiting_for = (
+                SELECT count(*) FROM mqlite_dependencies AS d WHERE d.job_id = mqlite_jobs.job_id),
+           finished_at = 0, forget_at = 0, error = '', arguments = NULL
+     WHERE {_THESE}
+""")
+"""They wait for all their predecessors, until `job_state.recount` subtracts those that have ended."""
+
+
+def retry_job(job_id: str) -> Plan[Job]:
+    """Rerun a failed job with its dependents, or restore a canceled step whose predecessors were
+    redriven. Raises InvalidArgument for any other job, and NotFound."""
+    check_name(job_id, "id")
+    yield settle_follow_ups()
+    job: Job = yield _retry_job(job_id)
+    return job
+
+
+@operation(optimistic=True)
+def settle_follow_ups() -> Steps[None]:
+    """Precedes a retry. A committed transaction may have left steps to cancel, or workflows to join."""
+    yield from follow_up_runner.run_due(waits=True).start()
+
+
+@operation()
+def _retry_job(job_id: str) -> Steps[Job]:
+    if not (rows := (yield Statement(SELECT_JOB, (job_id,)))):
+        raise job_tracking.no_job(job_id)
+    [(seq, phase, queue_id)] = rows
+    done = None
+    if phase == "failed":
+        if successor := (yield from superseded.successors([seq])).get(job_id):
+            raise InvalidArgument(
+                f"job {job_id!r} cannot be retried: job {successor!r}, a later call with its"
+                " debounce key, has replaced it"
+            )
+        queue: Queue | None = yield QueueById(queue_id)
+        if queue is not None and (yield from deadletters.revive(queue, [seq])):
+            done = yield from resume({job_id: seq})
+    elif phase == "canceled":
+        done = yield from resume({job_id: seq})
+    job = yield from job_tracking.get_job(job_id).start()
+    if done is None or job.state == "canceled":
+        raise _refusal(job)
+    job.restored = [id_ for id_ in done.restored if id_ != job_id][:MAX_LISTED]
+    job.still_canceled = done.still_canceled[:MAX_LISTED]
+    return job
+
+
+def _refusal(job: Job) -> InvalidArgument | NotFound:
+    if job.state == "failed":
+        return NotFound(
+            f"job {job.id!r} cannot be retried: its dead letter or its queue was deleted"
+        )
+    reason = f" ({job.error[:300]})" if job.state == "canceled" and job.error else ""
+    return InvalidArgument(f"job {job.id!r} is {job.state}{reason}; only a failed job is retried")
+
+
+def resume(jobs: dict[str, int]) -> Steps[Dependents]:
+    """These jobs, given with their numbers, have just been redriven or are canceled steps. Restore
+    what a failure has canceled, from them on, and give all their unique keys back."""
+    steps = yield from dependents.canceled_from(jobs)
+    seqs = [*{*jobs.values(), *(step.seq for step in steps)}]
+    # Keys and FIFO groups come first: no predecessor may be locked while this waits for one.
+    keys = yield from _free_keys(seqs)
+    queues = yield from _lock_groups(steps)
+    phases: dict[str, str] = {}
+    if locked := {id_ for step in steps if step.kept for id_ in (step.id, *step.after)}:
+        rows = yield Statement(job_enqueueing.FOLLOW, (json.dumps([*locked]),))
+        phases = {id_: phase for id_, phase, *_ in rows}
+        steps = yield from dependents.canceled_from(jobs)
+    chosen, holders = _choose(steps, phases, queues, keys, {*jobs.values()})
+    yield from _restore(chosen, queues)
+    if holders:
+        yield Many(RETAKE_KEYS, [(json.dumps(holders),)])
+    yield from _recount(chosen)
+    restored = dict.fromkeys(step.id for step in chosen)
+    left = [step.id for step in steps if step.is_missed and step.id not in restored]
+    return Dependents([*restored], left)
+
+
+_Key = tuple[int, str]
+
+
+def _free_keys(seqs: Sequence[int]) -> Steps[dict[int, _Key | None]]:
+    """Lock the unique keys that these jobs had. A key is None if another job holds it now."""
+    rows = yield Statement(SELECT_FORMER_KEYS, (json.dumps(seqs),))
+    if not (keys := {seq: (queue_id, key) for seq, queue_id, key in rows}):
+        return {}
+    yield unique_jobs.lock_keys(keys.values())
+    found = yield tuple(Statement(SELECT_HOLDER, key) for key in keys.values())
+    return {
+        seq: None if held else key for (seq, key), held in zip(keys.items(), found, strict=True)
+    }
+
+
+def _lock_groups(steps: Collection[CanceledStep]) -> Steps[dict[int, Queue]]:
+    """Lock the FIFO groups of these steps; returns those of their queues that still exist."""
+    groups: dict[int, set[str]] = defaultdict(set)
+    for step in steps:
+        groups[step.queue_id].add(step.group_id)
+    queues: dict[int, Queue] = {}
+    for queue_id in sorted(groups):
+        if (queue := (yield QueueById(queue_id))) is not None:
+            queues[queue_id] = queue
+            yield from fifo.heads(queue_id, [*map(queue.line_of, groups[queue_id])])
+    return queues
+
+
+def _choose(
+    steps: Sequence[CanceledStep],
+    phases: dict[str, str],
+    queues: dict[int, Queue],
+    keys: dict[int, _Key | None],
+    retried: set[int],
+) -> tuple[list[CanceledStep], list[int]]:
+    """The steps that can run after all, and the jobs that get their keys back. The `steps` are in
+    order of depth, so each one's predecessors are decided before it."""
+    holders: dict[_Key, int] = {}
+    for seq in sorted(retried - {step.seq for step in steps}):
+        if key := keys.get(seq):
+            holders.setdefault(key, seq)
+    chosen = []
+    for step in steps:
+        queue = queues.get(step.queue_id)
+        if not step.kept or step.replaced or queue is None or (step.limit_key and queue.strict):
+            continue
+        before = {phases.get(id_, "deleted") for id_ in step.after}
+        if step.if_failed:
+            can_run = "deleted" not in before and not before <= {"completed", "canceled"}
+        else:
+            can_run = before.isdisjoint(("failed", "canceled", "deleted"))
+        if not can_run or step.id not in phases:
+            continue
+        key = keys.get(step.seq)
+        has_key = key is not None and holders.setdefault(key, step.seq) == step.seq
+        # An equal step that holds the key runs instead. Version 0.2 gave steps plain keys, which
+        # unrelated jobs can hold.
+        if not has_key and "\n" in step.former_key:
+            continue
+        phases[step.id] = "blocked"
+        chosen.append(step)
+    return chosen, [*holders.values()]
+
+
+def _restore(steps: Sequence[CanceledStep], queues: dict[int, Queue]) -> Steps[None]:
+    """Put the messages back under their numbers, which keeps their order in FIFO groups."""
+    if not steps:
+        return
+    now: int = yield NOW
+    by_queue: dict[int, list[CanceledStep]] = defaultdict(list)
+    for step in steps:
+        by_queue[step.queue_id].append(step)
+    for queue_id, some in by_queue.items():
+        queue, seqs = queues[queue_id], json.dumps([step.seq for step in some])
+        strict = int(queue.strict)
+        rows = yield Statement(RESTORE_MESSAGES, (queue_id, now, strict, strict, seqs))
+        if times := [at for state, at in rows if state == "scheduled"]:
+            yield Due(ACTIVATION_DUE, min(times))
+        yield Event("restored", queue_id, len(some))
+        lines = {queue.line_of(step.group_id) for step in some}
+        yield from fifo.enter(queue_id, {line for line in lines if line is not None})
+    yield Many(RESTORE_JOBS, [(json.dumps([step.seq for step in steps]),)])
+    yield from canceled_steps.drop([step.seq for step in steps])
+
+
+def _recount(steps: Sequence[CanceledStep]) -> Steps[None]:
+    """Failure handlers that are still blocked wait for the restored steps again."""
+    canceled, _ = yield from job_state.recount([step.seq for step in steps])
+    yield from removal.remove_canceled(canceled)
+    canceled = yield from job_state.update_followers([step.id for step in steps])
+    yield from removal.remove_canceled(canceled)

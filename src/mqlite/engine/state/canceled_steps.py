@@ -1,0 +1,103 @@
+"""Keeps the messages of the steps that a failure has canceled, so that `job_retry` can restore them.
+
+They are stored as finished messages of no queue. That protects their payloads from every release's
+maintenance, while no queue lists them or applies its retention to them.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from mqlite.engine import columns, content
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import NOW, Many, Statement, Steps, operation
+
+_CHUNK: Final = 500
+_THESE: Final = "seq IN (SELECT value FROM json_each(?))"
+IS_KEPT: Final = """
+    (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = {}.seq AND f.queue_id + 0 = 0) IS NOT NULL
+"""
+"""Whether the message of the job with this alias is kept."""
+
+SELECT_CAUSES: Final = Sql.no_lock(f"""
+    SELECT j.seq, a.seq, CASE WHEN a.phase = 'failed' OR {IS_KEPT.format("a")} THEN 1 ELSE 0 END
+      FROM mqlite_jobs AS j
+     CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
+     CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+     WHERE j.{_THESE} AND a.phase || '' IN ('failed', 'canceled')
+""")
+KEEP: Final = Sql.write(f"""
+    INSERT INTO mqlite_finished (
+        seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at, visible_at,
+        ttl_ms, {columns.SENT})
+    SELECT seq, 0, 'canceled', ?, 0, 0, enqueued_at, visible_at, ttl_ms, {columns.SENT}
+      FROM mqlite_messages WHERE {_THESE}
+""")
+DELETE: Final = Sql.write(
+    f"DELETE FROM mqlite_finished WHERE {_THESE} AND queue_id + 0 = 0 RETURNING payload_id"
+)
+SELECT_INVOLVED: Final = Sql.no_lock(f"""
+    SELECT job_id, workflow FROM mqlite_jobs AS j
+     WHERE job_id IN (SELECT value FROM json_each(?)) AND ({IS_KEPT.format("j")} OR (
+        SELECT n.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS n ON n.job_id = d.job_id
+         WHERE d.after_id = j.job_id AND {IS_KEPT.format("n")} LIMIT 1) IS NOT NULL)
+""")
+SELECT_RETRYABLE: Final = Sql.no_lock("""
+    SELECT j.seq FROM mqlite_jobs AS j
+     WHERE j.workflow = ?1 AND j.followed + j.step > 0
+       AND 0 < (SELECT m.dead_lettered_at FROM mqlite_messages AS m WHERE m.seq = j.seq) LIMIT 1
+""")
+"""A job with a dead letter, or one that was redriven and may fail again."""
+SELECT_ORPHANS: Final = Sql.no_lock("""
+    SELECT seq FROM mqlite_finished AS f
+     WHERE queue_id = 0 AND (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = f.seq) IS NULL LIMIT ?
+""")
+
+
+def keep(seqs: Sequence[int]) -> Steps[None]:
+    """These steps were just canceled, and their messages are about to be deleted. Keeps those that
+    come after a failed job, however indirectly."""
+    if not seqs:
+        return
+    followers: dict[int, list[int]] = defaultdict(list)
+    pending = []
+    for seq, before, by_failure in (yield Statement(SELECT_CAUSES, (json.dumps(seqs),))):
+        followers[before].append(seq)
+        if by_failure:
+            pending.append(seq)
+    kept = set()
+    while pending:
+        kept.add(seq := pending.pop())
+        pending += followers.pop(seq, ())
+    if kept:
+        now: int = yield NOW
+        yield Many(KEEP, [(now, json.dumps([*kept]))])
+
+
+def drop(seqs: Sequence[int]) -> Steps[None]:
+    """Delete the kept messages of these jobs, if there are any."""
+    if seqs:
+        rows = yield Statement(DELETE, (json.dumps(seqs),))
+        yield from content.drop([payload_id for (payload_id,) in rows])
+
+
+def needed(ids: Collection[str]) -> Steps[set[str]]:
+    """Those of these finished jobs that a retry may need: to restore them, or as the inputs of a
+    step that it restores."""
+    rows = (yield Statement(SELECT_INVOLVED, (json.dumps([*ids]),))) if ids else []
+    if not (workflows := [*{workflow for _, workflow in rows}]):
+        return set()
+    found = yield tuple(Statement(SELECT_RETRYABLE, (workflow,)) for workflow in workflows)
+    retryable = {workflow for workflow, jobs in zip(workflows, found, strict=True) if jobs}
+    return {id_ for id_, workflow in rows if workflow in retryable}
+
+
+@operation()
+def drop_orphaned_steps() -> Steps[int]:
+    """Delete a chunk of the messages whose jobs version 0.2 has deleted; returns how many."""
+    rows = yield Statement(SELECT_ORPHANS, (_CHUNK,))
+    yield from drop([seq for (seq,) in rows])
+    return len(rows)
