@@ -89,6 +89,21 @@ def on_postgresql(**options: Any) -> dict[str, Any]:
 
 def test_the_backend_on_a_file(tmp_path: Path) -> None:
     assert "\nOK\n" in run_cases(tmp_path, SQLITE | {"TEST": {"NAME": "test.db"}})
+    assert not list(tmp_path.glob("test.db*"))
+
+
+def test_inspectdb_leaves_out_the_queue(tmp_path: Path) -> None:
+    write_settings(tmp_path, {"default": SQLITE})
+    assert manage(tmp_path, "migrate").returncode == 0
+    models = manage(tmp_path, "inspectdb").stdout
+    assert ("auth_user" in models, "mqlite_" in models) == (True, False)
+
+
+def test_psycopg2_is_refused_by_name(tmp_path: Path) -> None:
+    pretend = "from django.db import connection; connection.Database.__name__ = 'psycopg2'"
+    write_settings(tmp_path, {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "x"}})
+    opening = "from mqlite.integrations.django.workers import default"
+    assert "needs psycopg 3" in python(tmp_path, "-c", f"{pretend}; {opening}").stderr
 
 
 def test_the_backend_on_postgresql(tmp_path: Path) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import glob
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -77,3 +79,16 @@ def _configure(connection: Any, **_: Any) -> None:
 def _migrate(using: str, **_: Any) -> None:
     for backend in backends_in(connections[using]):
         backend.open().close()
+        settings = connections[using].settings_dict
+        file, for_tests = _file_in(using), settings["TEST"]["NAME"]
+        if file and for_tests and file == file_of({"NAME": for_tests}).resolve():
+            atexit.register(_remove_lock_files, file)
+
+
+def _remove_lock_files(database: Path) -> None:
+    """Django deletes a test database and its numbered clones, but not the lock files next to them."""
+    stem, suffix = glob.escape(database.stem), glob.escape(database.suffix)
+    for pattern in (f"{stem}{suffix}.lock", f"{stem}_[0-9]*{suffix}.lock"):
+        for lock in database.parent.glob(pattern):
+            if not lock.with_suffix("").exists():
+                lock.unlink(missing_ok=True)

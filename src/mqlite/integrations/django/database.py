@@ -25,6 +25,7 @@ from mqlite.engine.steps import Operation, Statement, Steps, operation
 from mqlite.errors import InvalidArgument, MqliteError, NotFound, SchemaMismatch, Unavailable
 from mqlite.jobs import Job
 from mqlite.model import MessageData, QueueInfo
+from mqlite.runtime.links import install_hint
 from mqlite.stores import factory
 from mqlite.stores.sqlite.caller_connections import main_file
 from mqlite.stores.sqlite.connection import open_reader
@@ -56,6 +57,14 @@ def _connection(alias: str) -> Any:
     return connections[alias]
 
 
+def _check_driver(connection: Any) -> None:
+    if connection.Database.__name__ == "psycopg2":
+        raise ImproperlyConfigured(
+            "mqlite needs psycopg 3, and this project uses psycopg2. Install the postgres extra:"
+            f" {install_hint('postgres')}. Django then uses psycopg 3 too, with the same ENGINE"
+        )
+
+
 def file_of(settings: dict[str, Any]) -> Path:
     """The file that the settings of a SQLite database name, as a path or a `file:` URI."""
     name = str(settings["NAME"])
@@ -77,6 +86,7 @@ def location(alias: str, schema: str) -> str:
     if connection.vendor == "sqlite":
         make_absolute(connection.settings_dict)
         return str(connection.settings_dict["NAME"])
+    _check_driver(connection)
     with factory.packages_of_postgres():
         from psycopg import pq
 
@@ -108,6 +118,7 @@ def _read_committed(connection: Any) -> Generator[None]:
     if connection.vendor != "postgresql":
         yield
         return
+    _check_driver(connection)
     with factory.packages_of_postgres():
         from psycopg import Error, IsolationLevel
 

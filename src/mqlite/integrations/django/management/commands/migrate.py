@@ -5,28 +5,16 @@ Django sends no signal during `--check`, and a Django migration could not notice
 
 from __future__ import annotations
 
-import os
 import sys
 from typing import Any
 
-from django.apps import apps
-from django.core.management import find_commands, load_command_class
 from django.db import connections
 
 from mqlite.integrations.django.backend import backends_in
+from mqlite.integrations.django.management.overriding import replaced_command
 
 
-def _replaced_command() -> Any:
-    """The class that `migrate` would have without this app, which may be another app's."""
-    for app in apps.get_app_configs():
-        if app.label != "mqlite" and "migrate" in find_commands(
-            os.path.join(app.path, "management")
-        ):
-            return type(load_command_class(app.name, "migrate"))
-    return type(load_command_class("django.core", "migrate"))
-
-
-class Command(_replaced_command()):  # type: ignore[misc]  # Django has no types
+class Command(replaced_command("migrate")):  # type: ignore[misc]  # Django has no types
     def handle(self, *args: Any, **options: Any) -> Any:
         output = super().handle(*args, **options)
         if options.get("check_unapplied") and options.get("app_label") is None:
