@@ -21,6 +21,7 @@ from mqlite.cli.connect import Session
 from mqlite.cli.messages import content_options, read_body, read_fields
 from mqlite.cli.output import named, shown
 from mqlite.cli.times import moment
+from mqlite.errors import MqliteError
 from mqlite.integers import MAX_INT64
 from mqlite.queue import MQ
 from mqlite.requests.schedules import PAGE
@@ -195,13 +196,23 @@ def resume(session: Session, name: str, queue: str) -> None:
 def run(session: Session, name: str, queue: str, force: bool | None) -> None:
     with session.connect() as mq:
         made = mq.run_schedule(name, queue=queue, force=bool(force))
-    facts = {"message-id": made.message_id, "error": made.error}
+        is_job = not session.out.json and made.message_id and _is_job(mq, made.message_id)
+    facts = {"job" if is_job else "message-id": made.message_id, "error": made.error}
     session.out.done(
         action="schedules-run",
         schedule=name,
         status=made.status,
         **{key: value for key, value in facts.items() if value},
     )
+
+
+def _is_job(mq: MQ, message_id: str) -> bool:
+    """The job of a periodic task's run has the id of its message."""
+    try:
+        mq.get_job(message_id)
+    except MqliteError:
+        return False
+    return True
 
 
 @store_command("schedules runs", help="List a schedule's latest runs, newest first.")

@@ -7,6 +7,7 @@ an error that names the accepted ones.
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Any, Final, TypeVar
@@ -126,6 +127,17 @@ def seq_numbers(values: Iterable[int]) -> list[int]:
 
 def batch_size(value: int) -> int:
     return integer(value, "max_messages", 1, MAX_BATCH)
+
+
+def is_uuid(value: object) -> bool:
+    """Imports nothing, because a program that has a UUID has imported its module."""
+    uuid = sys.modules.get("uuid")
+    return type(value) is not str and isinstance(value, getattr(uuid, "UUID", ()))
+
+
+def job_id(value: Any, field: str) -> str:
+    """Text, or a UUID."""
+    return str(value) if is_uuid(value) else text(value, field)
 
 
 def peek_size(value: int) -> int:

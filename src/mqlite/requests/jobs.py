@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from datetime import datetime
 from time import time_ns
-from typing import Any, Final, Unpack
+from typing import TYPE_CHECKING, Any, Final, Unpack, cast
 
 import msgspec
 
@@ -131,11 +131,14 @@ def enqueue(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> Asking
     return enqueued[0]
 
 
-def enqueue_batch(jobs: Iterable[OutJob]) -> Request[list[Job]]:
+def enqueue_batch(jobs: Iterable[OutJob | list[OutJob]]) -> Request[list[Job]]:
     """Enqueue up to 10,000 jobs from `mqlite.job` or `mqlite.chain`, for any queues, all or none;
     returns a `Job` for each. A job may come `after` earlier ones in the batch. Raises what
     `enqueue` raises."""
-    return Enqueue(jobs=_out_jobs(jobs, "jobs"))
+    given = checks.collection(jobs, "jobs")
+    if any(isinstance(each, list) for each in given):
+        given = [one for each in given for one in (each if isinstance(each, list) else [each])]
+    return Enqueue(jobs=_out_jobs(given, "jobs"))
 
 
 def job(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> OutJob:
@@ -162,10 +165,11 @@ def _take_options(made: OutJob, fields: JobFields) -> None:
     if limit is not None and not isinstance(limit, Limit):
         raise InvalidArgument(f"limit must be made by mqlite.limit, got {type(limit).__name__}")
     if after != ():
-        before = [after] if isinstance(after, JobRef) else checks.collection(after, "after")
+        single = isinstance(after, JobRef) or checks.is_uuid(after)
+        before: list[Any] = [after] if single else checks.collection(cast(Any, after), "after")
         made.after = [id_of(each, "after") for each in before]
     made.limit = limit
-    made.id = checks.text(fields.pop("id", ""), "id")
+    made.id = checks.job_id(fields.pop("id", ""), "id")
     made.ttl_ms = checks.positive_ms(fields.pop("ttl", None), "ttl")
     made.retain_ms = checks.positive_ms(fields.pop("retain", None), "retain")
     made.unique = checks.text(fields.pop("unique", ""), "unique")
@@ -178,6 +182,14 @@ def _take_options(made: OutJob, fields: JobFields) -> None:
     made.keep_arguments = checks.flag(fields.pop("keep_arguments", True), "keep_arguments")
 
 
+class _Chain(list[OutJob]):
+    if not TYPE_CHECKING:  # type checkers must still report unknown attributes
+
+        def __getattr__(self, name: str) -> Any:
+            hint = "it is a list of jobs, for app.enqueue_batch or mq.enqueue_batch"
+            raise AttributeError(f"a chain has no attribute {name!r}; {hint}")
+
+
 def chain(*steps: OutJob | Iterable[OutJob], on_failure: OutJob | None = None) -> list[OutJob]:
     """Jobs for `enqueue_batch`, in steps that run in order. A step is a job, or a group of jobs
     that may run concurrently.
@@ -185,7 +197,7 @@ def chain(*steps: OutJob | Iterable[OutJob], on_failure: OutJob | None = None) -
     `on_failure` is last in the list. It runs once, when all steps have ended, if any job in them
     failed; otherwise it is canceled.
     """
-    chained: list[OutJob] = []
+    chained: list[OutJob] = _Chain()
     before: list[str] = []
     dependencies = 0
     for step in steps:
@@ -335,6 +347,8 @@ def report_progress(
 
 
 def id_of(job: JobRef, field: str) -> str:
+    if checks.is_uuid(job):
+        return str(job)
     if not isinstance(job, JobRef):
         raise InvalidArgument(f"{field} must be a job or its id, got {type(job).__name__}")
     return checks.text(job if isinstance(job, str) else job.id, field)

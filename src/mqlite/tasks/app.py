@@ -24,7 +24,7 @@ from mqlite.requests import checks, jobs
 from mqlite.requests.base import Asking
 from mqlite.requests.queues import list_queues
 from mqlite.runtime.lazy_imports import asyncio
-from mqlite.tasks import periodic
+from mqlite.tasks import periodic, unattended
 from mqlite.tasks.arguments import UnknownParameter
 from mqlite.tasks.connection import AppConnection, AppLocation, create_queues
 from mqlite.tasks.execution import DEFAULT_UNKNOWN_WAIT, UnknownTasks, route_of
@@ -41,10 +41,13 @@ from mqlite.tasks.rules import TaskRules
 from mqlite.tasks.task import PreparedJob, Task, TaskJob
 
 if TYPE_CHECKING:
+    from uuid import UUID
+
     from mqlite.receiver.frontend.workers import Workers
 
 P = ParamSpec("P")
 V = TypeVar("V")
+_Calls = Iterable[OutJob | list[OutJob]]
 
 _APPLIED_BY_NAME: Final = (
     *("retries", "retry_on", "backoff", "max_backoff", "timeout"),
@@ -105,6 +108,7 @@ class App:
         self._tasks: dict[str, Task[..., Any, Any]] = {}
         self._declarations: dict[str, tuple[Declaration, Mapping[str, Any]]] = {}
         self._routes: dict[str, Route] = {}
+        self._aliases: dict[str, str] = {}
         self._concurrency = checks.integer(concurrency, "concurrency", 1, MAX_CONCURRENCY)
         self._strict_order = checks.flag(strict_order, "strict_order")
         self._weights: dict[str, int] = {**queues} if isinstance(queues, Mapping) else {}
@@ -130,6 +134,7 @@ class App:
         """Declare the decorated function, sync or async, a task.
 
         - `name`: by default `module.function`. Waiting jobs find their task by it.
+          `aliases`: its earlier names, whose jobs it also runs.
         - `queue` ("default"), `priority` (0; higher runs first).
         - `retries` (9): attempts after the first. `retry_on`: the exceptions that are retried, or a
           function of the exception; by default all.
@@ -174,10 +179,8 @@ class App:
         self, calls: Iterable[PreparedJob[V]], /, *, on: Any = None
     ) -> list[TaskJob[V]]: ...
     @overload
-    def enqueue_batch(
-        self, calls: Iterable[OutJob], /, *, on: Any = None
-    ) -> list[TaskJob[Any]]: ...
-    def enqueue_batch(self, calls: Iterable[OutJob], /, *, on: Any = None) -> list[TaskJob[Any]]:
+    def enqueue_batch(self, calls: _Calls, /, *, on: Any = None) -> list[TaskJob[Any]]: ...
+    def enqueue_batch(self, calls: _Calls, /, *, on: Any = None) -> list[TaskJob[Any]]:
         """Enqueue what `task.job` or `mqlite.chain` has made, up to 10,000 jobs, in one transaction:
         a new one, or the caller's `on`."""
         return self._handles(self._connection.enqueue(_wanted(calls), self.queues, on))
@@ -187,18 +190,14 @@ class App:
         self, calls: Iterable[PreparedJob[V]], /, *, on: Any = None
     ) -> list[TaskJob[V]]: ...
     @overload
-    async def aenqueue_batch(
-        self, calls: Iterable[OutJob], /, *, on: Any = None
-    ) -> list[TaskJob[Any]]: ...
-    async def aenqueue_batch(
-        self, calls: Iterable[OutJob], /, *, on: Any = None
-    ) -> list[TaskJob[Any]]:
+    async def aenqueue_batch(self, calls: _Calls, /, *, on: Any = None) -> list[TaskJob[Any]]: ...
+    async def aenqueue_batch(self, calls: _Calls, /, *, on: Any = None) -> list[TaskJob[Any]]:
         """`enqueue_batch` for async callers."""
         return self._handles(await self._connection.enqueue_async(_wanted(calls), self.queues, on))
 
-    def get_job(self, id: str) -> TaskJob[Any]:
+    def get_job(self, id: str | UUID) -> TaskJob[Any]:
         """The handle of a job of any task."""
-        return TaskJob(self, checks.text(id, "id"))
+        return TaskJob(self, checks.job_id(id, "id"))
 
     def on_child_start(self, hook: H) -> H:
         """Call the decorated function in each worker process, before its first job."""
@@ -266,6 +265,7 @@ class App:
         name = _name(options["name"] if "name" in options else default_name(function), "name")
         declaration = Declaration(function)
         self._check_free(name, declaration, options)
+        aliases = self._free_aliases(name, options.get("aliases", ()))
         queue = _name(options.get("queue", DEFAULT_QUEUE), "queue")
         priority = checks.integer(
             options.get("priority", 0), "priority", -MAX_PRIORITY, MAX_PRIORITY
@@ -285,6 +285,7 @@ class App:
             task._rules, call, is_async=is_async(function), decode=self._decode_result
         )
         self._tasks[name] = task
+        self._aliases |= dict.fromkeys(aliases, name)
         self._declarations[name] = declaration, options
         self._queues[queue] = None
         return task
@@ -305,6 +306,16 @@ class App:
                 f"task {name!r} is declared again with another {changed[0]}, which now applies to all"
                 " its jobs; to keep both, give one of them another name="
             )
+
+    def _free_aliases(self, name: str, given: str | Iterable[str]) -> list[str]:
+        """Raises InvalidArgument if a name would stand for two tasks."""
+        listed = [given] if isinstance(given, str) else checks.collection(given, "aliases")
+        aliases = [_name(alias, "aliases") for alias in listed]
+        for each in (name, *aliases):
+            owner = each if each in self._tasks else self._aliases.get(each, name)
+            if owner != name:
+                raise InvalidArgument(f"the name {each!r} already belongs to task {owner!r}")
+        return aliases
 
     def _workers(self) -> Workers:
         from mqlite.tasks.workers import TaskWorkers  # a program that only enqueues needs none
@@ -332,14 +343,15 @@ class App:
 
     def _start(self, mq: MQ | AsyncMQ) -> Asking[None]:
         self._connection.adopt(mq)
-        return self._establish()
+        yield from self._establish()
+        yield from unattended.check_other_queues(self.queues)
 
     def _route(self, message: BaseMessage) -> Route:
-        name = message.subject
+        name = self._aliases.get(message.subject, message.subject)
         return self._routes.get(name) or self._unknown.route(f"task {name[:255]!r} is not declared")
 
     def _decode_result(self, job: Job) -> Any:
-        task = self._tasks.get(job.subject)
+        task = self._tasks.get(self._aliases.get(job.subject, job.subject))
         return job.result if task is None else task._arguments.decode_result(job.result)
 
     def _handles(self, enqueued: list[Job]) -> list[TaskJob[Any]]:
@@ -371,7 +383,8 @@ class App:
             if task._rules.cron
         }
         try:
-            yield from periodic.establish(schedules, self.queues, self._tasks.__contains__)
+            known = {*self._tasks, *self._aliases}
+            yield from periodic.establish(schedules, self.queues, known.__contains__)
         except PermissionDenied:
             if schedules:
                 log.warning(
@@ -385,5 +398,5 @@ def _name(name: str, field: str) -> str:
     return name
 
 
-def _wanted(calls: Iterable[OutJob]) -> list[OutJob]:
+def _wanted(calls: _Calls) -> list[OutJob]:
     return cast(jobs.Enqueue, jobs.enqueue_batch(calls)).jobs

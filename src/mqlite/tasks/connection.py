@@ -36,6 +36,7 @@ from mqlite.stores.urls import (
     relative_to,
     url_text,
 )
+from mqlite.tasks import unattended
 from mqlite.tasks.execution import QUEUE_SETTINGS
 from mqlite.tasks.options import warn
 from mqlite.transport.endpoint import same_endpoint
@@ -55,6 +56,11 @@ def create_queues(names: Collection[str]) -> Asking[None]:
         present = {queue.name for queue in (yield queues.list_queues())}
         for name in sorted({*names} - present):
             yield queues.create_queue(name, **QUEUE_SETTINGS)
+
+
+def _create_for(wanted: list[OutJob], names: Collection[str]) -> Asking[None]:
+    yield from create_queues(names)
+    yield from unattended.check_new_queues({job.queue for job in wanted})
 
 
 class AppConnection:
@@ -212,7 +218,7 @@ class AppConnection:
             return run(target, jobs.Enqueue(jobs=wanted))
         except NotFound:
             # On SQLite the caller's transaction may hold the write lock.
-            run(self.mq if on_postgres(on) else target, create_queues(queue_names))
+            run(self.mq if on_postgres(on) else target, _create_for(wanted, queue_names))
         return run(target, jobs.Enqueue(jobs=wanted))
 
     async def enqueue_async(
@@ -230,7 +236,7 @@ class AppConnection:
             return await run_async(target, jobs.Enqueue(jobs=wanted))
         except NotFound:
             creator = await self.async_handle() if on_postgres(on) else target
-            await run_async(creator, create_queues(queue_names))
+            await run_async(creator, _create_for(wanted, queue_names))
         return await run_async(target, jobs.Enqueue(jobs=wanted))
 
     def _joined(self, on: Any) -> Any:

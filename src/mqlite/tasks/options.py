@@ -75,6 +75,7 @@ class TaskOptions(TaskBehavior, AppOptions, total=False):
     """What `App.task` takes."""
 
     name: str
+    aliases: str | Iterable[str]
 
 
 class EnqueueOptions(TypedDict, total=False):

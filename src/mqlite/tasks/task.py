@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import update_wrapper
-from typing import Any, Generic, ParamSpec, Protocol, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack
 
 from mqlite.durations import Duration, to_ms
 from mqlite.errors import InvalidArgument, JobFailed
@@ -15,9 +15,20 @@ from mqlite.tasks.connection import AppConnection
 from mqlite.tasks.options import EnqueueOptions
 from mqlite.tasks.rules import TaskRules
 
+if TYPE_CHECKING:
+    from uuid import UUID
+
 P = ParamSpec("P")
 Ret_co = TypeVar("Ret_co", covariant=True)
 V_co = TypeVar("V_co", covariant=True)
+
+_ELSEWHERE = {
+    **dict.fromkeys(("delay", "send", "defer"), "enqueue(...)"),
+    **dict.fromkeys(("kiq", "defer_async"), "aenqueue(...)"),
+    **dict.fromkeys(("apply_async", "send_with_options", "schedule"), "using(...).enqueue(...)"),
+    **dict.fromkeys(("s", "si", "signature", "message"), "job(...)"),
+}
+"""What other task libraries call our methods."""
 
 
 class TaskOwner(Protocol):
@@ -148,6 +159,12 @@ class TaskCaller(Generic[P, V_co]):
             options["after"] = [*after]  # a later `using` reads it again
         return TaskCaller(self._app, self._rules, self._arguments, {**self._fields, **options}, on)
 
+    if not TYPE_CHECKING:  # type checkers must still report unknown attributes
+
+        def __getattr__(self, name: str) -> Any:
+            hint = f"; use task.{_ELSEWHERE[name]}" if name in _ELSEWHERE else ""
+            raise AttributeError(f"a task has no attribute {name!r}{hint}", name=name, obj=self)
+
     def _prepare(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> OutJob:
         body, properties = self._arguments.encode(args, kwargs, self._app._connection.body_limit)
         job = self._template.fill(body, args, kwargs)
@@ -179,9 +196,9 @@ class Task(TaskCaller[P, V_co], Generic[P, Ret_co, V_co]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Ret_co:
         return self.function(*args, **kwargs)
 
-    def get_job(self, id: str) -> TaskJob[V_co]:
+    def get_job(self, id: str | UUID) -> TaskJob[V_co]:
         """The handle of a job that was enqueued earlier, perhaps by another process."""
-        return TaskJob(self._app, checks.text(id, "id"))
+        return TaskJob(self._app, checks.job_id(id, "id"))
 
     def __reduce__(self) -> str:
         """To be pickled by name, as functions are."""

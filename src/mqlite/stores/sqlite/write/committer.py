@@ -483,8 +483,9 @@ def locked() -> Unavailable:
     """For a caller whose time is over while another connection writes: it may be its own."""
     return Unavailable(
         "another connection holds the database file; if it is yours, with a transaction "
-        "still open, use mq.join(connection) or end the transaction first. Otherwise look "
-        "for a process that has a long transaction, or was suspended in one",
+        "still open, use task.using(on=connection) or mq.join(connection), or end the "
+        "transaction first. Otherwise look for a process that has a long transaction, or was "
+        "suspended in one",
         reason="database_locked",
         retry_after=1,
     )

@@ -1,0 +1,38 @@
+"""Warns of queues that no worker runs, which usually means a module is missing from `include`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Final
+
+from mqlite.errors import MqliteError
+from mqlite.receiver.reports import log
+from mqlite.requests import activity, queues, receiving
+from mqlite.requests.base import Asking
+from mqlite.tasks.retries import MAX_ATTEMPTS
+
+_ADVICE: Final = "no running worker has that queue; is the task's module in App(include=[...])?"
+
+
+def check_other_queues(own: Collection[str]) -> Asking[None]:
+    """For a worker that starts. A queue of tasks is recognized by its delivery limit."""
+    with suppress(MqliteError):  # a key may lack the permission, and an older broker the request
+        listed = yield queues.list_queues()
+        others = {q.name for q in listed if q.config.max_delivery_count == MAX_ATTEMPTS} - {*own}
+        for name in sorted(others and others - (yield from _attended())):
+            for message in (yield from receiving.peek(name, state="active", max_messages=1)):
+                log.warning("task %r waits in queue %r, but %s", message.subject, name, _ADVICE)
+
+
+def check_new_queues(names: Collection[str]) -> Asking[None]:
+    """For a program that had to create these queues. Workers create theirs when they start."""
+    with suppress(MqliteError):
+        if names and (attended := (yield from _attended())):
+            for name in sorted({*names} - attended):
+                log.warning("queue %r was created for a job, but %s", name, _ADVICE)
+
+
+def _attended() -> Asking[set[str]]:
+    workers = yield activity.list_workers()
+    return {queue for worker in workers if worker.state == "running" for queue in worker.queues}
