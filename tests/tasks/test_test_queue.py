@@ -154,17 +154,16 @@ def test_jobs_follow_the_session_in_a_rollback_fixture(mqlite_app, note, ran, st
                 session.execute(text("SELECT 1"))
                 enqueue(0)
                 savepoint.rollback()
-            first = enqueue(1)
+            enqueue(1)
             with session.begin_nested():
                 enqueue(2)
             with session.begin_nested() as savepoint:
                 with session.begin_nested():
                     enqueue(3)
                 savepoint.rollback()
-            with pytest.raises(mqlite.NotFound, match="until its session commits"):
-                first.result()
             session.commit()
             enqueue(4)
+            assert numbers(note) == [1, 2, 4]
             session.close()
             session.commit()
             assert numbers(note) == [1, 2]
@@ -182,6 +181,8 @@ def test_a_held_job_gets_the_responses_of_a_real_enqueue(mqlite_app, note):
         with pytest.raises(mqlite.NotFound):
             note.using(on=session, after="unknown").enqueue(3)
         last = note.using(on=session, after=first.id).enqueue(4)
+        with pytest.raises(mqlite.NotFound, match="until its session commits"):
+            last.result()
         session.commit()
         last.result()
         assert numbers(note) == [1, 4]

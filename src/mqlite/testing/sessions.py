@@ -2,7 +2,8 @@
 
 A queue in memory is not in the application's database. And in the usual rollback fixture a session
 commits only a savepoint, so no other connection would ever see its jobs. In both cases the jobs are
-held here, enqueued when the session commits, and dropped when it rolls back.
+held here, enqueued when the session commits, and dropped when it rolls back. Where the test shares
+the transaction, it sees its rows before any commit, and so it sees the jobs too.
 """
 
 from __future__ import annotations
@@ -16,7 +17,13 @@ from mqlite.errors import InvalidArgument, NotFound
 from mqlite.jobs import Job, OutJob
 from mqlite.stores.transactions.orm import on_postgres, packages_of
 
-_Batch = list[OutJob]
+
+class _HeldBatch:
+    """`added` has the ids of the jobs that it added to the queue, once it is enqueued."""
+
+    def __init__(self, jobs: list[OutJob]) -> None:
+        self.jobs = jobs
+        self.added: list[str] | None = None
 
 
 class _Undo(Exception):
@@ -28,24 +35,24 @@ class _OpenTransaction:
     savepoint. `outer` is the connection of a rollback fixture."""
 
     def __init__(self, savepoints: int, outer: Any = None) -> None:
-        self.levels: list[list[_Batch]] = [[] for _ in range(savepoints + 1)]
+        self.levels: list[list[_HeldBatch]] = [[] for _ in range(savepoints + 1)]
         self.outer = outer
 
-    def batches(self) -> list[_Batch]:
+    def batches(self) -> list[_HeldBatch]:
         return [batch for level in self.levels for batch in level]
 
     def begin(self) -> None:
         self.levels.append([])
 
-    def end(self, *, keep: bool) -> list[_Batch]:
-        """End the innermost level. Returns its batches if that commits them."""
+    def end(self, *, keep: bool) -> list[_HeldBatch]:
+        """End the innermost level. Returns its batches, unless they pass to the level around it."""
         batches = self.levels.pop()
         if not self.levels:
             self.levels.append([])
-            return batches if keep else []
-        if keep:
+        elif keep:
             self.levels[-1] += batches
-        return []
+            return []
+        return batches
 
 
 class HeldJobs:
@@ -79,29 +86,29 @@ class HeldJobs:
         related = any(job.unique or job.after for job in wanted)
         with suppress(_Undo), self._mq.transaction() as trial:
             for batch in held.batches():
-                if related or any(job.id in ids for job in batch):
-                    trial.enqueue_batch(batch)
+                if batch.added is None and (related or any(job.id in ids for job in batch.jobs)):
+                    trial.enqueue_batch(batch.jobs)
             enqueued = trial.enqueue_batch(wanted)
             raise _Undo
-        held.levels[-1].append(wanted)
+        held.levels[-1].append(_HeldBatch(wanted))
         return enqueued
 
     def uncommitted(self) -> list[str]:
-        """The ids of the jobs that are still held. Those of a bare connection outside a savepoint
-        are enqueued first, because in a rollback fixture it never commits."""
-        for held in self._connections.values():
-            self._enqueue(held, held.levels[0])
-            held.levels[0] = []
-        every = (*self._sessions.values(), *self._connections.values())
-        return [job.id for held in every for batch in held.batches() for job in batch]
+        """The ids of the jobs that are still held. Those in a transaction that the test may share
+        are enqueued first: a rollback fixture's, or that of a bare connection."""
+        shared = [held for held in self._sessions.values() if held.outer is not None]
+        for held in (*shared, *self._connections.values()):
+            self._enqueue(held, held.batches())
+        batches = [batch for held in self._sessions.values() for batch in held.batches()]
+        return [job.id for batch in batches if batch.added is None for job in batch.jobs]
 
     def close(self) -> None:
         for listener in self._listeners:
             from sqlalchemy import event
 
             event.remove(*listener)
-        for connection in [*self._committed_on]:
-            self._roll_back(connection)
+        for connection in self._committed_on:
+            self._delete(self._committed_on[connection])
 
     def _held(self, owner: Any) -> _OpenTransaction:
         if hasattr(owner, "get_bind"):
@@ -135,7 +142,7 @@ class HeldJobs:
             nonlocal committed
             if transaction.nested or transaction.parent is None:  # a flush has one, too
                 keep, committed = committed, False
-                self._enqueue(held, held.end(keep=keep))
+                self._finish(held, held.end(keep=keep), keep=keep)
 
         self._listen(session, "after_transaction_create", begun)
         self._listen(session, "after_commit", commit)
@@ -150,11 +157,14 @@ class HeldJobs:
 
         def end(*, keep: bool) -> None:
             batches, held.levels = held.batches(), [[]]
-            self._enqueue(held, batches if keep else [])
+            self._finish(held, batches, keep=keep)
+
+        def roll_back_savepoint(*_: Any) -> None:
+            self._finish(held, held.end(keep=False), keep=False)
 
         self._listen(connection, "savepoint", lambda *_: held.begin())
         self._listen(connection, "release_savepoint", lambda *_: held.end(keep=True))
-        self._listen(connection, "rollback_savepoint", lambda *_: held.end(keep=False))
+        self._listen(connection, "rollback_savepoint", roll_back_savepoint)
         self._listen(connection, "commit", lambda *_: end(keep=True))
         self._listen(connection, "rollback", lambda *_: end(keep=False))
         return held
@@ -162,22 +172,34 @@ class HeldJobs:
     def _listen(self, target: Any, name: str, listener: Callable[..., Any]) -> None:
         from sqlalchemy import event
 
-        event.listen(target, name, listener)
+        # First, because a fixture's own listener may begin the next savepoint.
+        event.listen(target, name, listener, insert=True)
         self._listeners.append((target, name, listener))
 
-    def _enqueue(self, held: _OpenTransaction, batches: list[_Batch]) -> None:
-        enqueued = [job for batch in batches for job in self._mq.enqueue_batch(batch)]
-        if held.outer is None or not enqueued:
-            return
-        if held.outer not in self._committed_on:
-            self._listen(held.outer, "rollback", self._roll_back)
-            self._listen(held.outer, "commit", lambda outer: self._committed_on[outer].clear())
-        ids = self._committed_on.setdefault(held.outer, [])
-        ids += [job.id for job in enqueued if not job.duplicate]
+    def _finish(self, held: _OpenTransaction, batches: list[_HeldBatch], *, keep: bool) -> None:
+        if keep:
+            self._enqueue(held, batches)
+        else:
+            self._delete([id_ for batch in batches for id_ in batch.added or ()])
 
-    def _roll_back(self, outer: Any) -> None:
-        """The fixture's rollback also removes the jobs that its sessions have committed."""
-        ids = self._committed_on[outer]
+    def _enqueue(self, held: _OpenTransaction, batches: list[_HeldBatch]) -> None:
+        for batch in batches:
+            if batch.added is None:
+                enqueued = self._mq.enqueue_batch(batch.jobs)
+                batch.added = [job.id for job in enqueued if not job.duplicate]
+                if held.outer is not None:
+                    self._until_rollback(held.outer).extend(batch.added)
+
+    def _until_rollback(self, outer: Any) -> list[str]:
+        """The ids of the jobs that the fixture's rollback removes."""
+        if outer not in self._committed_on:
+            ids = self._committed_on[outer] = []
+            self._listen(outer, "rollback", lambda _: self._delete(ids))
+            self._listen(outer, "commit", lambda _: ids.clear())
+        return self._committed_on[outer]
+
+    def _delete(self, ids: list[str]) -> None:
+        """Delete these jobs with their workflows, and empty the list."""
         while ids:
             with suppress(NotFound):
                 self._mq.delete_matching(workflow=ids.pop(), jobs_only=True)
