@@ -132,3 +132,16 @@ def test_the_worker_finds_the_app(project, process, words):
         assert done.returncode == 0, done.stderr
         assert mq.get_job(job).state == "completed"
     assert [path.name for path in Path().glob("*.db")] == [database]
+
+
+def test_migrate_works_next_to_the_running_application(ok):
+    assert "applied 0001" in ok("migrate", "--db", "jobs.db")
+    with mqlite.open("jobs.db"):
+        assert "nothing to do" in ok("migrate", "--db", "jobs.db")
+
+
+def test_redrive_of_a_job_id_names_the_right_command(cli, ok):
+    ok("create-queue", "q")
+    ok("jobs", "enqueue", "q", "body", "--id", "j1")
+    assert "run 'mqlite jobs retry j1'" in cli("redrive", "j1").err
+    assert cli("redrive", "j2").err == "error: queue 'j2' does not exist\n"

@@ -289,3 +289,17 @@ def test_other_commands_do_not_pay_for_it() -> None:
 def test_the_credential_is_not_shown() -> None:
     broker = Agent("http://127.0.0.1:6754").broker
     assert TOKEN not in repr(broker) + repr(vars(broker))
+
+
+def test_a_database_needs_no_broker(tmp_path: Path) -> None:
+    database = f"--db={tmp_path}/jobs.db"
+    assert cli.main(["create-queue", "orders", database]) == 0
+    pipe = subprocess.PIPE
+    with subprocess.Popen([*COMMAND, database], stdin=pipe, stdout=pipe, text=True) as popen:
+        try:
+            server = Process(popen)
+            server.greet()
+            server.say(id=1, method="tools/call", params={"name": "list_queues", "arguments": {}})
+            assert "orders" in json.dumps(server.listen()["result"])
+        finally:
+            popen.kill()

@@ -3,7 +3,8 @@ that a long run shows progress and can be interrupted between two of them."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from mqlite.cli import streams
@@ -22,6 +23,7 @@ from mqlite.cli.output import Progress, shown
 from mqlite.cli.receive import read_numbers
 from mqlite.cli.streams import CommandError
 from mqlite.durations import parse_duration, rfc3339
+from mqlite.errors import MqliteError, NotFound
 from mqlite.model import Failure, MoveResult
 from mqlite.queue import MQ
 
@@ -53,7 +55,7 @@ def redrive(
     _check_age(older_than)
     chosen = None if numbers is None else read_numbers(numbers)
     left: dict[str, None] = {}
-    with session.connect() as mq:
+    with session.connect() as mq, _not_a_job(mq, queue):
 
         def move(count: int, dry_run: bool = False) -> MoveResult:
             result = mq.redrive(
@@ -73,6 +75,19 @@ def redrive(
             facts = {"moved": in_chunks("redriving", move, limit=_limit(mq, queue, most))}
     session.out.done(action="redrive", **facts, **dependents(session, still_canceled=[*left]))
     note_still_canceled([*left])
+
+
+@contextmanager
+def _not_a_job(mq: MQ, queue: str) -> Iterator[None]:
+    """Names the right command if the missing queue's name is the id of a job."""
+    try:
+        yield
+    except NotFound as error:
+        with suppress(MqliteError):
+            job = mq.get_job(queue)
+            advice = f"for that job, run 'mqlite jobs retry {shown(job.id)}'"
+            raise CommandError(f"{error}; {advice}") from None
+        raise
 
 
 def dependents(session: Session, **ids: Sequence[str]) -> dict[str, Any]:

@@ -96,7 +96,11 @@ def migrate(session: Session, config: str | None) -> None:
         raise CommandError(_LOCAL_ONLY.format("migrate"))
     from mqlite.stores.factory import open_store
 
-    with read_settings(config).in_environment(), closing(open_store(database())) as store:
+    # An application may open its file when `--app` imports it, and runs during a deployment.
+    with (
+        read_settings(config).in_environment(),
+        closing(open_store(database(), share=is_located())) as store,
+    ):
         location, applied = str(store.location), [each.label for each in store.migrated]
     if session.out.json:
         session.out.document({"action": "migrate", "database": location, "applied": applied})
