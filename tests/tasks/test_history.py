@@ -74,3 +74,17 @@ def test_the_wait_for_a_newer_worker_has_a_reason_and_begins_when_a_worker_meets
     testing.work(app)
     status = app.mq.get_job(job.id)
     assert (status.state, status.error) == ("completed", "")
+
+
+def test_an_expired_lease_is_not_counted_against_the_attempts_of_the_queue() -> None:
+    app = mqlite.App(":memory:")
+    task = app.task(name="task", retries=2)(lambda: None)
+    with testing.open_memory() as mq:
+        mq.create_queue("default")
+        with testing.open_app(app, mq):
+            job = task.enqueue()
+            mq.receive("default")
+            testing.later(mq, "1m")
+            assert [each.max_attempts for each in mq.attempts(job.id)] == [0]
+            testing.work(app)
+            assert [each.max_attempts for each in mq.attempts(job.id)] == [3, 3]

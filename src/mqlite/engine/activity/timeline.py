@@ -18,7 +18,8 @@ from mqlite.errors import InvalidArgument, NotFound
 
 _NO_REJECTION: Final = (None, removal.MAX_DELIVERIES, removal.TTL_EXPIRED)
 _JOB: Final = """
-    SELECT seq, queue_id, phase, attempts, finished_at, lease_until, last_attempt FROM mqlite_jobs
+    SELECT seq, queue_id, subject, phase, attempts, finished_at, lease_until, last_attempt
+      FROM mqlite_jobs
 """
 SELECT_JOB: Final = Sql.no_lock(f"{_JOB} WHERE job_id = ?")
 SELECT_JOB_OF_MESSAGE: Final = Sql.no_lock(f"{_JOB} WHERE seq = ? AND queue_id = ?")
@@ -40,10 +41,13 @@ SELECT_FAILURES: Final = Sql.no_lock("""
 class _Timeline:
     """Numbers attempts as the queue counts them, where the worker did not say."""
 
-    def __init__(self, queue: Queue | None) -> None:
+    def __init__(self, queue: Queue | None, of_task: bool, reported_most: int) -> None:
+        """A task has its own number of attempts, which only its workers' reports give."""
         self.attempts: list[JobAttempt] = []
         self._by_failures = queue is not None and queue.config.max_counts == "failures"
-        self._most = queue.config.max_delivery_count if queue else 0
+        self._most = reported_most or (
+            queue.config.max_delivery_count if queue and not of_task else 0
+        )
 
     def add(
         self,
@@ -96,7 +100,13 @@ def attempts(
     )
     if not (jobs or messages):
         raise NotFound(f"queue {queue_name!r} has no message {seq}")
-    line, failures, reported = _Timeline(queue), 0, None
+    reports = [
+        *map(failure_history.reported, [row[4] for row in failed] + [row[-1] for row in jobs])
+    ]
+    most = next((report.max_attempts for report in reports if report.max_attempts), 0)
+    # The name of a task is its jobs' subject. Any worker's report shows whether this is one.
+    maybe_task = any(row[2] for row in jobs) and not any(report.worker for report in reports)
+    line, failures, reported = _Timeline(queue, maybe_task, most), 0, None
     for rejected, deliveries, failures, at, timing, *texts in failed:
         if rejected in OUTCOMES:
             if uncounted:
@@ -108,7 +118,7 @@ def attempts(
         before = failures if rejected else failures - 1
         each = line.add(outcome, deliveries, before, at, failure_history.reported(timing))
         each.error, each.error_type, each.location, each.traceback = texts
-    for _, _, phase, deliveries, at, lease_until, timing in jobs:
+    for _, _, _, phase, deliveries, at, lease_until, timing in jobs:
         if phase == "completed" or (phase == "canceled" and lease_until):
             failures = min(failures, deliveries - 1)  # a redrive counts from 0 again
             line.add(phase, deliveries, failures, at, failure_history.reported(timing))
