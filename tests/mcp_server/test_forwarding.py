@@ -55,6 +55,7 @@ REQUESTS: dict[str, dict[str, Any]] = {
         "queue": "q",
         "messages": [{"body": "aGVsbG8=", "message_id": "m1", "group_id": "g1"}],
     },
+    "list_attempts": {**EXAMPLES["list_attempts"], "uncounted": True},
     "reject": {**LEASE, "dead_letter_reason": "bad"},
     "complete": {**LEASE, "result": [1]},
     "enqueue": {

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 
+from mqlite.activity import AttemptReport
 from mqlite.embedded import Embedded
+from mqlite.requests.settling import Release
 
 from .support import Agent
 
@@ -54,3 +56,14 @@ def test_a_failed_job_is_found_by_its_arguments_and_retried(agent: Agent, mq: Em
     [found] = agent.ok("find_jobs", arguments="order 7")["jobs"]
     assert (found["id"], found["arguments"]) == ("a", "order 7")
     assert agent.ok("retry_job", id="a")["restored"] == ["b"]
+
+
+def test_starts_that_did_not_count_are_listed(agent: Agent, mq: Embedded) -> None:
+    mq.create_queue("q")
+    job = mq.enqueue("q")
+    [message] = mq.receive("q")
+    lease = {"seq_number": message.seq_number, "lock_token": message.lock_token}
+    mq.do(Release(queue="q", **lease, attempt=AttemptReport(worker="w")))
+    assert [each["outcome"] for each in agent.ok("list_attempts", id=job.id)["attempts"]] == [
+        "released"
+    ]

@@ -143,6 +143,16 @@ async def create_named_key(broker: BrokerClient, tool: Tool, request: JsonObject
         raise ToolError(f"{failure}; key id {request['id']}") from None
 
 
+async def with_uncounted(broker: BrokerClient, tool: Tool, request: JsonObject) -> str:
+    """ListAttempts with the starts that did not count, which an older broker does not know."""
+    try:
+        return await forward(broker, tool, request | {"uncounted": True})
+    except ToolError as failure:
+        if "unknown field" not in str(failure):
+            raise
+    return await forward(broker, tool, request)
+
+
 def one_message(given: Given) -> JsonObject:
     return {"queue": given["queue"], "messages": [_message(given)]}
 

@@ -25,6 +25,7 @@ from mqlite.mcp.forwarding import (
     tool,
     with_reason,
     with_result,
+    with_uncounted,
 )
 from mqlite.model import STATES
 from mqlite.requests import (
@@ -371,8 +372,10 @@ TOOLS: Final = (
     tool(
         activity.ListAttempts,
         "List the attempts of a job or message, oldest first: worker, waiting and running time, error"
-        " and traceback. Give either id, or queue and seq_number.",
+        " and traceback. Starts that did not count, such as released ones, are included. Give either"
+        " id, or queue and seq_number.",
         optional={**_JOB_ID, **_QUEUE, "seq_number": "The seq_number of a message."},
+        run=with_uncounted,
         shown=_PAGED,
     ),
     tool(
