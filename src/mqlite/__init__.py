@@ -71,6 +71,7 @@ if TYPE_CHECKING:
         WorkerCrashed as WorkerCrashed,
         WrongProcess as WrongProcess,
     )
+    from .job_steps import JobStep as JobStep
     from .jobs import Job as Job, JobPage as JobPage, Limit as Limit, OutJob as OutJob
     from .keys import (
         AccessKey as AccessKey,
@@ -142,6 +143,7 @@ else:
             TransactionConflict TransactionNotWritable Unauthenticated Unavailable Unsupported
             VersionConflict WorkerCrashed WrongProcess
         """,
+        "job_steps": "JobStep",
         "jobs": "Job JobPage Limit OutJob",
         "keys": "AccessKey CreatedKey KeyPage generate_key_id",
         "model": """

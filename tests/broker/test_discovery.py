@@ -95,6 +95,10 @@ ENDPOINTS = [
         f"/mqlite.v1.AdminService/{name}"
         for name in ["RetryJob", "BulkStep", "ObserveRecent", "ListRecentStats"]
     ),
+    *(
+        f"/mqlite.v1.QueueService/{name}"
+        for name in ["SaveCheckpoint", "Park", "Gather", "SignalJob", "ListSteps", "ListChildren"]
+    ),
     *(f"/mqlite.v1.AuthService/{name}" for name in ["CreateKey", "ListKeys", "RevokeKey"]),
 ]
 

@@ -16,7 +16,16 @@ from mqlite.clock import ManualClock
 from mqlite.wire.contract import BY_PATH
 
 NEEDED: Final = {
-    "send": ("Send", "Schedule", "Cancel", "Publish", "Enqueue", "CancelJob"),
+    "send": (
+        "Send",
+        "Schedule",
+        "Cancel",
+        "Publish",
+        "Enqueue",
+        "CancelJob",
+        "Gather",
+        "SignalJob",
+    ),
     "listen": (
         "Receive",
         "ReceiveDeferred",
@@ -39,6 +48,7 @@ NEEDED: Final = {
         "CanceledJobs",
         "WaitForMessages",
         "ReportProgress",
+        *("SaveCheckpoint", "Park", "ListSteps", "ListChildren"),
     ),
     "send or listen": (
         "GetJob",

@@ -26,6 +26,7 @@ DIGESTS = {
     "0013_worker_keys.sql": "26224a1e8172a4ff42e0ab27258c0ccda2eab298809fecf36405cc330d5c6d2e",
     "0014_follow_ups.sql": "f047e45c33e599f84c918f7223906d79bd2dcfe6605b5bd4fdc6d8de06762c8f",
     "0015_job_repair.sql": "9a819a81b62c92bf440f670b22fcec1d0420be50e339a5ab707803b916f66dc5",
+    "0016_checkpoints.sql": "1b5ef2f91b3b7de320fc23dacc705a25a9a2c14790450265bbfc61ba2826d5f7",
 }
 
 

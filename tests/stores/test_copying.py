@@ -73,7 +73,7 @@ def fill(database: str | Path, clock: ManualClock) -> list[mqlite.Message]:
         mq.enqueue_batch(mqlite.chain(*(mqlite.job("failing", "x" * 5000) for _ in range(2))))
         mq.receive("failing")[0].reject()
         mq.create_queue("preferred")
-        mq.enqueue("preferred", limit=limit)
+        mq.signal_job(mq.enqueue("preferred", limit=limit), "approved", {"by": "é"})
         # The claim leaves the slot to the other queue, which takes a follow-up.
         mq.do(Receive(queue="jobs", served_queues=["preferred", "jobs"], strict_order=True))
         mq.create_queue("plain", keep_leases=True, lock_duration="1h", dedup_window="1h")

@@ -33,6 +33,7 @@ from mqlite.requests import (
     queues,
     receiving,
     reports,
+    resumable,
     schedules,
     sending,
     settling,
@@ -77,6 +78,7 @@ class Sending:
     send_batch = blocking(sending.send_batch)
     enqueue = blocking(jobs.enqueue)
     enqueue_batch = blocking(jobs.enqueue_batch)
+    signal_job = blocking(resumable.signal_job)
 
     set_value = blocking(values.set_value)
     get_values = blocking(values.get_values)
@@ -109,6 +111,7 @@ class AsyncSending:
     send_batch = awaited(sending.send_batch)
     enqueue = awaited(jobs.enqueue)
     enqueue_batch = awaited(jobs.enqueue_batch)
+    signal_job = awaited(resumable.signal_job)
 
     set_value = awaited(values.set_value)
     get_values = awaited(values.get_values)
@@ -202,6 +205,8 @@ class BaseMQ(Settling, BaseHandle):
     wait_job = blocking(jobs.wait_job)
     list_jobs = blocking(jobs.list_jobs)
     find_jobs = blocking(jobs.find_jobs)
+    list_steps = blocking(resumable.list_steps)
+    list_children = blocking(resumable.list_children)
     retry_job = blocking(jobs.retry_job)
     report_progress = blocking(jobs.report_progress)
 
@@ -305,6 +310,8 @@ class AsyncBaseMQ(AsyncSettling, BaseHandle):
     wait_job = awaited(jobs.wait_job)
     list_jobs = awaited(jobs.list_jobs)
     find_jobs = awaited(jobs.find_jobs)
+    list_steps = awaited(resumable.list_steps)
+    list_children = awaited(resumable.list_children)
     retry_job = awaited(jobs.retry_job)
     report_progress = awaited(jobs.report_progress)
 

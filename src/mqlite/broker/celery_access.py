@@ -21,6 +21,7 @@ from mqlite.errors import PermissionDenied, VersionConflict
 from mqlite.model import OutMessage
 from mqlite.requests.base import Request
 from mqlite.requests.jobs import Enqueue
+from mqlite.requests.resumable import Gather
 from mqlite.requests.sending import Send
 from mqlite.requests.values import AppendItem, DeleteValues, GetValues, SetValue
 from mqlite.values import StoredValue
@@ -61,7 +62,7 @@ def check(request: Request[Any], rights: Rights) -> None:
         case Send() if _COMMAND_QUEUE.search(request.queue):
             for message in request.messages:
                 _check_command(request.queue, message)
-        case Enqueue():
+        case Enqueue() | Gather():
             for job in request.jobs:
                 if _COMMAND_QUEUE.search(job.queue):
                     _check_command(job.queue, job.message)

@@ -20,6 +20,7 @@ from mqlite.requests import checks
 from mqlite.requests.base import Request, WatchRequest
 from mqlite.requests.jobs import Enqueue
 from mqlite.requests.receiving import CancelReceive, Receive
+from mqlite.requests.resumable import SignalJob
 from mqlite.requests.settling import Renew, RenewBatch
 from mqlite.serialization.encoders import encode_json
 from mqlite.transport.http import Response
@@ -48,7 +49,7 @@ class ClientCall(Generic[T]):
         self.undo: ClientCall[None] | None = None
         if isinstance(request, WatchRequest):
             self.wait_ms = request.wait_time_ms
-        elif isinstance(request, Enqueue):
+        elif isinstance(request, Enqueue | SignalJob):
             call_id = request.call_id or new_call_id()
             self.request = cast("Request[T]", msgspec.structs.replace(request, call_id=call_id))
         elif isinstance(request, Receive):

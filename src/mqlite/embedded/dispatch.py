@@ -26,7 +26,7 @@ from mqlite.engine.admin import (
     topics as engine_topics,
 )
 from mqlite.engine.content import Room
-from mqlite.engine.jobs import job_enqueueing, job_retry, job_search, job_tracking
+from mqlite.engine.jobs import checkpoints, job_enqueueing, job_retry, job_search, job_tracking
 from mqlite.engine.messages import (
     batching,
     browse,
@@ -53,6 +53,7 @@ from mqlite.requests import (
     queues,
     receiving,
     reports,
+    resumable,
     schedules,
     sending,
     settings,
@@ -271,6 +272,11 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
     activity.DrainWorker: lambda r: workers.drain_worker(r.id),
     activity.ListAttempts: lambda r: timeline.attempts(r.id, r.queue, r.seq_number, r.uncounted),
     jobs.CancelJob: lambda r: job_tracking.cancel_job(r.id, r.reason),
+    resumable.SignalJob: lambda r: checkpoints.signal(
+        r.id, r.name, settlements.stored(r.value) or None, r.call_id
+    ),
+    resumable.ListSteps: lambda r: checkpoints.list_steps(r.id, r.name, r.after, r.limit),
+    resumable.ListChildren: lambda r: checkpoints.list_children(r.id, r.name, r.offset, r.limit),
     jobs.ReportProgress: lambda r: job_tracking.report_progress(
         *settlements.held(r), r.progress, r.note
     ),
@@ -418,6 +424,7 @@ def _write_value(request: values.SetValue | values.AppendItem, max_bytes: int) -
 _STEPS: Final[dict[type[Request[Any]], Callable[[Core, Any], Operation[Any] | Work]]] = {
     values.SetValue: lambda core, r: _write_value(r, core.max_message_bytes),
     values.AppendItem: lambda core, r: _write_value(r, core.max_message_bytes),
+    resumable.Gather: lambda core, r: settlements.gather(r, core.max_message_bytes),
     schedules.CreateSchedule: lambda core, r: engine_schedules.create(
         r.queue, r.schedule, core.max_message_bytes
     ),

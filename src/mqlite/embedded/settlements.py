@@ -7,6 +7,7 @@ from typing import Any, Final, TypeVar
 
 from mqlite.activity import AttemptOutcome
 from mqlite.engine.activity import uncounted_starts
+from mqlite.engine.jobs import checkpoints, parking
 from mqlite.engine.messages import (
     renew,
     settle,
@@ -18,6 +19,7 @@ from mqlite.errors import InvalidArgument
 from mqlite.model import Lease
 from mqlite.requests import (
     checks,
+    resumable,
     settling,
 )
 from mqlite.requests.base import Request
@@ -35,7 +37,7 @@ def leases_of(
     return [(item.seq_number, item.lock_token) for item in request.messages]
 
 
-def _stored(result: Any) -> bytes:
+def stored(result: Any) -> bytes:
     return bytes(checks.result(result) or b"")
 
 
@@ -46,7 +48,7 @@ def _settlement(operation: Operation[T], leases: Sequence[Any]) -> Operation[T]:
 
 
 def complete(request: settling.Complete) -> Operation[None]:
-    result = b"" if request.result is None else _stored(request.result)
+    result = b"" if request.result is None else stored(request.result)
     return settle.complete(
         request.queue, request.seq_number, request.lock_token, result, request.attempt
     )
@@ -56,7 +58,7 @@ def _complete_batch(request: settling.CompleteBatch) -> Operation[Any]:
     leases, results = leases_of(request), request.results
     if results and len(results) != len(leases):
         raise InvalidArgument(f"results must be none or {len(leases)}, one for each message")
-    by_lease = dict(zip(leases, map(_stored, results), strict=False))
+    by_lease = dict(zip(leases, map(stored, results), strict=False))
     if request.attempts and len(request.attempts) != len(leases):
         raise InvalidArgument(f"attempts must be none or {len(leases)}, one for each message")
     reports = {seq: each for (seq, _), each in zip(leases, request.attempts, strict=False) if each}
@@ -75,6 +77,10 @@ def _abandon(r: settling.Abandon) -> Operation[bool]:
     return _uncounted(operation, r, "snoozed") if r.snooze else operation
 
 
+def gather(r: resumable.Gather, max_bytes: int) -> Operation[None]:
+    return _uncounted(parking.gather(*held(r), r.name, r.jobs, max_bytes), r, "released")
+
+
 def _release_batch(request: settling.ReleaseBatch) -> Operation[Any]:
     leases = leases_of(request)
     operation = settle_batch.release_batch(request.queue, leases)
@@ -91,6 +97,12 @@ OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
     settling.Abandon: _abandon,
     settling.Release: lambda r: _uncounted(
         _settlement(settle.release(*held(r), r.after_ms), [r]), r, "released"
+    ),
+    resumable.Park: lambda r: _uncounted(
+        parking.park(*held(r), r.kind, r.name, r.after_ms), r, "released"
+    ),
+    resumable.SaveCheckpoint: lambda r: checkpoints.save(
+        r.queue, r.seq_number, r.lock_token, r.kind, r.name, stored(r.value) or None, r.fatal
     ),
     settling.Reject: lambda r: _settlement(
         settle.reject(*held(r), r.dead_letter_reason, r.dead_letter_description, r.attempt), [r]

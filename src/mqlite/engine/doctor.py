@@ -7,7 +7,7 @@ from typing import Final
 from mqlite.engine import content
 from mqlite.engine.admin import topics
 from mqlite.engine.catalog import kept
-from mqlite.engine.state import admission, failure_history, fifo
+from mqlite.engine.state import admission, failure_history, fifo, waits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Changed, Statement, Steps, operation
 
@@ -86,7 +86,7 @@ _RULES_OF_JOBS: Final = {
         SELECT job_id FROM mqlite_jobs AS j
          WHERE forget_at = 0 AND (waiting_for > 0 OR phase = 'blocked') AND waiting_for <> (
             SELECT count(*) FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-             WHERE d.job_id = j.job_id AND a.forget_at = 0)""",
+             WHERE d.job_id = j.job_id AND d.place >= 0 AND a.forget_at = 0)""",
     "a slot is held by a job that is neither queued nor running": """
         SELECT id FROM mqlite_slots AS s WHERE seq IS NOT NULL AND free_at IS NULL AND NOT EXISTS (
             SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_messages AS m ON m.seq = j.seq
@@ -94,10 +94,19 @@ _RULES_OF_JOBS: Final = {
     "a job waits for a slot, and none is taken": f"""
         SELECT job_id FROM mqlite_jobs AS j WHERE {_STRANDED}""",
 }
+_RULES_OF_STEPS: Final = {
+    "a checkpoint belongs to no job": """
+        SELECT id FROM mqlite_checkpoints AS c
+         WHERE NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.job_id = c.job_id)""",
+    "a job is blocked, and its wait is over": f"""
+        SELECT j.job_id FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
+         WHERE j.phase = 'blocked' AND {waits.IS_OVER}""",
+}
 _RULES_BY_TABLE: Final = {
     "mqlite_messages": _RULES,
     "mqlite_failures": _RULES_OF_TOPICS,
     "mqlite_jobs": _RULES_OF_JOBS,
+    "mqlite_checkpoints": _RULES_OF_STEPS,
 }
 """By the latest table that they need: a file of an earlier version has not got all."""
 CHECKS: Final = {
@@ -109,6 +118,7 @@ _MENDED_BY_FOLLOW_UPS: Final = (
     "a FIFO group has no head, or more than one",
     "a job's pending dependencies do not match its predecessors",
     "a job waits for a slot, and none is taken",
+    *_RULES_OF_STEPS,
 )
 CHECKS_AFTER_FOLLOW_UPS: Final = {
     broken: Sql.no_lock(f"""

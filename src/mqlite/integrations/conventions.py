@@ -19,6 +19,7 @@ from mqlite.requests.hooks import Handling
 from mqlite.requests.jobs import Enqueue
 from mqlite.requests.publishing import Publish
 from mqlite.requests.receiving import Receive, ReceiveDeferred
+from mqlite.requests.resumable import Gather
 from mqlite.requests.sending import Send
 
 M = TypeVar("M", bound=OutMessage)
@@ -83,7 +84,7 @@ def of_request(request: Request[Any]) -> Activity | None:
             return Activity("send", "send", queue, request.messages)
         case Publish(topic=str(topic)):
             return Activity("send", "publish", topic, request.messages)
-        case Enqueue(jobs=jobs):
+        case Enqueue(jobs=jobs) | Gather(jobs=[_, *_] as jobs):
             queue = jobs[0].queue if len({job.queue for job in jobs}) == 1 else ""
             return Activity("send", "enqueue", queue, [job.message for job in jobs])
         case Receive(queue=str(queue)) | ReceiveDeferred(queue=str(queue)):
@@ -122,7 +123,7 @@ def carrying(request: Request[Any], context: Mapping[str, str]) -> Request[Any]:
     match request:
         case Send() | Publish() if context:
             return replace(request, messages=[_with(each, context) for each in request.messages])
-        case Enqueue() if context:
+        case Enqueue() | Gather() if context:
             jobs = [replace(job, message=_with(job.message, context)) for job in request.jobs]
             return replace(request, jobs=jobs)
     return request

@@ -10,18 +10,23 @@ from typing import Any
 
 from mqlite.api.messages import BaseMessage
 from mqlite.durations import to_ms
+from mqlite.errors import LockLost, OutcomeUnknown, Unavailable
 from mqlite.model import MAX_ERROR_BYTES
+from mqlite.receiver.attempt_reports import with_report
 from mqlite.receiver.claims import AsyncDelivery, Batch, Claim, Delivery, give
 from mqlite.receiver.job_records import note_running
 from mqlite.receiver.lanes import QueueLane
 from mqlite.receiver.outcomes import (
+    RELEASE,
     Abandon,
     Complete,
     Decided,
     Handler,
     InvalidPayload,
     Outcome,
+    Parking,
     Reject,
+    released,
 )
 from mqlite.receiver.payloads import preparing_for
 from mqlite.receiver.replies import reply_of
@@ -31,7 +36,7 @@ from mqlite.receiver.signatures import is_async
 from mqlite.receiver.single_starts import secure_claim
 from mqlite.receiver.tracebacks import raised
 from mqlite.requests import checks
-from mqlite.requests.base import run, run_async
+from mqlite.requests.base import Asking, run, run_async
 
 AroundJob = Callable[[Any], AbstractContextManager[object]]
 """Called with the message, or the list of a batch handler."""
@@ -94,11 +99,15 @@ class QueueHandler:
         handler, messages = self._begin(batch)
         given, decide = self._prepare(messages)
         try:
-            if not self._around:
-                return decide(handler(*given) if given else None)
             result = None
-            with self._hooks(batch, messages):
+            if not self._around:
                 result = handler(*given) if given else None
+            else:
+                with self._hooks(batch, messages):
+                    result = handler(*given) if given else None
+            if type(result) is Parking:
+                message = messages[0]
+                result = run(message._doer, _park(batch.claims[0], result))
             return decide(result)
         except BaseException as error:
             return decide(error)
@@ -117,11 +126,15 @@ class QueueHandler:
         handler, messages = self._begin(batch)
         given, decide = self._prepare(messages)
         try:
-            if not self._around:
-                return decide((await handler(*given)) if given else None)
             result = None
-            with self._hooks(batch, messages):
+            if not self._around:
                 result = (await handler(*given)) if given else None
+            else:
+                with self._hooks(batch, messages):
+                    result = (await handler(*given)) if given else None
+            if type(result) is Parking:
+                message = messages[0]
+                result = await run_async(message._doer, _park(batch.claims[0], result))
             return decide(result)
         except BaseException as error:
             return decide(replace(error))
@@ -156,6 +169,18 @@ class QueueHandler:
                 how = "lost" if claim.lost and not claim.settled else final.counted_as
                 self.lane.reporter.ended(claim.message, "canceled" if claim.canceled else how, took)
         return outcomes
+
+
+def _park(claim: Claim, parking: Parking) -> Asking[Outcome]:
+    """After a transient error the job is only released. It then runs up to its wait again."""
+    request: Any = with_report(parking.request, claim.batch, claim.message, claim.now())
+    if request.attempt is not None:
+        request.attempt.reason = parking.reason
+    try:
+        yield request
+    except (Unavailable, OutcomeUnknown, LockLost) as error:
+        return released(f"not parked: {error}", 1)
+    return RELEASE
 
 
 class Judge:

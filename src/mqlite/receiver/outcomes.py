@@ -133,6 +133,15 @@ def released(reason: str, delay: Duration = 0) -> Release:
     return outcome
 
 
+class Parking(Release):
+    """A job stops at a wait, or for a drain. The process that ran it makes the `request`."""
+
+    def __init__(self, request: settling.Release, reason: str) -> None:
+        super().__init__()
+        self.request = request
+        self.reason = reason
+
+
 COMPLETE: Final = Complete()
 RELEASE: Final = Release()
 CUT_OFF: Final = released("the worker stopped before the job had finished")

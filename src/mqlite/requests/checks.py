@@ -232,21 +232,21 @@ def _encoded(value: str, field: str) -> bytes:
         raise InvalidArgument(f"{field} must be valid Unicode text") from None
 
 
-def result(value: Any) -> msgspec.Raw | None:
+def result(value: Any, what: str = "result") -> msgspec.Raw | None:
     """The result of a job as JSON that everybody can read back. Raises InvalidArgument,
     MessageTooLarge."""
     if value is None:
         return None
-    encoded = to_json(value, "result")
+    encoded = to_json(value, what)
     if len(encoded) > MAX_RESULT_BYTES:
         raise MessageTooLarge(
-            f"result is {len(encoded)} bytes of JSON, the limit is {MAX_RESULT_BYTES} bytes; "
+            f"{what} is {len(encoded)} bytes of JSON, the limit is {MAX_RESULT_BYTES} bytes; "
             "store it elsewhere and return its location"
         )
     try:
         level = [msgspec.json.decode(encoded)]
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise InvalidArgument(f"result cannot be read back: {error}") from None
+        raise InvalidArgument(f"{what} cannot be read back: {error}") from None
     if len(encoded) < 2 * MAX_RESULT_DEPTH:  # each level takes two brackets
         return msgspec.Raw(encoded)
     for _ in range(MAX_RESULT_DEPTH):
@@ -254,7 +254,7 @@ def result(value: Any) -> msgspec.Raw | None:
         level = [v for each in nested for v in (each.values() if isinstance(each, dict) else each)]
         if not level:
             return msgspec.Raw(encoded)
-    raise InvalidArgument(f"result must be nested less than {MAX_RESULT_DEPTH} deep")
+    raise InvalidArgument(f"{what} must be nested less than {MAX_RESULT_DEPTH} deep")
 
 
 def json_text(value: str, field: str) -> Any:

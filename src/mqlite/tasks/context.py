@@ -1,19 +1,31 @@
-"""What a running task can know about its job, and report."""
+"""What a running task can know about its job, report, store and wait for."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextvars import ContextVar
-from typing import Any, Final, TypeVar
+from copy import copy
+from inspect import isawaitable
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, overload
 
 from mqlite.api.messages import AsyncMessage
-from mqlite.jobs import MAX_LISTED, Job
+from mqlite.durations import Duration
+from mqlite.errors import InvalidArgument
+from mqlite.jobs import MAX_LISTED, Job, OutJob
 from mqlite.receiver.claims import AsyncDelivery, Delivery
+from mqlite.receiver.outcomes import Parking, Reject
 from mqlite.requests import jobs
 from mqlite.requests.base import Asked, Asking, run, run_async
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.tasks import step_calls
+from mqlite.tasks.resumable import JobRun
 from mqlite.tasks.retries import attempt_of
+from mqlite.tasks.step_calls import decoded
 
+if TYPE_CHECKING:
+    from mqlite.requests.resumable import SaveCheckpoint
+
+P = ParamSpec("P")
 T = TypeVar("T")
 
 DecodeResult = Callable[[Job], Any]
@@ -24,6 +36,8 @@ class TaskContext:
 
     `id` is the job's, `name` the task's. `attempt` counts from 1 to `max_attempts`. `message` has
     the queue, the properties and the times."""
+
+    _on: Any = None
 
     def __init__(
         self,
@@ -67,6 +81,181 @@ class TaskContext:
     async def afailed_jobs(self) -> list[Job]:
         """`failed_jobs` for async tasks."""
         return await self._run_async(self._failed_jobs())
+
+    def step(self, name: str, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call `fn` and store its result. Later runs of the job get that result without the call.
+
+        The result is up to 64 KiB of JSON, and is decoded by the return annotation of `fn`. Raises
+        what `fn` raises, LockLost, and InvalidArgument for a nested step or a name that this run has used.
+        """
+        step_calls.check_function(name, fn)
+        if self.message is None:
+            return step_calls.not_awaitable(name, fn(*args, **kwargs))
+        steps = self._steps
+        if stored := self._run(steps.begin_step(name)):
+            return step_calls.result_of(name, fn, stored.value)
+        step_calls.check_transaction(self.message.mq, self._on, awaited=False)
+        with steps.inside(name):
+            request = steps.result(name, step_calls.not_awaitable(name, fn(*args, **kwargs)))
+            self._save(request, self._on)
+        return step_calls.result_of(name, fn, request.value)
+
+    @overload
+    async def astep(
+        self, name: str, fn: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    @overload
+    async def astep(
+        self, name: str, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    async def astep(self, name: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """`step` for async tasks. It awaits what `fn` returns, if that is awaitable."""
+        step_calls.check_function(name, fn)
+        if self.message is None:
+            result = fn(*args, **kwargs)
+            return await result if isawaitable(result) else result
+        steps = self._steps
+        if stored := await self._run_async(steps.begin_step(name)):
+            return step_calls.result_of(name, fn, stored.value)
+        step_calls.check_transaction(self.message.mq, self._on, awaited=True)
+        steps.running.add(done := asyncio.get_running_loop().create_future())
+        try:
+            with steps.inside(name):
+                result = fn(*args, **kwargs)
+                request = steps.result(name, await result if isawaitable(result) else result)
+                await self._save_async(request, self._on)
+        finally:
+            steps.running.remove(done)
+            done.set_result(None)
+        return step_calls.result_of(name, fn, request.value)
+
+    def checkpoint(self, name: str, value: Any, *, on: Any = None) -> None:
+        """Store a value for `restore`, replacing the last one; with `on`, in that transaction. A
+        draining worker then stops the job. Raises LockLost and MessageTooLarge."""
+        if self.message is not None:
+            on = self._on if on is None else on
+            self._save(self._run(self._steps.checkpoint(name, value)), on)
+            self._steps.stop_if_draining()
+
+    async def acheckpoint(self, name: str, value: Any, *, on: Any = None) -> None:
+        """`checkpoint` for async tasks."""
+        if self.message is not None:
+            on = self._on if on is None else on
+            await self._save_async(await self._run_async(self._steps.checkpoint(name, value)), on)
+            self._steps.stop_if_draining()
+
+    def restore(self, name: str, default: Any = None, *, type: Any = Any) -> Any:
+        """The last committed value of a checkpoint, decoded to `type`; `default` if there is none."""
+        return self._run(self._restoring(name, default, type))
+
+    async def arestore(self, name: str, default: Any = None, *, type: Any = Any) -> Any:
+        """`restore` for async tasks."""
+        return await self._run_async(self._restoring(name, default, type))
+
+    def sleep(self, name: str, duration: Duration) -> None:
+        """Park the job for this long. It holds no worker meanwhile, and then runs again from the top."""
+        self._run(self._waits("sleep").sleep(name, duration))
+
+    async def asleep(self, name: str, duration: Duration) -> None:
+        """`sleep` for async tasks."""
+        await self._run_async(self._waits("sleep").sleep(name, duration))
+
+    def wait_signal(self, name: str, timeout: Duration | None = None, *, type: Any = Any) -> Any:
+        """The value of the job's signal of this name, decoded to `type`. Parks the job until it comes.
+        Raises TimeoutError, and then does so in every later run until `job.retry()`."""
+        return self._run(self._receiving(name, timeout, type))
+
+    async def await_signal(
+        self,
+        name: str,
+        timeout: Duration | None = None,  # noqa: ASYNC109
+        *,
+        type: Any = Any,
+    ) -> Any:
+        """`wait_signal` for async tasks."""
+        return await self._run_async(self._receiving(name, timeout, type))
+
+    def gather(self, name: str, calls: Iterable[OutJob]) -> list[Any]:
+        """Enqueue what `task.job` has made, once, and park the job until these children have ended.
+        Returns their results in order. Raises JobFailed if one failed or was canceled."""
+        return [*map(self._decode, self._run(self._waits("gather").gather(name, calls)))]
+
+    async def agather(self, name: str, calls: Iterable[OutJob]) -> list[Any]:
+        """`gather` for async tasks."""
+        children = await self._run_async(self._waits("gather").gather(name, calls))
+        return [*map(self._decode, children)]
+
+    def using(self, *, on: Any) -> TaskContext:
+        """This context, with its steps and checkpoints stored in the transaction `on`. They then take
+        effect together with your own writes, when you commit."""
+        if self.message is not None:
+            _ = self._steps  # the copy shares them
+        other = copy(self)
+        other._on = on
+        return other
+
+    @property
+    def _steps(self) -> JobRun:
+        """Made at first use, because most tasks have no steps."""
+        steps: JobRun = vars(self).get("_run_of_job") or vars(self).setdefault(
+            "_run_of_job", JobRun(self.message)
+        )
+        return steps
+
+    @property
+    def _parking(self) -> Parking | None:
+        return self._steps.parking if "_run_of_job" in vars(self) else None
+
+    def _blame(self, error: BaseException) -> None:
+        if "_run_of_job" in vars(self):
+            self._run(self._steps.blame(error))
+
+    async def _ablame(self, error: BaseException) -> None:
+        if "_run_of_job" in vars(self) and isinstance(error, Exception):
+            await self._run_async(self._steps.blame(error))
+
+    def _rejection(self, error: BaseException) -> Reject | None:
+        """A retry would only repeat the effects of a step whose result cannot be stored."""
+        if "_run_of_job" in vars(self) and error is self._steps.unstorable:
+            return Reject("InvalidResult", str(error))
+        return None
+
+    def _waits(self, what: str) -> JobRun:
+        if self.message is None:
+            raise InvalidArgument(
+                f"{what} parks a job, but this function was called directly; enqueue it, in a test"
+                " inside testing.open_app"
+            )
+        return self._steps
+
+    def _restoring(self, name: str, default: Any, kind: Any) -> Asking[Any]:
+        stored = None if self.message is None else (yield from self._steps.restore(name))
+        return default if stored is None else decoded(stored.value, kind, f"checkpoint {name!r}")
+
+    def _receiving(self, name: str, timeout: Duration | None, kind: Any) -> Asking[Any]:
+        decoded_as = step_calls.checked_type(kind)
+        signal = yield from self._waits("wait_signal").wait_signal(name, timeout)
+        return decoded(signal.value, decoded_as, f"signal {name!r}")
+
+    def _save(self, request: SaveCheckpoint, on: Any) -> None:
+        message: Any = self.message
+        message.claim.check()
+        if on is None:
+            self._run(request)
+        else:
+            joined = step_calls.joined(message.mq, on, awaited=False)
+            step_calls.check_stored(request.name, run(joined, request))
+
+    async def _save_async(self, request: SaveCheckpoint, on: Any) -> None:
+        message: Any = self.message
+        message.claim.check()
+        if on is None:
+            await self._run_async(request)
+        elif step_calls.is_awaited(on):
+            joined = step_calls.joined(message.mq, on, awaited=True)
+            step_calls.check_stored(request.name, await run_async(joined, request))
+        else:
+            self._save(request, on)  # the connection belongs to this thread
 
     def _reporting(self, progress: float, note: str) -> Asking[None]:
         if self.message is not None:
@@ -124,8 +313,9 @@ class TaskScope:
         shared = outer.message is message
         self._context = outer if shared else TaskContext(message, max_attempts, decode)
 
-    def __enter__(self) -> None:
+    def __enter__(self) -> TaskContext:
         self._token = _running.set(self._context)
+        return self._context
 
     def __exit__(self, *_: object) -> None:
         _running.reset(self._token)
@@ -133,5 +323,5 @@ class TaskScope:
 
 def current_task() -> TaskContext:
     """The context of the task that is running, also in its `around_job` hooks. In a function that was
-    called directly, its `id` is empty and progress is ignored."""
+    called directly, its `id` is empty, steps just run, progress and checkpoints are ignored, and waits raise."""
     return _running.get(_CALLED_DIRECTLY)

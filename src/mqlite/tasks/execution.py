@@ -17,7 +17,8 @@ from mqlite.receiver.reports import log
 from mqlite.receiver.routes import Route
 from mqlite.requests.activity import ListAttempts
 from mqlite.runtime.lazy_imports import asyncio
-from mqlite.tasks.context import DecodeResult, TaskScope
+from mqlite.tasks.context import DecodeResult, TaskContext, TaskScope
+from mqlite.tasks.resumable import only_parked
 from mqlite.tasks.retries import MAX_ATTEMPTS
 from mqlite.tasks.rules import TaskRules
 
@@ -48,30 +49,49 @@ def route_of(
     def checked(message: BaseMessage, result: Any) -> Any:
         return retry.requested(message, result) if isinstance(result, Abandon) else result
 
+    def check_failure(task: TaskContext, error: BaseException) -> None:
+        """Raises the outcome of an exception that the retry options do not decide."""
+        if isinstance(error, Abandon):
+            assert task.message is not None
+            raise retry.requested(task.message, error) from error.__cause__
+        if rejection := task._rejection(error):
+            raise rejection from error
+
     def scope(message: Any) -> TaskScope:
         return TaskScope(message, retry.attempts, decode)
 
     def handler(message: Any) -> Any:
         retry.admit(message)
-        with scope(message):
+        with scope(message) as task:
             try:
                 result = call(message)
                 if isinstance(result, CoroutineType):
                     # A lambda or a wrapper has returned it, which the declaration did not show.
                     result = asyncio.run(result)
-                return checked(message, result)
-            except Abandon as request:
-                raise retry.requested(message, request) from request.__cause__
+            except BaseException as error:
+                if not (task._parking and only_parked(error)):
+                    task._blame(error)
+                    check_failure(task, error)
+                    raise
+            return task._parking or checked(message, result)
 
     async def async_handler(message: Any) -> Any:
         retry.admit(message)
-        with scope(message):
+        with scope(message) as task:
             try:
                 result = call(message)
                 # A wrapper may return without calling the coroutine function, as a cache does.
-                return checked(message, await result if isawaitable(result) else result)
-            except Abandon as request:
-                raise retry.requested(message, request) from request.__cause__
+                result = await result if isawaitable(result) else result
+            except BaseException as error:
+                if not (task._parking and only_parked(error)):
+                    await task._ablame(error)
+                    check_failure(task, error)
+                    raise
+            if task._parking is None:
+                return checked(message, result)
+            if running := task._steps.running:  # `asyncio.gather` leaves its other steps running
+                await asyncio.wait(running)
+            return task._parking
 
     def on_failure(message: BaseMessage, error: BaseException) -> Outcome:
         with scope(message):  # for the functions given as `retry_on` and `backoff`

@@ -9,7 +9,10 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Un
 from mqlite.durations import Duration, to_ms
 from mqlite.errors import InvalidArgument, JobFailed
 from mqlite.jobs import Job, OutJob
-from mqlite.requests import checks, jobs
+from mqlite.requests import checks, jobs, resumable
+from mqlite.requests.base import run, run_async
+from mqlite.stores.transactions.orm import on_postgres
+from mqlite.tasks import result_waits, step_calls
 from mqlite.tasks.arguments import Arguments
 from mqlite.tasks.connection import AppConnection
 from mqlite.tasks.options import EnqueueOptions
@@ -56,12 +59,42 @@ class TaskJob(Generic[V_co]):
 
     def result(self, timeout: Duration | None = None) -> V_co:
         """Wait for what the task returns. Raises JobFailed if the job failed or was canceled,
-        TimeoutError (the job goes on), and NotFound once it is no longer retained."""
-        return self._result(self._app._connection.wait(self.id, _checked(timeout)))
+        TimeoutError (the job goes on), and NotFound once it is no longer retained. Inside a task, use
+        `gather` instead."""
+        connection = self._app._connection
+        if wait := result_waits.guarded(self.id, forever=_checked(timeout) is None):
+            return self._result(connection.run(wait))
+        return self._result(connection.wait(self.id, timeout))
 
     async def aresult(self, timeout: Duration | None = None) -> V_co:  # noqa: ASYNC109
         """`result` for async callers."""
-        return self._result(await self._app._connection.wait_async(self.id, _checked(timeout)))
+        connection = self._app._connection
+        if wait := result_waits.guarded(self.id, forever=_checked(timeout) is None):
+            return self._result(await connection.run_async(wait))
+        return self._result(await connection.wait_async(self.id, timeout))
+
+    def signal(self, name: str, value: Any = None, *, on: Any = None) -> Job:
+        """Send the value that the task's `wait_signal(name)` returns; with `on`, in that transaction.
+
+        Returns its `status`. That is a `duplicate` if the job already has this signal, which stays, and
+        `finished` if the signal came too late. Raises NotFound."""
+        request, connection = resumable.signal_job(self.id, name, value), self._app._connection
+        if on is None:
+            return connection.run(request)
+        if step_calls.is_awaited(on):
+            raise InvalidArgument("on= is an async connection or transaction; await asignal")
+        return run(connection._joined(on), request)
+
+    async def asignal(self, name: str, value: Any = None, *, on: Any = None) -> Job:
+        """`signal` for async callers."""
+        if on is not None and not step_calls.is_awaited(on):
+            return self.signal(name, value, on=on)  # the connection belongs to this thread
+        request, connection = resumable.signal_job(self.id, name, value), self._app._connection
+        if on is None:
+            return await connection.run_async(request)
+        if on_postgres(on):
+            await connection.async_handle()  # opens the store without blocking the loop
+        return await run_async(connection._joined(on), request)
 
     def status(self) -> Job:
         """Its current state, attempts, progress and error. Raises NotFound."""

@@ -17,6 +17,7 @@ from mqlite.model import MAX_PEEK
 from mqlite.receiver.frontend.lifecycle_hooks import Hooks
 from mqlite.receiver.outcomes import Outcome
 from mqlite.receiver.reports import Counts, log
+from mqlite.requests.resumable import ListSteps
 from mqlite.tasks.app import App
 from mqlite.tasks.connection import AppConnection, check_not_awaited, create_queues
 from mqlite.tasks.task import Task
@@ -25,7 +26,7 @@ from mqlite.testing.sessions import HeldJobs
 
 _RATE_STEP_MS: Final = 1000
 _RATE_STEPS: Final = 100_000
-_WAITING_FOR_TIME: Final[tuple[JobState, ...]] = ("scheduled", "limited")
+_WAITING: Final[tuple[JobState, ...]] = ("scheduled", "limited", "blocked")
 _in_hooks: Final = ContextVar("mqlite_in_hooks", default=False)
 
 
@@ -60,6 +61,22 @@ def _in_workflow(mq: Embedded, job_id: str, state: JobState) -> Generator[Job]:
     while page := mq.list_jobs(workflow=job_id, state=state, before_seq=before, limit=MAX_LISTED):
         yield from page
         before = page[-1].seq_number
+
+
+def _waiting_for_time(mq: Embedded, job_id: str) -> Generator[Job]:
+    """In the workflow of this job, and in those of all children that it waits for."""
+    seen, pending = set(), [job_id]
+    while pending:
+        if (id_ := pending.pop()) in seen:
+            continue
+        for state in _WAITING:
+            for job in _in_workflow(mq, id_, state):
+                seen.add(job.id)
+                if state != "blocked":
+                    yield job
+                elif not job.waiting_for and (wait := mq.do(ListSteps(id=job.id, limit=1)).waiting):
+                    children = mq.list_children(job, wait.name)
+                    pending += [child.id for child in children if not child.finished]
 
 
 def inline(app: Any) -> InlineConnection:
@@ -201,11 +218,7 @@ class InlineConnection(AppConnection):
             if mq.get_job(job_id).finished or not isinstance(clock, ManualClock):
                 return
             now = clock.now()
-            times = [
-                job.due_at_ms or now + _RATE_STEP_MS
-                for state in _WAITING_FOR_TIME
-                for job in _in_workflow(mq, job_id, state)
-            ]
+            times = [job.due_at_ms or now + _RATE_STEP_MS for job in _waiting_for_time(mq, job_id)]
             if not times or min(times) > deadline:
                 return
             clock.set(max(min(times), now))

@@ -17,6 +17,7 @@ from mqlite.activity import (
     WorkerInfo,
 )
 from mqlite.errors import MqliteError, NotFound, QueueChanged
+from mqlite.job_steps import ChildPage, StepPage
 from mqlite.jobs import Job, JobPage
 from mqlite.keys import CreatedKey, KeyPage
 from mqlite.model import (
@@ -42,6 +43,7 @@ from mqlite.requests import (
     queues,
     receiving,
     reports,
+    resumable,
     schedules,
     sending,
     settling,
@@ -229,6 +231,13 @@ TABLE: Final = (
     _admin(bulk.BulkStep, BulkProgress, ONCE),
     _admin(reports.ObserveRecent, Observation, READ, right="observe"),
     _admin(reports.ListRecentStats, holding("queues", list[QueueOverview]), READ, right="observe"),
+    _settle(resumable.SaveCheckpoint, holding("stored", bool)),
+    _settle(resumable.Park),
+    # Its lock token shows that the caller may also listen.
+    _queue(resumable.Gather, responses.Settled, REPEATABLE, right="send"),
+    _queue(resumable.SignalJob, Job, REPEATABLE, right="send"),
+    _queue(resumable.ListSteps, StepPage, READ),
+    _queue(resumable.ListChildren, ChildPage, READ),
     # The answer to a repeated creation would be a conflict, and the token lost.
     _keys(keys.CreateKey, CreatedKey, ONCE),
     _keys(keys.ListKeys, KeyPage, READ),

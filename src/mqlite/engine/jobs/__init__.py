@@ -6,5 +6,12 @@ from mqlite.runtime.lazy_imports import defer
 
 if not TYPE_CHECKING:
     __getattr__ = defer(
-        __name__, "job_arguments", "job_enqueueing", "job_retry", "job_search", "job_tracking"
+        __name__,
+        "checkpoints",
+        "job_arguments",
+        "job_enqueueing",
+        "job_retry",
+        "job_search",
+        "job_tracking",
+        "parking",
     )

@@ -9,7 +9,7 @@ from typing import Final
 
 from mqlite.engine import columns
 from mqlite.engine.catalog import Queue
-from mqlite.engine.jobs import job_enqueueing, job_tracking, unique_jobs
+from mqlite.engine.jobs import job_enqueueing, job_tracking, parking, unique_jobs
 from mqlite.engine.messages import deadletters, dependents
 from mqlite.engine.messages.dependents import CanceledStep, Dependents
 from mqlite.engine.names import check_name
@@ -125,7 +125,22 @@ def _refusal(job: Job) -> InvalidArgument | NotFound:
 
 def resume(jobs: dict[str, int]) -> Steps[Dependents]:
     """These jobs, given with their numbers, have just been redriven or are canceled steps. Restore
-    what a failure has canceled, from them on, and give all their unique keys back."""
+    what a failure has canceled, from them on, and give all their unique keys back. The waits that
+    have failed them start again, which retries their failed children in the same way."""
+    done = yield from _restore_dependents(jobs)
+    while failed := (yield from parking.clear_fatal_waits(jobs)):
+        jobs = {}
+        for queue_id, children in sorted(failed.items()):
+            if (queue := (yield QueueById(queue_id))) is not None:
+                revived = yield from deadletters.revive(queue, children.values())
+                jobs |= {id_: seq for id_, seq in children.items() if seq in revived}
+        more = yield from _restore_dependents(jobs)
+        done.restored.extend(more.restored)
+        done.still_canceled.extend(more.still_canceled)
+    return done
+
+
+def _restore_dependents(jobs: dict[str, int]) -> Steps[Dependents]:
     steps = yield from dependents.canceled_from(jobs)
     seqs = [*{*jobs.values(), *(step.seq for step in steps)}]
     # Keys and FIFO groups come first: no predecessor may be locked while this waits for one.

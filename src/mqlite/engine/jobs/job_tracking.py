@@ -52,8 +52,12 @@ SELECT_JOBS: Final = Sql.no_lock(f"""
     SELECT {COLUMNS} FROM {JOBS} WHERE j.job_id IN (SELECT value FROM json_each(?))
 """)
 SELECT_AFTER: Final = Sql.no_lock(
-    "SELECT after_id FROM mqlite_dependencies WHERE job_id = ? ORDER BY place"
+    "SELECT after_id FROM mqlite_dependencies WHERE job_id = ? AND place >= 0 ORDER BY place"
 )
+COUNT_CHILDREN: Final = Sql.no_lock("""
+    SELECT count(*) FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+     WHERE d.job_id = ? AND d.place < 0 AND a.forget_at + 0 = 0
+""")
 SELECT_UNFINISHED: Final = Sql.for_update(f"""
     SELECT {fifo.REF}, queue_id FROM mqlite_messages
      WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = ? AND j.forget_at = 0)
@@ -103,6 +107,8 @@ def get_job(job_id: str) -> Steps[Job]:
     job_arguments.fill(job, arguments)
     if result is not None:
         job.result = msgspec.json.decode(result)
+    if job.state == "blocked" and not job.waiting_for:
+        [(job.waiting_for,)] = yield Statement(COUNT_CHILDREN, (job_id,))
     if job.step:
         job.after = [id_ for (id_,) in (yield Statement(SELECT_AFTER, (job_id,)))]
     return job

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from mqlite.engine import content
 from mqlite.engine.catalog import Queue
-from mqlite.engine.state import job_limits
+from mqlite.engine.state import job_limits, waits
 from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import ACTIVATION_DUE, EXPIRY_DUE, Due, Event, Many, Statement, Steps
 from mqlite.jobs import OutJob
@@ -43,7 +43,7 @@ SELECT_LAST_DEBOUNCED: Final = Sql.no_lock("""
 """)
 LOCK_UNSTARTED: Final = Sql.for_update(f"""
     SELECT seq, payload_id FROM mqlite_messages
-     WHERE {_THESE} AND delivery_count = 0 AND state <> 'dead_lettered'
+     WHERE {_THESE} AND delivery_count = 0 AND state <> 'dead_lettered' AND NOT {waits.HAS_STEPS}
 """)
 REPLACE_CONTENT: Final = Sql.write("""
     UPDATE mqlite_messages
@@ -152,8 +152,8 @@ class _StoredKeys:
         queue_id = self._queues[job.queue].id
         if not (after and job.unique):
             return queue_id, job.unique
-        waits = json.dumps([job.if_failed, *sorted({*after})])
-        return queue_id, f"{job.unique}\n{hashlib.sha256(waits.encode()).hexdigest()[:32]}"
+        before = json.dumps([job.if_failed, *sorted({*after})])
+        return queue_id, f"{job.unique}\n{hashlib.sha256(before.encode()).hexdigest()[:32]}"
 
     def stand_in(self, job: OutJob, key: _Key) -> _KeyHolder | None:
         if job.debounce_ms:

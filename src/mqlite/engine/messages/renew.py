@@ -44,7 +44,7 @@ RENEW_BATCH: Final = Sql.write(
         SELECT seq AS place FROM mqlite_messages
          WHERE seq = ANY (ARRAY(SELECT place FROM held))
            AND ((seq, lock_token) IN (SELECT place, token FROM held)) IS TRUE
-           FOR UPDATE SKIP LOCKED),
+           FOR NO KEY UPDATE SKIP LOCKED),
     renewed AS (
         UPDATE mqlite_messages SET locked_until = greatest(locked_until, $1)
          WHERE seq = ANY (ARRAY(SELECT place FROM free))

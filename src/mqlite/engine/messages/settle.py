@@ -59,7 +59,7 @@ def complete(
     queue_name: str, seq: int, token: str, result: bytes = b"", report: AttemptReport | None = None
 ) -> Steps[None]:
     """Remove the message; its job, if it has one, keeps the `result`. Raises LockLost."""
-    queue = yield from _held_queue(queue_name, seq, token)
+    queue = yield from held_queue(queue_name, seq, token)
     now: int = yield NOW
     request = receipts.digest(queue.id, seq, token, "completed")
     retained = queue.config.retain_completed_ms
@@ -94,12 +94,12 @@ def abandon(
     the queue's limit it is dead-lettered whatever the delay, described by the `error`, which
     goes to its history in any case. A `snooze` counts no failure. Answers whether it was
     dead-lettered by this very request. Raises LockLost."""
-    queue = yield from _held_queue(queue_name, seq, token)
+    queue = yield from held_queue(queue_name, seq, token)
     now: int = yield NOW
     outcome = "snoozed" if snooze else "abandoned"
     said = [error] if error else []
     request = receipts.digest(queue.id, seq, token, outcome, str(delay_ms), *said)
-    row = yield from _held(queue, seq, token, now, request)
+    row = yield from held(queue, seq, token, now, request)
     if row is None:
         return False
     [due] = yield from retries.fail(
@@ -121,7 +121,7 @@ def abandon(
 def release(queue_name: str, seq: int, token: str, delay_ms: int = 0) -> Steps[None]:
     """Give the message back as if it had not been delivered; a positive `delay_ms` parks it. Raises
     LockLost."""
-    queue = yield from _held_queue(queue_name, seq, token)
+    queue = yield from held_queue(queue_name, seq, token)
     now: int = yield NOW
     request = receipts.digest(queue.id, seq, token, "released")
     if delay_ms > 0:
@@ -146,10 +146,10 @@ def reject(
     """Dead-letter the message; an empty reason is the same request as AppRequested. With a `report`
     the attempt goes to its history. Raises LockLost."""
     reason = reason or removal.APP_REQUESTED
-    queue = yield from _held_queue(queue_name, seq, token)
+    queue = yield from held_queue(queue_name, seq, token)
     now: int = yield NOW
     request = receipts.digest(queue.id, seq, token, "dead_lettered", reason, description)
-    row = yield from _held(queue, seq, token, now, request)
+    row = yield from held(queue, seq, token, now, request)
     if row is None:
         return
     reason = yield from failure_history.kept(reason, MAX_TEXT_BYTES)
@@ -168,10 +168,10 @@ def reject(
 @operation(settles=True, brief=True)
 def defer(queue_name: str, seq: int, token: str) -> Steps[None]:
     """Set the message aside; it keeps its place in line. Raises LockLost."""
-    queue = yield from _held_queue(queue_name, seq, token)
+    queue = yield from held_queue(queue_name, seq, token)
     now: int = yield NOW
     request = receipts.digest(queue.id, seq, token, "deferred")
-    row = yield from _held(queue, seq, token, now, request)
+    row = yield from held(queue, seq, token, now, request)
     if row is None:
         return
     yield Many(DEFER, [(seq,)])
@@ -185,7 +185,7 @@ def lock_lost(seq: int) -> LockLost:
     return LockLost(f"the lock token does not hold a live lease on message {seq}")
 
 
-def _held_queue(queue_name: str, seq: int, token: str) -> Steps[Queue]:
+def held_queue(queue_name: str, seq: int, token: str) -> Steps[Queue]:
     """The queue of a settlement. Whatever cannot hold a lease is a lost lock."""
     check_present(queue_name)
     found: Queue | Topic | None = (yield Resolve(queue_name)) if token else None
@@ -194,7 +194,7 @@ def _held_queue(queue_name: str, seq: int, token: str) -> Steps[Queue]:
     return found
 
 
-def _held(queue: Queue, seq: int, token: str, now: int, request: bytes) -> Steps[Row | None]:
+def held(queue: Queue, seq: int, token: str, now: int, request: bytes) -> Steps[Row | None]:
     """The locked message; None where the same request has already been carried out."""
     rows: list[Row] = yield Statement(SELECT_HELD, (seq, queue.id, token, now))
     if rows:

@@ -25,5 +25,6 @@ if not TYPE_CHECKING:
         "stored_values",
         "superseded",
         "ttl_expiry",
+        "waits",
         "workflows",
     )

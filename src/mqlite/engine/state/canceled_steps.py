@@ -27,7 +27,7 @@ SELECT_CAUSES: Final = Sql.no_lock(f"""
       FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
      CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-     WHERE j.{_THESE} AND a.phase || '' IN ('failed', 'canceled')
+     WHERE j.{_THESE} AND d.place >= 0 AND a.phase || '' IN ('failed', 'canceled')
 """)
 KEEP: Final = Sql.write(f"""
     INSERT INTO mqlite_finished (

@@ -13,6 +13,7 @@ from mqlite.engine.state import (
     job_state,
     removal,
     superseded,
+    waits as job_waits,
     workflows,
 )
 from mqlite.engine.statements import LockKey, Sql
@@ -58,6 +59,9 @@ def run_due(limit: int = CHUNK, *, waits: bool = False) -> Steps[int]:
     yield from superseded.retire(names["superseded"])
     yield from removal.remove_canceled((yield from workflows.link(names["link"])))
     yield from removal.remove_canceled((yield from job_state.update_followers(names["followers"])))
+    yield from removal.remove_canceled((yield from job_state.cancel_children(names["waits"])))
+    yield from job_state.wake(names["waits"] | (yield from job_waits.parents_of(names["waits"])))
+    yield from job_waits.delete_orphans(names["waits"])
     for queue_id, lines in groups.items():
         yield from fifo.leave(queue_id, lines)
     yield from admission.admit(names["limit"])

@@ -15,7 +15,7 @@ from typing import Final, Literal
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, SLOT_DUE, Due, Many, Statement, Steps
 
-FollowUpKind = Literal["group", "limit", "link", "followers", "superseded"]
+FollowUpKind = Literal["group", "limit", "link", "followers", "superseded", "waits"]
 """What is to be done with the name:
 
 - `group`: make the first message of this FIFO group its head.
@@ -23,6 +23,7 @@ FollowUpKind = Literal["group", "limit", "link", "followers", "superseded"]
 - `link`: attach this new job to the jobs that it comes after.
 - `followers`: start or cancel the jobs that come after this job.
 - `superseded`: cancel this job if a debounced job has replaced it.
+- `waits`: wake this job or its parents if their waits are over; if it is canceled, cancel its children.
 """
 
 RETRY_MS: Final = 50

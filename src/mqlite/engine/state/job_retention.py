@@ -35,6 +35,7 @@ SELECT_SETTLED: Final = Sql.skip_locked(f"""
 FORGET: Final = (
     Sql.write(f"DELETE FROM mqlite_jobs WHERE {_NAMED} RETURNING seq, step"),
     Sql.write(f"DELETE FROM mqlite_dependencies WHERE {_NAMED}"),
+    Sql.write(f"DELETE FROM mqlite_checkpoints WHERE {_NAMED}"),
 )
 
 

@@ -18,7 +18,7 @@ import msgspec
 from mqlite.activity import AttemptReport
 from mqlite.engine import content
 from mqlite.engine.catalog import Queue
-from mqlite.engine.state import admission, failure_history, follow_ups, job_limits
+from mqlite.engine.state import admission, failure_history, follow_ups, job_limits, waits
 from mqlite.engine.state.failure_history import SMALL_BYTES
 from mqlite.engine.state.fifo import REF, MessageRef
 from mqlite.engine.statements import Sql
@@ -105,7 +105,8 @@ END: Final = Sql.write(
     f"""
     UPDATE mqlite_jobs
        SET phase = ?, error = ?, finished_at = ?, forget_at = ? + retain_ms, unique_key = '',
-           waiting_for = 0, attempts = coalesce({_OF_MESSAGE.format("delivery_count")}, attempts),
+           awaited = awaited + min(awaited, 1), waiting_for = 0,
+           attempts = coalesce({_OF_MESSAGE.format("delivery_count")}, attempts),
            lease_until = CASE WHEN ? = 1 THEN coalesce({_OF_MESSAGE.format("locked_until")}, 0) ELSE 0 END,
            former_key = CASE WHEN ? = 1 THEN unique_key ELSE '' END,
            arguments = CASE WHEN keep_arguments = ?
@@ -113,7 +114,7 @@ END: Final = Sql.write(
            result = coalesce(CAST(json_extract(?, '$."' || seq || '"') AS BLOB), result),
            last_attempt = json_extract(?, '$."' || seq || '"')
      WHERE {_THESE} AND forget_at = 0
-    RETURNING seq, job_id, queue_name, limit_key, followed, lease_until
+    RETURNING seq, job_id, queue_name, limit_key, followed, lease_until, parked_in, awaited
     """,
     diagnostics=True,
 )
@@ -177,6 +178,8 @@ class _Ended(NamedTuple):
     limit_key: str
     followed: int
     lease_until: int
+    parked_in: int
+    awaited: int
 
 
 class _Follower(NamedTuple):
@@ -264,6 +267,7 @@ def end(
     error: str,
     reports: Mapping[int, AttemptReport] | None = None,
     results: Mapping[int, str] | None = None,
+    depth: int = 0,
 ) -> Steps[RefsByQueue]:
     """Record how jobs have ended, unless they have before, and start or cancel what comes after
     them. Answers the messages of what was canceled, by queue: they are to be removed."""
@@ -276,12 +280,32 @@ def end(
         canceled = yield from _unblock(followed, _BOTH_KINDS)
     else:
         canceled = yield from _cancel_followers({id_: _reason(ending, id_) for id_ in followed})
+    if ending == "canceled" and (parents := [job.job_id for job in ended if job.parked_in]):
+        _merged(canceled, (yield from cancel_children(parents, depth)))
     # Last, as in an enqueue: others of the key wait from here on.
     keys = {job.seq: job.limit_key for job in ended}
     if any(job.lease_until for job in ended):
         keys = yield from job_limits.hold(keys)
     yield from job_limits.vacate(keys)
     return canceled
+
+
+def cancel_children(ids: Collection[str], depth: int = 0) -> Steps[RefsByQueue]:
+    """Cancel the children of those of these jobs that are canceled. Returns what `end` returns."""
+    if depth == _DEEP or (yield IN_CALLER):
+        yield from follow_ups.record("waits", ids)
+        return {}
+    children = yield from waits.abandoned_children(ids)
+    seqs = [ref.seq for refs in children.values() for ref in refs]
+    more = yield from end(seqs, "canceled", "its parent was canceled", depth=depth + 1)
+    return _merged(children, more)
+
+
+def wake(ids: Collection[str]) -> Steps[bool]:
+    """Continue those of these jobs that are parked in a wait which is over; whether there was one."""
+    if seqs := (yield from waits.take_woken(ids)):
+        yield from _start(dict.fromkeys(seqs, "blocked"))
+    return bool(seqs)
 
 
 def _reason(ending: str, cause: str) -> str:
@@ -414,6 +438,8 @@ def _record(
             yield interruption_in(job.queue_name)
             # Until their next poll workers would take a new job of this id for canceled.
             yield Many(KEEP_UNTIL, [(job.lease_until + MAX_WAIT_MS, job.seq)])
+    if awaited := [job.job_id for job in ended if job.awaited]:
+        yield from wake((yield from waits.parents_of(awaited)))
     return ended
 
 

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from mqlite.engine.catalog import Queue
-from mqlite.engine.state import follow_ups, removal
+from mqlite.engine.state import follow_ups, removal, waits
 from mqlite.engine.state.fifo import REF, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import IN_CALLER, Event, QueueById, Statement, Steps
@@ -29,7 +29,7 @@ SELECT_UNFINISHED: Final = Sql.no_lock("""
      WHERE job_id IN (SELECT value FROM json_each(?)) AND forget_at + 0 = 0
 """)
 LOCK_MESSAGES: Final = Sql.skip_locked(f"""
-    SELECT queue_id, state, delivery_count, {REF} FROM mqlite_messages
+    SELECT queue_id, state, delivery_count > 0 OR {waits.HAS_STEPS}, {REF} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?))
 """)
 
@@ -63,14 +63,14 @@ def cancel(replaced: Mapping[str, str], *, unstarted: bool = True) -> Steps[None
     if not replaced:
         return
     unfinished = dict((yield Statement(SELECT_UNFINISHED, (json.dumps([*replaced]),))))
-    for queue_id, state, deliveries, *row in (
+    for queue_id, state, started, *row in (
         yield Statement(LOCK_MESSAGES, (json.dumps([*unfinished]),))
     ):
         ref = MessageRef(*row)
         del unfinished[ref.seq]
         queue: Queue | None = yield QueueById(queue_id)
-        waits = state not in ("locked", "dead_lettered")
-        if queue is not None and waits and (unstarted or deliveries or ref.dead_lettered_at):
+        is_waiting = state not in ("locked", "dead_lettered")
+        if queue is not None and is_waiting and (unstarted or started or ref.dead_lettered_at):
             reason = f"superseded by job {replaced[ref.job_id]}, a later call with its debounce key"
             yield from removal.finish(queue, [ref], "canceled", reason)
             yield Event("canceled", queue_id)

@@ -18,7 +18,7 @@ SELECT_LINKS: Final = Sql.no_lock("""
     SELECT d.job_id, j.seq, a.seq FROM mqlite_dependencies AS d
      CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
      CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-     WHERE d.job_id IN (SELECT value FROM json_each(?))
+     WHERE d.job_id IN (SELECT value FROM json_each(?)) AND d.place >= 0
 """)
 LOCK_JOBS: Final = Sql.try_update(f"SELECT seq, workflow FROM mqlite_jobs WHERE {_THESE}")
 MARK_FOLLOWED: Final = Sql.write(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from importlib import import_module
 from typing import Annotated, Any, Final, cast
@@ -103,6 +103,16 @@ class MqliteBackend(BaseTaskBackend):
     def enqueue(self, task: base.Task[..., Any], args: Any, kwargs: Any) -> base.TaskResult[Any]:
         """In the caller's transaction, if there is one: workers see the task with its commit, and
         never after a rollback. Raises TypeError or ValueError for arguments that are not JSON."""
+        wanted, call = self._prepare(task, args, kwargs)
+        with self._outbox() as outbox:
+            [job] = outbox.enqueue_batch([wanted])
+        result = results.task_result(self.alias, job, TaskRecord(call))
+        signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def _prepare(
+        self, task: base.Task[..., Any], args: Any, kwargs: Any
+    ) -> tuple[mqlite.OutJob, TaskCall]:
         self.validate_task(task)
         if not _is_same(results.find_task(task.module_path).func, task.func):
             raise mqlite.InvalidArgument(
@@ -116,16 +126,16 @@ class MqliteBackend(BaseTaskBackend):
         template = self._rules_of(task).template(
             {"queue": task.queue_name, "priority": call.priority, "at": at}
         )
-        wanted = template.fill(msgspec.json.encode(call), call.args, call.kwargs)
+        return template.fill(msgspec.json.encode(call), call.args, call.kwargs), call
+
+    @contextmanager
+    def _outbox(self) -> Iterator[mqlite.Outbox]:
         with (
             database.advising_migrate(self.config.database, mqlite.NotFound, mqlite.SchemaMismatch),
             database.in_transaction(self.config.database) as connection,
         ):
             outbox: mqlite.Outbox = mqlite.outbox(connection, schema=self.config.schema)
-            [job] = outbox.enqueue_batch([wanted])
-        result = results.task_result(self.alias, job, TaskRecord(call))
-        signals.task_enqueued.send(type(self), task_result=result)
-        return result
+            yield outbox
 
     def get_result(self, result_id: str) -> base.TaskResult[Any]:
         """Raises TaskResultDoesNotExist, also once it is no longer retained."""

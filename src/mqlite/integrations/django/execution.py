@@ -20,6 +20,7 @@ from mqlite.receiver.outcomes import InvalidPayload
 from mqlite.requests.checks import result as encode_result
 from mqlite.requests.jobs import report_progress
 from mqlite.runtime.safe_logging import get_logger
+from mqlite.tasks.resumable import only_parked
 from mqlite.tasks.retries import RetryPolicy, describe
 
 _log: Final = get_logger("mqlite.receiver")
@@ -86,18 +87,21 @@ class _Execution:
         self._record = TaskRecord()
 
     def run(self) -> None:
-        result, pid = self._start(), os.getpid()
+        result, pid, task = self._start(), os.getpid(), mqlite.current_task()
         context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
         try:
             returned = result.task.call(*context, *result.args, **result.kwargs)
+            if task._parking:  # it has caught the exception that parks it
+                return
             self._record.return_value = results.as_json(returned)
             kept = encode_result(self._record.fitted())
         except mqlite.Snooze:
             raise
         except BaseException as error:  # a task that calls sys.exit must not end the worker
-            if os.getpid() != pid:
+            if os.getpid() != pid or (task._parking and only_parked(error)):
                 raise
-            raise self._fail(error) from error
+            task._blame(error)
+            raise self._fail(task._rejection(error) or error) from error
         if os.getpid() == pid:  # a task's fork must not settle the job
             self._message.complete(result=kept)
             self._finish("completed")

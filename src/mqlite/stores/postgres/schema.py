@@ -40,8 +40,7 @@ ALTER TABLE mqlite_catalogue REPLICA IDENTITY FULL;
 """
 """What only PostgreSQL needs. It is not in the ledger, so the previous release can still open the
 schema. Without a replica identity, a table in a publication cannot be updated."""
-_AFTER_MIGRATION: Final = {
-    "follow_ups": """
+_REFUSE_STANDBY: Final = """
 CREATE FUNCTION mqlite_refuse_standby() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
     RAISE 'a newer mqlite uses this schema: upgrade this program to claim jobs whose limit spans queues'
@@ -50,8 +49,78 @@ END $$;
 CREATE TRIGGER standby AFTER UPDATE OF lock_token ON mqlite_messages FOR EACH ROW
     WHEN (NEW.standby = 1 AND NEW.state = 'locked') EXECUTE FUNCTION mqlite_refuse_standby();
 """
-}
 """Version 0.2 would claim a standby like any active message, and exceed its limit."""
+_CHECK_LEASE: Final = """
+CREATE FUNCTION mqlite_check_lease() RETURNS trigger LANGUAGE plpgsql AS $$
+DECLARE
+    lease text := current_setting('mqlite.lease');
+    held boolean;
+BEGIN
+    EXECUTE format('SELECT true FROM %I.mqlite_messages WHERE seq = $1 AND lock_token = $2 FOR KEY SHARE',
+                   TG_TABLE_SCHEMA)
+        INTO held USING split_part(lease, ' ', 1)::bigint, split_part(lease, ' ', 2);
+    IF held IS NULL THEN
+        EXECUTE format('SELECT age(xmin) <= 0 AND ''in progress'' = pg_xact_status(
+                            (pg_current_xact_id()::text::bigint - least(age(xmin), 0))::text::xid8)
+                          FROM %I.mqlite_jobs WHERE job_id = $1', TG_TABLE_SCHEMA)
+            INTO held USING NEW.job_id;
+    END IF;
+    IF held IS NOT TRUE THEN
+        RAISE 'the worker has lost its lease on job %, so its checkpoint cannot be committed', NEW.job_id
+            USING ERRCODE = 'serialization_failure';
+    END IF;
+    RETURN NULL;
+END $$;
+CREATE CONSTRAINT TRIGGER lease AFTER INSERT OR UPDATE ON mqlite_checkpoints
+    DEFERRABLE INITIALLY DEFERRED FOR EACH ROW
+    WHEN (NEW.kind <> 'signal' AND current_setting('mqlite.lease', true) <> '')
+    EXECUTE FUNCTION mqlite_check_lease();
+"""
+"""Fences a checkpoint in an application's transaction when that commits, so that the open transaction
+need not lock the message. The lease may also have ended because the same transaction settled the job."""
+_SERVE_PARKED_JOBS: Final = """
+CREATE FUNCTION mqlite_follow_up_waits() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    EXECUTE format('INSERT INTO %I.mqlite_follow_ups (kind, queue_id, name, due_at) VALUES ($1, 0, $2, 0)',
+                   TG_TABLE_SCHEMA) USING 'waits', NEW.job_id;
+    RETURN NULL;
+END $$;
+CREATE TRIGGER waits AFTER UPDATE OF forget_at ON mqlite_jobs FOR EACH ROW
+    WHEN (OLD.forget_at = 0 AND NEW.forget_at > 0 AND (
+        (NEW.awaited > 0 AND NEW.awaited = OLD.awaited) OR (NEW.parked_in > 0 AND NEW.phase = 'canceled')))
+    EXECUTE FUNCTION mqlite_follow_up_waits();
+
+CREATE FUNCTION mqlite_delete_checkpoints() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    EXECUTE format('DELETE FROM %I.mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT job_id FROM gone))',
+                   TG_TABLE_SCHEMA);
+    RETURN NULL;
+END $$;
+CREATE TRIGGER checkpoints AFTER DELETE ON mqlite_jobs REFERENCING OLD TABLE AS gone
+    FOR EACH STATEMENT EXECUTE FUNCTION mqlite_delete_checkpoints();
+
+CREATE FUNCTION mqlite_refuse_debounce() RETURNS trigger LANGUAGE plpgsql AS $$
+DECLARE
+    started boolean;
+BEGIN
+    EXECUTE format('SELECT true FROM %I.mqlite_checkpoints WHERE job_id = $1 AND kind <> $2 LIMIT 1',
+                   TG_TABLE_SCHEMA) INTO started USING NEW.job_id, 'signal';
+    IF started THEN
+        RAISE 'a newer mqlite uses this schema: upgrade this program to debounce a job that has steps'
+            USING ERRCODE = 'insufficient_privilege';
+    END IF;
+    RETURN NULL;
+END $$;
+CREATE TRIGGER debounce AFTER UPDATE OF body ON mqlite_messages FOR EACH ROW
+    WHEN (NEW.job_id <> '') EXECUTE FUNCTION mqlite_refuse_debounce();
+"""
+"""Version 0.2 knows no steps. It would end a child without waking its parent, cancel a parent without
+its children, delete a job without its checkpoints, and give a parked job new arguments."""
+_AFTER_MIGRATION: Final = {
+    "follow_ups": _REFUSE_STANDBY,
+    "checkpoints": _CHECK_LEASE + _SERVE_PARKED_JOBS,
+}
+"""The triggers that only PostgreSQL needs, by the name of the migration that they follow."""
 _TUNE: Final = "".join(
     f"ALTER TABLE {table} SET (fillfactor = 70, autovacuum_vacuum_scale_factor = 0.01,"
     " autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_cost_delay = 0);"

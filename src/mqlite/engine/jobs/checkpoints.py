@@ -1,0 +1,245 @@
+"""Stores and lists the steps of jobs, and the signals that they are sent."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from mqlite.engine.catalog import existing_queue
+from mqlite.engine.jobs import job_tracking
+from mqlite.engine.messages import settle
+from mqlite.engine.names import check_choice, check_name, check_range
+from mqlite.engine.state import follow_ups, job_state, waits
+from mqlite.engine.state.failure_history import SMALL_BYTES
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    IN_CALLER,
+    NOW,
+    REPEATABLE,
+    HasSpace,
+    Last,
+    Many,
+    Row,
+    Statement,
+    Steps,
+    operation,
+)
+from mqlite.errors import InvalidArgument, MessageTooLarge, Unavailable
+from mqlite.job_steps import MAX_STEPS, ChildPage, JobStep, StepPage
+from mqlite.jobs import MAX_ENQUEUE, MAX_LISTED, Job
+
+_PAGE_BYTES: Final = 2 * 1024 * 1024
+_STATES: Final = {
+    "step": "completed",
+    "checkpoint": "completed",
+    "wait": "timed_out",
+    "gather": "failed",
+}
+"""What a checkpoint of each kind records."""
+
+_HELD: Final = f"SELECT job_id, expires_at, {{}} FROM mqlite_messages WHERE {settle.FENCE}"
+KEEP_HELD: Final = Sql.keep(_HELD.format("0"))
+"""The lock lets renewals pass, and keeps the message from being claimed again before the commit."""
+CHECK_HELD: Final = Sql.no_lock(
+    _HELD.format("0"),
+    postgres=_HELD.format("set_config('mqlite.lease', seq || ' ' || lock_token, true)"),
+)
+"""An application's transaction must not lock the message. A trigger checks the lease again when it
+commits: see `stores/postgres/schema.py`."""
+SAVE: Final = Sql.write("""
+    INSERT INTO mqlite_checkpoints (job_id, kind, name, state, saved_at, fatal, value)
+    VALUES (?, ?, ?, ?, ?, ?, ?)
+    ON CONFLICT (job_id, name, kind) DO UPDATE
+       SET state = excluded.state, saved_at = excluded.saved_at, fatal = excluded.fatal,
+           value = excluded.value
+     WHERE excluded.kind <> 'step'
+    RETURNING id
+""")
+INSERT_SIGNAL: Final = Sql.write("""
+    INSERT INTO mqlite_checkpoints (job_id, kind, name, state, saved_at, call_id, value)
+    VALUES (?, 'signal', ?, 'completed', ?, ?, ?)
+    ON CONFLICT (job_id, name, kind) DO NOTHING RETURNING id
+""")
+SELECT_SIGNAL: Final = Sql.no_lock(
+    "SELECT call_id FROM mqlite_checkpoints WHERE job_id = ? AND name = ? AND kind = 'signal'"
+)
+COUNT_SIGNALS: Final = Sql.no_lock(
+    "SELECT count(*) FROM mqlite_checkpoints WHERE job_id = ? AND kind = 'signal'"
+)
+SELECT_PARKED_IN: Final = Sql.no_lock(
+    "SELECT CASE WHEN forget_at = 0 THEN parked_in ELSE 0 END FROM mqlite_jobs WHERE job_id = ?"
+)
+_SIZES: Final = """
+    SELECT id, coalesce(length(value), 0) FROM mqlite_checkpoints
+     WHERE job_id = ? {} AND id + 0 > ? ORDER BY id + 0 LIMIT ?
+"""
+SELECT_SIZES: Final = Sql.no_lock(_SIZES.format(""))
+SELECT_NAMED_SIZES: Final = Sql.no_lock(_SIZES.format("AND name = ?"))
+SELECT_STEPS: Final = Sql.no_lock(f"""
+    SELECT c.id, c.kind, c.name,
+           CASE WHEN c.state = 'waiting' AND {waits.IS_OVER} THEN 'completed' ELSE c.state END,
+           c.saved_at, c.due_at, c.children, c.fatal, c.value
+      FROM mqlite_checkpoints AS c WHERE c.id IN (SELECT value FROM json_each(?))
+""")
+SELECT_GATHER: Final = Sql.no_lock(
+    "SELECT id, children FROM mqlite_checkpoints WHERE job_id = ? AND name = ? AND kind = 'gather'"
+)
+SELECT_CHILD_SIZES: Final = Sql.no_lock("""
+    SELECT a.seq, coalesce(length(a.result), 0), d.place
+      FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+     WHERE d.job_id = ? AND d.place >= ? AND d.place < ? ORDER BY d.place LIMIT ?
+""")
+SELECT_CHILDREN: Final = Sql.no_lock(f"""
+    SELECT j.seq, j.result, {job_tracking.COLUMNS} FROM {job_tracking.JOBS}
+     WHERE j.seq IN (SELECT value FROM json_each(?))
+""")
+
+
+def not_a_job(seq: int) -> InvalidArgument:
+    return InvalidArgument(f"message {seq} is no job, so it has no steps; enqueue it instead")
+
+
+@operation(settles=True, brief=True)
+def save(
+    queue_name: str, seq: int, token: str, kind: str, name: str, value: bytes | None, fatal: bool
+) -> Steps[bool]:
+    """Store a checkpoint for the holder of a job's lease, which ends the job's time to live. Returns
+    False for a step that was stored before. Raises InvalidArgument, NotFound, LockLost."""
+    check_choice("kind", kind, (*_STATES,))
+    check_name(name)
+    queue = yield from existing_queue(queue_name)
+    now: int = yield NOW
+    in_caller = yield IN_CALLER
+    held = yield Statement(CHECK_HELD if in_caller else KEEP_HELD, (seq, queue.id, token, now))
+    if not held:
+        raise settle.lock_lost(seq)
+    [(job_id, expires_at, _)] = held
+    if not job_id:
+        raise not_a_job(seq)
+    if value and len(value) > SMALL_BYTES and not (yield HasSpace(len(value))):
+        raise Unavailable("the disk is full; the step cannot be stored", reason="disk_full")
+    store = Statement(SAVE, (job_id, kind, name, _STATES[kind], now, int(fatal), value))
+    if not expires_at:
+        return bool((yield Last(store)))
+    stored = yield store
+    if in_caller:
+        yield from follow_ups.record("waits", [job_id])
+    else:
+        yield Many(waits.END_TTL, [(json.dumps([seq]),)])
+    return bool(stored)
+
+
+@operation()
+def signal(job_id: str, name: str, value: bytes | None, call_id: int) -> Steps[Job]:
+    """Store a signal, and wake the job if it waits for it. A job that failed or was canceled keeps it
+    too, because a retry may run that again. Raises InvalidArgument, NotFound, MessageTooLarge."""
+    check_name(job_id, "id")
+    check_name(name)
+    yield REPEATABLE
+    if (job := (yield from job_tracking.find([job_id])).get(job_id)) is None:
+        raise job_tracking.no_job(job_id)
+    now: int = yield NOW
+    row = (job_id, name, now, call_id, value)
+    if job.state == "completed" or not (yield Statement(INSERT_SIGNAL, row)):
+        earlier = yield Statement(SELECT_SIGNAL, (job_id, name))
+        job.duplicate = any(not call_id or other != call_id for (other,) in earlier)
+        return job
+    [(signals,)] = yield Statement(COUNT_SIGNALS, (job_id,))
+    if signals > MAX_STEPS:
+        raise MessageTooLarge(f"job {job_id!r} already has {MAX_STEPS} signals, which is the limit")
+    if (yield from job_state.wake([job_id])):
+        return (yield from job_tracking.find([job_id]))[job_id]
+    return job
+
+
+@operation(reads=True)
+def list_steps(job_id: str, name: str, after: int, limit: int) -> Steps[StepPage]:
+    """Raises InvalidArgument, NotFound."""
+    check_name(job_id, "id")
+    if name:
+        check_name(name)
+    limit = _page_size(limit)
+    jobs, sizes = yield (
+        Statement(SELECT_PARKED_IN, (job_id,)),
+        Statement(SELECT_NAMED_SIZES, (job_id, name, after, limit + 1))
+        if name
+        else Statement(SELECT_SIZES, (job_id, after, limit + 1)),
+    )
+    if not jobs:
+        raise job_tracking.no_job(job_id)
+    [(parked_in,)] = jobs
+    now: int = yield NOW
+    ids = _fitting(sizes, limit)
+    rows = (
+        (yield Statement(SELECT_STEPS, (json.dumps([*ids, parked_in]),)))
+        if sizes or parked_in
+        else []
+    )
+    steps = {row[0]: _step_in(row, parked_in, now) for row in rows}
+    current = steps.get(parked_in)
+    return StepPage(
+        steps=[steps[id_] for id_ in ids if id_ in steps],
+        next_after=ids[-1] if len(ids) < len(sizes) else 0,
+        waiting=current if current and current.state == "waiting" else None,
+        now_ms=now,
+    )
+
+
+def _step_in(row: Row, parked_in: int, now: int) -> JobStep:
+    id_, kind, name, state, saved_at, due_at, children, fatal, value = row
+    if state == "waiting" and kind == "sleep" and due_at <= now:
+        state = "completed"
+    elif state == "waiting" and id_ != parked_in:
+        state = "abandoned"
+    return JobStep(
+        number=id_,
+        kind=kind,
+        name=name,
+        state=state,
+        saved_at_ms=saved_at,
+        due_at_ms=due_at,
+        children=children,
+        fatal=bool(fatal),
+        value=None if value is None else msgspec.json.decode(value),
+    )
+
+
+@operation(reads=True)
+def list_children(job_id: str, name: str, offset: int, limit: int) -> Steps[ChildPage]:
+    """Those that are still retained. Raises InvalidArgument, NotFound."""
+    check_name(job_id, "id")
+    check_name(name)
+    check_range("offset", offset, 0, MAX_ENQUEUE)
+    if not (gathers := (yield Statement(SELECT_GATHER, (job_id, name)))):
+        if not (yield Statement(SELECT_PARKED_IN, (job_id,))):
+            raise job_tracking.no_job(job_id)
+        return ChildPage()
+    [(gather_id, number)] = gathers
+    first, limit = waits.first_place(gather_id), _page_size(limit)
+    sizes = yield Statement(SELECT_CHILD_SIZES, (job_id, first + offset, first + number, limit + 1))
+    seqs = _fitting(sizes, limit)
+    jobs = {}
+    for seq, result, *row in (yield Statement(SELECT_CHILDREN, (json.dumps(seqs),))):
+        jobs[seq] = job = job_tracking.job_in(tuple(row))
+        job.result = None if result is None else msgspec.json.decode(result)
+    return ChildPage(
+        jobs=[jobs[seq] for seq in seqs if seq in jobs],
+        next_offset=sizes[len(seqs)][2] - first if len(seqs) < len(sizes) else 0,
+    )
+
+
+def _page_size(limit: int) -> int:
+    return min(limit, MAX_LISTED) if limit > 0 else MAX_LISTED
+
+
+def _fitting(sizes: Sequence[Row], limit: int) -> list[int]:
+    """The keys of the first rows that fit on a page. Each row starts with its key and size."""
+    keys, total = [], 0
+    for key, size, *_ in sizes[:limit]:
+        keys.append(key)
+        if (total := total + size) >= _PAGE_BYTES:
+            break
+    return keys

@@ -1,0 +1,193 @@
+"""The settlement that parks a job until a time, a signal or the end of its children; see `waits`."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from functools import partial
+from typing import Final
+
+from mqlite.engine.catalog import Queue, existing_queue
+from mqlite.engine.jobs import checkpoints, job_enqueueing
+from mqlite.engine.messages import send, settle
+from mqlite.engine.names import check_choice, check_name, check_range
+from mqlite.engine.state import fifo, job_limits, lease_expiry, receipts, superseded, waits
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    ACTIVATION_DUE,
+    NOW,
+    REPEATABLE,
+    Due,
+    Event,
+    Many,
+    Operation,
+    Statement,
+    Steps,
+    operation,
+)
+from mqlite.errors import InvalidArgument
+from mqlite.jobs import Job, OutJob
+
+_LONGEST_MS: Final = 1000 * 365 * 24 * 3600 * 1000
+"""A deadline must be a time that clients can show."""
+
+INSERT_WAIT: Final = Sql.write("""
+    INSERT INTO mqlite_checkpoints (job_id, kind, name, state, saved_at, due_at, children)
+    VALUES (?, ?, ?, 'waiting', ?, ?, ?) ON CONFLICT (job_id, name, kind) DO NOTHING RETURNING id
+""")
+SELECT_WAIT: Final = Sql.no_lock(f"""
+    SELECT c.id, c.due_at, CASE WHEN c.state <> 'waiting' OR {waits.IS_OVER} THEN 1 ELSE 0 END
+      FROM mqlite_checkpoints AS c WHERE c.job_id = ? AND c.name = ? AND c.kind = ?
+""")
+PARK_JOB: Final = Sql.write(
+    "UPDATE mqlite_jobs SET parked_in = ?, phase = ? WHERE seq = ? RETURNING seq, limit_key"
+)
+PARK_MESSAGE: Final = Sql.write("""
+    UPDATE mqlite_messages
+       SET state = ?1, visible_at = ?2, sort_at = ?2, enqueued_at = ?2, ttl_ms = 0, expires_at = 0,
+           lock_token = NULL, locked_until = 0, delivery_count = max(delivery_count - 1, 0)
+     WHERE seq = ?3
+""")
+"""The message's age starts again when the wait ends. Otherwise the dead letter of a job that has waited
+for weeks would be deleted immediately."""
+END_TTL: Final = Sql.write("UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE seq = ?")
+ADOPT: Final = Sql.write("""
+    UPDATE mqlite_jobs
+       SET awaited = max(awaited, 1), parent_id = CASE WHEN parent_id = '' THEN ? ELSE parent_id END
+     WHERE job_id IN (SELECT value FROM json_each(?))
+""")
+SELECT_ANCESTOR: Final = Sql.no_lock("""
+    SELECT j.parent_id, m.queue_id, m.line
+      FROM mqlite_jobs AS j CROSS JOIN mqlite_messages AS m ON m.seq = j.seq WHERE j.job_id = ?
+""")
+_FATAL: Final = "job_id IN (SELECT value FROM json_each(?)) AND fatal = 1"
+CLEAR_TIMEOUTS: Final = Sql.write(
+    f"DELETE FROM mqlite_checkpoints WHERE {_FATAL} AND kind = 'wait'"
+)
+CLEAR_GATHERS: Final = Sql.write(f"""
+    UPDATE mqlite_checkpoints SET state = 'waiting', fatal = 0, value = NULL
+     WHERE {_FATAL} AND kind = 'gather' RETURNING job_id, id, children
+""")
+SELECT_FAILED_CHILDREN: Final = Sql.no_lock("""
+    SELECT a.queue_id, a.job_id, a.seq
+      FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+     WHERE d.job_id = ?1 AND d.place >= ?2 AND d.place < ?3 AND a.phase || '' = 'failed'
+""")
+
+
+@operation(settles=True)
+def park(queue_name: str, seq: int, token: str, kind: str, name: str, after_ms: int) -> Steps[None]:
+    """Release a job until its sleep or its wait for a signal is over; without a `kind`, immediately.
+    Raises InvalidArgument, LockLost."""
+    if kind:
+        check_choice("kind", kind, ("sleep", "wait"))
+        check_range("the wait in milliseconds", after_ms, 0, _LONGEST_MS)
+    yield from _park(queue_name, seq, token, kind, name, after_ms, (), 0)
+
+
+def gather(
+    queue_name: str, seq: int, token: str, name: str, children: Sequence[OutJob], max_bytes: int
+) -> Operation[None]:
+    """Enqueue a job's children unless it has them already, and release it until they have ended.
+    Raises LockLost, and what an enqueue raises."""
+    steps = partial(_park, queue_name, seq, token, "gather", name, 0, children, max_bytes)
+    return Operation("gather", steps, size=send.weight([child.message for child in children]))
+
+
+def _park(
+    queue_name: str,
+    seq: int,
+    token: str,
+    kind: str,
+    name: str,
+    after_ms: int,
+    children: Sequence[OutJob],
+    max_bytes: int,
+) -> Steps[None]:
+    if kind:
+        check_name(name)
+    yield REPEATABLE
+    queue = yield from settle.held_queue(queue_name, seq, token)
+    now: int = yield NOW
+    request = receipts.digest(queue.id, seq, token, "parked", kind, name)
+    if (row := (yield from settle.held(queue, seq, token, now, request))) is None:
+        return
+    if not (job_id := fifo.ref(row).job_id):
+        raise checkpoints.not_a_job(seq)
+    wait_id, due_at, is_over = 0, 0, True
+    if kind:
+        due_at = now + after_ms if after_ms or kind == "sleep" else 0
+        new = yield Statement(INSERT_WAIT, (job_id, kind, name, now, due_at, len(children)))
+        if new and children:
+            yield from _enqueue_children(job_id, new[0][0], children, max_bytes)
+        [(wait_id, due_at, is_over)] = yield Statement(SELECT_WAIT, (job_id, name, kind))
+    if is_over or 0 < due_at <= now:
+        yield Many(END_TTL, [(seq,)])
+        yield from lease_expiry.release(queue, [(seq, token)], now)
+    else:
+        yield from _set_aside(queue, seq, wait_id, due_at, now)
+    yield receipts.receipt(seq, request, now)
+
+
+def clear_fatal_waits(ids: Collection[str]) -> Steps[dict[int, dict[str, int]]]:
+    """Forget the timeouts and failed gathers that have failed these jobs. Returns the failed children
+    of those gathers, with their numbers, by queue."""
+    named = json.dumps([*ids])
+    yield Many(CLEAR_TIMEOUTS, [(named,)])
+    failed: dict[int, dict[str, int]] = defaultdict(dict)
+    for job_id, gather_id, number in (yield Statement(CLEAR_GATHERS, (named,))):
+        first = waits.first_place(gather_id)
+        rows = yield Statement(SELECT_FAILED_CHILDREN, (job_id, first, first + number))
+        for queue_id, child_id, seq in rows:
+            failed[queue_id][child_id] = seq
+    return failed
+
+
+def _set_aside(queue: Queue, seq: int, wait_id: int, due_at: int, now: int) -> Steps[None]:
+    keys = yield Statement(PARK_JOB, (wait_id, "open" if due_at else "blocked", seq))
+    yield from job_limits.vacate(dict(keys))  # first, so that this run counts for a rate
+    yield Many(PARK_MESSAGE, [("scheduled" if due_at else "deferred", due_at or now, seq)])
+    yield from superseded.cancel_replaced([seq])
+    yield Event("released", queue.id)
+    if due_at:
+        yield Due(ACTIVATION_DUE, due_at)
+
+
+def _enqueue_children(
+    parent_id: str, gather_id: int, wanted: Sequence[OutJob], max_bytes: int
+) -> Steps[None]:
+    children: list[Job] = yield from job_enqueueing.enqueue(wanted, max_bytes).start()
+    yield from _refuse_deadlock(parent_id, wanted, children)
+    for owner, duplicate in ((parent_id, False), ("", True)):
+        if ids := [child.id for child in children if child.duplicate == duplicate]:
+            yield Many(ADOPT, [(owner, json.dumps(ids))])
+    places = enumerate(children, waits.first_place(gather_id))
+    rows = [(parent_id, place, child.id) for place, child in places]
+    yield Many(job_enqueueing.INSERT_DEPENDENCY, rows)
+
+
+def _refuse_deadlock(job_id: str, wanted: Sequence[OutJob], children: Sequence[Job]) -> Steps[None]:
+    """Raises InvalidArgument for a child that cannot end before its parent, or one of its ancestors."""
+    needed = {child.id for child in children if child.duplicate}
+    needed.update(id_ for job in wanted for id_ in job.after)
+    lines = set()
+    for name, group_id in {(job.queue, job.message.group_id) for job in wanted}:
+        queue = yield from existing_queue(name)
+        if (line := queue.line_of(group_id)) is not None:
+            lines.add((queue.id, line))
+    seen = {""}
+    while (needed or lines) and job_id not in seen:
+        seen.add(job_id)
+        if job_id in needed:
+            raise InvalidArgument(
+                f"gather would wait forever: a child comes after job {job_id!r}, which waits for it,"
+                " or has its id or unique key"
+            )
+        for parent_id, queue_id, line in (yield Statement(SELECT_ANCESTOR, (job_id,))):
+            if (queue_id, line) in lines:
+                raise InvalidArgument(
+                    f"gather would wait forever: a child is behind job {job_id!r}, which waits for it,"
+                    " in a FIFO group or strict_fifo queue; give the child another group or queue"
+                )
+            job_id = parent_id

@@ -1,0 +1,35 @@
+"""Children and signals for Django's tasks, whose own classes have no methods for them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from asgiref.sync import sync_to_async
+
+import mqlite
+
+
+def job(task: Any, /, *args: Any, **kwargs: Any) -> mqlite.OutJob:
+    """A call of a task that is not enqueued yet, for `mqlite.current_task().gather`."""
+    made: mqlite.OutJob = _backend_of(task)._prepare(task, args, kwargs)[0]
+    return made
+
+
+def signal(task: Any, result_id: str, name: str, value: Any = None) -> mqlite.Job:
+    """Send the value that `wait_signal(name)` returns in the run of `task` with this result id. Like an
+    enqueue, it is part of the caller's transaction. See `mqlite.TaskJob.signal`."""
+    with _backend_of(task)._outbox() as outbox:
+        signaled: mqlite.Job = outbox.signal_job(str(result_id), name, value)
+    return signaled
+
+
+async def asignal(task: Any, result_id: str, name: str, value: Any = None) -> mqlite.Job:
+    """`signal` for async callers."""
+    return await sync_to_async(signal)(task, result_id, name, value)
+
+
+def _backend_of(task: Any) -> Any:
+    backend = task.get_backend() if hasattr(task, "get_backend") else None
+    if not hasattr(backend, "_outbox"):
+        raise mqlite.InvalidArgument("task must be a Django task whose backend is mqlite's")
+    return backend
