@@ -35,7 +35,7 @@ UNRECORDED = """
 import sys
 from mqlite.cli import main
 from mqlite.receiver.dispatcher.heartbeats import Heartbeats
-Heartbeats.record = Heartbeats._run = lambda *_: None
+Heartbeats.record = Heartbeats._report = lambda *_: None
 sys.exit(main())
 """
 

@@ -71,7 +71,7 @@ def destinations(client: Any) -> int:
 
 def hanging(receiver: Any) -> int:
     """How many handlers have timed out, and not come back."""
-    return len(receiver._run._executor._hanging)
+    return len(receiver._run.groups[0].executor._hanging)
 
 
 def held(receiver: Any) -> list[Any]:

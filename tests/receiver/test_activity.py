@@ -194,7 +194,7 @@ def test_figures_are_counted_once_when_a_response_is_lost(queue, monkeypatch: py
 
 
 def test_a_worker_does_without_a_broker_that_keeps_no_reports(queue, monkeypatch):
-    do, failed = queue.do, threading.Event()
+    failed = threading.Event()
 
     def older(request):
         if isinstance(request, Heartbeat):
@@ -204,12 +204,16 @@ def test_a_worker_does_without_a_broker_that_keeps_no_reports(queue, monkeypatch
             raise mqlite.Unsupported("unknown field")
         return do(request)
 
-    monkeypatch.setattr(queue, "do", older)
-    with working(queue, lambda message: address_of(message.text)):
+    with ExitStack() as stack:
+        url = stack.enter_context(serving(queue, tokens="off"))
+        client = stack.enter_context(mqlite.connect(url, clock=queue.clock))
+        do = client.do
+        monkeypatch.setattr(client, "do", older)
+        stack.enter_context(working(client, lambda message: address_of(message.text)))
+        stack.callback(failed.set)
         good, bad = queue.enqueue("q", "1"), queue.enqueue("q", "{")
         assert [each.outcome for each in finished(queue, good)] == ["completed"]
         assert ["JSONDecodeError" in each.error for each in finished(queue, bad)] == [True, True]
-        failed.set()
 
 
 TASKS = """

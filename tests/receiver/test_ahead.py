@@ -11,7 +11,7 @@ import pytest
 
 import mqlite
 from contract.ways import World
-from mqlite.receiver.dispatcher.lease_renewal import IN_VAIN_MS
+from mqlite.receiver.dispatcher.watchdog import PREFETCH_WAIT_MS
 from patience import eventually
 from receiver.driving import Driven, Gate
 
@@ -41,7 +41,7 @@ def test_what_waits_behind_a_slow_handler_is_given_back_uncounted(world: World, 
     if mode == "standard":
         eventually(lambda: world.mq.stats("q").locked > 1)
     eventually(lambda: driven.counts.completed == QUICK)
-    world.clock.advance(IN_VAIN_MS)
+    world.clock.advance(PREFETCH_WAIT_MS)
     # Time goes on for a claim whose answer was still on its way.
     eventually(lambda: world.clock.advance(1) and world.mq.stats("q").active == QUICK - 1)
     assert not any(message.delivery_count for message in world.mq.peek("q", state="active"))

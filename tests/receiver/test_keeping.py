@@ -95,7 +95,7 @@ def planned(queue: Queue, lease_ms: int) -> int:
     [message] = queue.messages(lease_ms=lease_ms)
     [job] = give(Delivery, queue, [message])
     unused: Any = None
-    Renewer(queue, list, queue.clock, unused, unused, unused).plan([job])
+    Renewer(queue, list, unused, unused, unused).keep([job])
     return job.renew_at
 
 

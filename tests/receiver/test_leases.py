@@ -81,13 +81,15 @@ def test_a_handler_that_blocks_its_event_loop_starves_nothing(world: World) -> N
 
     began, go_on = threading.Event(), threading.Event()
     driven = Driven(world, handle)
-    began.wait()
     sql = "SELECT locked_until FROM mqlite_messages"
-    for _ in range(6):
-        world.clock.advance(11_000)
-        renewed = world.clock.now() + LOCK_MS
-        eventually(lambda renewed=renewed: world.rows(sql) == [(renewed,)])
-    go_on.set()
+    try:
+        assert began.wait(PATIENCE_S)
+        for _ in range(6):
+            world.clock.advance(11_000)
+            renewed = world.clock.now() + LOCK_MS
+            eventually(lambda renewed=renewed: world.rows(sql) == [(renewed,)])
+    finally:
+        go_on.set()
     eventually(lambda: driven.counts.completed == 1)
     driven.stop()
     assert driven.reports == []
@@ -110,6 +112,22 @@ def test_a_handler_that_never_waits_starves_nothing(world: World) -> None:
     eventually(lambda: receiver.counts.completed == 1)
     receiver.stop()
     assert run.result(10)
+
+
+@pytest.mark.parametrize("way", ["sync"])
+def test_a_renewal_that_found_the_file_locked_is_retried_in_real_time(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def handle(message: Any) -> None:
+        await gate.passed()
+
+    gate = Gate()
+    Driven(world, handle)
+    gate.until_waiting()
+    with world.mq.transaction():
+        world.clock.advance(11_000)
+        eventually(lambda: "step=renew_batch" in caplog.text)
+    eventually(lambda: locked_until(world) == world.clock.now() + LOCK_MS)
 
 
 def test_a_lease_that_runs_out_is_told(world: World) -> None:

@@ -6,7 +6,7 @@ This is all that `mqlite.receiver` needs of a queue. `mqlite.queue` adds receive
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from functools import cached_property, partial
 from types import TracebackType
 from typing import (
@@ -143,6 +143,18 @@ class _Run(Protocol):
     def closed(self) -> None: ...
 
 
+class QueueSubscription(Protocol):
+    """What a worker's loop uses in place of long polls; see `embedded/subscriptions.py`."""
+
+    def poll(self) -> bool: ...
+    def take_woken(self) -> list[str]: ...
+    def pass_on(self) -> None: ...
+    def states(self, queues: Collection[str]) -> dict[str, bool]: ...
+    def take_cancellations(self, queues: Collection[str]) -> bool: ...
+    def leave_queues(self) -> None: ...
+    def close(self) -> None: ...
+
+
 class BaseHandle(ABC):
     """What sync and async handles share."""
 
@@ -258,6 +270,10 @@ class BaseMQ(Settling, BaseHandle):
         """`do` for what claims messages, which `hand` hands to the caller; where that is interrupted
         the claim is undone."""
         return hand(self.do(request))
+
+    def _subscribe(self, wake: Callable[[], object]) -> tuple[BaseMQ, QueueSubscription]:
+        """A subscription, and the handle to claim with. Only a handle that is not `remote` has one."""
+        raise NotImplementedError
 
     @abstractmethod
     def close(self) -> None:

@@ -9,7 +9,7 @@ import re
 import shutil
 import sys
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any, Final
@@ -228,10 +228,10 @@ def _supervise(
         if not store.location:  # this process imports the application, and so has its logging
             logging.root.removeHandler(relay)
         try:
-            with _opened(store, arguments, child) as mq, _shown(supervisor, arguments):
+            with _opened(store, arguments, child) as mq, _shown(supervisor, arguments) as show:
                 queues = child.hello.queues
                 _log_start(mq, [(q.queue, q.name, q.settings["concurrency"]) for q in queues])
-                return supervisor, supervisor.run(mq, child, partial(store.follow, mq))
+                return supervisor, supervisor.run(mq, child, partial(store.follow, mq), show)
         except Redeclared as change:
             refused = None
             _log.warning("the application now %s; starting again", change)
@@ -274,7 +274,7 @@ def _run_here(arguments: WorkerArguments) -> tuple[Workers, bool]:
         async with mq:
             return await workers.run_here_async(mq, handle_signals=True, wait_for_queues=True)
 
-    with _shown(workers, arguments):
+    with _shown(workers, arguments) as show, _repeated(show):
         if isinstance(mq, AsyncMQ):
             return workers, asyncio.run(run(mq))
         with mq:
@@ -314,25 +314,37 @@ def _log_start(mq: MQ | AsyncMQ, handlers: Iterable[tuple[str, str, int]]) -> No
 
 
 @contextmanager
-def _shown(counted: Workers | Supervisor, arguments: WorkerArguments) -> Iterator[None]:
-    """On a terminal, keep a line of counters below the log."""
-    ended = threading.Event()
+def _shown(
+    counted: Workers | Supervisor, arguments: WorkerArguments
+) -> Iterator[Callable[[], float] | None]:
+    """On a terminal, yields a function that writes a line of counters below the log, and returns the
+    seconds until it should be called again."""
 
-    def show() -> None:
-        while not ended.wait(_EVERY):
-            line = _line(counted)[: shutil.get_terminal_size().columns - 1]
-            print(CLEAR_LINE + line, end="", file=sys.stderr, flush=True)
-        print(CLEAR_LINE, end="", file=sys.stderr, flush=True)
+    def show() -> float:
+        line = _line(counted)[: shutil.get_terminal_size().columns - 1]
+        print(CLEAR_LINE + line, end="", file=sys.stderr, flush=True)
+        return _EVERY
 
-    thread = threading.Thread(target=show, daemon=True)
-    if arguments.live:
-        thread.start()
+    try:
+        yield show if arguments.live else None
+    finally:
+        if arguments.live:
+            print(CLEAR_LINE, end="", file=sys.stderr, flush=True)
+
+
+@contextmanager
+def _repeated(show: Callable[[], float] | None) -> Iterator[None]:
+    def repeat() -> None:
+        while show is not None and not ended.wait(show()):
+            pass
+
+    ended, thread = threading.Event(), threading.Thread(target=repeat, daemon=True)
+    thread.start()
     try:
         yield
     finally:
         ended.set()
-        if arguments.live:
-            thread.join()
+        thread.join()
 
 
 def _line(counted: Workers | Supervisor) -> str:

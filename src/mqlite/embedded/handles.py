@@ -33,6 +33,7 @@ from mqlite.runtime.lazy_imports import asyncio
 if TYPE_CHECKING:
     from mqlite.broker.auth import Tokens
     from mqlite.broker.serve import ServeOptions
+    from mqlite.embedded.subscriptions import Subscription
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -119,6 +120,12 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
             self.opened.core, request, self._context, lambda got: hand(self._with_deadlines(got))
         )
 
+    def _subscribe(self, wake: Callable[[], object]) -> tuple[Embedded, Subscription]:
+        from mqlite.embedded.subscriptions import Subscription  # only workers need it
+
+        subscription = Subscription(self.core.store, wake)
+        return _Subscriber(self.opened, subscription), subscription
+
     def _block(self) -> Generator[Embedded]:
         try:
             yield self
@@ -194,6 +201,24 @@ class Guest(Embedded):
 
     def _end(self) -> None:
         self._context.waits.end()
+
+
+class _Subscriber(Guest):
+    """A handle whose claims keep a subscription up to date."""
+
+    def __init__(self, opened: Opened, subscription: Subscription) -> None:
+        super().__init__(opened)
+        self._subscription = subscription
+        self._queue = ""
+
+    def _claim(self, request: Any, hand: Callable[[T], R]) -> R:
+        self._queue = request.queue
+        self._subscription.before_claim(request.queue)
+        return super()._claim(request, hand)
+
+    def _with_deadlines(self, result: Any) -> Any:
+        self._subscription.after_claim(self._queue, result.queue_id)
+        return super()._with_deadlines(result)
 
 
 class AsyncEmbedded(_Handle, AsyncUpkeep, AsyncMQ):

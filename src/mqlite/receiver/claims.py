@@ -1,11 +1,11 @@
-"""A message under a lease, and who may still settle it."""
+"""A message under a lease: its states and their transitions, and what a handler may do with it."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager, suppress
-from enum import Enum
+from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
 import msgspec
@@ -33,18 +33,28 @@ T = TypeVar("T")
 _NOTHING: Final = BaseMessage()
 
 
-class ClaimState(Enum):
-    """Of a claim. `HELD`: it can be settled; `SETTLING`: somebody is about to; `LOST`: its
-    lease has ended, or was given back."""
-
+class ClaimState(StrEnum):
     HELD = "held"
+    """It can be settled."""
     SETTLING = "settling"
+    """One thread has the right to settle it."""
     SETTLED = "settled"
     LOST = "lost"
+    """Its lease has ended, or its job was canceled."""
 
 
 # Looking a member up in its enum costs as much as a call.
 _HELD, _SETTLING, _SETTLED, _LOST = ClaimState
+
+TRANSITIONS: Final = {
+    (_HELD, "hold"): _SETTLING,
+    (_HELD, "lose"): _LOST,
+    (_HELD, "hand_over"): _SETTLED,
+    (_SETTLING, "confirm"): _SETTLED,
+    (_SETTLING, "unhold"): _HELD,
+    (_SETTLING, "give_up"): _LOST,
+}
+"""The state after each method of `Claim`. In any other state, the method leaves the state as it is."""
 
 
 class Blocked(NamedTuple):
@@ -58,12 +68,14 @@ class Blocked(NamedTuple):
 class Claim:
     """One delivery. Deadlines are on the scale of `clock.elapsed()`, in milliseconds.
 
-    Whoever wants to settle it has to get hold of it first, so that it is settled once, and
-    never after its lease was lost.
+    A thread must `hold` it to settle it, so that it is settled once, and never after its lease was lost.
+    Only the methods here change its state and flags.
     """
 
+    lane: QueueLane
     state = ClaimState.HELD
     forfeited = False
+    """Its handler may no longer settle it, though the dispatcher may."""
     canceled = False
     refused = False
     """The queue has refused to renew it."""
@@ -110,13 +122,61 @@ class Claim:
         state = self.state
         return self.forfeited or state is _LOST or (state is _HELD and now >= self.deadline)
 
-    def hold(self) -> bool:
-        """Get hold of it to settle it; not if it is lost, settled or held already."""
-        with self._lock:
-            if self.state is not _HELD or self.lost_at(self._clock.elapsed()):
-                return False
-            self.state = _SETTLING
+    @property
+    def wants_renewal(self) -> bool:
+        """For a canceled job that still runs, the renewal is refused, but keeps the slot of its limit."""
+        if self.canceled:
             return True
+        live = self.state in (_HELD, _SETTLING) and not self.refused
+        return live and self.renew_at < self.deadline
+
+    def _move(self, event: str) -> bool:
+        with self._lock:
+            state = TRANSITIONS.get((self.state, event))
+            if state is None or (state is _SETTLING and self.lost_at(self._clock.elapsed())):
+                return False
+            self.state = state
+            then, self._then = self._then, None
+        if then is not None:
+            then()
+        return True
+
+    def hold(self) -> bool:
+        """Get the right to settle it; not if it is lost, settled or held already."""
+        return self._move("hold")
+
+    def confirm(self) -> None:
+        """The queue has confirmed its settlement."""
+        self._move("confirm")
+
+    def unhold(self) -> None:
+        """Its settlement has failed, and may be tried again."""
+        self._move("unhold")
+
+    def give_up(self) -> None:
+        """Its settlement has failed for good."""
+        self._move("give_up")
+
+    def hand_over(self) -> None:
+        """In a child: its outcome goes to the supervisor, which settles it."""
+        self._move("hand_over")
+
+    def settled_by_handler(self, outcome: Outcome, *, dead: bool) -> None:
+        self.outcome, self.dead = outcome, dead
+        self.confirm()
+
+    def interrupt(self, interrupted: bool = True) -> None:
+        """Its handler has timed out, and may no longer settle it."""
+        self.forfeited = interrupted
+
+    def cancel(self) -> bool:
+        """Its job was canceled. Returns the result of `lose`."""
+        self.canceled = True
+        return self.lose()
+
+    def refuse(self, retry_at: int) -> None:
+        """The queue has refused its renewal."""
+        self.refused, self.renew_at = True, retry_at
 
     def forfeit(self, outcome: Outcome) -> bool:
         """Take it out of its handler's hands; whether it is held now, to be settled so."""
@@ -135,17 +195,8 @@ class Claim:
         """Whether its handler has not settled it otherwise."""
         return not self.settled or isinstance(self.outcome, Complete)
 
-    def become(self, state: ClaimState) -> None:
-        """What the settling has led to."""
-        with self._lock:
-            self.state = state
-            then, self._then = self._then, None
-        if then is not None:
-            then()
-
     def after_settling(self, then: Callable[[], object]) -> bool:
-        """Have this called when whoever settles it just now has got an answer; not if nobody
-        does."""
+        """Have this called when the settlement that is under way has ended; False if there is none."""
         with self._lock:
             if self.state is not ClaimState.SETTLING:
                 return False
@@ -153,12 +204,10 @@ class Claim:
             return True
 
     def lose(self) -> bool:
-        """The lease is gone: nobody may settle it any more. False if that was known, or if
-        somebody is settling it, who will find out."""
-        with self._lock:
-            if self.state is not ClaimState.HELD:
-                return False
-            self.state = ClaimState.LOST
+        """The lease is gone. False if that was known, or if a settlement is under way, which will find
+        it out."""
+        if not self._move("lose"):
+            return False
         if self.tell_lost is not None:
             self.tell_lost(self)
         return True
@@ -179,13 +228,13 @@ class Claim:
             yield
         except LockLost:
             self.deadline = min(self.deadline, self.now())
-            self.become(ClaimState.HELD)
+            self.unhold()
             raise
         except BaseException:
-            self.become(ClaimState.HELD)
+            self.unhold()
             raise
         self.outcome = outcome
-        self.become(ClaimState.SETTLED)
+        self.confirm()
 
     def check(self) -> None:
         """Raises LockLost where the lease is lost."""

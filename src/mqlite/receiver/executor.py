@@ -48,11 +48,18 @@ class Executor(Protocol):
     def time_out(self, batch: Batch) -> None:
         """Its handler has taken too long."""
 
+    def drain(self) -> None:
+        """Let handlers see that the worker is shutting down."""
+
     def cut_off(self, batches: Sequence[Batch]) -> bool:
         """Ask running handlers to end, at a shutdown; returns whether they can be asked."""
 
     def children(self) -> Mapping[int, Sequence[Batch]]:
         """The batches of each child process, by its id."""
+
+    @property
+    def ending(self) -> bool:
+        """Whether processes still exist that `kill` or `stop` is ending."""
 
     def kill(self) -> None:
         """End the handlers that still run, if that is possible."""

@@ -50,6 +50,7 @@ class LocalExecutor:
     `async_mq`, with which this must be made in their event loop. Set `listener` before `start`."""
 
     dies_with_handlers: Final = True
+    ending: Final = False
     listener: AttemptListener
 
     def __init__(
@@ -147,7 +148,7 @@ class LocalExecutor:
     def interrupt(self, batch: Batch) -> None:
         """Ask its handler to end: its messages are lost, and its task is canceled."""
         for claim in batch.claims:
-            claim.forfeited = True
+            claim.interrupt()
         if self._tasks is not None:
             self._tasks.cancel(batch)
 
@@ -187,6 +188,10 @@ class LocalExecutor:
         if hanging >= MOST_HANGING:
             why = f"{hanging} handlers of {queue!r} are hung; restart the process"
             self.listener.fail(TimeoutError(why))
+
+    def drain(self) -> None:
+        for lane in self._seats:
+            lane.draining = True
 
     def cut_off(self, batches: Sequence[Batch]) -> bool:
         if self._tasks is None:

@@ -1,17 +1,20 @@
-"""A dispatcher's state for each of its queues, and the settings that they share."""
+"""A dispatcher's state for each queue of each process that runs handlers."""
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
 
+from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.options import PoolSettings, ReceiverSettings
 from mqlite.receiver.reports import Reporter
 
 if TYPE_CHECKING:
     from mqlite.receiver.claims import Batch
+    from mqlite.receiver.executor import Executor
 
 
 class WorkerStamp(msgspec.Struct, array_like=True):
@@ -22,7 +25,9 @@ class WorkerStamp(msgspec.Struct, array_like=True):
 
 
 class QueueLane:
-    """One queue of a dispatcher. `InFlight` changes the counters, under its lock."""
+    """One queue of one process. `InFlight` changes the counters, under its lock."""
+
+    group: LaneGroup
 
     def __init__(
         self, settings: ReceiverSettings, pool: PoolSettings, reporter: Reporter | None = None
@@ -50,3 +55,27 @@ class QueueLane:
         """A batch that waits for more messages."""
         self.must_begin: Batch | None = None
         """The next claim waits until this has begun."""
+
+
+class LaneGroup:
+    """The lanes of one process, which share its executor and its `max_running`."""
+
+    def __init__(self, lanes: Sequence[QueueLane], pool: PoolSettings, executor: Executor) -> None:
+        self.lanes = {lane.queue: lane for lane in lanes}
+        self.executor = executor
+        self.most = pool.max_running or NEVER
+        self.capacity = min(sum(lane.concurrency for lane in lanes), self.most)
+        self.strict_order = pool.strict_order
+        weights = {lane.settings.weight for lane in lanes}
+        self.ordered = bool(pool.max_running) and len(lanes) > 1
+        self.ordered &= pool.strict_order or len(weights) > 1
+        """If so it does not prefetch, which would overtake the messages of a preferred queue."""
+        self.batches: dict[Batch, None] = {}
+        """Those that are with handlers, or wait for one."""
+        self.taken = 0
+        self.rank = 0.0
+        self.paused = False
+        self.problem = ""
+        """Why its executor cannot run jobs, if so."""
+        for place, lane in enumerate(lanes):
+            lane.group, lane.rank = self, place if pool.strict_order else 0

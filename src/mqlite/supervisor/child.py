@@ -117,10 +117,14 @@ class _ChildClaim(Claim):
             self.child.link.send(protocol.SettlingFrame(self.ticket, self.lease[1]))
         return held
 
-    def become(self, state: ClaimState) -> None:
-        outcome = protocol.decision_of(self.outcome) if state is ClaimState.SETTLED else None
+    def confirm(self) -> None:
+        outcome = protocol.decision_of(self.outcome)
         self.child.link.send(protocol.SettledFrame(self.lease[1], outcome, self.dead))
-        super().become(state)
+        super().confirm()
+
+    def unhold(self) -> None:
+        self.child.link.send(protocol.SettledFrame(self.lease[1], None, self.dead))
+        super().unhold()
 
 
 class _ChildExecutor(LocalExecutor):
@@ -244,8 +248,7 @@ class Child:
             case protocol.LostFrame(ticket, token, canceled) if job := self._jobs.get(ticket):
                 for claim in job.claims:
                     if claim.lease[1] == token:
-                        claim.canceled = canceled
-                        claim.lose()
+                        claim.cancel() if canceled else claim.lose()
             case protocol.TimeOut(ticket) if job := self._jobs.get(ticket):
                 self._time_out(job)
             case protocol.JudgeFrame(queue, ticket, messages, error):
@@ -257,7 +260,8 @@ class Child:
                 about = None
                 if fields is not None:
                     [claim] = self._local.give(lane, [protocol.message_of(fields)])
-                    claim.state, about = ClaimState.LOST, claim.message
+                    claim.lose()
+                    about = claim.message
                 self._call_back(partial(lane.reporter.hand_on, protocol.error_of(error), about))
             case protocol.LogRecords():
                 self._offers.put(message)
@@ -309,7 +313,7 @@ class Child:
         batch.ended = _clock.elapsed()
         if batch.failure is not None:
             for claim in batch.claims:
-                claim.forfeited = False  # so that the timeout is reported
+                claim.interrupt(False)  # so that the timeout is reported
         return True
 
     def settle(self, batch: Batch, outcomes: Sequence[tuple[Claim, Outcome]]) -> None:
@@ -323,9 +327,8 @@ class Child:
         for claim, outcome in outcomes:
             job.lane.reporter.add((claim.outcome if claim.settled else outcome).counted_as)
         for claim in job.claims:
-            claim.forfeited = job.failure is not None
-            if claim.state is ClaimState.HELD:  # the ticket will be another batch's
-                claim.state = ClaimState.SETTLED
+            claim.interrupt(job.failure is not None)
+            claim.hand_over()  # the ticket will be another batch's
         bare = type(report) is protocol.Completed and report.result is None
         if not (bare and self.slots.finish(job.ticket, job.ended)):
             self.link.send(report)

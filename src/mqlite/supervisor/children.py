@@ -11,6 +11,7 @@ import msgspec
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.claims import Batch, Claim
 from mqlite.supervisor import protocol
+from mqlite.supervisor.child_state import ChildLife
 from mqlite.supervisor.processes import Process
 from mqlite.supervisor.protocol import Frames, ToChild, ToSupervisor
 from mqlite.supervisor.slots import Slots
@@ -56,13 +57,14 @@ def lease_deadline(batch: Batch) -> int:
     return claims[0].deadline if len(claims) == 1 else max(claim.deadline for claim in claims)
 
 
-class ChildHandle:
+class ChildHandle(ChildLife):
     """Starts a child. One that is `isolated` runs one batch at a time; for `joins` see `Launch`. Raises
     OSError."""
 
     def __init__(
         self, options: ChildOptions, now: int, *, isolated: bool = False, joins: bool = True
     ) -> None:
+        super().__init__(now)
         self.slots = Slots()
         try:
             self.process = Process(options.entry, self.slots.name, options.environment)
@@ -70,50 +72,22 @@ class ChildHandle:
             self.slots.close_name()
         self.process.socket.setblocking(False)
         self.isolated = isolated
-        self.started = self.heard = now
         self.hello: protocol.Hello | None = None
-        self.ready_at = 0
-        """When it said `hello`."""
         self.failure: protocol.Failed | None = None
         """Why it could not start."""
         self.assignments: dict[int, Assignment] = {}
         self.settling: dict[str, Claim] = {}
         """By token, the messages that handlers are settling themselves."""
         self.quota = options.max_jobs or NEVER
-        self.retired = False
-        """It gets no more work, and exits when it has none."""
-        self.stalled = False
-        """It has let work wait, and has not responded since."""
-        self.exiting = False
-        self.kill_at = NEVER
-        self.killed_for = ""
-        """Why it is killed at `kill_at`."""
-        self.killed = False
-        self.suspicious = False
-        """It is killed for something that any of its running jobs may have done."""
-        self.had_bystanders = False
-        """Other jobs were running when one did not stop."""
         self.first_memory = 0
         self.last_ended = 0
         """When a job last ended in it."""
-        self.over_memory = False
-        self.has_overdue = False
-        self.connected = True
         self.unsent = bytearray()
         self._frames: Frames[ToSupervisor] = Frames(ToSupervisor)
         self.send(protocol.Launch(options.arguments, self.slots.name, options.max_memory, joins))
 
-    @property
-    def available(self) -> bool:
-        return self.hello is not None and self.connected and not (self.retired or self.stalled)
-
     def running(self) -> list[Assignment]:
         return [each for each in self.assignments.values() if self.slots.began(each.ticket)]
-
-    def kill_by(self, at: int, reason: str) -> None:
-        self.retired = True
-        if at < self.kill_at:
-            self.kill_at, self.killed_for = at, reason
 
     def send(self, message: ToChild) -> None:
         """Never waits: a child in a long C call reads nothing. What is `unsent` needs `flush`."""
@@ -130,12 +104,14 @@ class ChildHandle:
         except OSError:  # it has ended, which reading finds out
             self.unsent.clear()
 
-    def read(self) -> Iterator[ToSupervisor]:
-        """The messages that have arrived."""
+    def read(self, *, to_the_end: bool = True) -> Iterator[ToSupervisor]:
+        """The messages that have arrived. Reading `to_the_end` costs one more system call."""
         with suppress(BlockingIOError):
             try:
                 while self.connected and (data := self.process.socket.recv(protocol.READ_BYTES)):
                     yield from self._frames.feed(data)
+                    if len(data) < protocol.READ_BYTES and not to_the_end:
+                        return
             except (ConnectionError, msgspec.DecodeError):  # a job may write to any descriptor
                 pass
             self.connected = False

@@ -85,7 +85,7 @@ class LogRelay(logging.Handler):
 
     def _can_take(self, child: ChildHandle) -> bool:
         ready = child.hello is not None and child.connected
-        return ready and not (child.exiting or child.killed or child in self._offers)
+        return ready and not (child.dismissed or child in self._offers)
 
     def needs(self, child: ChildHandle, now: int, *, last: bool) -> bool:
         """Whether the child should not exit yet. It is among the `last` if none will replace it."""

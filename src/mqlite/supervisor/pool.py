@@ -1,4 +1,4 @@
-"""The executor that runs one dispatcher's handlers in child processes: which batch goes to which child.
+"""The executor that runs one lane group's handlers in child processes: which batch goes to which child.
 
 One child, the main one, gets the work. There are more only for a while: a retired child that finishes its
 jobs next to its replacement, and isolated children for jobs that may end their process.
@@ -20,17 +20,15 @@ from mqlite.errors import MqliteError, Unavailable
 from mqlite.receiver.attempts import Judge, describe
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.claims import Batch, Claim, ClaimState
-from mqlite.receiver.dispatcher.heartbeats import Heartbeats
-from mqlite.receiver.dispatcher.polling import Source
 from mqlite.receiver.dispatcher.run_loop import Run
 from mqlite.receiver.job_records import about
-from mqlite.receiver.lanes import QueueLane
+from mqlite.receiver.lanes import LaneGroup, QueueLane
 from mqlite.receiver.logins import LoginWatch
 from mqlite.receiver.options import ReceiverSettings
 from mqlite.receiver.outcomes import RELEASE, Outcome, Reject, released
 from mqlite.receiver.reports import log
-from mqlite.runtime.threads import daemon
 from mqlite.supervisor import crashes, protocol
+from mqlite.supervisor.child_selector import ChildSelector
 from mqlite.supervisor.children import Assignment, ChildHandle, ChildOptions
 from mqlite.supervisor.crashes import live
 from mqlite.supervisor.log_relay import LogRelay
@@ -55,7 +53,7 @@ class SharedByPools(NamedTuple):
 
     offenders: Offenders
     stop_worker: Callable[[bool], object]
-    heartbeats: Heartbeats
+    selector: ChildSelector
     relay: LogRelay
     login: LoginWatch
     follow: Callable[[Any], bool]
@@ -63,18 +61,11 @@ class SharedByPools(NamedTuple):
 
 
 class ChildPool:
-    """An `Executor`, with its dispatcher `run`. `first` is a child that has said `hello`, if there is one."""
+    """The `Executor` of its `group`. Call `begin` before the dispatcher starts."""
 
     dies_with_handlers: Final = False
 
-    def __init__(
-        self,
-        mq: BaseMQ,
-        options: ChildOptions,
-        hello: protocol.Hello,
-        first: ChildHandle | None,
-        shared: SharedByPools,
-    ) -> None:
+    def __init__(self, mq: BaseMQ, hello: protocol.Hello, shared: SharedByPools) -> None:
         self.hello = hello
         self.shared = shared
         self.lock = threading.RLock()
@@ -90,17 +81,12 @@ class ChildPool:
         self._most = hello.pool.max_running or NEVER
         self._assigned: dict[Batch, Assignment] = {}
         self._judged_by_child = {each.queue for each in hello.queues if each.judges}
-        lanes = [self._lane(each) for each in hello.queues]
-        source = Source(mq, mq.blocking(), mq.clock, mq.remote)
-        self.run = Run(
-            source, lanes, hello.pool, self, wait_for_queues=True, heartbeats=shared.heartbeats
-        )
-        self.monitor = Monitor(self, options, mq.clock, first)
+        self.group = LaneGroup([self._lane(each) for each in hello.queues], hello.pool, self)
 
-    def begin(self, finished: Callable[[], object]) -> Run:
-        self.monitor.start()
-        self.run.start(finished)
-        return self.run
+    def begin(self, run: Run, options: ChildOptions, first: ChildHandle | None) -> None:
+        """`first` is a child that has said `hello`, if there is one."""
+        self.run = run
+        self.monitor = Monitor(self, options, self._mq.clock, first)
 
     def _lane(self, declared: protocol.Declared) -> QueueLane:
         report = partial(self._report, declared.queue) if declared.reports else None
@@ -131,6 +117,7 @@ class ChildPool:
             else:
                 self.waiting += batches
             self.assign()
+            self.monitor.poll_if_prefetched()
         if self.suspects:
             self.monitor.wake()
 
@@ -190,7 +177,7 @@ class ChildPool:
                 self.finish(batch, {})
         for queue, tickets in jobs.items():
             self.monitor.send(
-                child, protocol.StartJobs(queue, tickets, self.run.lanes[queue].worker)
+                child, protocol.StartJobs(queue, tickets, self.group.lanes[queue].worker)
             )
         if child.quota <= 0:
             self.monitor.retire(child, "it has reached --max-jobs-per-child", keep_work=True)
@@ -330,7 +317,7 @@ class ChildPool:
     def child_ended(self, child: ChildHandle, code: int) -> None:
         """Under the lock: it is dead with all its descendants, and all that it has sent was read."""
         for claim in child.settling.values():
-            claim.become(ClaimState.HELD)
+            claim.unhold()
         for each in child.assignments.values():
             self.note_start(each)
         found = crashes.examine(child, code, self._now())
@@ -353,7 +340,7 @@ class ChildPool:
         for batch, _ in found.interrupted:
             batch.ended = self._now()
         if found.interrupted and not self.monitor.killing_all:
-            daemon(partial(self._resume, found), "mqlite crash").start()
+            self.run.loop.call_soon(partial(self._resume, found))
 
     def _remember(self, batch: Batch, child: ChildHandle) -> None:
         """A job that had to be killed is isolated only if that has affected others."""
@@ -365,7 +352,7 @@ class ChildPool:
             self._offenders.pop(key, None)
 
     def _resume(self, found: crashes.Findings) -> None:
-        """Rerun suspects in isolation, and release the others. In a thread: it has to ask the queue."""
+        """Rerun suspects in isolation, and release the others. On the loop, because it asks the queue."""
         single = crashes.single_attempt(self._mq, {e.batch.lane.queue for e in found.interrupted})
         again = [b for b, _ in found.interrupted if not (b.once or b.lane.queue in single)]
         rerun = found.suspects and again and crashes.still_held(self.run.renewer, again)
@@ -384,7 +371,11 @@ class ChildPool:
 
     def _fail(self, batch: Batch, error: Exception) -> None:
         batch.ended = self._now()
-        if batch.lane.queue in self._judged_by_child and live(batch):
+        if (
+            batch.lane.queue in self._judged_by_child
+            and live(batch)
+            and not self.monitor.killing_all
+        ):
             self.verdicts[batch] = error, self._now() + _VERDICT_MS
         else:
             self._judge_here(batch, error)
@@ -423,6 +414,11 @@ class ChildPool:
         except MqliteError as error:
             return isinstance(error, Unavailable) and error.reason == "database_locked"
 
+    def drain(self) -> None:
+        with self.lock:
+            for child in self.monitor.children:
+                child.slots.note_drain()
+
     def cut_off(self, batches: Collection[Batch]) -> bool:
         with self.lock:
             for child in self.monitor.children:
@@ -436,8 +432,15 @@ class ChildPool:
                 for child in self.monitor.children
             }
 
+    @property
+    def ending(self) -> bool:
+        return self.monitor.ending
+
     def kill(self) -> None:
-        self.monitor.kill_busy()
+        with self.lock:
+            self.judge_overdue(NEVER)
+            self.monitor.kill_busy()
 
     def stop(self) -> None:
-        self.monitor.stop()
+        self.monitor.stopped = True
+        self.monitor.wake()

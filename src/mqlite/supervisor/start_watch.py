@@ -1,4 +1,4 @@
-"""Decides when a pool counts as unable to run jobs, because its children fail or hang at start."""
+"""Decides when a pool starts its next child, and when it counts as unable to run jobs."""
 
 from __future__ import annotations
 
@@ -6,12 +6,17 @@ from typing import Final
 
 _MOST_FAILURES: Final = 3
 _SLOW_START_MS: Final = 15_000
+_HEALTHY_MS: Final = 10_000
+_FIRST_PAUSE_MS: Final = 250
+_LONGEST_PAUSE_MS: Final = 60_000
+_OUTAGE_PAUSE_MS: Final = 2000
 
 
 class StartWatch:
-    """`usual_ms` is how long the worker's first child took to start."""
+    """`usual_ms` is how long the worker's first child took to start. No child is started before `next_at`."""
 
     def __init__(self, usual_ms: int) -> None:
+        self.next_at = self._pause_ms = 0
         self._limit_ms = max(_SLOW_START_MS, 3 * usual_ms)
         self._missing_since: int | None = None
         self._failures = 0
@@ -20,9 +25,26 @@ class StartWatch:
     def ready(self) -> None:
         self._missing_since, self._failures = None, 0
 
-    def failed(self, reason: str) -> None:
+    def failed(self, reason: str, now: int, *, outage: bool) -> int:
+        """A child has ended before it was ready. Returns the pause, which is short during an `outage` of
+        the database, so that the worker is back soon after it."""
         self._failures += 1
         self._reason = reason
+        if outage:
+            self._pause_ms = _OUTAGE_PAUSE_MS // 2
+        return self._back_off(now)
+
+    def crashed(self, now: int, started: int, *, worked: bool) -> int:
+        """A child has ended by itself after it was ready. Returns the pause."""
+        if worked or now - started > _HEALTHY_MS:
+            self._pause_ms = 0
+            return 0
+        return self._back_off(now)
+
+    def _back_off(self, now: int) -> int:
+        self._pause_ms = min(max(2 * self._pause_ms, _FIRST_PAUSE_MS), _LONGEST_PAUSE_MS)
+        self.next_at = now + self._pause_ms
+        return self._pause_ms
 
     def problem(self, now: int) -> str:
         """Call it while no child is ready. Empty as long as that may be an ordinary replacement."""

@@ -1,4 +1,4 @@
-"""Starts a worker's first child, which says what there is to do, and runs the dispatchers."""
+"""Starts a worker's first child, which says what there is to do, and runs the dispatcher."""
 
 from __future__ import annotations
 
@@ -13,11 +13,13 @@ import msgspec
 
 from mqlite.clock import SystemClock
 from mqlite.errors import MqliteError, Unavailable
-from mqlite.receiver.dispatcher.heartbeats import Heartbeats
-from mqlite.receiver.frontend.shutdown import run_together
+from mqlite.receiver.dispatcher.run_loop import Run
+from mqlite.receiver.dispatcher.timers import Timer
+from mqlite.receiver.frontend.shutdown import watch_here
 from mqlite.receiver.logins import PATIENCE_MS, LoginWatch
 from mqlite.receiver.reports import Counts, log
 from mqlite.supervisor import protocol
+from mqlite.supervisor.child_selector import ChildSelector
 from mqlite.supervisor.children import ChildHandle, ChildOptions
 from mqlite.supervisor.log_relay import LogRelay
 from mqlite.supervisor.pool import ChildPool, Offenders, SharedByPools
@@ -73,7 +75,8 @@ def _wait_for_hello(child: ChildHandle, relay: LogRelay) -> None:
                         raise Unavailable(message.reason, reason=message.unavailable)
                     raise StartFailed(message.reason)
                 if isinstance(message, protocol.Hello):
-                    child.hello, child.ready_at = message, SystemClock().elapsed()
+                    child.hello = message
+                    child.greet(SystemClock().elapsed())
                     return
             if code is not None:
                 raise StartFailed(f"the worker's process {describe_exit(code)} as it started")
@@ -99,43 +102,59 @@ class Supervisor:
         self._relay = relay
         self._options = options
         self._processes = processes
-        self._pools: list[ChildPool] = []
+        self._runs: list[Run] = []
         self._offenders: Offenders = {}
 
-    def run(self, mq: BaseMQ, first: ChildHandle, follow: Callable[[Any], bool]) -> bool:
+    def run(
+        self,
+        mq: BaseMQ,
+        first: ChildHandle,
+        follow: Callable[[Any], bool],
+        show: Callable[[], float] | None = None,
+    ) -> bool:
         """Until a signal or a permanent error, which it raises; returns whether every handler could
-        finish. After Redeclared it can be run again, with a new child. For `follow` see `SharedByPools`."""
+        finish. After Redeclared it can be run again, with a new child. For `follow` see `SharedByPools`.
+        `show` is called again after the seconds that it returns."""
         assert first.hello is not None
+        assert first.ready_at is not None
         # Only our own objects live here, and few are in cycles: collections would be a sixth of a drain.
         gc.freeze()
         gc.set_threshold(_GC_THRESHOLD)
         start_ms = first.ready_at - first.started
         login = LoginWatch(PATIENCE_MS + 3 * start_ms)
+        selector = ChildSelector()
         shared = SharedByPools(
-            self._offenders, self._stop, Heartbeats(mq, login), self._relay, login, follow, start_ms
+            self._offenders, self._stop, selector, self._relay, login, follow, start_ms
         )
-        pools = [
-            ChildPool(mq, self._options, first.hello, child, shared)
-            for child in [first, *[None] * ((self._processes or 1) - 1)]
-        ]
-        self._pools += pools
-        return run_together([pool.begin for pool in pools], handle_signals=True)
+        pools = [ChildPool(mq, first.hello, shared) for _ in range(self._processes or 1)]
+        run = Run(mq, [p.group for p in pools], wait_for_queues=True, login=login, bell=selector)
+        self._runs.append(run)
+        for pool in pools:
+            pool.begin(run, self._options, first if pool is pools[0] else None)
+        if show is not None:
+            timer: Timer = run.watchdog.add(lambda now: timer.due_in(show()))
+            timer.wake()
+        try:
+            return watch_here(run)
+        finally:
+            for pool in pools:
+                pool.monitor.close()
 
     def _stop(self, abandon: bool) -> None:
         if self._processes is None:
-            run = self._pools[-1].run
+            run = self._runs[-1]
             run.abandon() if abandon else run.stop()
 
     @property
     def counts(self) -> dict[str, Counts]:
         """What became of the messages so far, by queue."""
         totals: dict[str, Counter[str]] = {}
-        for pool in self._pools:
-            for queue, lane in pool.run.lanes.items():
+        for group in [group for run in self._runs for group in run.groups]:
+            for queue, lane in group.lanes.items():
                 counts = msgspec.structs.asdict(lane.reporter.counts)
                 totals.setdefault(queue, Counter()).update(counts)
         return {queue: Counts(**total) for queue, total in totals.items()}
 
     @property
     def running(self) -> Counter[str]:
-        return sum((pool.run.running for pool in self._pools), Counter())
+        return self._runs[-1].running if self._runs else Counter()

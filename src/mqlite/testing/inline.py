@@ -11,7 +11,7 @@ from mqlite.model import MAX_BATCH
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.attempt_reports import report_of
 from mqlite.receiver.attempts import QueueHandler
-from mqlite.receiver.claims import AsyncDelivery, Batch, Claim, ClaimState
+from mqlite.receiver.claims import AsyncDelivery, Batch, Claim
 from mqlite.receiver.outcomes import Decided, Outcome, settle
 from mqlite.receiver.replies import failure_of, send_replies
 from mqlite.receiver.reports import Counts
@@ -79,7 +79,7 @@ class Inline:
             self._reporter.add("lost")
             self._reporter.tell_of_message("lease lost", error, claim.message)
         else:
-            claim.become(ClaimState.SETTLED)
+            claim.confirm()
             self._settled(claim, outcome, dead=dead)
 
     def _settled(self, claim: Claim, outcome: Outcome, *, dead: bool) -> None:

@@ -1,5 +1,1 @@
-"""The dispatcher (`run_loop`).
-
-`claiming` (by `polling`, when `readiness` says so), `lease_renewal`, `cancellations`, `skipped_runs` and
-`settling` have their own threads, and share `inflight`.
-"""
+"""The dispatcher: claims, renews and settles messages, on three threads. `run_loop` assembles it."""

@@ -1,128 +1,231 @@
-"""The thread that claims for all queues of a dispatcher, whenever one has a free slot."""
+"""Claims messages for all queues of a dispatcher, whenever one has a free slot and may have messages."""
 
 from __future__ import annotations
 
+import logging
+import secrets
+import threading
+import time
 from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final
 
-from mqlite.errors import NotFound
+from mqlite.api.messages import Message
+from mqlite.errors import Closed, MqliteError, NotFound, Unsupported
 from mqlite.model import MAX_BATCH
+from mqlite.receiver.backoff import lasting, pause_ms
 from mqlite.receiver.claims import Batch, Claim
+from mqlite.receiver.dispatcher.hints import Hints
 from mqlite.receiver.dispatcher.inflight import InFlight, SlotReservation, fill_deadline
-from mqlite.receiver.dispatcher.polling import Poller, Source
-from mqlite.receiver.dispatcher.readiness import QueueWatch
-from mqlite.receiver.executor import Executor
-from mqlite.receiver.lanes import QueueLane
+from mqlite.receiver.dispatcher.timers import Scheduler
+from mqlite.requests.receiving import Receive
 from mqlite.runtime.threads import daemon
+
+if TYPE_CHECKING:
+    from mqlite.api.operations import BaseMQ
+
+_GRACE_S: Final = 0.2
+_MOST_NAMED: Final = 100
+"""A claim over HTTP names the worker's queues, unless there are more."""
+
+
+class _PendingClaim:
+    """A claim for reserved slots, of which `last` may be on their last delivery. Its retries have the same
+    `id`, so a broker returns what it had claimed for a lost response."""
+
+    def __init__(self, reservation: SlotReservation, now: int, *, remote: bool) -> None:
+        self.reservation = reservation
+        self.lane = lane = reservation.lane
+        self.filling = lane.filling
+        self.id = secrets.token_hex(16) if remote else ""
+        self.failures = self.retry_at = 0
+        size, idle = lane.settings.batch, reservation.idle
+        # A message on its last delivery needs a free handler: if this process were killed while the
+        # message waits, it would become a dead letter that no handler has started.
+        self.singly = lane.group.executor.dies_with_handlers and not size
+        if self.filling is None:
+            self.most = min(size or reservation.slots, MAX_BATCH)
+            self.wait_ms = lane.settings.wait_ms if idle else 0
+        else:
+            self.most = min(size - len(self.filling.claims), MAX_BATCH)
+            self.wait_ms = min(max(fill_deadline(lane) - now, 0), lane.settings.wait_ms)
+        self.last = self.most if size else min(idle, 1) if self.singly else idle
 
 
 class Claimer:
-    """`look_after` is given each new claim, and `begin` each batch that is ready for a handler.
-
-    It has a thread of its own, so that a shutdown need not wait for a broker that does not respond.
-    """
+    """Makes one claim each time that `timer` is due. `look_after` gets the new claims, and `begin` each
+    batch that is ready for a handler."""
 
     def __init__(
         self,
-        source: Source,
-        lanes: Sequence[QueueLane],
+        mq: BaseMQ,
         inflight: InFlight,
-        executor: Executor,
+        hints: Hints,
+        scheduler: Scheduler,
         look_after: Callable[[Sequence[Claim]], None],
         begin: Callable[[list[Batch]], None],
         fail: Callable[[BaseException], None],
         *,
         wait_for_queues: bool,
     ) -> None:
-        self._clock = source.clock
-        self._lanes = lanes
-        self._long_polls = len(lanes) == 1
+        self.timer = scheduler.add(self._step)
+        self._mq = mq
+        self._remote = mq.remote
+        self._now = mq.clock.elapsed
         self._inflight = inflight
-        self._executor = executor
+        self._hints = hints
         self._look_after = look_after
         self._begin = begin
         self._fail = fail
         self._wait_for_queues = wait_for_queues
-        self._poller = Poller(
-            source, [lane.queue for lane in lanes], strict_order=inflight.strict_order
-        )
-        self._watch = QueueWatch(source.calls, lanes, inflight, fail)
-        self.thread = daemon(self._run, "mqlite claims")
+        queues = [*inflight.groups[0].lanes]
+        self._long_polls = mq.remote and len(queues) == 1
+        named = len(queues) > 1 and not (mq.remote and len(queues) > _MOST_NAMED)
+        self._served = queues if named else []
+        self._pending: _PendingClaim | None = None
+        self._old_broker = self._failing = self._stopped = False
+        self._began_s = 0.0
+        self._responded = threading.Event()
+
+    @property
+    def waits_for_response(self) -> bool:
+        return self._pending is not None
 
     def stop(self) -> None:
-        """End the poll that is under way. Returns immediately."""
-        self._poller.stop()
-        self._watch.stop(0)
+        """Begin no other claim, and end the long poll that is under way. Returns immediately."""
+        if self._stopped:
+            return
+        self._stopped = True
+        self._hints.stop_claiming()
+        self.timer.wake()
+        if self._remote:
+            daemon(self._break_off, "mqlite closing").start()
 
-    def _run(self) -> None:
-        lane = self._lanes[0]
+    def _break_off(self) -> None:
+        """Closing may wait for an attempt to connect, so it has a thread. The broker must have seen the
+        poll first, or the request for what that had claimed could overtake it."""
+        self._responded.wait(max(self._began_s + _GRACE_S - time.monotonic(), 0))
+        self._hints.claims.close()
+
+    def _step(self, now: int) -> int:
+        if self._pending is None and (reservation := self._inflight.reserve()):
+            self._pending = _PendingClaim(reservation, now, remote=self._remote)
+        claimed = False
+        if (pending := self._pending) is not None and (self._stopped or pending.retry_at <= now):
+            claimed = self._claim(pending)
+        self._hints.pass_on()
+        if self._pending is not None:
+            return 0 if self._stopped else self._pending.retry_at
+        if self._stopped:
+            self._begin(self._inflight.take_unfilled())  # which hands them back
+        return 0 if claimed and self._inflight.has_ready else self._inflight.fill_deadline()
+
+    def _claim(self, pending: _PendingClaim) -> bool:
+        """Returns False if it is to be retried."""
+        lane, claims = pending.lane, []
         try:
-            while reservation := self._inflight.reserve():
-                lane = reservation.lane
-                if lane.filling is None:
-                    self._claim(reservation)
-                else:
-                    self._fill(lane, lane.filling)
+            if (messages := self._receive(pending)) is None:
+                return False
+            claims = lane.group.executor.give(lane, messages) if messages else []
         except BaseException as error:
             lane.reporter.tell_of_queue("stopped receiving from", error)
             self._fail(error)
-        finally:
-            self._begin([each.filling for each in self._lanes if each.filling])  # to hand them back
-            self._poller.close()
+        for claim in claims:
+            claim.lane = lane
+        self._pending = None
+        self._admit(pending, claims)
+        return True
 
-    def _claim(self, reservation: SlotReservation) -> None:
-        lane, slots, idle = reservation
-        size = lane.settings.batch
-        asked = min(size or slots, MAX_BATCH)
-        # A message on its last delivery needs a free handler: if this process were killed while the
-        # message waits, it would become a dead letter that nobody has started.
-        singly = self._executor.dies_with_handlers and not size
-        last = asked if size else min(idle, 1) if singly else idle
-        batches: list[Batch] = []
-        try:
-            claims = self._receive(lane, asked, lane.settings.wait_ms if idle else 0, last)
-            now = self._clock.elapsed()
-            if not size:
-                batches = [Batch(lane, [claim], now) for claim in claims]
-            elif claims:
-                batches = [Batch(lane, claims, now)]
-        finally:
-            self._inflight.admit(reservation, batches, singly=singly)
+    def _admit(self, pending: _PendingClaim, claims: list[Claim]) -> None:
+        lane, batch, now = pending.lane, pending.filling, self._now()
+        size, batches = lane.settings.batch, []
+        if batch is None or not self._inflight.add(batch, claims):  # a shutdown may have taken it
+            parts = [claims] if size and claims else [[claim] for claim in claims]
+            batches = [Batch(lane, part, now) for part in parts]
+            self._inflight.admit(pending.reservation, batches, singly=pending.singly)
+            batch = batches[0] if size and batches else None
         self._look_after(claims)
-        if size and batches:
-            self._inflight.fill(lane, batches[0])
-            self._begin_if_full(lane, batches[0], more=len(claims) == asked)
-        else:
-            self._begin(batches)
-
-    def _fill(self, lane: QueueLane, batch: Batch) -> None:
-        asked = min(lane.settings.batch - len(batch.claims), MAX_BATCH)
-        left = max(fill_deadline(lane) - self._clock.elapsed(), 0)
-        claims = self._receive(lane, asked, min(left, lane.settings.wait_ms), asked)
-        if self._inflight.add(batch, claims):
-            self._look_after(claims)
-            self._begin_if_full(lane, batch, more=len(claims) == asked)
-        else:  # the shutdown has handed it back
-            late = Batch(lane, claims, self._clock.elapsed())
-            self._inflight.admit(SlotReservation(lane, 0, 0), [late], singly=False)
-            self._inflight.fill(lane, late)
-
-    def _begin_if_full(self, lane: QueueLane, batch: Batch, *, more: bool) -> None:
-        late = not more and self._clock.elapsed() >= fill_deadline(lane)
-        if late or len(batch.claims) == lane.settings.batch:
+        if size:
+            if batch is not None and len(batch.claims) < size:
+                more = len(claims) == pending.most
+                if more or now < batch.claimed + lane.settings.batch_wait_ms:
+                    self._inflight.fill(lane, batch)
+                    return
             self._inflight.fill(lane, None)
-            self._begin([batch])
+            batches = [batch] if batch else []
+        self._begin(batches)
 
-    def _receive(self, lane: QueueLane, most: int, wait_ms: int, last: int) -> list[Claim]:
+    def _receive(self, pending: _PendingClaim) -> list[Message] | None:
+        """None after a transient error. Raises a permanent one."""
+        lane = pending.lane
+        self._began_s = time.monotonic()
+        if self._stopped:
+            return self._left_behind(pending) if pending.failures and self._remote else []
+        if self._remote:
+            self._responded.clear()
         try:
-            messages = self._poller.receive(lane, most, wait_ms if self._long_polls else 0, last)
-        except NotFound:
-            if not self._wait_for_queues:
-                raise
-            self._watch.missing(lane)
-            return []
-        self._watch.found(lane)
-        if self._long_polls or len(messages) == most or not last:
+            messages = self._request(pending)
+        except MqliteError as error:
+            if self._wait_for_queues and isinstance(error, NotFound):
+                self._hints.missing(lane)
+                return []
+            self._failed(pending, error)
+            return None
+        finally:
+            if self._remote:
+                self._responded.set()
+        if self._failing:
+            self._failing = False
+            lane.reporter.log(logging.WARNING, "receiving from %r again", lane.queue)
+        self._hints.found(lane)
+        # A store gives a hint if a claim leaves messages, so a single job is followed by no empty claim.
+        full = len(messages) == pending.most and (self._remote or pending.most > 1)
+        if self._long_polls or full or not pending.last:
             self._inflight.may_have_messages([lane.queue])
         else:
-            self._watch.emptied()
-        return self._executor.give(lane, messages)
+            self._hints.emptied()
+        return messages
+
+    def _request(self, pending: _PendingClaim) -> list[Message]:
+        # After an outage it does not wait, so that the end of the outage is logged immediately.
+        request = Receive(
+            queue=pending.lane.queue,
+            max_messages=pending.most,
+            wait_time_ms=pending.wait_ms if self._long_polls and not self._failing else 0,
+            receive_attempt_id=pending.id,
+        )
+        if not self._old_broker:
+            request.report_due = True
+            request.served_queues = self._served
+            request.strict_order = bool(self._served) and self._inflight.strict_order
+            request.worker = pending.lane.settings.auto_renew
+            request.max_last_deliveries = pending.last if pending.last < pending.most else None
+        try:
+            return self._hints.claims._receive(request)
+        except Unsupported:
+            if self._old_broker:
+                raise
+            self._old_broker = True
+            return self._request(pending)
+
+    def _failed(self, pending: _PendingClaim, error: MqliteError) -> None:
+        """A store's first failure is retried immediately; a client has done that already."""
+        pending.failures += 1
+        if self._stopped:
+            return
+        if lasting(error):
+            raise error
+        if pending.failures > 1 or self._remote:
+            pending.retry_at = self._now() + pause_ms(pending.failures, error)
+            self._failing = True
+            pending.lane.reporter.tell_of_queue("cannot receive from", error)
+
+    def _left_behind(self, pending: _PendingClaim) -> list[Message]:
+        """What the interrupted poll had claimed, if anything."""
+        lane = pending.lane
+        try:
+            return self._mq.receive(lane.queue, max_messages=pending.most, attempt_id=pending.id)
+        except Closed:
+            return []
+        except MqliteError as error:
+            lane.reporter.tell_of_queue("cannot release messages possibly claimed from", error)
+            return []

@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import secrets
 import socket
-import threading
 import time
 from bisect import bisect_left
 from collections import Counter, deque
@@ -31,13 +30,13 @@ from mqlite.activity import (
 from mqlite.errors import Closed, MqliteError, PermissionDenied, Unsupported
 from mqlite.receiver.attempt_reports import report_of, waited_ms
 from mqlite.receiver.claims import Batch, Claim
+from mqlite.receiver.dispatcher.timers import Scheduler
 from mqlite.receiver.lanes import WorkerStamp
 from mqlite.receiver.logins import LoginWatch
 from mqlite.receiver.process_marks import own_mark
 from mqlite.receiver.replies import PREFIX as REPLIES
 from mqlite.receiver.reports import log
 from mqlite.requests.activity import Heartbeat
-from mqlite.runtime.threads import daemon
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
@@ -52,54 +51,43 @@ _LAST_BUCKET: Final = len(BOUNDS_MS) - 1
 
 
 class Heartbeats:
-    """One thread for a worker, which may have several dispatchers. It stops them when it is told to
-    drain. A heartbeat that fails ends the worker only if `login` gives up."""
+    """Stops `run` when a drain is requested. A heartbeat that fails ends the
+    worker only if `login` gives up."""
 
-    def __init__(self, mq: BaseMQ, login: LoginWatch | None = None) -> None:
-        self.login = login
+    def __init__(
+        self, mq: BaseMQ, run: Run, scheduler: Scheduler, login: LoginWatch | None
+    ) -> None:
+        self._login = login
         self._mq = mq
+        self._run = run
         self._clock = clock = mq.clock
         self._host = socket.gethostname().encode(errors="replace").decode()
         self._worker = WorkerStamp(self._new_id(), clock.now() - clock.elapsed())
-        self._supported = True
+        for group in run.groups:
+            for lane in group.lanes.values():
+                lane.worker = self._worker
+        self._supported = not all(
+            q.startswith(REPLIES) for q in run.lanes
+        )  # `mq.call` is no worker
         self._mark = ""
-        self._runs: list[Run] = []
-        self._live: set[Run] = set()
-        self._lock = threading.Lock()
         self._ended: deque[tuple[str, str, bool, int | None, int | None]] = deque()
         self._samples: dict[tuple[str, str], TaskSample] = {}
         self._unconfirmed: list[TaskSample] = []
         self._batch = 0
-        self._stop = threading.Event()
-        self._thread = daemon(self._run, "mqlite heartbeats")
+        self._reported: object = None
+        self._due_s = 0.0
+        self._failing = False
+        self._timer = scheduler.add(self._step)
+        self._timer.wake()
 
     def _new_id(self) -> str:
         name = "".join(c for c in self._host if c.isascii() and c.isprintable())[:100]
         return f"{name}:{os.getpid()}:{secrets.token_hex(3)}"
 
-    def add(self, run: Run) -> None:
-        """Before any of them starts."""
-        self._runs.append(run)
-        self._live.add(run)
-        for lane in run.lanes.values():
-            lane.worker = self._worker
-        if all(queue.startswith(REPLIES) for queue in run.lanes):  # `mq.call` is no worker
-            self._supported = False
-
-    def start(self) -> None:
-        with self._lock:
-            if self._supported and self._thread.ident is None:
-                self._thread.start()
-
-    def leave(self, run: Run, timeout: float) -> None:
-        """The last dispatcher to end waits for the final heartbeat."""
-        with self._lock:
-            self._live.discard(run)
-            if self._live:
-                return
-        self._stop.set()
-        if self._thread.ident is not None:
-            self._thread.join(timeout)
+    def leave(self) -> None:
+        """Send the last heartbeat."""
+        if self._supported:
+            self._report(last=True)
 
     def record(self, batch: Batch, claim: Claim) -> None:
         """Note an attempt that has ended with `claim.outcome`, and give the claim its report."""
@@ -118,47 +106,40 @@ class Heartbeats:
             waited, ran = waited_ms(batch, message), max(ended - batch.began, 0)
         self._ended.append((claim.queue, message.subject, failed, waited, ran))
 
-    def _run(self) -> None:
-        self._mark = own_mark()
-        told: object = None
-        due, failing = 0.0, False
-        while True:
-            last = self._stop.is_set()
-            self._sum_up()
-            running, draining = self._running(), any(run.stopping for run in self._runs)
-            news = (
-                [(job.seq_number, job.delivery_count) for job in running],
-                draining,
-                self._problem(),
-            )
-            if last or self._samples or news != told or time.monotonic() >= due:
-                try:
-                    if last and self._unconfirmed:
-                        self._send(running, draining=True, stopped=False)
-                    self._send(running, draining=draining, stopped=last)
-                    told, due, failing = (
-                        news,
-                        time.monotonic() + HEARTBEAT_MS / 1000 - _NEWS_S,
-                        False,
-                    )
-                    if self.login is not None:
-                        self.login.accepted()
-                except (Unsupported, Closed):  # an older broker, or the end
-                    self._supported = False
-                    return
-                except MqliteError as error:
-                    if not failing:  # claims report an outage already
-                        log.debug("cannot send a heartbeat: %s", error)
-                    if isinstance(error, PermissionDenied):
-                        # The id belongs to another credential, as after a key rotation.
-                        self._worker.id = self._new_id()
-                    told, failing = None, True
-                    if self.login and self.login.gives_up(error, self._clock.elapsed()):
-                        for run in self._runs:
-                            run.fail(error)
-            if last:
-                return
-            self._stop.wait(_NEWS_S)
+    def _step(self, now: int) -> None:
+        if self._supported:
+            self._report(last=False)
+            self._timer.due_in(_NEWS_S)
+
+    def _report(self, *, last: bool) -> None:
+        self._mark = self._mark or own_mark()
+        self._sum_up()
+        running, draining = self._running(), self._run.stopping
+        news = [(job.seq_number, job.delivery_count) for job in running], draining, self._problem()
+        if not (last or self._samples or news != self._reported or time.monotonic() >= self._due_s):
+            return
+        try:
+            if last and self._unconfirmed:
+                self._send(running, draining=True, stopped=False)
+            self._send(running, draining=draining, stopped=last)
+        except (Unsupported, Closed):  # an older broker, or the end
+            self._supported = False
+        except MqliteError as error:
+            self._failed(error)
+        else:
+            self._reported, self._failing = news, False
+            self._due_s = time.monotonic() + HEARTBEAT_MS / 1000 - _NEWS_S
+            if self._login is not None:
+                self._login.accepted()
+
+    def _failed(self, error: MqliteError) -> None:
+        if not self._failing:  # claims report an outage already
+            log.debug("cannot send a heartbeat: %s", error)
+        if isinstance(error, PermissionDenied):
+            self._worker.id = self._new_id()  # after a key rotation, the id is another credential's
+        self._reported, self._failing = None, True
+        if self._login and self._login.gives_up(error, self._clock.elapsed()):
+            self._run.fail(error)
 
     def _send(self, running: list[RunningJob], *, draining: bool, stopped: bool) -> None:
         if not self._unconfirmed:  # otherwise that batch again, which is counted once
@@ -169,9 +150,9 @@ class Heartbeats:
             host=self._host,
             pid=os.getpid(),
             version=__version__,
-            queues=[*self._runs[0].lanes],
-            capacity=sum(run.capacity for run in self._runs),
-            busy=sum(run.running.total() for run in self._runs),
+            queues=[*self._run.lanes],
+            capacity=sum(group.capacity for group in self._run.groups),
+            busy=self._run.running.total(),
             memory_bytes=self._memory(),
             running=running,
             problem=self._problem(),
@@ -193,12 +174,11 @@ class Heartbeats:
         self._worker.epoch_ms = min(max(self._worker.epoch_ms, earliest), latest)
         if reply.drain and not draining:
             log.info("stopping: a drain of this worker was requested")
-            for run in self._runs:
-                run.stop()
+            self._run.stop()
 
     def _problem(self) -> str:
-        """Empty while any dispatcher can run jobs."""
-        problems = [run.problem for run in self._runs]
+        """Empty while any process can run jobs."""
+        problems = [group.problem for group in self._run.groups]
         return problems[0][:_MAX_PROBLEM_CHARS] if all(problems) else ""
 
     def _sum_up(self) -> None:
@@ -218,8 +198,7 @@ class Heartbeats:
         """Those that have run longest, if there are too many."""
         found = [
             (began, pid, batch, message)
-            for run in self._runs
-            for pid, batches in run.processes().items()
+            for pid, batches in self._run.processes().items()
             for batch in batches
             if (began := batch.began) is not None
             for claim in batch.claims
@@ -246,7 +225,7 @@ class Heartbeats:
         import psutil  # here, so that importing a handler's module does not wait for it
 
         total = 0
-        for pid in {os.getpid(), *(pid for run in self._runs for pid in run.processes())}:
+        for pid in {os.getpid(), *self._run.processes()}:
             with suppress(psutil.Error):
                 total += psutil.Process(pid).memory_info().rss
         return total

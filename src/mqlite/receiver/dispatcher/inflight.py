@@ -5,22 +5,21 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from itertools import chain
 from operator import attrgetter
 from typing import Final, NamedTuple
 
 from mqlite.clock import Clock
 from mqlite.model import MAX_BATCH
-from mqlite.receiver.backoff import NEVER, wait_until
+from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.claims import Batch, Claim
-from mqlite.receiver.lanes import QueueLane
-from mqlite.receiver.options import PoolSettings
+from mqlite.receiver.lanes import LaneGroup, QueueLane
 
 UNSETTLED: Final = 2 * MAX_BATCH
 """How many finished messages of a queue may wait to be settled before claims pause."""
 AHEAD_MS: Final = 50
 """As many messages are prefetched as were handled in this time."""
 _RANK: Final = attrgetter("rank")
+_TAKEN: Final = attrgetter("taken")
 
 
 class SlotReservation(NamedTuple):
@@ -42,75 +41,67 @@ class InFlight:
     to it. So then no more is held than there are handlers, finished messages included.
     """
 
+    may_claim: Callable[[], object]
+    """Called when `reserve` may have a result again."""
+
     def __init__(
-        self,
-        lanes: Sequence[QueueLane],
-        pool: PoolSettings,
-        clock: Clock,
-        changed: Callable[[], object],
+        self, groups: Sequence[LaneGroup], clock: Clock, draining: Callable[[], object]
     ) -> None:
-        self._lanes = {lane.queue: lane for lane in lanes}
-        self._most = pool.max_running or NEVER
-        self.strict_order = pool.strict_order
-        # Prefetched messages would run before those of a queue that goes first.
-        self._ordered = (
-            bool(pool.max_running)
-            and len(lanes) > 1
-            and (self.strict_order or len({lane.settings.weight for lane in lanes}) > 1)
-        )
+        """`draining` is called at each change after `stop`."""
+        self.groups = groups
+        self.strict_order = groups[0].strict_order
+        self.stopped = False
+        self._turns = [*groups]
         self._clock = clock
-        self._changed_while_stopping = changed
+        self._draining = draining
         self._lock = threading.Lock()
-        self._room = threading.Event()
-        self._ready = dict.fromkeys(lanes)
-        """The lanes that may have messages."""
+        self._ready = dict.fromkeys(groups[0].lanes)
+        """The queues that may have messages."""
         self._filling: dict[QueueLane, None] = {}
-        self._batches: dict[Batch, None] = {}
         self._unsettled: dict[Claim, None] = {}
-        self._taken = 0
-        self._rank = 0.0
-        self._paused = False
-        self._stopped = False
-        for place, lane in enumerate(lanes if self.strict_order else ()):
-            lane.rank = place
 
     def reserve(self) -> SlotReservation | None:
-        """Wait until a lane may claim. None after `stop`."""
-        while True:
-            self._room.clear()
-            with self._lock:
-                if self._stopped:
-                    return None
-                if reservation := self._choose():
+        """The slots for the next claim, if any lane may claim. The least busy process goes first."""
+        with self._lock:
+            if self.stopped:
+                return None
+            for lane in self._filling:
+                if lane.queue in self._ready or fill_deadline(lane) <= self._clock.elapsed():
+                    self._ready.pop(lane.queue, None)
+                    return SlotReservation(lane, 0, 1)
+            for group in sorted(self._turns, key=_TAKEN):
+                if not group.paused and (reservation := self._choose(group)):
+                    self._turns.remove(group)
+                    self._turns.append(group)
                     return reservation
-                until = min(map(fill_deadline, self._filling), default=NEVER)
-            if until == NEVER:
-                self._room.wait()
-            else:
-                wait_until(self._clock, until, self._room)
+        return None
 
-    def _choose(self) -> SlotReservation | None:
-        for lane in self._filling:
-            if lane in self._ready or fill_deadline(lane) <= self._clock.elapsed():
-                self._ready.pop(lane, None)
-                return SlotReservation(lane, 0, 1)
-        for lane in () if self._paused else sorted(self._ready, key=_RANK):
+    @property
+    def has_ready(self) -> bool:
+        return bool(self._ready)
+
+    def fill_deadline(self) -> int:
+        """When the first open batch begins, however few messages it has."""
+        return min(map(fill_deadline, self._filling), default=NEVER)
+
+    def _choose(self, group: LaneGroup) -> SlotReservation | None:
+        for lane in sorted([group.lanes[queue] for queue in self._ready], key=_RANK):
             if slots := min(self._free(lane), 1 if lane.settings.batch else MAX_BATCH):
                 idle = min(self._idle(lane), slots)
-                del self._ready[lane]  # now, so that news during the claim is not lost
-                self._rank = lane.rank
+                del self._ready[lane.queue]  # now, so that a hint during the claim is not lost
+                group.rank = lane.rank
                 self._take(lane, slots)
                 return SlotReservation(lane, slots, idle)
-            if lane.taken < lane.concurrency and self._taken >= self._most:
+            if lane.taken < lane.concurrency and group.taken >= group.most:
                 break  # it waits for the pool, which others must not keep full by prefetching
         return None
 
     def _idle(self, lane: QueueLane) -> int:
-        return max(min(lane.concurrency - lane.taken, self._most - self._taken), 0)
+        return max(min(lane.concurrency - lane.taken, lane.group.most - lane.group.taken), 0)
 
     def _free(self, lane: QueueLane) -> int:
         slots, idle = lane.concurrency, self._idle(lane)
-        if not (lane.redelivered or self._ordered) and (idle or not lane.scarce):
+        if not (lane.redelivered or lane.group.ordered) and (idle or not lane.scarce):
             since = self._clock.elapsed() - AHEAD_MS
             while lane.lately and lane.lately[0] <= since:
                 lane.lately.popleft()
@@ -125,7 +116,7 @@ class InFlight:
 
     def _take(self, lane: QueueLane, slots: int) -> None:
         lane.taken += slots
-        self._taken += slots
+        lane.group.taken += slots
 
     def admit(
         self, reservation: SlotReservation, batches: Sequence[Batch], *, singly: bool
@@ -134,7 +125,7 @@ class InFlight:
         begin before the next is claimed."""
         lane, slots, _ = reservation
         with self._lock:
-            self._batches.update(dict.fromkeys(batches))
+            lane.group.batches.update(dict.fromkeys(batches))
             self._take(lane, len(batches) - slots)
             lane.scarce = len(batches) < slots
             counts = [c.message.delivery_count for b in batches for c in b.claims]
@@ -144,12 +135,12 @@ class InFlight:
             lane.must_begin = batches[-1] if maybe_last else None
             if not self.strict_order:
                 lane.rank += len(batches) / lane.settings.weight
-            if self._stopped:
-                self._changed_while_stopping()
+            if self.stopped:
+                self._draining()
 
     def began(self, batch: Batch) -> None:
         if batch.lane.must_begin is batch and batch.lane.taken <= batch.lane.enough:
-            self._room.set()
+            self.may_claim()
 
     def fill(self, lane: QueueLane, batch: Batch | None) -> None:
         """This batch waits for more messages; None when it no longer does."""
@@ -160,23 +151,31 @@ class InFlight:
             else:
                 self._filling[lane] = None
 
+    def take_unfilled(self) -> list[Batch]:
+        """The open batches, which get no more messages."""
+        batches = [lane.filling for lane in self._filling if lane.filling]
+        for batch in batches:
+            self.fill(batch.lane, None)
+        return batches
+
     def add(self, batch: Batch, claims: Sequence[Claim]) -> bool:
         """The batch has these, too; not if it was handed back meanwhile."""
         with self._lock:
-            if batch in self._batches:
+            if held := batch in batch.lane.group.batches:
                 batch.claims += claims
-            return batch in self._batches
+            return held
 
     def may_have_messages(self, queues: Iterable[str]) -> bool:
         """Returns whether that is new for any of them."""
         with self._lock:
-            new = [lane for queue in queues if (lane := self._lanes[queue]) not in self._ready]
-            for lane in new:
-                self._ready[lane] = None
-                if not self.strict_order:  # an empty queue saves up no turns
-                    lane.rank = max(lane.rank, self._rank)
-        if new:
-            self._room.set()
+            new = [queue for queue in queues if queue not in self._ready]
+            for queue in new:
+                self._ready[queue] = None
+                for group in () if self.strict_order else self.groups:
+                    lane = group.lanes[queue]
+                    lane.rank = max(lane.rank, group.rank)  # an empty queue saves up no turns
+            if self._ready:
+                self.may_claim()
         return bool(new)
 
     def ended(self, batches: Iterable[Batch]) -> list[Batch]:
@@ -184,24 +183,25 @@ class InFlight:
         ended, changed, now = [], False, self._clock.elapsed()
         with self._lock:
             for batch in batches:
-                if self._batches.pop(batch, True):
+                lane = batch.lane
+                group = lane.group
+                if group.batches.pop(batch, True):
                     continue
                 ended.append(batch)
-                lane = batch.lane
                 for claim in batch.claims:
                     self._unsettled[claim] = None
                 lane.unsettled += len(batch.claims)
                 lane.taken -= 1
-                self._taken -= 1
+                group.taken -= 1
                 if lane.must_begin is batch:
                     lane.must_begin = None
                 if batch.began is None:  # handed back: handlers are not as quick as they were
                     lane.lately.clear()
                 else:
                     lane.lately.append(now)
-                if lane.taken <= lane.enough or self._taken == self._most - 1:
+                if lane.taken <= lane.enough or group.taken == group.most - 1:
                     changed = True
-            if changed or self._stopped:
+            if changed or self.stopped:
                 self._changed()
         return ended
 
@@ -211,57 +211,56 @@ class InFlight:
             for claim in claims:
                 if claim in self._unsettled:
                     del self._unsettled[claim]
-                    self._lanes[claim.queue].unsettled -= 1
+                    claim.lane.unsettled -= 1
                 claim.let_go()
             self._changed()
-
-    def pause(self, paused: bool) -> None:
-        """Give out no slots while no handler could begin."""
-        self._paused = paused
-        self._room.set()
 
     def stop(self) -> None:
         """No more slots."""
         with self._lock:
-            self._stopped = True
-        self._room.set()
+            self.stopped = True
 
     def held(self) -> list[Claim]:
         with self._lock:
-            return [*chain.from_iterable([b.claims for b in self._batches]), *self._unsettled]
+            running = [c for group in self.groups for batch in group.batches for c in batch.claims]
+            return [*running, *self._unsettled]
 
     def batches(self) -> list[Batch]:
         """Those that are with handlers, or wait for one."""
         with self._lock:
-            return list(self._batches)
+            return [batch for group in self.groups for batch in group.batches]
 
     def prefetched(self) -> list[Batch]:
         """The batches for which there is no handler, newest first."""
-        batches = self.batches()
-        held, total, found = Counter(batch.lane for batch in batches), len(batches), []
+        batches, found = self.batches(), []
+        held = Counter(batch.lane for batch in batches)
+        totals = Counter(batch.lane.group for batch in batches)
         for batch in reversed(batches):
             lane = batch.lane
-            if batch.began is None and (held[lane] > lane.concurrency or total > self._most):
+            over = held[lane] > lane.concurrency or totals[lane.group] > lane.group.most
+            if batch.began is None and over:
                 found.append(batch)
                 held[lane] -= 1
-                total -= 1
+                totals[lane.group] -= 1
         return found
 
     def has_prefetched(self, lane: QueueLane) -> bool:
         """Slots that a long poll has reserved hold nothing yet."""
-        return len(self._batches) > min(lane.concurrency, self._most) and (
-            lane.taken > lane.concurrency or self._taken > self._most
+        group = lane.group
+        return len(group.batches) > min(lane.concurrency, group.most) and (
+            lane.taken > lane.concurrency or group.taken > group.most
         )
 
     @property
     def empty(self) -> bool:
-        return not self._taken and not self._unsettled
+        with self._lock:
+            return not (self._unsettled or any(group.taken for group in self.groups))
 
     def _changed(self) -> None:
-        if self._ready and not self._room.is_set():
-            self._room.set()
-        if self._stopped:
-            self._changed_while_stopping()
+        if self.stopped:
+            self._draining()
+        elif self._ready:
+            self.may_claim()
 
 
 def fill_deadline(lane: QueueLane) -> int:

@@ -1,25 +1,19 @@
-"""Renews the leases of running handlers in the background, and reports lost ones.
-
-Two threads do this, and neither runs handler code, so a handler may block its event loop or the
-CPU. The thread that watches the deadlines never waits for a broker.
-"""
+"""Renews leases in the background. Its thread runs no handler, so one may block its event loop or the CPU."""
 
 from __future__ import annotations
 
 import random
-import threading
-from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from mqlite.api.messages import AsyncMessage, Message
-from mqlite.clock import Clock
 from mqlite.errors import InvalidArgument, LockLost, Unsupported
 from mqlite.model import MAX_RENEW_BATCH, Lease, RenewResult
-from mqlite.receiver.backoff import NEVER, lasting, wait_until
-from mqlite.receiver.claims import AsyncDelivery, Batch, Claim, ClaimState, Delivery, give
+from mqlite.receiver.backoff import NEVER, lasting
+from mqlite.receiver.claims import AsyncDelivery, Claim, Delivery, give
+from mqlite.receiver.dispatcher.timers import Scheduler
 from mqlite.receiver.reports import OnError, Reporter
 from mqlite.runtime.threads import daemon
 from mqlite.sleep_watch import SleepWatch
@@ -31,8 +25,6 @@ _EARLY: Final = (0.25, 0.33)
 """Renewed when between a quarter and a third of what was left of the lease has passed."""
 _TOGETHER: Final = 0.1
 """Renewals due within this share of the lease travel in one request."""
-IN_VAIN_MS: Final = 100
-"""For so long a message that was fetched ahead waits for a handler; then others may have it."""
 _RETRY_MS: Final = 100
 _POSTPONED_MS: Final = 500
 _SLEEP_CHECK_MS: Final = 1000
@@ -40,132 +32,47 @@ _UNTOLD_MS: Final = 3000
 """Taken for the length of a lease of which the broker tells neither length nor end."""
 
 Held = Callable[[], Sequence[Claim]]
-"""Answers the messages that are held now."""
-TellLost = Callable[[Sequence[Claim], str], None]
-"""Told which leases are gone, and what has become of them."""
+"""Returns the messages that are held now."""
+ReportLost = Callable[[Sequence[Claim], str], None]
+"""Gets the claims whose leases are gone, and what has become of those."""
 
 
-class Rounds(ABC):
-    """A thread that looks at what is held when the first of it is due."""
-
-    def __init__(self, name: str, clock: Clock) -> None:
-        self._clock = clock
-        self._next = NEVER
-        self._poke = threading.Event()
-        self._stopped = False
-        self._thread = daemon(self._run, f"mqlite {name}")
-
-    def start(self) -> None:
-        self._thread.start()
-
-    def stop(self, timeout: float) -> None:
-        self._stopped = True
-        self._poke.set()
-        if self._thread.is_alive():
-            self._thread.join(timeout)
-
-    def due(self, at: int) -> None:
-        """Something new is due then."""
-        if at < self._next:
-            self._poke.set()
-
-    def _run(self) -> None:
-        while True:
-            # What comes from here on pokes.
-            self._poke.clear()
-            if self._stopped:
-                return
-            self._next = NEVER
-            self._next = self._round(self._clock.elapsed())
-            wait_until(self._clock, self._next, self._poke)
-
-    @abstractmethod
-    def _round(self, now: int) -> int:
-        """Do what is due; answers when the next thing is."""
-
-
-class LeaseWatch(Rounds):
-    """Tells of leases that have run out."""
-
-    def __init__(self, held: Held, clock: Clock, lost: TellLost) -> None:
-        super().__init__("lease watch", clock)
-        self._held = held
-        self._lost = lost
-
-    def _round(self, now: int) -> int:
-        live = [claim for claim in self._held() if claim.state is ClaimState.HELD]
-        self._lost([claim for claim in live if claim.deadline <= now], "expired")
-        return min((claim.deadline for claim in live if claim.deadline > now), default=NEVER)
-
-
-class HandlerWatch(Rounds):
-    """Tells of handlers that take longer than they may, and of messages that wait for one in vain."""
-
-    def __init__(
-        self,
-        batches: Callable[[], Sequence[Batch]],
-        clock: Clock,
-        overdue: Callable[[Batch], object],
-        in_vain: Callable[[], object],
-    ) -> None:
-        super().__init__("watch over handlers", clock)
-        self._batches = batches
-        self._told: dict[Batch, int] = {}
-        """By when they began: after a crash a batch can begin again."""
-        self._overdue = overdue
-        self._in_vain = in_vain
-
-    def _round(self, now: int) -> int:
-        batches = self._batches()
-        waiting = [batch.claimed for batch in batches if batch.began is None]
-        first = min(waiting, default=NEVER) + IN_VAIN_MS
-        if first <= now:
-            self._in_vain()
-            first = now + IN_VAIN_MS
-        self._told = {batch: self._told[batch] for batch in batches if batch in self._told}
-        for batch in batches:
-            began = batch.began
-            if began is None or not batch.timeout_ms or self._told.get(batch) == began:
-                continue
-            if began + batch.timeout_ms <= now:
-                self._told[batch] = began
-                self._overdue(batch)
-            else:
-                first = min(first, began + batch.timeout_ms)
-        return first
-
-
-class Renewer(Rounds):
-    """Renews leases well before they end, many in one request."""
+class Renewer:
+    """Renews leases well before they end, many in one request. Start its `scheduler`."""
 
     def __init__(
         self,
         mq: BaseMQ,
         held: Held,
-        clock: Clock,
         reporter: Callable[[str], Reporter],
-        lost: TellLost,
+        lost: ReportLost,
         fail: Callable[[BaseException], None],
     ) -> None:
-        super().__init__("lease renewal", clock)
+        self.scheduler = Scheduler(mq.clock, fail)
+        self._timer = self.scheduler.add(self._renew_due)
+        self._retry = self.scheduler.add(self._retry_postponed)
+        self._clock = mq.clock
         self._held = held
         self._mq = mq
         self._reporter = reporter
         self._lost = lost
         self._fail = fail
         self._told: set[bool] = set()
+        self._postponed: list[Claim] = []
         self._batches = True
-        self._sleep = SleepWatch(clock)
+        self._sleep = SleepWatch(mq.clock)
 
-    def plan(self, claims: Iterable[Claim]) -> None:
-        """Decide when to renew these, which were claimed or renewed together."""
-        now, early = self._clock.elapsed(), random.uniform(*_EARLY)
+    def keep(self, claims: Sequence[Claim]) -> None:
+        """Plan the next renewal of these, which were claimed or renewed together."""
+        now, early, first = self._clock.elapsed(), random.uniform(*_EARLY), NEVER
         for claim in claims:
             lease_ms = claim.lease_ms or claim.deadline - now
             claim.renew_at = claim.deadline - lease_ms + int(lease_ms * early)
+            first = min(first, claim.renew_at)
+        self._timer.due(min(first, now + _SLEEP_CHECK_MS) if self._sleep.applies else first)
 
-    def _round(self, now: int) -> int:
-        live = [claim for claim in self._held() if _wants_renewal(claim)]
+    def _renew_due(self, now: int) -> int:
+        live = [claim for claim in self._held() if claim.wants_renewal]
         if self._sleep.has_slept():  # by the queue's clock they have run out
             for claim in live:
                 claim.renew_at = min(claim.renew_at, now)
@@ -178,8 +85,15 @@ class Renewer(Rounds):
         for claims in due.values():
             for start in range(0, len(claims), MAX_RENEW_BATCH):
                 self.renew(claims[start : start + MAX_RENEW_BATCH])
-        first = min((claim.renew_at for claim in live if _wants_renewal(claim)), default=NEVER)
+        first = min((claim.renew_at for claim in live if claim.wants_renewal), default=NEVER)
         return min(first, now + _SLEEP_CHECK_MS) if live and self._sleep.applies else first
+
+    def _retry_postponed(self, now: int) -> None:
+        """A lock on the database ends in real time, also if the queue's clock stands still."""
+        while self._postponed:
+            claim = self._postponed.pop()
+            claim.renew_at = min(claim.renew_at, now)
+        self._timer.wake()
 
     def renew(self, claims: Sequence[Claim]) -> bool:
         """Renew these, of one queue, now and on whatever thread; returns whether the queue responded."""
@@ -187,22 +101,27 @@ class Renewer(Rounds):
         try:
             results = self._results(claims[0].queue, [claim.lease for claim in claims])
         except Exception as error:
-            if not self._stopped:  # else nothing is held any more, and closing broke it off
+            if not self.scheduler.stopped:  # else closing has interrupted it
                 self._not_renewed(claims, error)
             return False
         self._told.clear()
+        renewed, refused = [], []
         for claim, result in zip(claims, results, strict=True):
-            if result.ok:
-                claim.renewed(asked, result)
-            else:
-                claim.renew_at = asked + max(claim.lease_ms // 3, _RETRY_MS)
-                claim.refused = True
-        self.plan([claim for claim, result in zip(claims, results, strict=True) if result.ok])
-        for claim, result in zip(claims, results, strict=True):
+            if not result.ok:
+                claim.refuse(asked + max(claim.lease_ms // 3, _RETRY_MS))
+                refused.append(claim)
+                continue
+            claim.renewed(asked, result)
             if 0 < result.lease_ms < claim.lease_ms * (1 - _EARLY[0]):  # the database is locked
-                claim.renew_at = asked + min(_POSTPONED_MS, result.lease_ms // 4)
-        # Of one that is being settled this says nothing: it may just have been.
-        self._lost([c for c, r in zip(claims, results, strict=True) if not r.ok], "was lost")
+                pause = min(_POSTPONED_MS, result.lease_ms // 4)
+                claim.renew_at = asked + pause
+                self._postponed.append(claim)
+                self._timer.due(claim.renew_at)
+                self._retry.due_in(pause / 1000)
+            else:
+                renewed.append(claim)
+        self.keep(renewed)
+        self._lost(refused, "was lost")  # this ignores one that is being settled
         return True
 
     def _results(self, queue: str, leases: list[Lease]) -> list[RenewResult]:
@@ -236,14 +155,7 @@ class Renewer(Rounds):
             left = claim.deadline - now
             pause = min(max(left // 4, _RETRY_MS), left // 2)
             claim.renew_at = now + (max(pause, _RETRY_MS) if claim.canceled else pause)
-
-
-def _wants_renewal(claim: Claim) -> bool:
-    """For a canceled job that still runs, the renewal is refused, but keeps the slot of its limit."""
-    if claim.canceled:
-        return True
-    live = claim.state in (ClaimState.HELD, ClaimState.SETTLING) and not claim.refused
-    return live and claim.renew_at < claim.deadline
+            self._timer.due(claim.renew_at)
 
 
 def keeping(
@@ -286,16 +198,18 @@ def _keeping(mq: BaseMQ, claims: list[Claim], on_error: OnError | None) -> Gener
             claim.lose()
 
     reporter = Reporter("".join(queues), on_error)
-    renewer = Renewer(mq, lambda: claims, clock, lambda _: reporter, lost, lambda error: None)
+    renewer = Renewer(mq, lambda: claims, lambda _: reporter, lost, lambda error: None)
     for claim in claims:
         if not claim.deadline:
             claim.lease_ms = claim.lease_ms or _UNTOLD_MS
             claim.deadline = clock.elapsed() + claim.lease_ms
-    renewer.plan(claims)
+    renewer.keep(claims)
     try:
-        renewer.start()
+        renewer.scheduler.start("lease renewal")
         yield [claim.message for claim in claims]
     finally:
-        renewer.stop(0)  # waits for nothing: a renewal under way may hang until `mq` closes
+        renewer.scheduler.stop(
+            0
+        )  # waits for nothing: a renewal under way may hang until `mq` closes
         for claim in claims:
             claim.let_go()

@@ -1,4 +1,14 @@
-"""The dispatcher: claims, renews and settles for all queues of a worker, from its start to its shutdown."""
+"""Assembles a dispatcher, and takes it from its start to the end of its shutdown.
+
+It has three threads, however many queues and child processes there are:
+
+- The *loop* takes hints, claims, hands over, reads children's reports, settles and sends heartbeats.
+- The *watchdog* never calls the queue. It enforces deadlines, checks children and conducts the shutdown.
+- The *renewer* keeps leases, also while the loop waits for a lock.
+
+A broker's long polls block, and any request to it may hang. So over HTTP, claims, hints and heartbeats have
+threads of their own.
+"""
 
 from __future__ import annotations
 
@@ -7,34 +17,37 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from mqlite.errors import Closed, LockLost, MqliteError, NotFound, OutcomeUnknown
-from mqlite.receiver.backoff import wait_until
 from mqlite.receiver.claims import Batch, Claim
-from mqlite.receiver.dispatcher.cancellations import Cancellations
 from mqlite.receiver.dispatcher.claiming import Claimer
 from mqlite.receiver.dispatcher.heartbeats import Heartbeats
+from mqlite.receiver.dispatcher.hints import BrokerHints, Hints, StoreHints
 from mqlite.receiver.dispatcher.inflight import InFlight
-from mqlite.receiver.dispatcher.lease_renewal import IN_VAIN_MS, HandlerWatch, LeaseWatch, Renewer
-from mqlite.receiver.dispatcher.polling import Source
+from mqlite.receiver.dispatcher.lease_renewal import Renewer
 from mqlite.receiver.dispatcher.settling import Settler
 from mqlite.receiver.dispatcher.skipped_runs import SkippedRuns
-from mqlite.receiver.executor import Executor
-from mqlite.receiver.lanes import QueueLane
+from mqlite.receiver.dispatcher.timers import Bell, Scheduler
+from mqlite.receiver.dispatcher.watchdog import PREFETCH_WAIT_MS, Deadlines
+from mqlite.receiver.lanes import LaneGroup
 from mqlite.receiver.logins import LoginWatch
-from mqlite.receiver.options import PoolSettings
 from mqlite.receiver.outcomes import COMPLETE, CUT_OFF, Outcome, Reject
-from mqlite.receiver.reports import Reporter
-from mqlite.runtime.threads import daemon
+from mqlite.receiver.reports import log
+
+if TYPE_CHECKING:
+    from mqlite.api.operations import BaseMQ
 
 HARD_STOP_MS: Final = 1000
 """How long a canceled handler has to end, and after that the last settlements have."""
+_KILLED_S: Final = 10
+"""How long the shutdown waits for killed processes to end."""
 _INTERRUPTED: Final = Reject("Interrupted", "the worker stopped, and the job has only one attempt")
 
 
 class Run:
-    """A fixed number of threads, however many `lanes` there are. Handlers run where `executor` runs them.
+    """A dispatcher for `groups`, one for each process that runs handlers. Call `start`, and then `watch` on
+    the thread that is to be the watchdog. The loop sleeps on `bell`.
 
     Safe to use from any thread. `stop` begins the drain, `abandon` cuts it short. Unless it is to
     `wait_for_queues`, a missing queue ends it with NotFound.
@@ -42,95 +55,107 @@ class Run:
 
     def __init__(
         self,
-        source: Source,
-        lanes: Sequence[QueueLane],
-        pool: PoolSettings,
-        executor: Executor,
+        mq: BaseMQ,
+        groups: Sequence[LaneGroup],
         *,
         wait_for_queues: bool = False,
-        heartbeats: Heartbeats | None = None,
+        login: LoginWatch | None = None,
+        bell: Bell | None = None,
     ) -> None:
         self.error: BaseException | None = None
         self.clean = True
-        self.problem = ""
-        """Set by the executor while it cannot run jobs."""
-        self.lanes = {lane.queue: lane for lane in lanes}
-        slots = sum(lane.concurrency for lane in lanes)
-        self.capacity = min(slots, pool.max_running or slots)
-        self._executor = executor
+        self.groups = groups
+        self.lanes = lanes = groups[0].lanes
         self._wait_for_queues = wait_for_queues
-        self._clock = clock = source.clock
-        self._poke = threading.Event()
-        self._stop = threading.Event()
+        self._clock = clock = mq.clock
         self._stopped_at = 0
         self._hurried = False
         self._failing = threading.Lock()
-        self._inflight = inflight = InFlight(lanes, pool, clock, self._poke.set)
+        self.loop = loop = Scheduler(clock, self._crashed, bell)
+        self.watchdog = Scheduler(clock, self._crashed)
+        self._alarm = self.watchdog.add(lambda now: None)
+        self._inflight = inflight = InFlight(groups, clock, self.watchdog.bell.set)
+        self._claims = self._reports = loop
+        self._hints: Hints
+        if mq.remote:
+            self._claims, self._reports = (Scheduler(clock, self._crashed) for _ in range(2))
+            self._hints = BrokerHints(mq, inflight, self.fail)
+        else:
+            self._hints = StoreHints(mq, inflight, loop)
         self._claimer = Claimer(
-            source,
-            lanes,
+            mq,
             inflight,
-            executor,
+            self._hints,
+            self._claims,
             self._look_after,
             self._begin,
             self.fail,
             wait_for_queues=wait_for_queues,
         )
-        self._watch = LeaseWatch(inflight.held, clock, self._lost)
-        self._handlers = HandlerWatch(inflight.batches, clock, executor.time_out, self._in_vain)
+        inflight.may_claim = self._claimer.timer.wake
+        self._settler = Settler(mq, inflight, loop, self.fail)
+        self._skipped = SkippedRuns(mq, inflight.held, self._reports)
+        self._heartbeats = Heartbeats(mq, self, self._reports, login)
+        self._deadlines = Deadlines(inflight, self.watchdog, self._lost, self._take_back)
         self.renewer = Renewer(
-            source.calls, inflight.held, clock, self._reporter, self._lost, self.fail
+            mq, inflight.held, lambda queue: lanes[queue].reporter, self._lost, self.fail
         )
-        self._cancellations = Cancellations(source.calls, self.lanes, inflight.held)
-        self._skipped = SkippedRuns(source.calls, inflight.held)
-        self._settler = Settler(source.calls, self.lanes, inflight, clock, self.fail)
-        # Only the command waits for queues, and a process manager can start it with a new login.
-        login = LoginWatch() if wait_for_queues else None
-        self._heartbeats = heartbeats or Heartbeats(source.calls, login)
-        self._heartbeats.add(self)
 
-    def start(self, finished: Callable[[], object]) -> None:
-        """Begin; `finished` is called when all is done, on a thread of the run's."""
-        self._finished = finished
-        for part in (self._settler, self._watch, self._handlers, self.renewer):
-            part.start()
-        self._claimer.thread.start()
-        self._heartbeats.start()
-        daemon(self._conduct, "mqlite receiver").start()
+    def start(self) -> None:
+        self._claimer.timer.wake()
+        self.renewer.scheduler.start("lease renewal")
+        if self._reports is self.loop:
+            self.loop.start("loop", self._heartbeats.leave)
+        else:
+            self.loop.start("loop")
+            self._claims.start("claims")
+            self._reports.start("heartbeats", self._heartbeats.leave)
+
+    def watch(self) -> None:
+        """Be the watchdog, until the run has been stopped and has shut down."""
+        try:
+            self.watchdog.run_until(lambda: self.stopping)
+            self._drain()
+        except BaseException:  # from a signal handler of the application
+            self.abandon()
+            self._drain()
+            raise
+        finally:
+            self._close()
 
     def stop(self) -> None:
         """Claim nothing more; what is running may finish."""
         if not self.stopping:
             self._stopped_at = self._clock.elapsed()
-        self._stop.set()
-        for lane in self.lanes.values():
-            lane.draining = True
         self._inflight.stop()
         self._claimer.stop()
-        self._poke.set()
+        self.watchdog.bell.set()
 
     def abandon(self) -> None:
         """Hand everything back at once."""
         self._hurried = True
         self.stop()
 
-    def pause(self, paused: bool) -> None:
-        """Claim nothing while the executor cannot start handlers."""
-        self._inflight.pause(paused)
+    def pause(self, group: LaneGroup, paused: bool) -> None:
+        """Claim nothing for it while its executor cannot start handlers."""
+        group.paused = paused
+        self._claimer.timer.wake()
 
     @property
     def stopping(self) -> bool:
-        return self._stop.is_set()
+        return self._inflight.stopped
 
     @property
     def running(self) -> Counter[str]:
         """How many handlers are running, by queue."""
-        self._executor.report_starts()
+        for group in self.groups:
+            group.executor.report_starts()
         return Counter(b.lane.queue for b in self._inflight.batches() if b.began is not None)
 
     def processes(self) -> Mapping[int, Sequence[Batch]]:
         """The batches of each process that runs handlers, by its id."""
-        return self._executor.children() or {os.getpid(): self._inflight.batches()}
+        children = {p: b for g in self.groups for p, b in g.executor.children().items()}
+        return children or {os.getpid(): self._inflight.batches()}
 
     def fail(self, error: BaseException) -> None:
         """Stop because of this; the first one is what the run ends with."""
@@ -140,6 +165,10 @@ class Run:
             if self.error is None and not (self.stopping and isinstance(error, MqliteError)):
                 self.error = error
         self.stop()
+
+    def _crashed(self, error: Exception) -> None:
+        log.error("the dispatcher has failed", exc_info=error)
+        self.fail(error)
 
     def closed(self) -> None:
         """The queue's handle is being closed under it."""
@@ -162,7 +191,7 @@ class Run:
         batch.began = at
         self._inflight.began(batch)
         if batch.timeout_ms:
-            self._handlers.due(at + batch.timeout_ms)
+            self._deadlines.handlers.due(at + batch.timeout_ms)
 
     def ended(self, batch: Batch) -> bool:
         return bool(self._inflight.ended((batch,)))
@@ -192,7 +221,7 @@ class Run:
             elif claim.settled and claim.reply is not None:
                 left.append(claim)  # for the reply; to complete it once more does nothing
             elif claim.settled and claim.dead and claim.message.reply_to:
-                left.append(claim)  # for telling the caller
+                left.append(claim)  # so that the caller is notified
             elif claim.settled:
                 batch.lane.reporter.add(claim.outcome.counted_as)
                 self._inflight.settled([claim])
@@ -214,17 +243,14 @@ class Run:
                     self._settler.forget(claim)
             self._settler.put(held)
 
-    def _reporter(self, queue: str) -> Reporter:
-        return self.lanes[queue].reporter
-
     def _lost(self, claims: Sequence[Claim], how: str) -> None:
-        """First tell all their handlers: whoever else is told may take long."""
-        messages = {claim: claim.message for claim in claims}  # one that is told soon lets go
+        """All their handlers learn it first, because `on_error` may take long."""
+        messages = {claim: claim.message for claim in claims}  # a handler that ends drops its own
         lost = [claim for claim in claims if claim.lose()]
         for claim in lost:
-            self._reporter(claim.queue).add("lost")
+            claim.lane.reporter.add("lost")
         for claim in lost:
-            self._reporter(claim.queue).tell_of_message(
+            claim.lane.reporter.tell_of_message(
                 "lease lost", LockLost(f"the lease on {claim} {how}"), messages[claim]
             )
 
@@ -234,53 +260,47 @@ class Run:
             return
         now = self._clock.elapsed()
         if late := [claim for claim in claims if claim.deadline - now < claim.lease_ms // 4]:
-            # A long poll may have used up what is sure to be left; so make sure.
-            self.renewer.renew(late)
-        if self.lanes[claims[0].queue].settings.auto_renew:
-            self.renewer.plan(claims)
-            self.renewer.due(min([claim.renew_at for claim in claims]))
+            self.renewer.renew(late)  # a long poll may have used up the time that is certain
+        if claims[0].lane.settings.auto_renew:
+            self.renewer.keep(claims)
         else:
-            for claim in claims:
+            for claim in late:
                 claim.renew_at = claim.deadline
-        self._cancellations.look_after(claims)
-        self._skipped.look_after(claims)
-        self._watch.due(min([claim.deadline for claim in claims]))
+        self._hints.claimed(claims)
+        self._skipped.claimed(claims)
+        self._deadlines.leases.due(min([claim.deadline for claim in claims]))
 
     def _begin(self, batches: list[Batch]) -> None:
-        if batches and not self.stopping:
-            self._executor.start(batches)
-            if self._inflight.has_prefetched(batches[0].lane):
-                self._handlers.due(batches[0].claimed + IN_VAIN_MS)
-            batches = self._executor.take_back(batches) if self.stopping else []
-        self.hand_back(batches)
+        if not batches:
+            return
+        if self.stopping:
+            self.hand_back(batches)
+            return
+        lane = batches[0].lane
+        lane.group.executor.start(batches)
+        if self._inflight.has_prefetched(lane):
+            self._deadlines.handlers.due(batches[0].claimed + PREFETCH_WAIT_MS)
+        if self._inflight.stopped:  # meanwhile
+            self._take_back(batches)
 
-    def _in_vain(self) -> None:
-        """Messages wait for handlers that take longer than those before: other workers may be idle."""
-        if batches := self._inflight.prefetched():
-            self.hand_back(self._executor.take_back(batches))
-
-    def _conduct(self) -> None:
-        self._stop.wait()
-        try:
-            self._drain()
-        finally:
-            for part in (self._settler, self._watch, self._handlers, self.renewer, self._skipped):
-                part.stop(HARD_STOP_MS / 1000)
-            self._claimer.thread.join(HARD_STOP_MS / 1000)
-            self._cancellations.stop(HARD_STOP_MS / 1000)
-            self._executor.stop()
-            self._give_up()
-            self._heartbeats.leave(self, HARD_STOP_MS / 1000)
-            self._finished()
+    def _take_back(self, batches: Sequence[Batch]) -> None:
+        """Release those that have not begun."""
+        for group in {batch.lane.group for batch in batches}:
+            self.hand_back(group.executor.take_back([b for b in batches if b.lane.group is group]))
 
     def _drain(self) -> None:
-        self.hand_back(self._executor.take_back(self._inflight.batches()))
+        for group in self.groups:
+            group.executor.drain()
+        self._take_back(self._inflight.batches())
         self._wait(self._drain_deadline)
-        if running := self._inflight.batches():
+        if self._inflight.batches():
             self.clean = False
-            if self._executor.cut_off(running):
+            asked = [group.executor.cut_off([*group.batches]) for group in self.groups]
+            if any(asked):
                 self._wait_briefly()
-            self._executor.kill()
+            for group in self.groups:
+                group.executor.kill()
+            self.watchdog.run_until(self._processes_have_ended, _KILLED_S)
             self.hand_back(self._inflight.batches())
         self._wait_briefly()
 
@@ -297,21 +317,38 @@ class Run:
 
     def _wait(self, deadline: Callable[[], int]) -> None:
         """Until nothing is held any more, at most until the deadline."""
-        while True:
-            self._poke.clear()
-            if self._inflight.empty or self._clock.elapsed() >= (until := deadline()):
-                return
-            wait_until(self._clock, until, self._poke)
+
+        def done() -> bool:
+            self._alarm.due(until := deadline())
+            return self._inflight.empty or self._clock.elapsed() >= until
+
+        self.watchdog.run_until(done)
+
+    def _processes_have_ended(self) -> bool:
+        return not any(group.executor.ending for group in self.groups)
+
+    def _close(self) -> None:
+        wait_s = HARD_STOP_MS / 1000
+        self._settler.stop()
+        self.watchdog.run_until(lambda: self._inflight.empty, wait_s)
+        self.renewer.scheduler.stop(wait_s)
+        for group in self.groups:
+            group.executor.stop()
+        self.watchdog.run_until(self._processes_have_ended)
+        self._give_up()
+        self._claims.stop(0)
+        self.loop.stop(0)
+        self._reports.stop(wait_s)
+        self._hints.stop(wait_s)
 
     def _give_up(self) -> None:
         """The queue has not responded about what is still held now."""
-        if self._claimer.thread.is_alive():
+        if self._claimer.waits_for_response:
             unknown = OutcomeUnknown("the receiver stopped before its last receive returned")
             reporter = next(iter(self.lanes.values())).reporter
             reporter.tell_of_queue("may have claimed messages from", unknown)
         for claim in self._inflight.held():
             self.clean = False
-            reporter = self._reporter(claim.queue)
-            reporter.add("unsettled")
+            claim.lane.reporter.add("unsettled")
             error = OutcomeUnknown(f"{claim} was not settled before the receiver stopped")
-            reporter.tell_of_message("may not be settled", error, claim.message)
+            claim.lane.reporter.tell_of_message("may not be settled", error, claim.message)

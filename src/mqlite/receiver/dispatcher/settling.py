@@ -1,17 +1,16 @@
-"""What handlers have decided is told to the queue: completions in batches, each as soon as the one
-before it is through."""
+"""Sends the outcomes of handlers to the queue; completions and releases go in batches."""
 
 from __future__ import annotations
 
-import threading
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
+from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from mqlite.clock import Clock
 from mqlite.errors import (
     InvalidArgument,
     LockLost,
@@ -21,16 +20,14 @@ from mqlite.errors import (
     Unsupported,
 )
 from mqlite.model import MAX_BATCH, MAX_TEXT_BYTES, SettleResult
-from mqlite.receiver.backoff import NEVER, lasting, pause_ms, wait_until
-from mqlite.receiver.claims import Claim, ClaimState
+from mqlite.receiver.backoff import NEVER, lasting, pause_ms
+from mqlite.receiver.claims import Claim
 from mqlite.receiver.dispatcher.inflight import InFlight
-from mqlite.receiver.lanes import QueueLane
+from mqlite.receiver.dispatcher.timers import Scheduler
 from mqlite.receiver.outcomes import Complete, Release, settle
 from mqlite.receiver.replies import failure_of, send_replies
-from mqlite.receiver.reports import Reporter
 from mqlite.requests.base import run
 from mqlite.requests.settling import ReleaseBatch, release_batch
-from mqlite.runtime.threads import daemon
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
@@ -40,63 +37,49 @@ _GATHER_S: Final = 0.005
 """How long the first finished message waits for others, while more are at hand."""
 _ENOUGH: Final = 3 * MAX_BATCH // 4
 """So many wait no longer: unsettled messages hold up claims."""
+_TURN_S: Final = 0.005
+"""After settling for this long, the loop claims and reads reports before it goes on."""
 
 
 class Settler:
-    """Settles messages in a thread of its own.
+    """Settles messages on the `loop`.
 
-    What fails in passing, also with an unknown outcome, is sent again just as it was, until
-    the lease has ended. Nothing counts as settled unless the queue has said so.
+    After a transient error or an unknown outcome it sends the same request again, until the lease has
+    ended. A message counts as settled only when the queue has confirmed that.
     """
 
     def __init__(
-        self,
-        mq: BaseMQ,
-        lanes: Mapping[str, QueueLane],
-        inflight: InFlight,
-        clock: Clock,
-        fail: Callable[[BaseException], None],
+        self, mq: BaseMQ, inflight: InFlight, loop: Scheduler, fail: Callable[[BaseException], None]
     ) -> None:
         self._mq = mq
-        self._lanes = lanes
         self._inflight = inflight
-        self._clock = clock
+        self._clock = mq.clock
         self._fail = fail
+        self._timer = loop.add(self._step)
         self._new: deque[Claim] = deque()
-        self._canceled: deque[Claim] = deque()
+        self._requests: deque[Callable[[], object]] = deque()
         self._failed: list[Claim] = []
-        self._poke = threading.Event()
-        self._gathered = threading.Event()
+        self._gather_until_s = 0.0
         self._stopped = False
-        self._thread = daemon(self._run, "mqlite settling")
 
-    def start(self) -> None:
-        self._thread.start()
-
-    def stop(self, timeout: float) -> None:
+    def stop(self) -> None:
         """Try what is left once more, and give up what fails then."""
         self._stopped = True
-        self._poke.set()
-        self._thread.join(timeout)
+        self._timer.wake()
 
-    def put(self, claims: Iterable[Claim]) -> None:
+    def put(self, claims: Sequence[Claim]) -> None:
         """Settle each by its `outcome`; they are held for that."""
         self._new.extend(claims)
-        if len(self._new) >= _ENOUGH:
-            self._gathered.set()
-        if not self._poke.is_set():
-            self._poke.set()
+        if claims and (not self._gather_until_s or len(self._new) >= _ENOUGH):
+            self._timer.wake()
 
     def forget(self, claim: Claim) -> None:
         """Its attempt is over, and there is nothing to settle."""
         if claim.canceled:
-            self._canceled.append(claim)
-            self._poke.set()
+            self._requests.append(partial(self._free_limit, claim))
+            self._timer.wake()
         else:
             self._inflight.settled([claim])
-
-    def _reporter(self, claim: Claim) -> Reporter:
-        return self._lanes[claim.queue].reporter
 
     def _free_limit(self, claim: Claim) -> None:
         """A canceled job keeps the slot of its limit until it is released, or its lease would end."""
@@ -104,40 +87,40 @@ class Settler:
             self._release([claim])
         self._inflight.settled([claim])
 
-    def _run(self) -> None:
-        while True:
-            self._poke.clear()
-            stopping = self._stopped
-            first = self._lanes[self._new[0].queue] if self._new else None
-            if first and self._inflight.has_prefetched(first) and not stopping:
-                self._gather()
-            while self._canceled:
-                self._free_limit(self._canceled.popleft())
-            if claims := self._due(everything=stopping):
-                self._settle(claims)
-            elif stopping:
-                return
-            elif self._failed:
-                retry_at = min(claim.retry_at for claim in self._failed)
-                wait_until(self._clock, retry_at, self._poke)
-            else:
-                self._poke.wait()
+    def _step(self, now: int) -> int:
+        began_s = monotonic()
+        if not self._requests and not self._gathers(began_s):
+            self._plan(self._due(NEVER if self._stopped else now))
+        while self._requests:
+            self._requests.popleft()()
+            if monotonic() - began_s >= _TURN_S:
+                break
+        if self._requests or (self._new and not self._gather_until_s):
+            return 0
+        if self._gather_until_s:
+            self._timer.due_in(self._gather_until_s - monotonic())
+            return NEVER
+        retries = [0 if self._stopped else claim.retry_at for claim in self._failed]
+        return min(retries, default=NEVER)
 
-    def _gather(self) -> None:
-        self._gathered.clear()
-        if len(self._new) < _ENOUGH:
-            self._gathered.wait(_GATHER_S)
+    def _gathers(self, now_s: float) -> bool:
+        """Whether to wait for the messages that are about to finish."""
+        until_s, new = self._gather_until_s, self._new
+        if not until_s and new and self._inflight.has_prefetched(new[0].lane):
+            until_s = now_s + _GATHER_S
+        waits = now_s < until_s and len(new) < _ENOUGH and not self._stopped
+        self._gather_until_s = until_s if waits else 0.0
+        return waits
 
-    def _due(self, *, everything: bool) -> list[Claim]:
+    def _due(self, now: int) -> list[Claim]:
         take = self._new.popleft
         claims = [take() for _ in range(min(len(self._new), MAX_BATCH))]
         if self._failed and len(claims) < MAX_BATCH:
-            now = NEVER if everything else self._clock.elapsed()
             claims += [claim for claim in self._failed if claim.retry_at <= now]
             self._failed = [claim for claim in self._failed if claim.retry_at > now]
         return claims
 
-    def _settle(self, claims: Sequence[Claim]) -> None:
+    def _plan(self, claims: Sequence[Claim]) -> None:
         together: dict[tuple[str, bool], list[Claim]] = defaultdict(list)
         singly = []
         for claim in claims:
@@ -150,9 +133,9 @@ class Settler:
         for (_, completes), alike in together.items():
             settle_all = self._complete if completes else self._release
             for start in range(0, len(alike), MAX_BATCH):
-                self._settle_together(alike[start : start + MAX_BATCH], settle_all)
-        for claim in singly:
-            self._settle_one(claim)
+                part = alike[start : start + MAX_BATCH]
+                self._requests.append(partial(self._settle_together, part, settle_all))
+        self._requests += [partial(self._settle_one, claim) for claim in singly]
 
     def _complete(self, claims: Sequence[Claim]) -> list[SettleResult]:
         leases, results = [each.lease for each in claims], [each.result for each in claims]
@@ -220,25 +203,24 @@ class Settler:
     def _bury(self, claim: Claim) -> None:
         """It has become a dead letter, which is told."""
         why = claim.outcome.why
-        self._reporter(claim).dead_lettered(claim.message, why)
+        claim.lane.reporter.dead_lettered(claim.message, why)
         claim.reply = failure_of(claim.message, why[:MAX_TEXT_BYTES])
         try:
             send_replies(self._mq, [claim])
         except MqliteError as error:
-            self._reporter(claim).tell_of_message("cannot notify the caller", error, claim.message)
+            claim.lane.reporter.tell_of_message("cannot notify the caller", error, claim.message)
 
     def _settled(self, claims: Sequence[Claim]) -> None:
-        settled = ClaimState.SETTLED
         for claim in claims:
-            claim.become(settled)
+            claim.confirm()
         if claims:
-            self._reporter(claims[0]).add(claims[0].outcome.counted_as, len(claims))
+            claims[0].lane.reporter.add(claims[0].outcome.counted_as, len(claims))
             self._inflight.settled(claims)
 
     def _lost(self, claim: Claim, error: LockLost) -> None:
-        claim.become(ClaimState.LOST)
-        self._reporter(claim).add("lost")
-        self._reporter(claim).tell_of_message("lease lost", error, claim.message)
+        claim.give_up()
+        claim.lane.reporter.add("lost")
+        claim.lane.reporter.tell_of_message("lease lost", error, claim.message)
         if claim.message.job_id:  # it may have been canceled just now
             self._free_limit(claim)
         else:
@@ -254,9 +236,9 @@ class Settler:
         self._failed += [claim for claim in claims if claim not in given_up]
         what = "may not be settled" if isinstance(error, OutcomeUnknown) else "not settled"
         for claim in given_up:
-            claim.become(ClaimState.LOST)
-            self._reporter(claim).tell_of_message(what, error, claim.message)
-        self._reporter(claims[0]).add("unsettled", len(given_up))
+            claim.give_up()
+            claim.lane.reporter.tell_of_message(what, error, claim.message)
+        claims[0].lane.reporter.add("unsettled", len(given_up))
         if over and not isinstance(error, InvalidArgument):  # that is the handler's mistake
             self._fail(error)
         self._inflight.settled(given_up)

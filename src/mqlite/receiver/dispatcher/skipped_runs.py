@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Final
 from mqlite.errors import MqliteError
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.claims import Claim
-from mqlite.receiver.dispatcher.lease_renewal import Held, Rounds
+from mqlite.receiver.dispatcher.lease_renewal import Held
+from mqlite.receiver.dispatcher.timers import Scheduler
 from mqlite.receiver.reports import log
 from mqlite.receiver.schedules import PERIODIC, PREFIX
 
@@ -30,27 +31,25 @@ def _schedule_of(claim: Claim) -> _Key | None:
     return (claim.queue, message.subject) if PERIODIC in message.properties else None
 
 
-class SkippedRuns(Rounds):
+class SkippedRuns:
     """Any process may have skipped the run, so the worker that has the function reads its history: while
     the function runs, and once after that."""
 
-    def __init__(self, mq: BaseMQ, held: Held) -> None:
-        super().__init__("skipped runs", mq.clock)
+    def __init__(self, mq: BaseMQ, held: Held, scheduler: Scheduler) -> None:
+        self._timer = scheduler.add(self._check)
         self._mq = mq
         self._held = held
         self._since: dict[_Key, int] = {}
         """Runs that were skipped before this time are not logged."""
         self._logged: dict[_Key, set[str]] = {}
 
-    def look_after(self, claims: Iterable[Claim]) -> None:
+    def claimed(self, claims: Iterable[Claim]) -> None:
         for claim in claims:
             if key := _schedule_of(claim):
                 self._since.setdefault(key, claim.message.enqueued_at_ms)
-                if self._thread.ident is None:
-                    self.start()
-                self.due(0)
+                self._timer.wake()
 
-    def _round(self, now: int) -> int:
+    def _check(self, now: int) -> int:
         watched = self._since.copy()
         running = {*map(_schedule_of, self._held())}
         for key, since in watched.items():

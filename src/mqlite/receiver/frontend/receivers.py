@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, cast
 
 from mqlite.errors import InvalidArgument, WrongProcess
 from mqlite.receiver.attempts import QueueHandler
-from mqlite.receiver.dispatcher.polling import Source
 from mqlite.receiver.dispatcher.run_loop import HARD_STOP_MS, Run
-from mqlite.receiver.frontend.shutdown import run_together, run_together_async
+from mqlite.receiver.frontend.shutdown import run_until_stopped, run_until_stopped_async
 from mqlite.receiver.handlers import LocalExecutor
-from mqlite.receiver.lanes import QueueLane
+from mqlite.receiver.lanes import LaneGroup, QueueLane
+from mqlite.receiver.logins import LoginWatch
 from mqlite.receiver.options import PoolSettings, ReceiverOptions, read_options
 from mqlite.receiver.outcomes import Handler
 from mqlite.receiver.reports import Counts
@@ -49,21 +49,25 @@ def begin_run(
     awaits = hasattr(mq, "__aenter__")
     calls = mq.blocking() if awaits else cast("BaseMQ", mq)
     executor = LocalExecutor(works, pool, calls, mq if awaits else None)
-    source = Source(calls, mq.blocking(), mq.clock, mq.remote)
-    lanes = [work.lane for work in works]
-    executor.listener = run = Run(source, lanes, pool, executor, wait_for_queues=wait_for_queues)
+    group = LaneGroup([work.lane for work in works], pool, executor)
+    # Only the command waits for queues, and a process manager can start it with a new login.
+    login = LoginWatch() if wait_for_queues else None
+    executor.listener = run = Run(calls, [group], wait_for_queues=wait_for_queues, login=login)
 
-    def done() -> None:
-        if awaits:
-            # It waits for calls under way, of which one may hang.
-            closing = daemon(calls.close, "mqlite closing")
-            closing.start()
-            closing.join(HARD_STOP_MS / 1000)
-        finished()
+    def watch() -> None:
+        try:
+            run.watch()
+            if awaits:  # closing waits for calls under way, of which one may hang
+                closing = daemon(calls.close, "mqlite closing")
+                closing.start()
+                closing.join(HARD_STOP_MS / 1000)
+        finally:
+            finished()
 
     mq._runs.add(run)
     starting(run)
-    run.start(done)
+    run.start()
+    daemon(watch, "mqlite watchdog").start()
     return run
 
 
@@ -143,7 +147,7 @@ class Receiver(_Receiver):
         installed. Permanent errors, such as NotFound, PermissionDenied or Closed, are reported and
         then raised.
         """
-        return run_together([partial(self.begin, handler)], handle_signals=handle_signals)
+        return run_until_stopped(partial(self.begin, handler), handle_signals=handle_signals)
 
 
 class AsyncReceiver(_Receiver):
@@ -161,8 +165,8 @@ class AsyncReceiver(_Receiver):
         the cancellation. Permanent errors, such as NotFound, PermissionDenied or Closed, are
         reported and then raised.
         """
-        return await run_together_async(
-            [partial(self.begin, handler)], handle_signals=handle_signals
+        return await run_until_stopped_async(
+            partial(self.begin, handler), handle_signals=handle_signals
         )
 
 

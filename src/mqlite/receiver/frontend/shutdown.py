@@ -1,4 +1,4 @@
-"""Stops a group of receivers together, when one of them ends or on a signal."""
+"""Waits for the end of a run, and stops it on a signal or an interruption."""
 
 from __future__ import annotations
 
@@ -8,9 +8,8 @@ import queue
 import signal
 import sys
 import threading
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator
 from contextlib import contextmanager, nullcontext, suppress
-from enum import Enum
 from functools import partial
 from types import FrameType
 from typing import Any, Final
@@ -28,110 +27,121 @@ SIGNAL_POLL_S: Final = 0.2 if sys.platform == "win32" else 1.0
 _STOPPING: Final = (signal.SIGINT, signal.SIGTERM)
 
 
-class _News(Enum):
-    ENDED = "ended"
-    SIGNAL = "signal"
+class _Waiter:
+    """Follows one run. `notify` wakes the thread or task that waits for it."""
 
-
-class _Group:
-    def __init__(self) -> None:
-        self._runs: list[Run] = []
-        self._ended: list[None] = []
-        """One for each run that has ended: noted by its own thread, as who hears of it may be
-        interrupted just then."""
-        self._signals = 0
+    def __init__(self, notify: Callable[[], object]) -> None:
+        self.run: Run | None = None
+        self._notify = notify
+        self._ended = False
+        self._signals = self._obeyed = 0
 
     @property
     def live(self) -> bool:
-        return len(self._ended) < len(self._runs)
+        return self.run is not None and not self._ended
 
-    def begin(self, begins: Sequence[Begin], tell: Callable[[], object]) -> None:
+    def begin(self, begin: Begin) -> None:
         def ended() -> None:
-            self._ended.append(None)
-            tell()
+            self._ended = True
+            self._notify()
 
-        for begin in begins:
-            self._runs.append(begin(ended))
+        self.run = begin(ended)
 
-    def hear(self, news: _News) -> None:
-        if news is _News.SIGNAL:
-            self._signals += 1
-            self._tell_of_signal()
-        for run in self._runs:
-            run.abandon() if self._signals > 1 else run.stop()
+    def signaled(self) -> None:
+        """Safe within a signal handler, which stopping a run is not."""
+        self._signals += 1
+        self._notify()
 
-    def _tell_of_signal(self) -> None:
-        running = sum(run.running.total() for run in self._runs)
-        if self._signals == 1:
-            then = "; a second signal requeues their messages" if running else ""
-            log.info("stopping: waiting for %d running handlers%s", running, then)
-        elif self._signals == 2:
-            log.info("requeuing the messages of %d running handlers", running)
+    def obey_signals(self) -> None:
+        while self.run is not None and self._obeyed < self._signals:
+            self._obeyed += 1
+            running = self.run.running.total()
+            if self._obeyed == 1:
+                then = "; a second signal requeues their messages" if running else ""
+                log.info("stopping: waiting for %d running handlers%s", running, then)
+                self.run.stop()
+            elif self._obeyed == 2:
+                log.info("requeuing the messages of %d running handlers", running)
+                self.run.abandon()
 
     def abandon(self) -> None:
-        for run in self._runs:
-            run.abandon()
+        if self.run is not None:
+            self.run.abandon()
 
     def result(self) -> bool:
-        """Whether every handler could finish. Raises the first failure."""
-        for run in self._runs:
-            if run.error is not None:
-                raise run.error
-        return all(run.clean for run in self._runs)
+        """Whether every handler could finish. Raises what has ended the run."""
+        assert self.run is not None
+        if self.run.error is not None:
+            raise self.run.error
+        return self.run.clean
 
 
-def run_together(begins: Sequence[Begin], *, handle_signals: bool) -> bool:
-    """Run until one is stopped or fails, which stops all; answers whether every handler could
-    finish. Raises the first failure."""
-    group = _Group()
-    # Putting into this queue is safe within a signal handler; stopping a run is not.
-    news: queue.SimpleQueue[_News] = queue.SimpleQueue()
-    with caught(partial(news.put, _News.SIGNAL)) if handle_signals else nullcontext():
+def run_until_stopped(begin: Begin, *, handle_signals: bool) -> bool:
+    """Returns whether every handler could finish. Raises what has ended the run."""
+    news: queue.SimpleQueue[None] = queue.SimpleQueue()
+    waiter = _Waiter(partial(news.put, None))
+
+    def wait() -> None:
+        while waiter.live:
+            with suppress(queue.Empty):
+                news.get(timeout=SIGNAL_POLL_S)
+                undisturbed(waiter.obey_signals)
+
+    with caught(waiter.signaled) if handle_signals else nullcontext():
         try:
-            # Interrupted in between, it would leave a run going that nobody knows of, or one that
-            # can no longer be told to stop.
-            undisturbed(partial(group.begin, begins, partial(news.put, _News.ENDED)))
-            _listen(group, news)
+            # An interruption in between would leave a run that can no longer be stopped.
+            undisturbed(partial(waiter.begin, begin))
+            wait()
         except BaseException:
-            undisturbed(group.abandon)
-            _listen(group, news)
+            undisturbed(waiter.abandon)
+            wait()
             raise
-    return group.result()
+    return waiter.result()
 
 
-def _listen(group: _Group, news: queue.SimpleQueue[_News]) -> None:
-    while group.live:
-        with suppress(queue.Empty):
-            undisturbed(partial(group.hear, news.get(timeout=SIGNAL_POLL_S)))
-
-
-async def run_together_async(begins: Sequence[Begin], *, handle_signals: bool) -> bool:
-    """`run_together` for a task; its cancellation abandons the runs."""
-    group = _Group()
+async def run_until_stopped_async(begin: Begin, *, handle_signals: bool) -> bool:
+    """`run_until_stopped` for a task; its cancellation abandons the run."""
     loop = asyncio.get_running_loop()
-    news: asyncio.Queue[_News] = asyncio.Queue()
+    news: asyncio.Queue[None] = asyncio.Queue()
 
-    def tell(what: _News) -> None:
-        with suppress(RuntimeError):  # the loop is closed: nobody listens
-            loop.call_soon_threadsafe(news.put_nowait, what)
+    def notify() -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(news.put_nowait, None)
 
-    with caught(partial(tell, _News.SIGNAL)) if handle_signals else nullcontext():
+    async def wait() -> None:
+        while waiter.live:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SIGNAL_POLL_S):
+                    await news.get()
+                waiter.obey_signals()
+
+    waiter = _Waiter(notify)
+    with caught(waiter.signaled) if handle_signals else nullcontext():
         try:
-            group.begin(begins, partial(tell, _News.ENDED))
-            await _listen_async(group, news)
+            waiter.begin(begin)
+            await wait()
         except BaseException:
-            group.abandon()
-            await _listen_async(group, news)
+            waiter.abandon()
+            await wait()
             raise
-    return group.result()
+    return waiter.result()
 
 
-async def _listen_async(group: _Group, news: asyncio.Queue[_News]) -> None:
-    while group.live:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(SIGNAL_POLL_S):
-                heard = await news.get()
-            group.hear(heard)
+def watch_here(run: Run) -> bool:
+    """`run_until_stopped` with this thread as the run's watchdog, which saves a supervisor a thread."""
+
+    def check(now: int) -> None:
+        waiter.obey_signals()
+        timer.due_in(SIGNAL_POLL_S)
+
+    timer = run.watchdog.add(check)
+    waiter = _Waiter(timer.wake)
+    waiter.run = run
+    with caught(waiter.signaled):
+        timer.wake()
+        run.start()
+        run.watch()
+    return waiter.result()
 
 
 _replaced: Final[dict[object, dict[int, Any]]] = {}

@@ -21,7 +21,7 @@ from mqlite.receiver.attempts import QueueHandler
 from mqlite.receiver.frontend.declared import Declare, DeclareAny, DeclareBatch, Worker
 from mqlite.receiver.frontend.lifecycle_hooks import Hooks
 from mqlite.receiver.frontend.receivers import begin_run, check_async, check_sync
-from mqlite.receiver.frontend.shutdown import Begin, run_together, run_together_async
+from mqlite.receiver.frontend.shutdown import Begin, run_until_stopped, run_until_stopped_async
 from mqlite.receiver.lanes import QueueLane
 from mqlite.receiver.options import ReceiverOptions, RunOptions, read_options, read_pool
 from mqlite.receiver.outcomes import H, Handler
@@ -214,7 +214,7 @@ class Workers:
         begin = self._begin(mq, wait_for_queues)
         base.run(mq, self.establish(mq))
         with self.hooks.started():
-            return run_together([begin], handle_signals=handle_signals)
+            return run_until_stopped(begin, handle_signals=handle_signals)
 
     async def run_here_async(
         self, mq: AsyncBaseMQ, *, handle_signals: bool, wait_for_queues: bool = False
@@ -222,7 +222,7 @@ class Workers:
         begin = self._begin(mq, wait_for_queues)
         await base.run_async(mq, self.establish(mq))
         async with self.hooks.started_async():
-            return await run_together_async([begin], handle_signals=handle_signals)
+            return await run_until_stopped_async(begin, handle_signals=handle_signals)
 
     def establish(self, mq: BaseMQ | AsyncBaseMQ) -> base.Asking[None]:
         """Create or update the declared schedules."""

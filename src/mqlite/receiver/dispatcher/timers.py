@@ -1,0 +1,146 @@
+"""Runs several duties on one thread, each when it is due."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from math import inf
+from time import monotonic
+
+from mqlite.clock import Clock
+from mqlite.receiver.backoff import NEVER, wait_until
+from mqlite.runtime.interrupts import InterruptibleEvent
+from mqlite.runtime.threads import daemon
+
+Duty = Callable[[int], int | None]
+"""Gets the time of `Clock.elapsed`, and returns when it is due again, if at all."""
+
+
+class Bell(InterruptibleEvent):
+    """What a thread sleeps on. No wait lasts beyond `until_s` of real time, even on a manual clock."""
+
+    until_s = inf
+
+    def wait(self, timeout: float | None = None) -> bool:
+        left = min(self.until_s - monotonic(), inf if timeout is None else timeout)
+        self.sleep(None if left == inf else max(left, 0))
+        return self.is_set()
+
+    def sleep(self, timeout: float | None) -> None:
+        super().wait(timeout)
+
+    def close(self) -> None:
+        """Its thread has ended."""
+
+
+class Timer:
+    """Says when a duty is due. Any thread may set it, and each run of the duty resets it."""
+
+    def __init__(self, duty: Duty, bell: Bell) -> None:
+        self.duty = duty
+        self.woken = False
+        self.at = NEVER
+        self.at_s = inf
+        self._bell = bell
+        self._lock = threading.Lock()
+
+    def wake(self) -> None:
+        """It is due now. This takes no lock, so a signal handler may call it."""
+        self.woken = True
+        self._bell.set()
+
+    def due(self, at: int) -> None:
+        """It is due no later than this. Only a time before the present one wakes the thread, so a stream
+        of short jobs does not."""
+        if at < self.at:
+            with self._lock:
+                self.at = min(self.at, at)
+            self._bell.set()
+
+    def due_in(self, seconds: float) -> None:
+        """`due` in real time, for what does not depend on the queue's clock."""
+        with self._lock:
+            self.at_s = min(self.at_s, monotonic() + seconds)
+        self._bell.set()
+
+    def run(self, now: int) -> None:
+        with self._lock:
+            self.woken, self.at, self.at_s = False, NEVER, inf
+        if (at := self.duty(now)) is not None:
+            self.due(at)
+
+
+class Scheduler:
+    """The timers of one thread, which runs them in the order of `add`. `fail` gets what a duty raises."""
+
+    def __init__(
+        self, clock: Clock, fail: Callable[[Exception], object], bell: Bell | None = None
+    ) -> None:
+        self.bell = bell or Bell()
+        self._clock = clock
+        self._fail = fail
+        self._timers: list[Timer] = []
+        self._calls: deque[Callable[[], object]] = deque()
+        self.stopped = False
+        self._thread: threading.Thread | None = None
+
+    def add(self, duty: Duty) -> Timer:
+        self._timers.append(timer := Timer(duty, self.bell))
+        return timer
+
+    def start(self, name: str, last: Callable[[], object] = bool) -> None:
+        """Run the timers on a new thread until `stop`, and then call `last`."""
+
+        def run() -> None:
+            self.run_until(lambda: self.stopped)
+            last()
+            self.bell.close()
+
+        self._thread = daemon(run, f"mqlite {name}")
+        self._thread.start()
+
+    def stop(self, timeout: float) -> None:
+        self.stopped = True
+        self.bell.set()
+        if self._thread is not None and timeout:
+            self._thread.join(timeout)
+
+    def call_soon(self, call: Callable[[], object]) -> None:
+        """Have the thread make this call before its next duty."""
+        self._calls.append(call)
+        self.bell.set()
+
+    def run_due(self) -> bool:
+        """Run each timer that is due once. Returns whether there was any."""
+        now, now_s, ran = self._clock.elapsed(), monotonic(), False
+        for timer in self._timers:
+            if self._calls or timer.woken or timer.at <= now or timer.at_s <= now_s:
+                try:
+                    while self._calls:
+                        self._calls.popleft()()
+                    if timer.woken or timer.at <= now or timer.at_s <= now_s:
+                        timer.run(now)
+                except Exception as error:
+                    self._fail(error)
+                now, now_s, ran = self._clock.elapsed(), monotonic(), True
+        return ran
+
+    def run_until(self, done: Callable[[], bool], within_s: float = inf) -> None:
+        """Run the timers on this thread. Whatever makes `done` true must set the bell or a timer."""
+        bell, end_s = self.bell, monotonic() + within_s
+        while True:
+            self.run_due()
+            bell.clear()
+            if done() or monotonic() >= end_s:
+                return
+            at, at_s = 0 if self._calls else NEVER, end_s
+            for timer in self._timers:
+                at, at_s = min(at, 0 if timer.woken else timer.at), min(at_s, timer.at_s)
+            bell.until_s = at_s
+            if at == NEVER:
+                bell.wait()
+            elif at <= self._clock.elapsed():
+                bell.sleep(0)  # a supervisor's bell also reads the reports of children
+            else:
+                wait_until(self._clock, at, bell)

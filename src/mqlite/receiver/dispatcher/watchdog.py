@@ -1,0 +1,58 @@
+"""Enforces the deadlines of leases and handlers. It never calls the queue, so a slow one cannot delay it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from mqlite.receiver.backoff import NEVER
+from mqlite.receiver.claims import Batch, ClaimState
+from mqlite.receiver.dispatcher.inflight import InFlight
+from mqlite.receiver.dispatcher.lease_renewal import ReportLost
+from mqlite.receiver.dispatcher.timers import Scheduler
+
+PREFETCH_WAIT_MS: Final = 100
+"""How long a prefetched message waits for a handler before other workers may have it."""
+
+
+class Deadlines:
+    """Set `leases` to the end of each new lease, and `handlers` to each new timeout."""
+
+    def __init__(
+        self,
+        inflight: InFlight,
+        watchdog: Scheduler,
+        lost: ReportLost,
+        take_back: Callable[[Sequence[Batch]], object],
+    ) -> None:
+        self.leases = watchdog.add(self._check_leases)
+        self.handlers = watchdog.add(self._check_handlers)
+        self._inflight = inflight
+        self._lost = lost
+        self._take_back = take_back
+        self._timed_out: dict[Batch, int] = {}
+        """With the time of their start, because a batch can start again after a crash."""
+
+    def _check_leases(self, now: int) -> int:
+        held = [claim for claim in self._inflight.held() if claim.state is ClaimState.HELD]
+        self._lost([claim for claim in held if claim.deadline <= now], "expired")
+        return min((claim.deadline for claim in held if claim.deadline > now), default=NEVER)
+
+    def _check_handlers(self, now: int) -> int:
+        batches = self._inflight.batches()
+        waiting = [batch.claimed for batch in batches if batch.began is None]
+        first = min(waiting, default=NEVER) + PREFETCH_WAIT_MS
+        if first <= now:
+            self._take_back(self._inflight.prefetched())
+            first = now + PREFETCH_WAIT_MS
+        self._timed_out = {b: self._timed_out[b] for b in batches if b in self._timed_out}
+        for batch in batches:
+            began = batch.began
+            if began is None or not batch.timeout_ms or self._timed_out.get(batch) == began:
+                continue
+            if began + batch.timeout_ms <= now:
+                self._timed_out[batch] = began
+                batch.lane.group.executor.time_out(batch)
+            else:
+                first = min(first, began + batch.timeout_ms)
+        return first

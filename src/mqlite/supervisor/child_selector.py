@@ -1,0 +1,86 @@
+"""Lets the dispatcher's loop wait for its timers and for the reports of all children at once."""
+
+from __future__ import annotations
+
+import selectors
+import socket
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from mqlite.receiver.dispatcher.timers import Bell
+from mqlite.supervisor.children import ChildHandle
+
+_GATHER_S: Final = 0.001
+
+
+class ChildSelector(Bell):
+    """Calls a child's reader, on the loop's thread, when its socket is ready. Only that thread touches the
+    selector, because changing one during a wait is not safe on every system."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.readers: dict[ChildHandle, Callable[[ChildHandle], object]] = {}
+        self.polled: set[ChildHandle] = set()
+        """Children with prefetched jobs. Reading their reports one by one would cost more than the jobs."""
+        self._selector = selectors.DefaultSelector()
+        self._wakes, self._waker = socket.socketpair()
+        self._waker.setblocking(False)
+        self._selector.register(self._wakes, selectors.EVENT_READ)
+        self._registered: dict[ChildHandle, selectors.SelectorKey] = {}
+        self._changed = self._sleeping = False
+
+    def set(self) -> None:
+        self._set = True
+        if self._sleeping:
+            self._sleeping = False
+            with suppress(OSError):
+                self._waker.send(b"!")
+
+    def clear(self) -> None:
+        self._set = False
+
+    def changed(self) -> None:
+        """Call it after a change of `readers`, or of whether a child is connected or has unsent data."""
+        self._changed = True
+        self.set()
+
+    def sleep(self, timeout: float | None) -> None:
+        if self._changed:
+            self._changed = False
+            self._register()
+        children = [*self.polled]
+        if children and timeout != 0 and not self._set:
+            time.sleep(_GATHER_S)
+            timeout = 0
+        self._sleeping = True
+        with suppress(OSError):  # the watchdog may have just closed a socket
+            for key, _ in self._selector.select(0 if self._set else timeout):
+                if key.data is None:
+                    self._wakes.recv(4096)
+                elif key.data not in children:
+                    children.append(key.data)
+        self._sleeping = False
+        for child in children:
+            if (read := self.readers.get(child)) is not None:
+                read(child)
+
+    def _register(self) -> None:
+        """Old sockets go first, because a new one may have the same descriptor."""
+        wanted = {
+            child: selectors.EVENT_READ | (selectors.EVENT_WRITE if child.unsent else 0)
+            for child in [*self.readers]
+            if child.connected
+        }
+        for child, key in [*self._registered.items()]:
+            if key.events != wanted.get(child):
+                self._selector.unregister(self._registered.pop(child).fd)
+        for child in wanted.keys() - self._registered.keys():
+            with suppress(OSError, ValueError):  # its socket is closed
+                descriptor = child.process.socket.fileno()
+                self._registered[child] = self._selector.register(descriptor, wanted[child], child)
+
+    def close(self) -> None:
+        for each in (self._selector, self._wakes, self._waker):
+            each.close()

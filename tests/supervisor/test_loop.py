@@ -1,0 +1,46 @@
+"""One loop serves all children, and the watchdog does not wait for it."""
+
+import sqlite3
+from contextlib import closing
+
+import psutil
+import pytest
+
+from patience import eventually
+from supervisor.conftest import alive
+
+
+@pytest.mark.parametrize("children", [1, 8])
+def test_a_supervisor_on_a_file_has_at_most_six_threads(site, children):
+    site.mq.create_queue("q")
+    names = [str(number) for number in range(children)]
+    for name in names:
+        site.enqueue("wait", name)
+    worker = site.start("--processes", str(children), timeout="10m")
+    assert len({site.until("began", name) for name in names}) == children
+    assert psutil.Process(worker.pid).num_threads() <= 6
+    site.open(*names)
+    assert {site.finished(name).state for name in names} == {"completed"}
+    assert psutil.Process(worker.pid).num_threads() <= 6
+
+
+@pytest.mark.parametrize("fault", ["timeout", "crash"])
+def test_children_are_killed_and_replaced_while_a_database_call_blocks(site, fault):
+    site.mq.create_queue("q", max_delivery_count=1)
+    site.mq.create_queue("other")
+    site.declare({"q": {"timeout": "3s", "grace": 0} if fault == "timeout" else {}, "other": {}})
+    site.enqueue("wait", "neighbor", "other")
+    worker = site.start()
+    child = site.until("began", "neighbor")
+    site.enqueue("sleep" if fault == "timeout" else "segfault-later", "a")
+    site.until("began", "a")
+    with closing(sqlite3.connect(site.folder / "mq.db", isolation_level=None, timeout=60)) as other:
+        other.execute("BEGIN IMMEDIATE")
+        site.open("neighbor")  # the loop blocks in its completion
+        site.until("ended", "neighbor")
+        site.open("a")
+        eventually(lambda: not alive(child))
+        eventually(lambda: {each.pid for each in psutil.Process(worker.pid).children()} - {child})
+        other.rollback()
+    assert ("TimeoutError" if fault == "timeout" else "WorkerCrashed") in site.finished("a").error
+    assert site.finished("neighbor").state == "completed"
