@@ -122,7 +122,7 @@ def test_a_listing_of_the_missing_default_database_warns(cli, words):
 def test_the_worker_finds_the_app(project, process, words):
     database = "other.db" if "--db" in words else "jobs.db"
     project(
-        "import os, signal\napp = mqlite.App('jobs.db')\n"
+        "import os, signal\napp = mqlite.App('jobs.db', concurrency=8, queues=['mail'])\n"
         "@app.task\ndef stop():\n    os.kill(os.getppid(), signal.SIGTERM)"
     )
     with mqlite.open(database) as mq:
@@ -130,6 +130,7 @@ def test_the_worker_finds_the_app(project, process, words):
         job = mq.enqueue("default", subject="located.stop")
         done = process("worker", *words.split(), "--log-level", "INFO")
         assert done.returncode == 0, done.stderr
+        assert "concurrency 8 (8 in total, over all queues)" in done.stderr
         assert mq.get_job(job).state == "completed"
     assert [path.name for path in Path().glob("*.db")] == [database]
 

@@ -27,7 +27,18 @@ def test_a_claim_is_settled_once_and_never_after_its_lease(seed):
             before, expired = claim.state, clock.elapsed() >= claim.deadline
             could_hold = before is ClaimState.HELD and not expired and not claim.forfeited
             match rng.choice(
-                ["hold", "hold", "forfeit", "confirm", "unhold", "give_up", "lose", "cancel", "time", "wait"]
+                [
+                    "hold",
+                    "hold",
+                    "forfeit",
+                    "confirm",
+                    "unhold",
+                    "give_up",
+                    "lose",
+                    "cancel",
+                    "time",
+                    "wait",
+                ]
             ):
                 case "hold":
                     assert claim.hold() == could_hold

@@ -12,7 +12,19 @@ CHECK_MS = 25
 
 
 def random_event(child, rng, now):
-    match rng.choice(["greet", "greet", "respond", "stall", "retire", "deadline", "memory", "spare", "disconnect"]):
+    match rng.choice(
+        [
+            "greet",
+            "greet",
+            "respond",
+            "stall",
+            "retire",
+            "deadline",
+            "memory",
+            "spare",
+            "disconnect",
+        ]
+    ):
         case "greet" | "respond" | "stall" as event:
             getattr(child, event)(now)
         case "retire" if rng.random() < 0.5:

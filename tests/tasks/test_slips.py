@@ -92,3 +92,14 @@ def test_running_a_periodic_task_prints_its_job(tmp_path, capsys):
     [job] = app.mq.list_jobs()
     app.close()
     assert f"job={job.id}" in capsys.readouterr().out
+
+
+def test_an_unknown_task_is_logged_once_and_not_at_each_release(app, caplog):
+    app.task(name="new")(lambda: None)
+    app.prepare()
+    app.mq.enqueue("default", subject="old")
+    with caplog.at_level("INFO", "mqlite"):
+        for _ in range(3):
+            assert testing.work(app)["default"].released == 1
+            testing.later(app, "1m")
+    assert [record.levelname for record in caplog.records] == ["WARNING"]

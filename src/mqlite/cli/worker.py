@@ -9,7 +9,7 @@ import re
 import shutil
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any, Final
@@ -230,7 +230,8 @@ def _supervise(
         try:
             with _opened(store, arguments, child) as mq, _shown(supervisor, arguments) as show:
                 queues = child.hello.queues
-                _log_start(mq, [(q.queue, q.name, q.settings["concurrency"]) for q in queues])
+                handlers = [(q.queue, q.name, q.settings["concurrency"]) for q in queues]
+                _log_start(mq, handlers, child.hello.pool.max_running)
                 return supervisor, supervisor.run(mq, child, partial(store.follow, mq), show)
         except Redeclared as change:
             refused = None
@@ -268,7 +269,8 @@ def _run_here(arguments: WorkerArguments) -> tuple[Workers, bool]:
     workers, mq = application.workers, open_queue(application, arguments)
     _log.info("running handlers in this process, without a supervisor")
     names = [(w.queue, getattr(w, "__qualname__", "a handler"), w.options) for w in workers]
-    _log_start(mq, [(queue, name, said.get("concurrency", 1)) for queue, name, said in names])
+    handlers = [(queue, name, said.get("concurrency", 1)) for queue, name, said in names]
+    _log_start(mq, handlers, workers.pool.max_running)
 
     async def run(mq: AsyncMQ) -> bool:
         async with mq:
@@ -304,10 +306,11 @@ def _run_again(words: list[str]) -> None:
     sys.exit(main())
 
 
-def _log_start(mq: MQ | AsyncMQ, handlers: Iterable[tuple[str, str, int]]) -> None:
+def _log_start(mq: MQ | AsyncMQ, handlers: list[tuple[str, str, int]], max_running: int) -> None:
+    shared = f" ({max_running} in total, over all queues)" if max_running and handlers[1:] else ""
     for place, handler in enumerate(handlers):
         level = logging.INFO if place < _MOST_NAMED else logging.DEBUG
-        _log.log(level, "working on %s: %s, concurrency %d", *handler)
+        _log.log(level, "working on %s: %s, concurrency %d%s", *handler, shared)
     # A worker whose MQLITE_DB was forgotten looks at another database than its senders.
     if opened := getattr(mq, "opened", None):
         _log.info("the database is %s", opened.location)

@@ -145,7 +145,7 @@ class QueueHandler:
             claim.batch = batch
             messages.append(claim.message)
         note_running(messages)
-        if log.isEnabledFor(logging.INFO):
+        if _is_logged(batch):
             for message in messages:
                 self.lane.reporter.began(message)
         route = batch.claims[0].route
@@ -162,7 +162,7 @@ class QueueHandler:
     def outcomes(self, batch: Batch, decided: Sequence[Decided]) -> list[tuple[Claim, Outcome]]:
         """What becomes of each message. Failures are reported."""
         outcomes = self._judge.outcomes(batch.claims, decided)
-        if batch.began is not None and outcomes and log.isEnabledFor(logging.INFO):
+        if batch.began is not None and outcomes and _is_logged(batch):
             took = batch.claims[0].now() - batch.began
             for claim, outcome in outcomes:
                 final = claim.outcome if claim.settled else outcome
@@ -248,6 +248,11 @@ def describe(error: BaseException) -> str:
     one character, by which it is seen to be cut."""
     text = "".join(format_exception_only(error)).strip()[: MAX_ERROR_BYTES + 1]
     return text.encode(errors="replace").decode()
+
+
+def _is_logged(batch: Batch) -> bool:
+    route = batch.claims[0].route
+    return log.isEnabledFor(logging.INFO) and not (route and route.quiet)
 
 
 def _drop_tracebacks(error: BaseException | None) -> None:

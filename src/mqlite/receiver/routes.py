@@ -24,6 +24,8 @@ class Route(NamedTuple):
     """For display; 0 for that of the queue."""
     scope: Callable[[Any], AbstractContextManager[object]] | None = None
     """Entered with the message before the `around_job` hooks, if there are any."""
+    quiet: bool = False
+    """Whether its starts and ends are left out of the log."""
 
 
 Router = Callable[[BaseMessage], Route]

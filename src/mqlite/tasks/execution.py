@@ -129,7 +129,7 @@ class UnknownTasks:
         return released(f"{UNKNOWN_TASK}: {problem}; waiting for a newer worker", pause / 1000)
 
     def route(self, problem: str) -> Route:
-        return Route(lambda message: self.outcome(message, problem), scope=TaskScope)
+        return Route(lambda message: self.outcome(message, problem), scope=TaskScope, quiet=True)
 
 
 def _waiting_since(message: Any, now: int) -> int:
