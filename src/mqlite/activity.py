@@ -202,6 +202,8 @@ class TaskStats(msgspec.Struct, kw_only=True):
     failure_rate: float
     waiting: Percentiles | None
     running: Percentiles | None
+    job_counts: dict[str, int] = {}
+    """As `counts`, but without plain messages, and without the states that have no job."""
 
 
 class FailureGroup(msgspec.Struct, kw_only=True):

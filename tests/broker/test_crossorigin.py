@@ -68,6 +68,7 @@ def post(url: str, path: str, *lines: str, version: str = "1.1") -> tuple[int, b
         ("Host: host.docker.internal:6754",),
         ("Host: localhost:6754", "Origin: http://localhost:6754", "Sec-Fetch-Site: same-origin"),
         ("Host: queue.example", "Origin: https://queue.example"),  # behind a proxy with TLS
+        ("Host: 127.0.0.1", "Origin: https://queue.example", "Sec-Fetch-Site: same-origin"),
         ("Host: localhost:6754", "Sec-Fetch-Site: none"),
         ("Host: localhost:6754", f"Origin: {FRIEND}", "Sec-Fetch-Site: cross-site"),
     ],
@@ -95,6 +96,14 @@ def test_a_request_without_a_host_is_no_browsers(url: str) -> None:
         (("Host: box.local", "Sec-Fetch-Site: same-origin"), "Host"),
         (("Host: localhost:6754", "Origin: http://evil.example"), "Origin"),
         (("Host: localhost:6754", "Origin: null"), "Origin"),
+        (
+            ("Host: 127.0.0.1", "Origin: http://evil.example", "Sec-Fetch-Site: same-origin"),
+            "Origin",
+        ),
+        (
+            ("Host: 127.0.0.1", "Origin: https://queue.example", "Sec-Fetch-Site: same-site"),
+            "Origin",
+        ),
         (("Host: localhost:6754", "Origin: http://localhost:3000"), "Origin"),
         (("Host: localhost:6754", "Origin: http://127.0.0.1:6754"), "Origin"),
         (("Host: localhost:6754", f"Origin: {FRIEND}.evil.example"), "Origin"),
@@ -180,3 +189,10 @@ def test_a_page_cannot_read_by_a_name_of_the_local_network(
     """Any neighbour can announce one, first with its own address and then with ours."""
     sent = b"GET /v1/topics HTTP/1.1\r\nHost: evil.local\r\nConnection: close\r\n%s\r\n\r\n"
     assert exchange(url, sent % lines).split()[1] == status
+
+
+def test_any_origin_does_not_include_requests_with_a_cookie(queue: Embedded) -> None:
+    lines = "Host: localhost", f"Origin: {FRIEND}", "Sec-Fetch-Site: cross-site"
+    with queue.serving(tokens="off", cors="*") as url:
+        assert post(url, path_of("Send"), *lines)[0] == 200
+        assert post(url, path_of("Send"), *lines, "Cookie: session=staff")[0] == 403

@@ -36,14 +36,14 @@ def test_the_list_is_filtered_and_paged_by_its_address(tab: Tab, mq: Embedded) -
     tab.click("Next page")
     expect(rows).to_have_count(4)
     tab.check_looks()
-    tab.click("queued")
+    tab.click("queued2")
     expect(rows).to_have_count(2)
     tab.fill("Search for", "hooks")
     tab.click("Search")
     expect(tab.page).to_have_url(f"{tab.url}/ui/#/jobs?state=queued&queue=hooks")
     tab.page.reload()
     expect(rows).to_have_count(1)
-    tab.click("All")
+    tab.click("All50")
     expect(rows).to_have_count(50)
     expect(tab.page.get_by_text("Next page")).to_have_count(0)
 
@@ -91,7 +91,7 @@ def test_who_cancels_too_late_is_told(tab: Tab, mq: Embedded) -> None:
     expect(tab.page.locator("pre")).to_have_text("false")
 
 
-def test_a_job_is_retried_fails_and_is_redriven(tab: Tab, mq: Embedded) -> None:
+def test_a_job_fails_and_is_retried_with_its_canceled_steps(tab: Tab, mq: Embedded) -> None:
     book(mq)
     mq.receive("books")[0].abandon(error="no answer", delay="1h")
     tab.go("#/jobs/fetch")
@@ -106,12 +106,59 @@ def test_a_job_is_retried_fails_and_is_redriven(tab: Tab, mq: Embedded) -> None:
     tab.page.reload()  # so that no passing notice covers what is checked
     tab.see("from the publisher")
     tab.see("comes after Fetch, which has failed")
-    offers(tab, "Redrive")
+    offers(tab, "Retry")
     tab.check_looks()
-    tab.click("Redrive")
-    tab.see("stay canceled")
-    tab.answer("Redrive")
+    tab.click("Retry")
+    tab.see("The steps that its failure canceled are restored")
+    tab.answer("Retry")
+    tab.see("Retried, 3 steps restored")
     tab.see("the queue is paused")
+    assert mq.get_job("bind").state == "blocked"
+
+
+def test_a_bulk_retry_says_what_stays_canceled_or_restores_it(tab: Tab, mq: Embedded) -> None:
+    book(mq)
+    mq.receive("books")[0].reject("Gone")
+    tab.go("#/jobs?state=failed")
+    tab.click("Retry matching")
+    tab.page.get_by_label("Also restore the 3 steps").check()
+    tab.answer("Retry 1")
+    tab.see("1 retried, 3 steps restored")
+    mq.receive("books")[0].reject("Gone")
+    tab.renew()
+    tab.click("Retry matching")
+    tab.answer("Retry 1")
+    tab.see("1 retried, 3 steps still canceled")
+    tab.go("#/jobs/text")
+    tab.click("Retry")
+    tab.answer("Retry")
+    tab.see("waits for 1 job")
+
+
+def test_the_list_has_counts_and_arguments_and_keeps_the_end_of_a_name(
+    tab: Tab, mq: Embedded
+) -> None:
+    mq.create_queue("q")
+    name = "acme.tasks.fulfillment.warehouse.europe.orders.confirm"
+    for order in 7, 2**53 + 1:
+        mq.enqueue("q", json={"kwargs": {"order": order, "note": "<b>"}}, subject=name)
+    mq.receive("q")[0].complete()
+    mq.send("q", "no job", subject=name)
+    tab.go("#/jobs")
+    for text in "All2", "queued1", "completed1", "failed0":
+        expect(tab.page.get_by_role("link", name=text, exact=True)).to_be_visible()
+    tab.see('{"order":9007199254740993,"note":"<b>"}')
+    cell = tab.page.get_by_title(name).first
+    outer, inner = cell.bounding_box(), cell.locator("a").bounding_box()
+    assert inner["x"] < outer["x"]
+    assert inner["x"] + inner["width"] <= outer["x"] + outer["width"] + 1
+    tab.page.get_by_label("Search by").select_option("arguments")
+    tab.fill("Search for", '"order":7,')
+    tab.click("Search")
+    expect(tab.page.locator("tbody tr")).to_have_count(1)
+    tab.see("completed")
+    expect(tab.page.get_by_text("Delete matching")).to_have_count(0)
+    tab.check_looks()
 
 
 def test_a_message_that_its_job_holds_cannot_be_received(tab: Tab, mq: Embedded) -> None:

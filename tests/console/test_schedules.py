@@ -6,6 +6,8 @@ from playwright.sync_api import expect
 
 from console.tab import Tab
 from mqlite.embedded import Embedded
+from mqlite.requests.schedules import CreateSchedule
+from mqlite.schedules import RunJob, ScheduleConfig
 
 
 def test_a_schedule_is_tried_made_and_run(tab: Tab, mq: Embedded) -> None:
@@ -73,3 +75,15 @@ def test_a_schedule_is_resumed(tab: Tab, mq: Embedded) -> None:
     tab.click("Resume")
     tab.see("Resumed")
     assert not mq.list_schedules()[0].paused
+
+
+def test_the_list_shows_the_last_run(tab: Tab, mq: Embedded) -> None:
+    mq.create_queue("reports")
+    for name in "idle", "nightly":
+        schedule = ScheduleConfig(name=name, cron="0 3 29 2 *", job=RunJob())
+        mq.do(CreateSchedule(queue="reports", schedule=schedule))
+    mq.run_schedule("nightly")
+    mq.receive("reports")[0].reject("Gone")
+    tab.go("#/schedules")
+    expect(tab.page.locator("tbody tr", has_text="idle")).to_contain_text("never")
+    expect(tab.page.locator("tbody tr", has_text="nightly")).to_contain_text("failed")

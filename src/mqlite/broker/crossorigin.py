@@ -51,9 +51,10 @@ class Cors:
             if origin != "*":
                 self.headers += ((b"vary", b"Origin"),)
 
-    def allows(self, origin: bytes) -> bool:
-        """Whether pages of this origin may call."""
-        return self._origin in (b"*", origin)
+    def allows(self, origin: bytes, *, cookie: bool = False) -> bool:
+        """Whether pages of this origin may call. As in browsers, `*` does not cover a request with a
+        cookie, which may be the user's login to an application."""
+        return self._origin == origin or (self._origin == b"*" and not cookie)
 
     async def preflight(self, send: Send) -> None:
         headers = [*_PREFLIGHT, *self.headers]
@@ -94,7 +95,7 @@ class CrossOriginProtection:
     def check(self, headers: Iterable[Header]) -> None:
         """Raises PermissionDenied, naming the header and the setting that would let it in."""
         host = origin = site = b""
-        languages = would_name_origin = False
+        languages = would_name_origin = cookie = False
         for name, value in headers:
             if name == b"host":
                 host = value
@@ -102,6 +103,8 @@ class CrossOriginProtection:
                 origin = value
             elif name == b"sec-fetch-site":
                 site = value
+            elif name == b"cookie":
+                cookie = True
             elif name == b"accept-language":
                 languages = True
             elif name in (b"content-length", b"transfer-encoding", b"sec-fetch-mode"):
@@ -111,12 +114,18 @@ class CrossOriginProtection:
             # the browser's languages, which Node.js, for one, sends only beside a mode.
             page = bool(origin or site) or (languages and not would_name_origin)
             _check_host(host, self._hosts, page)
-        if self._cors.allows(origin):
+        if self._cors.allows(origin, cookie=cookie):
             return
-        if origin and origin.partition(b"://")[2] != host:
+        authority = origin.partition(b"://")[2]
+        if origin and authority != host and not (site == b"same-origin" and self._lists(authority)):
             raise _foreign("Origin", origin)
         if site not in _OWN_PAGE:
             raise _foreign("Sec-Fetch-Site", site)
+
+    def _lists(self, authority: bytes) -> bool:
+        """A proxy may replace the Host header. The page's own name must then be an allowed host."""
+        found = _AUTHORITY.fullmatch(authority.decode("latin-1").lower())
+        return found is not None and not self._hosts.isdisjoint((ANY, found[1].removesuffix(".")))
 
 
 @lru_cache(maxsize=256)

@@ -8,7 +8,9 @@ from time import perf_counter
 from typing import Final
 
 from mqlite import __version__
-from mqlite.embedded.stats_history import Past
+from mqlite.embedded.stats_history import INTERVAL_MS, KEPT, Past
+from mqlite.embedded.throughput import Throughput
+from mqlite.engine.activity import traffic
 from mqlite.engine.admin import inventory
 from mqlite.engine.messages import browse
 from mqlite.errors import Closed, InTransaction, WrongProcess
@@ -28,6 +30,7 @@ from mqlite.stores.store import Store
 _NOT_NOW: Final = (Closed, InTransaction, WrongProcess)
 """Errors that say of the one who asks that he may not, and nothing of the database."""
 
+_LOCAL: Final = ("memory", "local file")
 _NOT_COUNTED: Final = "queues and subscriptions could not be counted, and are reported as 0"
 
 
@@ -38,7 +41,8 @@ class Observer:
         self._store = store
         self._last_success = 0
         self._live: dict[int, str] = {}
-        self._past = Past(store.recorder.started_at_ms)
+        self._past = Past()
+        self._throughput = Throughput(store.recorder.started_at_ms)
         self._sampling = threading.Lock()
 
     def status(self) -> StoreStatus:
@@ -86,8 +90,25 @@ class Observer:
         store, recorder = self._store, self._store.recorder
         with self._sampling:
             if self._past.due(now := store.clock.now()):
+                stored = self._traffic(now)
                 found, _ = self._collect()
-                self._past.add(now, found, recorder.effects.by_queue(), recorder.storage.writes())
+                ids = {name: id_ for id_, name in self._live.items()}
+                counts = self._throughput.samples(now, recorder.effects.by_queue(), stored, ids)
+                self._past.add(now, found, counts, recorder.storage.writes())
+
+    def _traffic(self, now: int) -> traffic.Traffic | None:
+        """None if it is not needed or cannot be read. The counters of a file cover all its processes,
+        so there only the first sample reads it."""
+        if self._throughput.has_begun and self._store.location.backend in _LOCAL:
+            return None
+        try:
+            return self._store.run(
+                traffic.since(self._throughput.position, now - KEPT * INTERVAL_MS, now)
+            )
+        except _NOT_NOW:
+            raise
+        except Exception:  # the operation is counted and logged, and the next one catches up
+            return None
 
     def past(self, queue: str, since_ms: int) -> Samples:
         """What is remembered, and how it is now. Raises as `observe`."""

@@ -12,12 +12,12 @@ from mqlite.engine.admin import inventory
 from mqlite.observation.schema import Samples
 
 INTERVAL_MS: Final = 60_000
-_KEPT: Final = 24 * 60
+KEPT: Final = 24 * 60
 _KEPT_OF_QUEUE: Final = 6 * 60
 _QUEUES: Final = 100
 """So many queues have a past of their own, of 4 MB together."""
 
-_EVENTS: Final = {
+EVENTS: Final = {
     "enqueued": ("enqueued",),
     "delivered": ("delivered",),
     "completed": ("completed", "receive_deleted"),
@@ -35,7 +35,8 @@ _GAUGES: Final = {
 """What there was, and the state that it was in."""
 _UNKNOWN: Final = -1
 
-Events = Mapping[str, int]
+Counts = Mapping[int, Mapping[str, int]]
+"""The events of one sample, by a queue's id and the column."""
 Writes = tuple[int, float]
 """How many there were, and how many seconds they took."""
 
@@ -43,11 +44,11 @@ Writes = tuple[int, float]
 class Past:
     """The samples of all queues together, and of some alone. One thread at a time."""
 
-    def __init__(self, counted_since: int) -> None:
-        self._counted_since = counted_since
-        self._all = _Series(_KEPT)
+    def __init__(self) -> None:
+        self._all = _Series(KEPT)
         self._queues: dict[int, _Series] = {}
         self._names: dict[str, int] = {}
+        self._active: set[int] = set()
         self._writes: Writes = 0, 0.0
 
     def due(self, now: int) -> bool:
@@ -61,27 +62,29 @@ class Past:
         self,
         now: int,
         found: inventory.Inventory | None,
-        events: Mapping[int, Events],
+        counts: Mapping[int, Counts],
         writes: Writes,
     ) -> None:
-        """Remember what queues hold, None where nobody knows, and what was counted so far: events
-        by the id of their queue, 0 for those that are gone."""
+        """Remember what queues hold `now` (None if that is unknown), and the counts of each time up
+        to now."""
         number, seconds = writes[0] - self._writes[0], writes[1] - self._writes[1]
         self._writes = writes
-        # What was counted over a long time before the first sample did not happen in its minute.
-        late = not self._all.at and now - self._counted_since > 2 * INTERVAL_MS
         write_us = round(1e6 * seconds / number) if number else _UNKNOWN
-        self._all.add(now, None if found is None else found.queues, events.values(), write_us, late)
+        for at, events in counts.items():
+            current = found.queues if found and at == now else None
+            self._all.add(at, current, events.values(), write_us if at == now else _UNKNOWN)
         if found is None:
             for id_, series in self._queues.items():
-                series.add(now, None, [events[id_]] if id_ in events else [])
+                series.add(now, None, [counts[now].get(id_, {})])
             return
         there = {queue.id: queue for queue in found.queues}
         kept = {id_: series for id_, series in self._queues.items() if id_ in there}
-        busy = (id_ for id_ in there if id_ in events and id_ not in kept)
+        self._active = there.keys() & self._active.union(*counts.values())
+        busy = (id_ for id_ in there if id_ in self._active and id_ not in kept)
         kept |= {id_: _Series(_KEPT_OF_QUEUE) for id_ in islice(busy, _QUEUES - len(kept))}
-        for id_, series in kept.items():
-            series.add(now, [there[id_]], [events[id_]], late=late)
+        for at, events in [*counts.items()][-_KEPT_OF_QUEUE:]:
+            for id_, series in kept.items():
+                series.add(at, [there[id_]] if at == now else None, [events.get(id_, {})])
         self._queues = kept
         self._names = {there[id_].name: id_ for id_ in kept}
 
@@ -93,29 +96,24 @@ class Past:
 
 
 class _Series:
-    """A number for each column and sample; what is counted, as it grew since the one before."""
+    """A number for each column and sample."""
 
     def __init__(self, kept: int) -> None:
         self.at = array("q")
         self._kept = kept
-        names = (*_EVENTS, *_GAUGES, "oldest_message_age_ms", "write_us")
+        names = (*EVENTS, *_GAUGES, "oldest_message_age_ms", "write_us")
         self._columns = {name: array("q") for name in names}
-        self._counted = dict.fromkeys(_EVENTS, 0)
 
     def add(
         self,
         now: int,
         queues: Collection[inventory.QueueCounts] | None,
-        events: Collection[Events],
+        events: Collection[Mapping[str, int]],
         write_us: int = _UNKNOWN,
-        late: bool = False,
     ) -> None:
         sample = dict.fromkeys(self._columns, _UNKNOWN) | {"write_us": write_us}
-        for name, summed in _EVENTS.items():
-            total = sum(each[event] for each in events for event in summed)
-            # A queue that is deleted has no counts of its own any more.
-            sample[name] = _UNKNOWN if late else max(total - self._counted[name], 0)
-            self._counted[name] = total
+        for name in EVENTS:
+            sample[name] = sum(each.get(name, 0) for each in events)
         if queues is not None:
             for name, state in _GAUGES.items():
                 sample[name] = sum(getattr(queue, state) for queue in queues)

@@ -11,10 +11,14 @@ from __future__ import annotations
 import os
 import sys
 from contextlib import suppress
+from importlib import import_module
 from typing import Any, Final
 
 SERIALIZER: Final = (None, None, "application/x-mqlite-unused")
 """It has no encoder and no decoder, so no message can use it."""
+
+_INTEGRATION: Final = "mqlite.integrations.celery"
+"""It imports this module, so it is only ever loaded by name, after both are complete."""
 
 start_directory = ""
 """The current directory when Celery was imported; empty if it had been deleted."""
@@ -30,16 +34,14 @@ def watch_django() -> None:
 
 def _connected(connection: Any, **_: Any) -> None:
     if connection.vendor == "sqlite" and "celery.app.base" in sys.modules:
-        from mqlite.integrations.celery import django_site
-
-        django_site.prepare_if_shared(connection)
+        import_module(f"{_INTEGRATION}.django_site").prepare_if_shared(connection)
 
 
 def _register() -> None:
     global start_directory
     from kombu.transport import TRANSPORT_ALIASES
 
-    TRANSPORT_ALIASES["mqlite"] = "mqlite.integrations.celery.transport:KombuTransport"
+    TRANSPORT_ALIASES["mqlite"] = f"{_INTEGRATION}.transport:KombuTransport"
     with suppress(OSError):
         start_directory = os.getcwd()
     watch_django()

@@ -238,7 +238,7 @@ class Observation(Part):
 class Samples(Part):
     """A past in columns, the oldest first: one sample for each `interval_ms`, taken `at_ms`.
 
-    The first five count what happened since the sample before, in the process that is asked: messages
+    The first five count what happened since the sample before, in any process: messages
     that were sent, handed to a receiver, done, given back or lost by one, and given up. The others
     tell what there was then, and are None where nobody knows: messages by state, the age of the oldest
     that is active or locked, and how long a write took on average since the sample before."""

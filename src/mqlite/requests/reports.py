@@ -50,10 +50,11 @@ def observe() -> Request[Observation]:
 
 
 def history(queue: str = "", *, since_ms: int = 0) -> Request[Samples]:
-    """Samples per minute after `since_ms`, from this process's memory: a day for all queues
+    """Samples per minute after `since_ms`: a day for all queues
     together, or six hours for one of the first hundred queues.
 
-    A broker samples from its start; a program samples only when this is called.
+    A broker samples from its start; a program samples only when this is called. Earlier minutes
+    have the traffic that the database still shows, and no backlog.
     """
     return History(queue=checks.text(queue, "queue"), since_ms=checks.bound(since_ms, "since_ms"))
 

@@ -12,6 +12,7 @@ if not TYPE_CHECKING:
         "task_counts",
         "task_history",
         "timeline",
+        "traffic",
         "uncounted_starts",
         "workers",
     )

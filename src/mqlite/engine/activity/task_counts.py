@@ -17,7 +17,7 @@ CHUNK: Final = 20_000
 
 StateCounts = dict[TaskKey, Counter[str]]
 JOBS: Final = "jobs"
-"""Counted beside the states: how many of a task's messages are jobs."""
+"""Counted beside the states: how many of a task's messages are jobs, in all and in each state."""
 
 COUNT_JOBS: Final = Sql.no_lock("""
     SELECT max(seq), count(*), queue_name, subject, state FROM (
@@ -50,8 +50,10 @@ def count() -> Plan[tuple[StateCounts, int]]:
                 name = queue if sql is COUNT_JOBS else names.get(queue)
                 if name and state:
                     of_task = counts[limit.admit((name, task))]
-                    of_task[STATE_OF_JOB.get(state) or state] += number
-                    of_task[JOBS] += number if sql is COUNT_JOBS else 0
+                    state = STATE_OF_JOB.get(state) or state
+                    of_task[state] += number
+                    if sql is COUNT_JOBS:
+                        of_task.update({JOBS: number, f"{JOBS} {state}": number})
     return dict(counts), examined
 
 
@@ -77,6 +79,7 @@ def combine(
                 queue=key[0],
                 task=key[1],
                 counts={state: by_state[state] for state in JOB_STATES},
+                job_counts={state: n for state in JOB_STATES if (n := by_state[f"{JOBS} {state}"])},
                 counted_at_ms=counted_at,
                 window_ms=window_ms,
                 succeeded=sample.succeeded,

@@ -6,7 +6,7 @@ import json
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from hashlib import sha256
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -43,6 +43,10 @@ SELECT_PERIOD: Final = Sql.no_lock(f"""
 SELECT_SINCE: Final = Sql.no_lock("""
     SELECT task_id, totals FROM mqlite_task_periods WHERE span_ms = ? AND start_at >= ?
 """)
+SELECT_BETWEEN: Final = Sql.no_lock("""
+    SELECT start_at, task_id, totals FROM mqlite_task_periods
+     WHERE span_ms = ? AND start_at >= ? AND start_at < ?
+""")
 SAVE_TASK: Final = Sql.write("""
     INSERT INTO mqlite_tasks (task_id, name, first_at, last_at, totals) VALUES (?, ?, ?, ?, ?)
     ON CONFLICT (task_id) DO UPDATE SET last_at = excluded.last_at, totals = excluded.totals
@@ -60,6 +64,15 @@ DELETE_PERIOD: Final = Sql.write(
 )
 SELECT_IDLE_TASKS: Final = Sql.skip_locked("SELECT task_id FROM mqlite_tasks WHERE last_at < ?")
 DELETE_TASK: Final = Sql.write("DELETE FROM mqlite_tasks WHERE task_id = ?")
+
+
+class Attempts(NamedTuple):
+    """How many attempts ended in a queue, in the minute that begins at `start`."""
+
+    start: int
+    queue: str
+    succeeded: int
+    failed: int
 
 
 class TaskLimit:
@@ -155,6 +168,35 @@ def recent(window_ms: int) -> Steps[tuple[int, dict[TaskKey, tuple[TaskSample, i
         _key(name): (sums[id_], min(now - start, max(now - first_at, _MINUTE)))
         for id_, name, first_at in names
     }
+
+
+def by_minute(start: int, now: int) -> Steps[list[Attempts]]:
+    """The attempts since `start`. Where only an hour's sum is kept, it is spread over its minutes."""
+    exact_from = now - now % _HOUR - _KEPT_MS[_MINUTE] + _HOUR
+    names, hours, minutes = yield (
+        Statement(SELECT_NAMES),
+        Statement(SELECT_BETWEEN, (_HOUR, start - start % _HOUR, exact_from)),
+        Statement(SELECT_BETWEEN, (_MINUTE, exact_from - _HOUR, now + _HOUR)),
+    )
+    queues = {id_: _key(name)[0] for id_, name, _ in names}
+    succeeded: Counter[tuple[int, int, str]] = Counter()
+    failed = succeeded.copy()
+    for span, rows in ((_HOUR, hours), (_MINUTE, minutes)):
+        for at, id_, text in rows:
+            sample, queue = _decode(text), queues.get(id_, OTHER)
+            succeeded[span, at, queue] += sample.succeeded
+            failed[span, at, queue] += sample.failed
+            if span == _MINUTE:  # the oldest minutes are part of the newest hour's sum
+                succeeded[_HOUR, at - at % _HOUR, queue] -= sample.succeeded
+                failed[_HOUR, at - at % _HOUR, queue] -= sample.failed
+    found = []
+    for key in succeeded:
+        (span, at, queue), sums = key, (max(succeeded[key], 0), max(failed[key], 0))
+        parts = span // _MINUTE
+        for part in range(parts if any(sums) else 0):
+            good, bad = ((total + part) // parts for total in sums)
+            found.append(Attempts(at + part * _MINUTE, queue, good, bad))
+    return found
 
 
 @operation(reads=True)

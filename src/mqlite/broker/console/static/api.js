@@ -32,10 +32,13 @@ async function reach(path, options = {}, parse = JSON.parse) {
   const sentAt = Date.now();
   let response, content;
   try {
-    response = await fetch(address(path), { cache: "no-store", credentials: "omit", headers, ...options });
+    // The cookie of an application's login goes to the server of this page, and to no other.
+    const redirect = session.url ? "follow" : "manual";
+    response = await fetch(address(path), { cache: "no-store", credentials: "same-origin", redirect, headers, ...options });
     content = parse(await response.text());
   } catch (problem) {
     if (problem.name === "AbortError") throw problem;
+    if (response && wantsLogin(response)) throw loginNeeded(response);
     const foreign = new URL(address()).origin !== location.origin;
     const message = response
       ? `${address()} responds, but it is not a broker`
@@ -45,9 +48,14 @@ async function reach(path, options = {}, parse = JSON.parse) {
   // Another origin does not let us see it.
   if (response.headers.has("date")) setClock(Date.parse(response.headers.get("date")), sentAt);
   if (response.ok) return content;
+  if (!content?.code && wantsLogin(response)) throw loginNeeded(response);
   if (response.status === 401 && session.access) signOut(`You are signed out: ${content.message}`);
   throw new Refused(content, response.status);
 }
+
+// For a response that is not the broker's, but that of an application or proxy in front of it.
+const wantsLogin = ({ type, status }) => !session.url && (type === "opaqueredirect" || status === 401 || status === 403);
+const loginNeeded = ({ status }) => new Refused({ message: "The site refused the request. Reload the page to log in again." }, status);
 
 /** The URL of a path of the broker. One that serves this page does so one step below its own root,
  * which may be anywhere. */

@@ -4,6 +4,7 @@ import { ask, request } from "./api.js";
 import { dialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { count, counted } from "./format.js";
+import { outcomeOfRetry } from "./jobs.js";
 import { redraw, renew } from "./page.js";
 import { copies, notice, tell } from "./parts.js";
 
@@ -26,13 +27,17 @@ export const bulkButtons = (actions, filter, noun, suffix = " matching") =>
     h("button", { type: "button", key: action, onclick: () => confirm(action, filter, noun) }, ACTIONS[action].verb + suffix),
   );
 
-/** Run steps while `goesOn`, and report the total after each. Returns whether the end was reached. */
+/** Run steps while `goesOn`, and report the total after each, with the numbers of workflow steps that
+ * were restored and that stay canceled. Returns whether the end was reached. */
 async function run({ method, body }, goesOn, report) {
-  let cursor, total = 0;
+  let cursor, total = 0, restored = 0;
+  const canceled = new Set();
   do {
     const step = await ask({ method, body: { ...body, cursor } });
     cursor = step.cursor;
-    report((total += step.count));
+    for (const id of step.still_canceled ?? []) canceled.add(id);
+    for (const id of step.restored ?? []) canceled.delete(id);
+    report((total += step.count), (restored += step.restored?.length ?? 0), canceled.size);
   } while (cursor && goesOn());
   return !cursor;
 }
@@ -40,20 +45,19 @@ async function run({ method, body }, goesOn, report) {
 /** Counts what matches, asks, and then acts. A long count need not be waited for. */
 async function confirm(action, filter, noun) {
   const { verb, done, effect } = ACTIONS[action];
-  const asked = request("AdminService/BulkStep", { action, ...filter });
-  const state = { open: true, found: 0, counted: false, busy: false, changed: 0, problem: "" };
+  const state = { open: true, found: 0, counted: false, busy: false, changed: 0, problem: "", stopped: 0, restore: false, outcome: "" };
+  const asked = (more) => request("AdminService/BulkStep", { action, ...filter, ...(state.restore && { restore: true }), ...more });
   const update = (changes) => (Object.assign(state, changes), redraw());
   const fail = (problem) => update({ busy: false, problem: problem.message });
-  const dry = request(asked.method, { ...asked.body, dry_run: true });
-  run(dry, () => state.open && !state.busy, (found) => update({ found })).then((ended) => update({ counted: ended }), fail);
+  run(asked({ dry_run: true }), () => state.open && !state.busy, (found, _, stopped) => update({ found, stopped })).then((ended) => update({ counted: ended }), fail);
 
   const submit = (close) => async (event) => {
     event.preventDefault();
     if (action === "delete" && event.target.elements.typed.value !== "delete") return update({ problem: "Type delete to confirm." });
     update({ busy: true, problem: "", changed: 0 });
     try {
-      const ended = await run(asked, () => state.open, (changed) => update({ changed }));
-      tell(`${count(state.changed)} ${done}${ended ? "" : ", then stopped"}`);
+      const ended = await run(asked(), () => state.open, (changed, ...steps) => update({ changed, outcome: outcomeOfRetry(...steps) }));
+      tell(`${count(state.changed)} ${done}${state.outcome}${ended ? "" : ", then stopped"}`);
       close();
     } catch (problem) {
       fail(problem);
@@ -70,12 +74,19 @@ async function confirm(action, filter, noun) {
       "form",
       { onsubmit: submit(close) },
       h("p", summary()),
+      state.stopped > 0 &&
+        h(
+          "div.field.check",
+          h("label", { for: "restore" }, `Also restore the ${counted(state.stopped, "step")} that their failures canceled`),
+          h("input", { id: "restore", type: "checkbox", checked: state.restore, onchange: ({ target }) => update({ restore: target.checked }) }),
+          h("small", "Otherwise they stay canceled."),
+        ),
       action === "delete" && h("label.field", h("span", "Type ", h("b", "delete"), " to confirm"), h("input", { name: "typed", autocomplete: "off" })),
       state.problem && notice("bad", state.problem),
       state.busy && h("progress", { "aria-label": "Progress", ...(state.counted && { max: state.found, value: state.changed }) }),
       h(
         "footer",
-        state.busy ? h("span.quiet", `${count(state.changed)} so far`) : copies(() => asked),
+        state.busy ? h("span.quiet", `${count(state.changed)} so far`) : copies(asked),
         h("button", { type: "button", onclick: () => close() }, state.busy ? "Stop" : "Close"),
         h("button", { class: action === "retry" ? "primary" : "danger", disabled: state.busy || !state.found }, `${verb} ${state.counted ? count(state.found) : "all"}`),
       ),

@@ -173,14 +173,15 @@ const COMMANDS = {
   Subscribe: ({ topic, name, filter }) => ["subscribe", [topic, name], { expr: filter?.expr }],
   Unsubscribe: ({ topic, name, discard_messages }) =>
     ["unsubscribe", [topic, name], { "discard-messages": discard_messages }],
-  FindJobs: ({ queue, state, workflow, task, error, before_seq, limit }) =>
-    ["jobs list", [], { queue, state, workflow, task, error, before: before_seq, limit }],
-  BulkStep: ({ action, queue, group, task, error, states = [], jobs_only, workflow, message_id, group_id, properties, expr }) => [
+  FindJobs: ({ queue, state, workflow, task, error, arguments: text, before_seq, limit }) =>
+    ["jobs list", [], { queue, state, workflow, task, error, arguments: text, before: before_seq, limit }],
+  BulkStep: ({ action, queue, group, task, error, states = [], jobs_only, workflow, message_id, group_id, properties, expr, restore }) => [
     `bulk ${action}`,
     [],
-    { queue, group, task, error, state: states.length > 1 ? IMPOSSIBLE : states[0], "jobs-only": jobs_only, workflow, "message-id": message_id, "group-id": group_id, prop: pairs(properties), expr },
+    { queue, group, task, error, state: states.length > 1 ? IMPOSSIBLE : states[0], "jobs-only": jobs_only, workflow, "message-id": message_id, "group-id": group_id, prop: pairs(properties), expr, restore },
   ],
   DrainWorker: ({ id }) => ["workers drain", [id]],
+  RetryJob: ({ id }) => ["jobs retry", [id]],
   CancelJob: ({ id, reason }) => ["jobs cancel", [id], { reason }],
   PauseSchedule: schedule("pause"),
   ResumeSchedule: schedule("resume"),

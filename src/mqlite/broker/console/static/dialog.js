@@ -56,9 +56,11 @@ const STEP = 1000; // messages
 async function complete({ method, body }, goesOn, progress) {
   const { max, rate_per_sec } = body;
   let rest = max ?? Infinity, answer, moved;
+  const canceled = [];
   do {
     const step = max && { max: Math.min(rest, 2 * rate_per_sec || STEP) };
     answer = await ask({ method, body: { ...body, ...step } });
+    if (canceled.push(...(answer.still_canceled ?? []))) answer.still_canceled = [...new Set(canceled)];
     moved = answer.moved ?? answer.purged ?? 1;
     rest -= moved;
     progress(moved);

@@ -3,7 +3,7 @@
 import { h } from "./dom.js";
 import { count, counted, time } from "./format.js";
 import { href } from "./page.js";
-import { badge } from "./parts.js";
+import { badge, clipStart } from "./parts.js";
 
 /** The states of jobs, in the order of their life, with the state of messages whose colour they have. */
 export const TONES = {
@@ -21,6 +21,23 @@ export const TONES = {
 export const jobBadge = ({ state }) => badge(TONES[state], state);
 
 export const jobLink = (id, text = id) => h("a", { href: href("jobs", id) }, text);
+
+export const jobName = ({ id, subject }) => clipStart(subject ?? id, jobLink(id, subject));
+
+/** A task's arguments without their wrapper. The rest stays as stored, so a search finds what is shown. */
+export function argumentsOf({ arguments: text = "", arguments_cut: cut }) {
+  const shown = text.slice(0, MOST_CHARACTERS + 1);
+  if (cut || shown.length > MOST_CHARACTERS) return `${shown.replace(/^\{"kwargs":/, "")}…`;
+  try {
+    const names = Object.keys(JSON.parse(text)).join();
+    if (names === "kwargs" || names === "args") return text.replace(/^\{"\w+":(.*)\}$/s, "$1");
+  } catch {
+    // A job's body need not be JSON.
+  }
+  return text;
+}
+
+const MOST_CHARACTERS = 300;
 
 /** A link to a job, by its subject if it is among the `known`. */
 export const linkAmong = (known, id) => jobLink(id, known.find((job) => job.id === id)?.subject);
@@ -52,6 +69,10 @@ export function standing(job, known) {
   return job.error?.split("\n")[0] || time(job.finished_at_ms);
 }
 
+/** What a retry or redrive did to the steps that the failures had canceled; the end of a sentence. */
+export const outcomeOfRetry = (restored, canceled) =>
+  (restored ? `, ${counted(restored, "step")} restored` : "") + (canceled ? `, ${counted(canceled, "step")} still canceled` : "");
+
 const SHOWN = 6; // jobs of a step
 
 // The lowest give a step its colour, and are those shown of a large one. Jobs that wait have 0.
@@ -65,7 +86,7 @@ export function steps(jobs, chosen) {
     h(
       "li.target",
       { key: job.id, "aria-current": job === chosen && "true" },
-      h("div.clip", jobLink(job.id, job.subject)),
+      jobName(job),
       jobBadge(job),
       h("p.quiet", h("span", job.queue), " · ", standing(job, jobs)),
       progress(job),

@@ -7,7 +7,7 @@ import { act, dialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { form } from "./form.js";
 import { count, counted, time } from "./format.js";
-import { jobLink } from "./jobs.js";
+import { jobLink, outcomeOfRetry } from "./jobs.js";
 import { href } from "./page.js";
 import { tell } from "./parts.js";
 import { filled } from "./send.js";
@@ -86,9 +86,9 @@ export function deeds(queue, messages) {
       done: "Canceled",
     })),
     deed("Redrive", those("dead_lettered"), (seq_numbers, said) => ({
-      text: `${said} will be delivered again.${ofJobs(" Jobs that were canceled by its failure stay canceled.")}`,
+      text: `${said} will be delivered again.${ofJobs(" Jobs that were canceled by its failure stay canceled; Retry on the job's page restores them.")}`,
       request: request("AdminService/Redrive", { queue, seq_numbers }),
-      done: ({ moved }) => `${count(moved)} redriven`,
+      done: redriven,
     })),
     deed("Purge", those("dead_lettered"), (seq_numbers, said) => ({
       text: `${said} will be deleted permanently.`,
@@ -112,9 +112,11 @@ export async function redrive(queue) {
     text: `${counted(number, "dead letter")} will be delivered again, from ${asked.body.target ?? queue}.`,
     button: `Redrive ${count(number)}`,
     request: asked,
-    done: ({ moved }) => `${count(moved)} redriven`,
+    done: redriven,
   });
 }
+
+const redriven = ({ moved, still_canceled = [] }) => `${count(moved)} redriven${outcomeOfRetry(0, still_canceled.length)}`;
 
 /** Delete the dead letters of a queue, all or some of them. */
 export async function purge(queue) {

@@ -17,6 +17,9 @@ export const STATES = {
 
 export const badge = (state, text = STATES[state] ?? state) => h(`span.badge.${state}`, text);
 
+/** A dotted name on one line. If it is too long, it loses its beginning, which other names share. */
+export const clipStart = (name, content = name, tag = "div") => h(`${tag}.clip.start`, { title: name }, h("bdi", content));
+
 /** The head of a page, with what can be done there. */
 export const heading = (title, ...actions) =>
   h("header.heading", h("h1", title), h("div.actions", actions));

@@ -31,6 +31,22 @@ export const ranges = (page) =>
 
 const HISTORY = { active: "active", locked: "locked", scheduled: "scheduled", deferred: "deferred", dead_lettered: "dead_letters" };
 
+/** A broker's start splits a minute into two short samples. Each shares the rate of the sample before
+ * it, since a few seconds without traffic say nothing about a minute. */
+function perMinute(at, counts, interval) {
+  const periods = [];
+  return counts
+    .map((number, index) => {
+      const length = index ? at[index] - at[index - 1] : interval;
+      if (length >= 0.9 * interval) periods.push({ number: 0, length: 0 });
+      const period = periods.at(-1);
+      period.number += number;
+      period.length += length;
+      return period;
+    })
+    .map(({ number, length }) => (number * 60000) / (length < 1.1 * interval ? interval : length));
+}
+
 /** Charts of what `recall` has kept, as far back as the query says. `latest` are the counts of now, of
  * those states that shall be shown. */
 export function charts(page, latest) {
@@ -39,11 +55,10 @@ export function charts(page, latest) {
   const first = (kept.at_ms ?? []).findIndex((at) => at >= from);
   const of = (name) => (first < 0 ? [] : kept[name].slice(first));
   const at = of("at_ms");
-  const minutes = kept.interval_ms / 60000;
   // What was counted in a minute was so from its beginning on.
   const during = (values) => [...values.slice(0, 1), ...values];
   const minute = during(at).map((time, index) => (index ? time : time - kept.interval_ms));
-  const rate = (name) => during(of(name)).map((number) => number / minutes);
+  const rate = (name) => during(perMinute(at, of(name), kept.interval_ms));
   const line = (name, tone, values) => ({ name, tone, values });
   const live = [...at, now()];
   const span = { from: Math.min(minute[0] ?? now(), now() - SHORTEST), to: now() };

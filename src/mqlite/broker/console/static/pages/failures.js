@@ -6,7 +6,7 @@ import { h } from "../dom.js";
 import { count, time } from "../format.js";
 import { jobLink } from "../jobs.js";
 import { href } from "../page.js";
-import { card, countedAt, empty, facts, heading } from "../parts.js";
+import { card, clipStart, countedAt, empty, facts, heading } from "../parts.js";
 import { filled } from "../send.js";
 import { table } from "../table.js";
 
@@ -61,7 +61,7 @@ const COLUMNS = [
       h("div.clip.quiet", group.location ? h("code", group.location) : h("small", group.error.split("\n")[0])),
     ],
   },
-  { name: "task", label: "Task", width: "22%", value: ({ task, queue }) => `${task} ${queue}`, cell: ({ task, queue }) => [h("div.clip", task), h("div.clip", h("small", queue))] },
+  { name: "task", label: "Task", width: "22%", value: ({ task, queue }) => `${task} ${queue}`, cell: ({ task, queue }) => [clipStart(task), h("div.clip", h("small", queue))] },
   { name: "dead", label: "Dead", number: true, value: ({ dead }) => dead, cell: ({ dead }) => count(dead) },
   { name: "retrying", label: "Retrying", number: true, value: ({ retrying }) => retrying, cell: ({ retrying }) => count(retrying) },
   { name: "first", label: "First", wide: true, value: ({ first_at_ms }) => first_at_ms, cell: ({ first_at_ms }) => time(first_at_ms) },

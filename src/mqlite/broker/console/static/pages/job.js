@@ -3,11 +3,11 @@
 import { request } from "../api.js";
 import { loadAttempts, numbered, timeline, workerLink } from "../attempts.js";
 import { body } from "../content.js";
-import { dialog } from "../dialog.js";
+import { act, dialog } from "../dialog.js";
 import { h } from "../dom.js";
 import { form } from "../form.js";
 import { count, time } from "../format.js";
-import { jobBadge, linkAmong, progress, standing, steps } from "../jobs.js";
+import { jobBadge, linkAmong, outcomeOfRetry, progress, standing, steps } from "../jobs.js";
 import { deeds, lookUp, why } from "../messages.js";
 import { href } from "../page.js";
 import { card, copyable, empty, facts, heading, notice, tell } from "../parts.js";
@@ -43,7 +43,8 @@ export const job = {
     return [
       heading(
         job.subject ?? job.id,
-        message && deeds(job.queue, [message]).filter(({ key }) => key === "Deliver now" || key === "Redrive"),
+        message && deeds(job.queue, [message]).filter(({ key }) => key === "Deliver now"),
+        canRetry(page.data) && h("button.primary", { type: "button", onclick: () => retry(job, workflow) }, "Retry"),
         !job.finished_at_ms && h("button", { type: "button", onclick: () => cancel(job, workflow) }, "Cancel job"),
       ),
       h("p", jobBadge(job), " ", held ? why(job.queue, message) : standing(job, workflow)),
@@ -54,7 +55,7 @@ export const job = {
       job.error?.includes("\n") && job.error !== attempts.at(-1)?.error && card("Error", h("pre", job.error)),
       workflow.length > 1 && drawn(page.data),
       timeline(attempts),
-      message && body(page, message),
+      message ? body(page, message) : job.arguments && card("Arguments", h("pre.short", { tabindex: 0 }, job.arguments, job.arguments_cut && "…")),
     ];
   },
 };
@@ -90,6 +91,26 @@ const drawn = ({ job, workflow }) =>
     steps(workflow, job),
     h("div.actions", h("a.button", { href: href("jobs", { workflow: job.id }) }, "List its jobs")),
   );
+
+/** A step that a failure canceled can be retried by itself once the job before it runs again. */
+function canRetry({ job, workflow, message }) {
+  if (job.state === "failed") return Boolean(message);
+  const before = workflow.filter(({ id }) => job.after?.includes(id));
+  return job.state === "canceled" && isCanceledStep(job) && before.every(({ state }) => state !== "failed" && state !== "canceled");
+}
+
+const isCanceledStep = ({ state, error = "" }) => state === "canceled" && error.startsWith("it comes after job ");
+
+function retry({ id, step = 0 }, workflow) {
+  const followed = workflow.some((each) => each.step > step && isCanceledStep(each));
+  return act({
+    title: "Retry this job",
+    text: `It runs again now.${followed ? " The steps that its failure canceled are restored, and run after it." : ""}`,
+    button: "Retry",
+    request: request("AdminService/RetryJob", { id }),
+    done: ({ restored = [], still_canceled = [] }) => `Retried${outcomeOfRetry(restored.length, still_canceled.length)}`,
+  });
+}
 
 function cancel({ id, step = 0 }, workflow) {
   const followed = workflow.some((each) => each.step > step && !each.finished_at_ms);

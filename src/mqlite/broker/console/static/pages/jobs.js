@@ -1,19 +1,20 @@
-// All jobs, or those of a queue, state, task, error or workflow; the newest first.
+// All jobs, or those of a queue, state, task, error, argument or workflow; the newest first.
 
 import { request } from "../api.js";
 import { actionsFor, bulkButtons } from "../bulk.js";
 import { h } from "../dom.js";
 import { count, time } from "../format.js";
-import { jobBadge, jobLink, standing, TONES } from "../jobs.js";
+import { argumentsOf, jobBadge, jobLink, jobName, standing, TONES } from "../jobs.js";
 import { href } from "../page.js";
-import { card, copies, empty, heading, notice, tabs } from "../parts.js";
+import { card, copies, countedAt, empty, heading, notice, tabs } from "../parts.js";
 import { filled } from "../send.js";
 import { table } from "../table.js";
 
 const PAGE = 50;
+const OTHER = "(other)";
 
-const wanted = ({ query: { queue, state, workflow, task, error, before } }) =>
-  request("QueueService/FindJobs", { ...filled({ queue, state, workflow, task, error, before_seq: Number(before) }), limit: PAGE });
+const wanted = ({ query: { queue, state, workflow, task, error, arguments: text, before } }) =>
+  request("QueueService/FindJobs", { ...filled({ queue, state, workflow, task, error, arguments: text, before_seq: Number(before) }), limit: PAGE });
 
 export const jobs = {
   name: "Jobs",
@@ -22,20 +23,23 @@ export const jobs = {
   async load(page) {
     const { method, body } = wanted(page);
     try {
-      const { jobs, next_before_seq } = await page.ask(method, body);
-      return { found: jobs, next: next_before_seq > 0 && next_before_seq };
+      const counting = page.ask("AdminService/ListTaskStats", { window_ms: 1 });
+      const [{ jobs, next_before_seq }, { tasks }] = await Promise.all([page.ask(method, body), counting]);
+      return { found: jobs, next: next_before_seq > 0 && next_before_seq, tasks };
     } catch (problem) {
       if (problem.status !== 400) throw problem;
       return { problem: problem.message };
     }
   },
   view(page) {
-    const { state = "", queue, workflow, task, error, before } = page.query;
-    const { found, next, problem } = page.data;
+    const { state = "", queue, workflow, task, error, arguments: text, before } = page.query;
+    const { found, next, problem, tasks } = page.data;
+    const counts = countsOf(tasks, page.query);
     const other = (changes) => page.href({ before: undefined, ...changes });
     const filter = filled({ queue, workflow, task, error });
-    const narrowed = Object.keys(filter).length > 0;
-    const tools = (state || narrowed) && (found?.length || next) && bulkButtons(actionsFor(state), { ...filter, jobs_only: true, states: state ? [state] : [] }, "job");
+    const narrowed = Object.keys(filter).length > 0 || Boolean(text);
+    // Bulk actions cannot filter by arguments, so they would change more jobs than are listed.
+    const tools = !text && (state || narrowed) && (found?.length || next) && bulkButtons(actionsFor(state), { ...filter, jobs_only: true, states: state ? [state] : [] }, "job");
     const nothing =
       state || narrowed || before
         ? empty("Nothing found", next ? "There are older jobs to search." : "No job matches. Finished jobs are kept for a day, by default.")
@@ -44,13 +48,13 @@ export const jobs = {
       heading("Jobs"),
       card(
         null,
-        tabs("State", state, ["", ...Object.keys(TONES)].map((each) => [each, each || "All", null, other({ state: each })])),
+        tabs("State", state, ["", ...Object.keys(TONES)].map((each) => [each, each || "All", counts && (counts[each] ?? 0), other({ state: each })])),
         h(
           "div.tools",
           search(page.query, other),
-          Object.entries(filled({ queue, task, error })).map(([name, value]) => h("p.filter", { key: name }, `${SEARCHES[name]}: `, h("b", value))),
+          Object.entries(filled({ queue, task, error, arguments: text })).map(([name, value]) => h("p.filter", { key: name }, `${SEARCHES[name]}: `, h("b", value))),
           workflow && h("p", "In the workflow of ", jobLink(workflow)),
-          narrowed && h("a", { href: other({ queue: "", workflow: "", task: "", error: "" }) }, "Clear"),
+          narrowed && h("a", { href: other({ queue: "", workflow: "", task: "", error: "", arguments: "" }) }, "Clear"),
         ),
         problem ? notice("bad", problem) : table(page, { rows: found, key: ({ id }) => id, columns: columns(found, other), tools: tools || undefined, empty: nothing, label: "Jobs" }),
         h(
@@ -58,14 +62,29 @@ export const jobs = {
           before && h("a.button", { href: other({}) }, "First page"),
           next && h("a.button", { href: page.href({ before: next }) }, found.length ? "Next page" : "Search on"),
           copies(() => wanted(page)),
+          counts && countedAt(tasks[0]),
         ),
       ),
     ];
   },
 };
 
+/** The jobs in each state, and under "" in all. Null for a filter that only a search can apply. */
+function countsOf(tasks, { queue, task, workflow, error, arguments: text }) {
+  if (!tasks || workflow || error || text || tasks.some(({ job_counts }) => !job_counts)) return null;
+  const matching = tasks.filter((each) => (!queue || each.queue === queue) && (!task || each.task === task));
+  // Beyond a limit, tasks and then queues are counted together.
+  if (tasks.some((each) => (queue && each.queue === OTHER) || (task && !matching.length && each.task === OTHER))) return null;
+  const counts = { "": 0 };
+  for (const [state, number] of matching.flatMap(({ job_counts }) => Object.entries(job_counts))) {
+    counts[state] = (counts[state] ?? 0) + number;
+    counts[""] += number;
+  }
+  return counts;
+}
+
 // Each search adds to the filter.
-const SEARCHES = { queue: "Queue", task: "Task", error: "Error", id: "Job id" };
+const SEARCHES = { queue: "Queue", task: "Task", arguments: "Arguments", error: "Error", id: "Job id" };
 
 function search({ queue }, other) {
   const submit = (event) => {
@@ -84,9 +103,10 @@ function search({ queue }, other) {
 
 const columns = (found, other) =>
   [
-    { label: "Job", width: "27%", cell: ({ id, subject }) => h("div.clip", jobLink(id, subject), subject && [" ", h("small.wide", id)]) },
-    { label: "Queue", wide: true, width: "13%", cell: ({ queue }) => h("div.clip", h("a.quiet", { href: other({ queue }) }, queue)) },
-    { label: "State", width: "43%", cell: (job) => h("p.clip", jobBadge(job), " ", h("small", standing(job, found))) },
+    { label: "Job", width: "26%", cell: (job) => [jobName(job), job.subject && h("div.clip.wide", h("small", job.id))] },
+    found.some(argumentsOf) && { label: "Arguments", width: "22%", cell: (job) => h("code.arguments.quiet", { title: argumentsOf(job) }, argumentsOf(job)) },
+    { label: "Queue", wide: true, width: "10%", cell: ({ queue }) => h("div.clip", h("a.quiet", { href: other({ queue }) }, queue)) },
+    { label: "State", width: "26%", cell: (job) => [jobBadge(job), h("p.clip", h("small", standing(job, found)))] },
     { label: "Enqueued", wide: true, cell: ({ enqueued_at_ms }) => time(enqueued_at_ms) },
     { label: "Attempts", wide: true, number: true, cell: ({ attempts }) => count(attempts ?? 0) },
-  ].map((column) => ({ ...column, name: column.label, plain: true }));
+  ].filter(Boolean).map((column) => ({ ...column, name: column.label, plain: true }));

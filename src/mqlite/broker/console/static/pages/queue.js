@@ -7,7 +7,7 @@ import { act } from "../dialog.js";
 import { h } from "../dom.js";
 import { count, counted, time } from "../format.js";
 import { href } from "../page.js";
-import { badge, card, copies, empty, heading, notice, STATES, switcher, tabs } from "../parts.js";
+import { badge, card, clipStart, copies, empty, heading, notice, STATES, switcher, tabs } from "../parts.js";
 import { charts, ranges, recall } from "../past.js";
 import { deeds, preview, purge, redrive, why } from "../messages.js";
 import { receive } from "../receive.js";
@@ -186,7 +186,7 @@ const columns = (queue, found, state) => [
     label: "Content",
     plain: true,
     width: "45%",
-    cell: (message) => h("div.clip", message.subject && [h("span", message.subject), " "], h("span.quiet.mono", preview(message))),
+    cell: (message) => h("div.clip", message.subject && [clipStart(message.subject, message.subject, "span"), " "], h("span.quiet.mono", preview(message))),
   },
   found.some(({ group_id }) => group_id) && { name: "group", label: "Group", plain: true, wide: true, width: "12%", cell: ({ group_id }) => h("div.clip", group_id) },
   { name: "state", label: state ? "Why" : "State", plain: true, width: "30%", cell: (message) => h("div.clip", !state && [badge(message.state), " "], h("small", why(queue, message))) },

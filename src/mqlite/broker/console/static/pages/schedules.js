@@ -4,7 +4,7 @@ import { can, request } from "../api.js";
 import { act, perform } from "../dialog.js";
 import { h } from "../dom.js";
 import { duration, inZone, time } from "../format.js";
-import { href } from "../page.js";
+import { href, redraw } from "../page.js";
 import { badge, card, empty, facts, heading } from "../parts.js";
 import { createSchedule, editSchedule } from "../schedule.js";
 import { table } from "../table.js";
@@ -44,6 +44,7 @@ const columns = (page) => [
   },
   { name: "queue", label: "Sends to", value: ({ queue }) => queue, cell: ({ queue }) => target(page, queue) },
   { name: "cron", label: "Times", plain: true, wide: true, value: ({ cron }) => cron, cell: ({ cron, timezone = "UTC" }) => [h("code", cron), " ", h("small", timezone)] },
+  { name: "last", label: "Last run", plain: true, cell: (schedule) => lastRun(page, schedule) },
   {
     name: "next",
     label: "Next run",
@@ -52,7 +53,36 @@ const columns = (page) => [
   },
 ];
 
-const OUTCOMES = { running: "info", queued: "info", completed: "good", skipped: "warn", failed: "bad" };
+const OUTCOMES = { running: "info", queued: "info", completed: "good", skipped: "warn", failed: "bad", canceled: "canceled" };
+
+const READ_EVERY_MS = 4000, MS_FOR_EACH = 300;
+
+/** Only the schedules that are drawn are requested, and less often when there are many. */
+function lastRun(page, schedule) {
+  const known = page.part("last runs");
+  const entry = (known[schedule.id] ??= { at: -Infinity });
+  const old = performance.now() - entry.at > Math.max(READ_EVERY_MS, MS_FOR_EACH * Object.keys(known).length);
+  if (!entry.busy && entry.data !== page.data && (old || entry.next !== schedule.next_run_at_ms)) {
+    Object.assign(entry, { busy: true, data: page.data });
+    loadLastRun(page, schedule)
+      .then((run) => Object.assign(entry, { run, at: performance.now(), next: schedule.next_run_at_ms }), () => {}) // the next renewal retries
+      .finally(() => ((entry.busy = false), redraw()));
+  }
+  if (!entry.run) return h("span.quiet", entry.run === null ? "never" : "…");
+  const { scheduled_for_ms, status, error } = entry.run;
+  return [time(scheduled_for_ms), " ", h("span", { title: error }, badge(OUTCOMES[status], status))];
+}
+
+/** A run counts as completed however its message ended, so a job's own state is shown. */
+async function loadLastRun(page, { queue, name, job }) {
+  const { runs: [run = null] } = await page.ask("AdminService/ScheduleRuns", { queue, name, limit: 1 });
+  if (!job || run?.status !== "completed") return run;
+  const { state, error } = await page.ask("QueueService/GetJob", { id: run.message_id }).catch((problem) => {
+    if (problem.status !== 404) throw problem;
+    return {};
+  });
+  return state === "failed" || state === "canceled" ? { ...run, status: state, error } : run;
+}
 
 export const schedule = {
   path: "schedules/:queue/:name",

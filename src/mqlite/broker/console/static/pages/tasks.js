@@ -4,7 +4,7 @@ import { can } from "../api.js";
 import { h } from "../dom.js";
 import { brief, count, duration, readDuration } from "../format.js";
 import { href } from "../page.js";
-import { card, countedAt, empty, heading, switcher } from "../parts.js";
+import { card, clipStart, countedAt, empty, heading, switcher } from "../parts.js";
 import { table } from "../table.js";
 
 const WINDOWS = ["5m", "1h", "24h", "7d"];
@@ -40,7 +40,7 @@ const TASK = {
   cell({ task, queue }) {
     const name = task || "(no subject)";
     const target = task ? href("jobs", { queue, task }) : href("queues", queue);
-    return [h("div.clip", can("manage") && task !== "(other)" ? h("a", { href: target }, name) : name), h("div.clip", h("small", queue))];
+    return [clipStart(name, can("manage") && task !== "(other)" ? h("a", { href: target }, name) : name), h("div.clip", h("small", queue))];
   },
 };
 

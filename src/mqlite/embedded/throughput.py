@@ -1,0 +1,123 @@
+"""Combines this process's counters with what the database shows of all processes' traffic.
+
+The counters are exact, but begin when the queue is opened, and on a server they miss other processes.
+The rows of `engine/activity/traffic.py` and the workers' reports cover all processes, but not every
+message. Each source is therefore a lower bound, and a queue's count is the largest of them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final
+
+from mqlite.embedded.stats_history import EVENTS, INTERVAL_MS, KEPT, Counts
+
+if TYPE_CHECKING:
+    from mqlite.engine.activity.traffic import Position, Traffic
+
+_GONE: Final = 0
+"""Stands for the id of any deleted queue."""
+
+_Key = tuple[int, str]
+"""A queue's id and a column."""
+_Sources = dict[str, Counter[_Key]]
+
+
+class Throughput:
+    """One thread at a time."""
+
+    def __init__(self, counted_since: int) -> None:
+        self.position: Position | None = None
+        self._counted_since = counted_since
+        self._counted: Counter[_Key] | None = None
+        self._ahead: _Sources = {}
+        """By source, how much of the last sample it has yet to count."""
+
+    @property
+    def has_begun(self) -> bool:
+        return self._counted is not None
+
+    def samples(
+        self,
+        now: int,
+        events: Mapping[int, Mapping[str, int]],
+        traffic: Traffic | None,
+        queues: Mapping[str, int],
+    ) -> dict[int, Counts]:
+        """The counts since the last call, by time. The last entry is for `now`; the first call also
+        returns each earlier minute since the oldest known traffic."""
+        first, stored = not self.has_begun, {}
+        if traffic:
+            # If the first reading failed, a later one holds a whole day, and only sets the position.
+            if first or self.position:
+                stored = _by_time(traffic, queues, now, first)
+            self.position = traffic.position
+        earlier = range(min(stored, default=now), now, INTERVAL_MS)
+        found = {at: self._largest(stored.get(at, {})) for at in earlier}
+        own = self._growth(events)
+        if first and now - self._counted_since > 2 * INTERVAL_MS:
+            own.clear()  # these events did not all happen in the last minute
+        for at, counts in found.items():
+            if at > self._counted_since:
+                own -= counts
+        found[now] = self._largest({**stored.get(now, {}), "counters": own})
+        return {at: _by_queue(counts) for at, counts in found.items()}
+
+    def _growth(self, events: Mapping[int, Mapping[str, int]]) -> Counter[_Key]:
+        before: Counter[_Key] = Counter()
+        for (queue, column), number in (self._counted or {}).items():
+            before[queue if queue in events else _GONE, column] += number
+        self._counted = Counter(
+            {
+                (queue, column): sum(counts[event] for event in summed)
+                for queue, counts in events.items()
+                for column, summed in EVENTS.items()
+            }
+        )
+        return self._counted - before
+
+    def _largest(self, sources: _Sources) -> Counter[_Key]:
+        """A worker reports a moment after its completion, which may be in the next minute. So a source
+        that was behind in one sample first catches up in the next."""
+        new = {name: counts - self._ahead.get(name, Counter()) for name, counts in sources.items()}
+        largest: Counter[_Key] = Counter()
+        for counts in new.values():
+            largest |= counts
+        self._ahead = {"workers": largest - new.get("workers", Counter())}
+        for queue in {queue for queue, _ in largest}:
+            if not (self._counted and self._counted[queue, "delivered"]):
+                ended = largest[queue, "completed"] + largest[queue, "failed"]
+                largest[queue, "delivered"] = ended
+        return largest
+
+
+def _by_time(
+    traffic: Traffic, queues: Mapping[str, int], now: int, by_minute: bool
+) -> dict[int, _Sources]:
+    """Each count goes to the end of its minute, or to `now`."""
+    found: dict[int, _Sources] = defaultdict(lambda: defaultdict(Counter))
+    live = {*queues.values()}
+
+    def add(start: int, source: str, queue: int, column: str, number: int) -> None:
+        at = min(start + INTERVAL_MS, now) if by_minute else now
+        if number and at > now - KEPT * INTERVAL_MS:
+            found[at][source][queue if queue in live else _GONE, column] += number
+
+    rows = {"enqueued": traffic.sent, "completed": traffic.completed, "failed": traffic.failed}
+    for column, minutes in rows.items():
+        for start, counts in minutes.items():
+            for queue, number in counts.items():
+                add(start, "rows", queue, column, number)
+    for start, name, succeeded, failed in traffic.attempts:
+        add(start, "workers", queues.get(name, _GONE), "completed", succeeded)
+        add(start, "workers", queues.get(name, _GONE), "failed", failed)
+    return dict(found)
+
+
+def _by_queue(counts: Counter[_Key]) -> Counts:
+    found: dict[int, Counter[str]] = defaultdict(Counter)
+    for (queue, column), number in counts.items():
+        if number:
+            found[queue][column] = number
+    return dict(found)

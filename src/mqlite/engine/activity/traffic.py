@@ -1,0 +1,133 @@
+"""Counts recent sends, completions and failures from the rows that they leave, whichever process made them.
+
+Nothing is written for this. A job's row and a waiting message record when they were sent, and each
+completion has a receipt for 30 minutes. Only the newest rows are read, so the counts are lower bounds.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from typing import Final, NamedTuple
+
+from mqlite.engine.activity import task_history
+from mqlite.engine.state.receipts import LIFETIME_MS
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import Statement, Steps, operation
+
+MAX_ROWS: Final = 200_000
+"""How many rows of each table are read."""
+MINUTE: Final = 60_000
+
+SELECT_JOBS: Final = Sql.no_lock(f"""
+    SELECT queue_id, enqueued_at / {MINUTE}, count(*), max(seq) FROM (
+        SELECT seq, queue_id, enqueued_at FROM mqlite_jobs
+         WHERE seq > ? ORDER BY seq DESC LIMIT ?) AS newest
+     GROUP BY 1, 2
+""")
+SELECT_MESSAGES: Final = Sql.no_lock(f"""
+    SELECT queue_id, enqueued_at / {MINUTE}, count(*), max(seq) FROM (
+        SELECT seq, queue_id, enqueued_at, job_id FROM mqlite_messages
+         WHERE seq > ? ORDER BY seq DESC LIMIT ?) AS newest
+     WHERE job_id = '' GROUP BY 1, 2
+""")
+SELECT_FAILURES: Final = Sql.no_lock(f"""
+    SELECT queue_id, failed_at / {MINUTE}, count(*), max(id) FROM (
+        SELECT id, failed_at, coalesce(
+                   (SELECT m.queue_id FROM mqlite_messages AS m WHERE m.seq = f.seq),
+                   (SELECT j.queue_id FROM mqlite_jobs AS j WHERE j.seq = f.seq), 0) AS queue_id
+          FROM (SELECT id, seq, failed_at, rejected FROM mqlite_failures
+                 WHERE id > ? ORDER BY id DESC LIMIT ?) AS f
+         WHERE rejected IN (0, 1)) AS newest
+     GROUP BY 1, 2
+""")
+# A completion's digest is the queue's id, a space (?5) and the token. Other digests have 16 bytes.
+_QUEUE: Final = " ".join(
+    f"WHEN substr(digest, {digits + 1}, 1) = ?5 THEN substr(digest, 1, {digits})"
+    for digits in range(1, 13)
+)
+SELECT_RECEIPTS: Final = Sql.no_lock(f"""
+    SELECT queue, (expires_at - {LIFETIME_MS}) / {MINUTE}, count(*),
+           count(CASE WHEN expires_at = ?2 THEN 1 END),
+           count(CASE WHEN seq > ?3 AND job IS NULL THEN 1 END), max(seq) FROM (
+        SELECT seq, expires_at, CASE {_QUEUE} END AS queue,
+               (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = newest.seq) AS job
+          FROM (SELECT seq, digest, expires_at FROM mqlite_receipts
+                 ORDER BY seq DESC LIMIT ?4) AS newest
+         WHERE expires_at BETWEEN ?1 AND ?2 AND length(digest) > 16) AS completions
+     GROUP BY 1, 2
+""")
+
+ByMinute = defaultdict[int, Counter[int]]
+"""Counts by the start of a minute, and then by a queue's id."""
+
+
+class Position(NamedTuple):
+    """Where one reading ended, so that the next counts only what is new."""
+
+    at: int
+    seq: int
+    failure_id: int
+    completed_then: Counter[int]
+    """By queue, the completions that were counted in the millisecond `at`."""
+    attempts: dict[task_history.TaskKey, tuple[int, int]]
+    """Each task's total of successful and of failed attempts."""
+
+
+class Traffic(NamedTuple):
+    sent: ByMinute
+    completed: ByMinute
+    failed: ByMinute
+    attempts: list[task_history.Attempts]
+    position: Position
+
+
+@operation(reads=True)
+def since(last: Position | None, start: int, now: int) -> Steps[Traffic]:
+    """What happened after the `last` reading; without one, what is still known since `start`."""
+    after, failure_id = (last.seq, last.failure_id) if last else (0, 0)
+    expiries = (last.at if last else start) + LIFETIME_MS, now + LIFETIME_MS
+    # Receipts come first, so a message that is completed meanwhile is not counted twice.
+    receipts, failures, *stored = yield (
+        Statement(SELECT_RECEIPTS, (*expiries, after, MAX_ROWS, b" ")),
+        Statement(SELECT_FAILURES, (failure_id, MAX_ROWS)),
+        Statement(SELECT_JOBS, (after, MAX_ROWS)),
+        Statement(SELECT_MESSAGES, (after, MAX_ROWS)),
+    )
+    sent: ByMinute = defaultdict(Counter)
+    completed: ByMinute = defaultdict(Counter)
+    completed_now: Counter[int] = Counter()
+    for queue, minute, number, just_now, new_messages, seq in receipts:
+        if queue is not None and bytes(queue).isdigit():
+            queue_id, after = int(bytes(queue)), max(after, seq)
+            completed[minute * MINUTE][queue_id] += number
+            completed_now[queue_id] += just_now
+            # The time of its send is gone with a plain message, so its completion stands in.
+            sent[minute * MINUTE][queue_id] += new_messages
+    if last:
+        completed[last.at - last.at % MINUTE] -= last.completed_then
+    for queue_id, minute, number, seq in (row for rows in stored for row in rows):
+        sent[minute * MINUTE][queue_id] += number
+        after = max(after, seq)
+    failed: ByMinute = defaultdict(Counter)
+    for queue_id, minute, number, newest in failures:
+        failed[minute * MINUTE][queue_id] += number
+        failure_id = max(failure_id, newest)
+    totals = {
+        (each.queue, each.task): (each.succeeded, each.failed)
+        for each in (yield from task_history.totals().start())
+    }
+    if last:
+        attempts = [_growth(key, now, total, last) for key, total in totals.items()]
+    else:
+        attempts = yield from task_history.by_minute(start, now)
+    position = Position(now, after, failure_id, completed_now, totals)
+    return Traffic(sent, completed, failed, attempts, position)
+
+
+def _growth(
+    key: task_history.TaskKey, now: int, total: tuple[int, int], last: Position
+) -> task_history.Attempts:
+    succeeded, failed = last.attempts.get(key, (0, 0))
+    return task_history.Attempts(
+        now, key[0], max(total[0] - succeeded, 0), max(total[1] - failed, 0)
+    )
