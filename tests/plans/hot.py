@@ -547,7 +547,6 @@ _REORDER: Final = "reconfiguring across the strict boundary rewrites every live 
 
 COLD: Final[dict[str, str]] = {
     "run_counts.COUNT_RECENT": "once a scrape, the runs of the last hour by their indexes",
-    "task_history.SELECT_BETWEEN": "once in a process, for the history before its start",
     "traffic.SELECT_FAILURES": "once a minute, a bounded number of the newest rows",
     "traffic.SELECT_JOBS": "once a minute, a bounded number of the newest rows",
     "traffic.SELECT_MESSAGES": "once a minute, a bounded number of the newest rows",

@@ -35,7 +35,7 @@ _GAUGES: Final = {
 """What there was, and the state that it was in."""
 _UNKNOWN: Final = -1
 
-Counts = Mapping[int, Mapping[str, int]]
+EventsByQueue = Mapping[int, Mapping[str, int]]
 """The events of one sample, by a queue's id and the column."""
 Writes = tuple[int, float]
 """How many there were, and how many seconds they took."""
@@ -62,7 +62,7 @@ class Past:
         self,
         now: int,
         found: inventory.Inventory | None,
-        counts: Mapping[int, Counts],
+        counts: Mapping[int, EventsByQueue],
         writes: Writes,
     ) -> None:
         """Remember what queues hold `now` (None if that is unknown), and the counts of each time up

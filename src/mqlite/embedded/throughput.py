@@ -11,26 +11,26 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
-from mqlite.embedded.stats_history import EVENTS, INTERVAL_MS, KEPT, Counts
+from mqlite.embedded.stats_history import EVENTS, INTERVAL_MS, KEPT, EventsByQueue
 
 if TYPE_CHECKING:
-    from mqlite.engine.activity.traffic import Position, Traffic
+    from mqlite.engine.activity.traffic import Traffic, TrafficPosition
 
 _GONE: Final = 0
 """Stands for the id of any deleted queue."""
 
-_Key = tuple[int, str]
+_QueueColumn = tuple[int, str]
 """A queue's id and a column."""
-_Sources = dict[str, Counter[_Key]]
+_Sources = dict[str, Counter[_QueueColumn]]
 
 
 class Throughput:
     """One thread at a time."""
 
     def __init__(self, counted_since: int) -> None:
-        self.position: Position | None = None
+        self.position: TrafficPosition | None = None
         self._counted_since = counted_since
-        self._counted: Counter[_Key] | None = None
+        self._counted: Counter[_QueueColumn] | None = None
         self._ahead: _Sources = {}
         """By source, how much of the last sample it has yet to count."""
 
@@ -44,7 +44,7 @@ class Throughput:
         events: Mapping[int, Mapping[str, int]],
         traffic: Traffic | None,
         queues: Mapping[str, int],
-    ) -> dict[int, Counts]:
+    ) -> dict[int, EventsByQueue]:
         """The counts since the last call, by time. The last entry is for `now`; the first call also
         returns each earlier minute since the oldest known traffic."""
         first, stored = not self.has_begun, {}
@@ -64,8 +64,8 @@ class Throughput:
         found[now] = self._largest({**stored.get(now, {}), "counters": own})
         return {at: _by_queue(counts) for at, counts in found.items()}
 
-    def _growth(self, events: Mapping[int, Mapping[str, int]]) -> Counter[_Key]:
-        before: Counter[_Key] = Counter()
+    def _growth(self, events: Mapping[int, Mapping[str, int]]) -> Counter[_QueueColumn]:
+        before: Counter[_QueueColumn] = Counter()
         for (queue, column), number in (self._counted or {}).items():
             before[queue if queue in events else _GONE, column] += number
         self._counted = Counter(
@@ -77,11 +77,11 @@ class Throughput:
         )
         return self._counted - before
 
-    def _largest(self, sources: _Sources) -> Counter[_Key]:
+    def _largest(self, sources: _Sources) -> Counter[_QueueColumn]:
         """A worker reports a moment after its completion, which may be in the next minute. So a source
         that was behind in one sample first catches up in the next."""
         new = {name: counts - self._ahead.get(name, Counter()) for name, counts in sources.items()}
-        largest: Counter[_Key] = Counter()
+        largest: Counter[_QueueColumn] = Counter()
         for counts in new.values():
             largest |= counts
         self._ahead = {"workers": largest - new.get("workers", Counter())}
@@ -115,7 +115,7 @@ def _by_time(
     return dict(found)
 
 
-def _by_queue(counts: Counter[_Key]) -> Counts:
+def _by_queue(counts: Counter[_QueueColumn]) -> EventsByQueue:
     found: dict[int, Counter[str]] = defaultdict(Counter)
     for (queue, column), number in counts.items():
         if number:

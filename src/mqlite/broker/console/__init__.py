@@ -29,6 +29,7 @@ _POLICY: Final = (
     b" frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 )
 _SPARE: Final = re.compile(rb"^ *(?://.*\n|/\*(?:[^*]|\*(?!/))*\*/\n|\n)?", re.MULTILINE)
+_CSS_SPACES: Final = re.compile(rb"(?<=[{;:,]) | (?=[{}])")
 _SAFE: Final[tuple[Header, ...]] = (
     (b"content-security-policy", _POLICY),
     (b"x-content-type-options", b"nosniff"),
@@ -99,8 +100,11 @@ def _read() -> dict[str, bytes]:
 
 
 def _compact(name: str, content: bytes) -> bytes:
-    """Without indentation and comment lines. No string in these files spans lines."""
-    return _SPARE.sub(b"", content) if name.endswith((".js", ".css")) else content
+    """Without indentation and comment lines. No string in these files spans lines, and none in the
+    style sheet has a space next to punctuation."""
+    if name.endswith(".css"):
+        return _CSS_SPACES.sub(b"", _SPARE.sub(b"", content))
+    return _SPARE.sub(b"", content) if name.endswith(".js") else content
 
 
 def _kind(name: str) -> Header:

@@ -66,7 +66,7 @@ SELECT_IDLE_TASKS: Final = Sql.skip_locked("SELECT task_id FROM mqlite_tasks WHE
 DELETE_TASK: Final = Sql.write("DELETE FROM mqlite_tasks WHERE task_id = ?")
 
 
-class Attempts(NamedTuple):
+class MinuteAttempts(NamedTuple):
     """How many attempts ended in a queue, in the minute that begins at `start`."""
 
     start: int
@@ -170,7 +170,7 @@ def recent(window_ms: int) -> Steps[tuple[int, dict[TaskKey, tuple[TaskSample, i
     }
 
 
-def by_minute(start: int, now: int) -> Steps[list[Attempts]]:
+def by_minute(start: int, now: int) -> Steps[list[MinuteAttempts]]:
     """The attempts since `start`. Where only an hour's sum is kept, it is spread over its minutes."""
     exact_from = now - now % _HOUR - _KEPT_MS[_MINUTE] + _HOUR
     names, hours, minutes = yield (
@@ -195,7 +195,7 @@ def by_minute(start: int, now: int) -> Steps[list[Attempts]]:
         parts = span // _MINUTE
         for part in range(parts if any(sums) else 0):
             good, bad = ((total + part) // parts for total in sums)
-            found.append(Attempts(at + part * _MINUTE, queue, good, bad))
+            found.append(MinuteAttempts(at + part * _MINUTE, queue, good, bad))
     return found
 
 

@@ -61,7 +61,7 @@ ByMinute = defaultdict[int, Counter[int]]
 """Counts by the start of a minute, and then by a queue's id."""
 
 
-class Position(NamedTuple):
+class TrafficPosition(NamedTuple):
     """Where one reading ended, so that the next counts only what is new."""
 
     at: int
@@ -77,12 +77,12 @@ class Traffic(NamedTuple):
     sent: ByMinute
     completed: ByMinute
     failed: ByMinute
-    attempts: list[task_history.Attempts]
-    position: Position
+    attempts: list[task_history.MinuteAttempts]
+    position: TrafficPosition
 
 
 @operation(reads=True)
-def since(last: Position | None, start: int, now: int) -> Steps[Traffic]:
+def since(last: TrafficPosition | None, start: int, now: int) -> Steps[Traffic]:
     """What happened after the `last` reading; without one, what is still known since `start`."""
     after, failure_id = (last.seq, last.failure_id) if last else (0, 0)
     expiries = (last.at if last else start) + LIFETIME_MS, now + LIFETIME_MS
@@ -120,14 +120,14 @@ def since(last: Position | None, start: int, now: int) -> Steps[Traffic]:
         attempts = [_growth(key, now, total, last) for key, total in totals.items()]
     else:
         attempts = yield from task_history.by_minute(start, now)
-    position = Position(now, after, failure_id, completed_now, totals)
+    position = TrafficPosition(now, after, failure_id, completed_now, totals)
     return Traffic(sent, completed, failed, attempts, position)
 
 
 def _growth(
-    key: task_history.TaskKey, now: int, total: tuple[int, int], last: Position
-) -> task_history.Attempts:
+    key: task_history.TaskKey, now: int, total: tuple[int, int], last: TrafficPosition
+) -> task_history.MinuteAttempts:
     succeeded, failed = last.attempts.get(key, (0, 0))
-    return task_history.Attempts(
+    return task_history.MinuteAttempts(
         now, key[0], max(total[0] - succeeded, 0), max(total[1] - failed, 0)
     )

@@ -54,7 +54,7 @@ export function standing(job, known) {
     case "scheduled":
       return [job.attempts ? "will be retried " : "due ", time(job.due_at_ms)];
     case "blocked":
-      return `waits for ${counted(job.waiting_for, "job")}`;
+      return `waits for ${job.waiting_for ? counted(job.waiting_for, "job") : "a signal"}`;
     case "limited":
       return ["waits for a slot under the limit of ", h("b", job.limit_key)];
     case "queued":

@@ -52,7 +52,7 @@ export function why(queue, { hold, job_id, failure_count, dead_letter_reason, de
     case "deferred":
       return "deferred until it is received by number";
     case "blocked":
-      return [jobLink(job_id, "its job"), " waits for other jobs"];
+      return [jobLink(job_id, "its job"), " waits for other jobs or a signal"];
     case "limited":
       return [jobLink(job_id, "its job"), " waits for a slot under its limit"];
     case "expired":

@@ -2,6 +2,7 @@
 
 import { request } from "../api.js";
 import { loadAttempts, numbered, timeline, workerLink } from "../attempts.js";
+import { childrenCard, loadSteps, parseExactly, stepsCard, waitsFor } from "../checkpoints.js";
 import { body } from "../content.js";
 import { act, dialog } from "../dialog.js";
 import { h } from "../dom.js";
@@ -23,36 +24,40 @@ export const job = {
   async load(page) {
     const { id } = page.params;
     try {
-      const [job, { jobs }] = await Promise.all([
+      const [job, { jobs }, saved] = await Promise.all([
         page.ask("QueueService/GetJob", { id }, withResultAsText),
         page.ask("QueueService/ListJobs", { workflow: id, limit: MOST_DRAWN }),
+        loadSteps(page, id),
       ]);
       const workflow = [job, ...jobs.filter((each) => each.id !== id)];
       const found = ["completed", "canceled"].includes(job.state) ? {} : await lookUp(page, job.queue, job.seq_number);
       // Its attempts outlive its message, and its queue.
-      return { job, workflow, ...found, ...(!found.message && { attempts: await loadAttempts(page, { id }) }) };
+      return { job, workflow, saved, ...found, ...(!found.message && { attempts: await loadAttempts(page, { id }) }) };
     } catch (problem) {
       if (problem.status !== 404) throw problem;
     }
   },
   view(page) {
-    const { job, workflow, message, attempts } = page.data;
+    const { job, workflow, message, attempts, saved } = page.data;
     if (!job) return [heading(page.params.id), empty("There is no such job", "It is no longer retained, or was never enqueued.", h("a.button", { href: href("jobs") }, "Jobs"))];
     // Only its message knows of a paused queue, or of another that goes first.
     const held = job.state === "queued" && message?.state === "active" && message.hold.reason !== "ready";
+    const waiting = ["scheduled", "blocked"].includes(job.state) && saved.waiting;
     return [
       heading(
         job.subject ?? job.id,
-        message && deeds(job.queue, [message]).filter(({ key }) => key === "Deliver now"),
+        message && !waiting && deeds(job.queue, [message]).filter(({ key }) => key === "Deliver now"),
         canRetry(page.data) && h("button.primary", { type: "button", onclick: () => retry(job, workflow) }, "Retry"),
         !job.finished_at_ms && h("button", { type: "button", onclick: () => cancel(job, workflow) }, "Cancel job"),
       ),
-      h("p", jobBadge(job), " ", held ? why(job.queue, message) : standing(job, workflow)),
+      h("p", jobBadge(job), " ", waiting ? waitsFor(waiting, job) : held ? why(job.queue, message) : standing(job, workflow)),
       progress(job),
       card(null, details(page.data)),
       job.result && card(null, h("div.tools", h("h2", "Result"), copyable(job.result, "Copy")), h("pre.short", { tabindex: 0 }, job.result)),
       // Its first line stands above, and the error of an attempt below.
       job.error?.includes("\n") && job.error !== attempts.at(-1)?.error && card("Error", h("pre", job.error)),
+      stepsCard(page, saved),
+      childrenCard(page, saved),
       workflow.length > 1 && drawn(page.data),
       timeline(attempts),
       message ? body(page, message) : job.arguments && card("Arguments", h("pre.short", { tabindex: 0 }, job.arguments, job.arguments_cut && "…")),
@@ -60,9 +65,8 @@ export const job = {
   },
 };
 
-/** Numbers stay as they are written, where the browser can do that: an id of 64 bits is not rounded. */
 function withResultAsText(answer) {
-  const { result } = JSON.parse(answer, (_, value, read) => (typeof value === "number" && read ? JSON.rawJSON(read.source) : value));
+  const { result } = parseExactly(answer);
   return { ...JSON.parse(answer), result: JSON.stringify(result, null, 2) };
 }
 

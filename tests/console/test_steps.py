@@ -1,0 +1,51 @@
+"""The page of a job that saves its place: its steps, its children and what it waits for."""
+
+from __future__ import annotations
+
+from playwright.sync_api import expect
+
+import mqlite
+from console.tab import Tab
+from mqlite.embedded import Embedded
+from mqlite.requests.resumable import Gather, Park, SaveCheckpoint
+
+
+def held(mq: Embedded) -> dict:
+    [message] = mq.receive("orders")
+    return {"queue": "orders", "seq_number": message.seq_number, "lock_token": message.lock_token}
+
+
+def test_a_job_shows_its_steps_its_children_and_what_it_waits_for(tab: Tab, mq: Embedded) -> None:
+    for queue in "orders", "labels":
+        mq.create_queue(queue, lock_duration="1h")
+    mq.enqueue("orders", id="order", subject="fulfill")
+    lease = held(mq)
+    mq.do(SaveCheckpoint(**lease, kind="step", name="<b>charge", value={"id": 2**53 + 1}))
+    labels = [mqlite.job("labels", id=f"parcel {n}") for n in range(21)]
+    mq.do(Gather(**lease, name="labels", jobs=labels))
+    mq.receive("labels")[0].complete(result="printed")
+    tab.go("#/jobs/order")
+    tab.see("waits for 20 of the 21 jobs in labels")
+    tab.see("<b>charge")
+    tab.see('{"id":9007199254740993}')
+    tab.see('"printed"')
+    tab.click("Next children")
+    children = tab.page.get_by_role("region", name="Children").locator("tbody tr")
+    expect(children).to_have_count(1)
+    expect(children).to_contain_text("parcel 20")
+    tab.check_looks()
+
+    for label in mq.receive("labels", max_messages=20):
+        label.complete()
+    mq.do(Park(**held(mq), kind="wait", name="approved"))
+    tab.renew()
+    tab.see("waits for the signal approved")
+    tab.go("#/jobs?state=blocked")
+    tab.see("waits for a signal")
+    mq.signal_job("order", "approved", "yes")
+    mq.maintain()
+    mq.do(Park(**held(mq), kind="sleep", name="cool off", after_ms=3_600_000))
+    tab.go("#/jobs/order")
+    tab.see("sleeps in cool off")
+    tab.see('"yes"')
+    expect(tab.page.locator(".heading button")).to_have_text(["Cancel job"])
