@@ -19,7 +19,7 @@ from django.utils import timezone
 
 import mqlite
 from mqlite import testing
-from mqlite.integrations.django import task_options
+from mqlite.integrations.django import job, signal as send_signal, task_options
 from mqlite.integrations.django.backend import MqliteBackend
 from mqlite.integrations.django.compat import base, exceptions, signals, task_backends
 
@@ -76,6 +76,23 @@ def leap_day() -> str:
     return "leapt"
 
 
+@base.task
+def order_flow(name: str) -> list[Any]:
+    task = mqlite.current_task()
+    with transaction.atomic():
+        task.using(on=connection).step("group", lambda: Group.objects.create(name=name).name)
+    counts = task.gather("notes", [job(note, "a", "b"), job(count_groups)])
+    return [*counts, task.wait_signal("approved", timeout="1h")]
+
+
+@base.task
+async def nap() -> str:
+    task = mqlite.current_task()
+    await task.astep("note", seen.append, "once")
+    await task.asleep("nap", 0)
+    return await task.await_signal("never", timeout=0)
+
+
 def classes(result: Any) -> list[type]:
     return [error.exception_class for error in result.errors]
 
@@ -120,6 +137,24 @@ class Cases(SimpleTestCase):
         assert self.told == ["READY", "RUNNING", "SUCCESSFUL"]
         result.refresh()
         assert result == done
+
+    def test_a_task_with_steps_waits_for_children_and_a_signal(self) -> None:
+        result = order_flow.enqueue("buyers")
+        waiting = self.worked(result)
+        assert (waiting.status, waiting.errors, seen) == ("READY", [], ["a", "b"])
+        with transaction.atomic():
+            send_signal(order_flow, result.id, "approved", "rolled back")
+            transaction.set_rollback(True)
+        assert not send_signal(order_flow, result.id, "approved", "yes").duplicate
+        done = self.worked(result)
+        assert (done.return_value, done.attempts, done.errors) == ([2, 1, "yes"], 1, [])
+
+    def test_a_retry_clears_the_timeout_of_an_async_task(self) -> None:
+        result = nap.enqueue()
+        assert classes(self.worked(result)) == [TimeoutError]
+        send_signal(nap, result.id, "never", "after all")
+        self.mq.retry_job(result.id)
+        assert (self.worked(result).return_value, seen) == ("after all", ["once"])
 
     def test_a_task_is_part_of_the_transaction(self) -> None:
         with transaction.atomic():

@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, Final
 
@@ -63,6 +63,15 @@ class Expected:
     """Then its attempt goes on, also after a release."""
     result: Any = None
     message: Any = None
+    has_steps: bool = False
+    is_child: bool = False
+    values: dict[tuple[str, str], Any] = field(default_factory=dict)
+    waits: dict[tuple[str, str], Any] = field(default_factory=dict)
+    parked_in: Any = None
+
+    @property
+    def children(self) -> list[Expected]:
+        return [child for wait in self.waits.values() for child in wait.children]
 
 
 def _latest(first_call: int, given: OutJob) -> int:
@@ -86,9 +95,9 @@ class JobModel:
         for queue in QUEUES:
             self._create(queue)
 
-    def step(self) -> None:
+    def actions(self) -> dict[Callable[[str], None], float]:
         crowded = sum(job.state not in FINISHED for job in self.jobs.values()) > _CROWD
-        weights: dict[Callable[[str], None], float] = {
+        return {
             self.enqueue: 0 if crowded else 16,
             self.receive: 25,
             self.settle: 30,
@@ -103,6 +112,9 @@ class JobModel:
             self.delete_queue: 0.3,
             self.reopen: 0.2,
         }
+
+    def step(self) -> None:
+        weights = self.actions()
         [action] = self.random.choices([*weights], [*weights.values()])
         queue = self.random.choice([*QUEUES])
         print(self.clock.elapsed(), action.__name__, queue)
@@ -110,13 +122,20 @@ class JobModel:
         self._compare()
 
     def enqueue(self, queue: str) -> None:
+        batch = self._some_jobs(queue)
+        self._note_enqueued(batch, self.writer.enqueue_batch(batch))
+
+    def _some_jobs(self, queue: str) -> list[OutJob]:
         batch: list[OutJob] = []
         for _ in range(self.random.choice((1, 1, 2, 4))):
             given = self._some_job(self.random.choice((queue, queue, *QUEUES)), batch)
             if given.id not in [each.id for each in batch]:
                 batch.append(given)
+        return batch
+
+    def _note_enqueued(self, batch: list[OutJob], enqueued: list[mqlite.Job]) -> None:
         stand_ins: dict[str, str] = {}
-        for given, real in zip(batch, self.writer.enqueue_batch(batch), strict=True):
+        for given, real in zip(batch, enqueued, strict=True):
             after = [self.jobs[stand_ins.get(name, name)] for name in given.after]
             earlier = [job.given.id for job in self._stand_ins(given, after)]
             assert real.id in (earlier or [given.id]), f"{real.id} cannot stand in for {given.id}"
@@ -242,8 +261,8 @@ class JobModel:
     def redrive(self, queue: str) -> None:
         dead = [job for job in self._in(queue) if job.dead_letter]
         target = self.random.choice((queue, *QUEUES))
-        assert self.mq.redrive(queue, target=target).count == len(dead)
         replaced = [job for job in dead if self._has_successor(job)]
+        assert self.mq.redrive(queue, target=target).count == len(dead) - len(replaced)
         for job in dead:
             job.debounced &= target == queue
             job.redriven = True
@@ -320,7 +339,7 @@ class JobModel:
             return [job for job in same if job.given.if_failed == given.if_failed]
         plain = [job for job in jobs if not (job.after or self._has_successor(job))]
         if given.debounce_ms:
-            unstarted = [job for job in plain[-1:] if not job.attempts]
+            unstarted = [job for job in plain[-1:] if not (job.attempts or job.has_steps)]
             return [job for job in unstarted if self.clock.now() < _latest(job.enqueued_at, given)]
         return plain[-1:] or [job for job in jobs if job.after and job.state != "blocked"]
 
@@ -346,8 +365,8 @@ class JobModel:
 
     def _follow_all(self) -> None:
         """Jobs react to what has become of other jobs."""
-        for job in self._in("", "blocked", "scheduled", "ready", "deferred"):
-            tried = job.attempts or job.redriven
+        for job in self._in("", "blocked", "scheduled", "ready", "deferred", "parked"):
+            tried = job.attempts or job.redriven or job.has_steps
             if job.state not in FINISHED and tried and self._has_successor(job):
                 self._finish(job, "canceled")
             elif job.state == "blocked":
@@ -422,7 +441,7 @@ class JobModel:
         found = {job.id: job for job in self.mq.list_jobs(limit=1000)}
         assert found.keys() <= self.jobs.keys()
         alive = [job for job in self.jobs.values() if job.dead_letter or job.state not in FINISHED]
-        needed = {id(each) for job in alive for each in (job, *job.after)}
+        needed = {id(each) for job in alive for each in (job, *job.after, *job.children)}
         for name, job in [*self.jobs.items()]:
             if name not in found:
                 assert id(job) not in needed, name
@@ -433,6 +452,8 @@ class JobModel:
             state = "ready" if real.state in ("queued", "limited") else real.state
             if (state, job.state) == ("scheduled", "blocked") and job.due > now:
                 state = "blocked"
+            elif (state, job.state) == ("blocked", "parked"):
+                state = "parked"
             assert (state, real.queue, real.attempts) == (job.state, job.queue, job.attempts), name
             job.seq_number = real.seq_number
         self.ended = [(limit, at) for limit, at in self.ended if at + limit.per_ms > now]

@@ -14,13 +14,14 @@ import libsql
 import postgres
 
 from .jobs import JobModel
+from .waiting_jobs import WaitingJobModel
 
 SEEDS = [int(seed) for seed in os.environ.get("MQLITE_JOB_SEEDS", "1 2").split()]
 STEPS = int(os.environ.get("MQLITE_JOB_STEPS", "600"))
 
 
-def run(database: str, seed: int, steps: int) -> None:
-    model = JobModel(database, seed)
+def run(database: str, seed: int, steps: int, kind: type[JobModel] = JobModel) -> None:
+    model = kind(database, seed)
     try:
         for _ in range(steps):
             model.step()
@@ -31,6 +32,15 @@ def run(database: str, seed: int, steps: int) -> None:
 @pytest.mark.parametrize("seed", SEEDS)
 def test_jobs_behave_as_the_model(tmp_path: Path, seed: int) -> None:
     run(str(tmp_path / "mq.db"), seed, STEPS)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_waiting_jobs_behave_as_the_model(tmp_path: Path, seed: int) -> None:
+    run(str(tmp_path / "mq.db"), seed, STEPS, WaitingJobModel)
+
+
+def test_waiting_jobs_on_postgresql_behave_as_the_model() -> None:
+    run(postgres.fresh_schema(), SEEDS[0], STEPS // 4, WaitingJobModel)
 
 
 def test_jobs_on_postgresql_behave_as_the_model() -> None:

@@ -40,6 +40,7 @@ HOT: Final[dict[str, list[str]]] = {
         "mqlite_failures_message (seq=?)",
         "key (job_id=?)",
         "mqlite_dependencies_after (after_id=?)",
+        _STEPS,
     ],
     "failure_groups.SELECT_FAILING_QUEUES": [
         "walk mqlite_queues_name",
@@ -86,7 +87,8 @@ HOT: Final[dict[str, list[str]]] = {
     "checkpoints.INSERT_SIGNAL": [],
     "checkpoints.SELECT_SIGNAL": [_STEP],
     "checkpoints.COUNT_SIGNALS": [_STEPS],
-    "checkpoints.SELECT_PARKED_IN": [_JOB],
+    "checkpoints.SAVE_IF_HELD": [ROWID],
+    "checkpoints.SELECT_JOB": [_JOB, _STEPS],
     "checkpoints.SELECT_SIZES": [_STEPS, "sort"],
     "checkpoints.SELECT_NAMED_SIZES": ["mqlite_checkpoints_name (job_id=? AND name=?)", "sort"],
     "checkpoints.SELECT_STEPS": [ROWID, _STEP, _CHILDREN, _JOB],

@@ -84,7 +84,7 @@ _RULES_OF_JOBS: Final = {
             'failed dead_lettered', 'failed gone', 'completed gone', 'canceled gone')""",
     "a job's pending dependencies do not match its predecessors": """
         SELECT job_id FROM mqlite_jobs AS j
-         WHERE forget_at = 0 AND (waiting_for > 0 OR phase = 'blocked') AND waiting_for <> (
+         WHERE forget_at = 0 AND waiting_for > 0 AND waiting_for <> (
             SELECT count(*) FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
              WHERE d.job_id = j.job_id AND d.place >= 0 AND a.forget_at = 0)""",
     "a slot is held by a job that is neither queued nor running": """
@@ -98,9 +98,9 @@ _RULES_OF_STEPS: Final = {
     "a checkpoint belongs to no job": """
         SELECT id FROM mqlite_checkpoints AS c
          WHERE NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.job_id = c.job_id)""",
-    "a job is blocked, and its wait is over": f"""
-        SELECT j.job_id FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
-         WHERE j.phase = 'blocked' AND {waits.IS_OVER}""",
+    "a job is blocked, and has nothing to wait for": f"""
+        SELECT j.job_id FROM mqlite_jobs AS j LEFT JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
+         WHERE j.phase = 'blocked' AND j.waiting_for = 0 AND (c.id IS NULL OR {waits.IS_OVER})""",
 }
 _RULES_BY_TABLE: Final = {
     "mqlite_messages": _RULES,

@@ -51,7 +51,7 @@ class JobRun:
         self.running: set[asyncio.Future[None]] = set()
         """One future for each async step that has not stored its result yet."""
         self.unstorable: BaseException | None = None
-        """Why a step that has run could not be stored. Another attempt would repeat it in vain."""
+        """Why a step that has run could not be stored. Another attempt would only repeat its effects."""
         self._message = message
         self._lease: dict[str, Any] = {
             "queue": message.queue,
@@ -116,10 +116,11 @@ class JobRun:
 
     def wait_signal(self, name: str, timeout: Duration | None) -> Asking[JobStep]:
         ms = None if timeout is None else to_ms(timeout, "timeout")
+        is_first_call = self._stored is None
         wait = yield from self._begin("wait", name)
         signal = yield from self._find("signal", name)
         if signal is None and (wait is None or wait.state != "timed_out"):
-            now = yield from self._refresh(name)
+            now = 0 if is_first_call and wait is None else (yield from self._refresh(name))
             wait, signal = (
                 (yield from self._find("wait", name)),
                 (yield from self._find("signal", name)),
@@ -165,19 +166,22 @@ class JobRun:
     def blame(self, error: BaseException) -> Asking[None]:
         """Mark the stored timeouts and failed children that have caused this failure of the attempt,
         and only those, for `retry_job` to clear."""
-        causes, pending = set[int](), [error]
+        causes: dict[int, BaseException] = {}
+        pending = [error]
         while pending:
-            causes.add(id(each := pending.pop()))
+            each = pending.pop()
+            causes[id(each)] = each
             behind = [*each.exceptions] if isinstance(each, BaseExceptionGroup) else []
             # A step that fails while a timeout is being handled has failed by itself.
             if not any(each is other for other in self._step_errors):
                 behind += filter(None, [each.__cause__, each.__context__])
             pending += [other for other in behind if id(other) not in causes]
-        fatal = {step.name + step.kind for raised, step in self._raised if id(raised) in causes}
-        for _, step in self._raised:
-            if step.fatal != (step.name + step.kind in fatal):
+        for raised, step in self._raised:
+            # Not by identity: asyncio copies a TimeoutError that comes from another thread.
+            fatal = any(type(e) is type(raised) and e.args == raised.args for e in causes.values())
+            if step.fatal != fatal:
                 request = self._saving(step.kind, step.name, step.value)
-                step.fatal = request.fatal = not step.fatal
+                step.fatal = request.fatal = fatal
                 with suppress(MqliteError):  # the attempt's own error is the one to report
                     yield request
 

@@ -49,15 +49,26 @@ CHECK_HELD: Final = Sql.no_lock(
 )
 """An application's transaction must not lock the message. A trigger checks the lease again when it
 commits: see `stores/postgres/schema.py`."""
-SAVE: Final = Sql.write("""
-    INSERT INTO mqlite_checkpoints (job_id, kind, name, state, saved_at, fatal, value)
-    VALUES (?, ?, ?, ?, ?, ?, ?)
+_SAVE: Final = """
+    INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id) {}
     ON CONFLICT (job_id, name, kind) DO UPDATE
        SET state = excluded.state, saved_at = excluded.saved_at, fatal = excluded.fatal,
            value = excluded.value
      WHERE excluded.kind <> 'step'
     RETURNING id
-""")
+"""
+SAVE: Final = Sql.write(_SAVE.format("VALUES (?, ?, ?, ?, ?, ?, ?)"))
+_IF_HELD: Final = f"""
+    SELECT ?, ?, ?, ?, ?, ?, job_id FROM mqlite_messages
+     WHERE {settle.FENCE} AND expires_at = 0 AND job_id <> ''
+"""
+SAVE_IF_HELD: Final = Sql.write(
+    _SAVE.format(_IF_HELD),
+    postgres=_SAVE.format(
+        f"{_IF_HELD} AND set_config('lock_timeout', '50', true) = '50ms' FOR KEY SHARE SKIP LOCKED"
+    ),
+)
+"""The usual case in one round trip. It may wait for the open transaction of an earlier run, briefly."""
 INSERT_SIGNAL: Final = Sql.write("""
     INSERT INTO mqlite_checkpoints (job_id, kind, name, state, saved_at, call_id, value)
     VALUES (?, 'signal', ?, 'completed', ?, ?, ?)
@@ -69,9 +80,11 @@ SELECT_SIGNAL: Final = Sql.no_lock(
 COUNT_SIGNALS: Final = Sql.no_lock(
     "SELECT count(*) FROM mqlite_checkpoints WHERE job_id = ? AND kind = 'signal'"
 )
-SELECT_PARKED_IN: Final = Sql.no_lock(
-    "SELECT CASE WHEN forget_at = 0 THEN parked_in ELSE 0 END FROM mqlite_jobs WHERE job_id = ?"
-)
+SELECT_JOB: Final = Sql.no_lock("""
+    SELECT CASE WHEN forget_at = 0 THEN parked_in ELSE 0 END,
+           (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = j.job_id LIMIT 1)
+      FROM mqlite_jobs AS j WHERE job_id = ?
+""")
 _SIZES: Final = """
     SELECT id, coalesce(length(value), 0) FROM mqlite_checkpoints
      WHERE job_id = ? {} AND id + 0 > ? ORDER BY id + 0 LIMIT ?
@@ -112,22 +125,21 @@ def save(
     check_name(name)
     queue = yield from existing_queue(queue_name)
     now: int = yield NOW
+    if value and len(value) > SMALL_BYTES and not (yield HasSpace(len(value))):
+        raise Unavailable("the disk is full; the step cannot be stored", reason="disk_full")
+    row, lease = (kind, name, _STATES[kind], now, int(fatal), value), (seq, queue.id, token, now)
     in_caller = yield IN_CALLER
-    held = yield Statement(CHECK_HELD if in_caller else KEEP_HELD, (seq, queue.id, token, now))
-    if not held:
+    if not in_caller and (yield Last(Statement(SAVE_IF_HELD, (*row, *lease)))):
+        return True
+    if not (held := (yield Statement(CHECK_HELD if in_caller else KEEP_HELD, lease))):
         raise settle.lock_lost(seq)
     [(job_id, expires_at, _)] = held
     if not job_id:
         raise not_a_job(seq)
-    if value and len(value) > SMALL_BYTES and not (yield HasSpace(len(value))):
-        raise Unavailable("the disk is full; the step cannot be stored", reason="disk_full")
-    store = Statement(SAVE, (job_id, kind, name, _STATES[kind], now, int(fatal), value))
-    if not expires_at:
-        return bool((yield Last(store)))
-    stored = yield store
-    if in_caller:
+    stored = yield Statement(SAVE, (*row, job_id))
+    if expires_at and in_caller:
         yield from follow_ups.record("waits", [job_id])
-    else:
+    elif expires_at:
         yield Many(waits.END_TTL, [(json.dumps([seq]),)])
     return bool(stored)
 
@@ -161,23 +173,19 @@ def list_steps(job_id: str, name: str, after: int, limit: int) -> Steps[StepPage
     check_name(job_id, "id")
     if name:
         check_name(name)
-    limit = _page_size(limit)
-    jobs, sizes = yield (
-        Statement(SELECT_PARKED_IN, (job_id,)),
-        Statement(SELECT_NAMED_SIZES, (job_id, name, after, limit + 1))
-        if name
-        else Statement(SELECT_SIZES, (job_id, after, limit + 1)),
-    )
-    if not jobs:
+    if not (jobs := (yield Last(Statement(SELECT_JOB, (job_id,))))):
         raise job_tracking.no_job(job_id)
-    [(parked_in,)] = jobs
+    [(parked_in, any_step)] = jobs
     now: int = yield NOW
+    if any_step is None:
+        return StepPage(now_ms=now)
+    limit = _page_size(limit)
+    if name:
+        sizes = yield Statement(SELECT_NAMED_SIZES, (job_id, name, after, limit + 1))
+    else:
+        sizes = yield Statement(SELECT_SIZES, (job_id, after, limit + 1))
     ids = _fitting(sizes, limit)
-    rows = (
-        (yield Statement(SELECT_STEPS, (json.dumps([*ids, parked_in]),)))
-        if sizes or parked_in
-        else []
-    )
+    rows = yield Statement(SELECT_STEPS, (json.dumps([*ids, parked_in]),))
     steps = {row[0]: _step_in(row, parked_in, now) for row in rows}
     current = steps.get(parked_in)
     return StepPage(
@@ -214,7 +222,7 @@ def list_children(job_id: str, name: str, offset: int, limit: int) -> Steps[Chil
     check_name(name)
     check_range("offset", offset, 0, MAX_ENQUEUE)
     if not (gathers := (yield Statement(SELECT_GATHER, (job_id, name)))):
-        if not (yield Statement(SELECT_PARKED_IN, (job_id,))):
+        if not (yield Statement(SELECT_JOB, (job_id,))):
             raise job_tracking.no_job(job_id)
         return ChildPage()
     [(gather_id, number)] = gathers

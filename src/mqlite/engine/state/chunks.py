@@ -18,11 +18,12 @@ T = TypeVar("T")
 
 MAX_BYTES: Final = 32 * 1024 * 1024
 MAX_RELATED: Final = 4_000
-"""The most rows of one kind that depend on a chunk: failures, predecessors or followers."""
+"""The most rows of one kind that depend on a chunk: failures, predecessors, followers or steps."""
 _DIVISOR: Final = 4
 
 _THESE: Final = "seq IN (SELECT value FROM json_each(?))"
 _DEPENDENCIES: Final = "mqlite_jobs AS j CROSS JOIN mqlite_dependencies AS d ON d.{} = j.job_id"
+_STEPS: Final = "mqlite_jobs AS j CROSS JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id"
 _MEASURES: Final = [
     *(
         f"(SELECT coalesce(sum(body_size), 0) FROM {table} WHERE {_THESE}) > {MAX_BYTES}"
@@ -30,8 +31,9 @@ _MEASURES: Final = [
     ),
     *(
         f"(SELECT 1 FROM {rows} WHERE {_THESE} LIMIT 1 OFFSET {MAX_RELATED}) IS NOT NULL"
-        for rows in ("mqlite_failures", *map(_DEPENDENCIES.format, ("job_id", "after_id")))
+        for rows in ("mqlite_failures", *map(_DEPENDENCIES.format, ("job_id", "after_id")), _STEPS)
     ),
+    f"(SELECT coalesce(sum(length(c.value)), 0) FROM {_STEPS} WHERE {_THESE}) > {MAX_BYTES}",
 ]
 SELECT_HEAVY: Final = Sql.no_lock(f"SELECT 1 WHERE {' OR '.join(_MEASURES)}")
 

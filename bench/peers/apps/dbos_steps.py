@@ -1,0 +1,67 @@
+"""The flows of `bench.peers.steps` on DBOS, with its telemetry off."""
+
+import asyncio
+import sqlite3
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from dbos import DBOS
+from sqlalchemy import Engine, event
+
+from bench.peers.apps import URL
+
+_pool: ThreadPoolExecutor
+_loop = asyncio.new_event_loop()
+
+
+@event.listens_for(Engine, "connect")
+def _like_mqlite(connection: Any, _: Any) -> None:
+    if isinstance(connection, sqlite3.Connection):
+        connection.execute("PRAGMA journal_mode = WAL")
+        connection.execute("PRAGMA synchronous = NORMAL")
+
+
+@DBOS.step()
+def nothing(number: int) -> int:
+    return number
+
+
+@DBOS.workflow()
+def flow(steps: int) -> None:
+    for number in range(steps):
+        nothing(number)
+
+
+@DBOS.workflow()
+async def wait() -> None:
+    """Async, because a sync workflow would hold a thread while it waits."""
+    await DBOS.recv_async("approved", timeout_seconds=3 * 24 * 3600)
+
+
+def start(concurrency: int) -> None:
+    global _pool
+    _pool = ThreadPoolExecutor(concurrency)
+    url = URL if "://" in URL else f"sqlite:///{URL}"
+    DBOS(
+        config={
+            "name": "bench",
+            "system_database_url": url,
+            "enable_otlp": False,
+            "log_level": "ERROR",
+        }
+    )
+    DBOS.launch()
+    threading.Thread(target=_loop.run_forever, daemon=True).start()
+
+
+def run_flows(count: int, steps: int) -> None:
+    [*_pool.map(flow, [steps] * count)]
+
+
+def add_waiting(count: int) -> None:
+    async def start_all() -> None:
+        for _ in range(count):
+            await DBOS.start_workflow_async(wait)
+
+    asyncio.run_coroutine_threadsafe(start_all(), _loop).result()

@@ -1,0 +1,134 @@
+"""Checkpoints and signals in an application's open transaction, and next to version 0.2.
+
+Calls next to the transaction run on the same thread, so one that waited for it would time out.
+"""
+
+from __future__ import annotations
+
+import psycopg
+import pytest
+
+import mqlite
+import postgres
+from contract.test_steps import ask
+from mqlite.requests.resumable import Gather, Park, SaveCheckpoint
+from stores.postgres.test_open_transactions import connect, later, mq, own, url
+
+__all__ = ["mq", "own", "url"]
+
+
+def running(mq: mqlite.Embedded, **options) -> mqlite.Message:
+    mq.enqueue("q", id="j", **options)
+    [message] = mq.receive("q")
+    return message
+
+
+def test_an_open_checkpoint_delays_no_renewal_or_signal_and_ends_the_ttl(mq, own) -> None:
+    message = running(mq, ttl="1m")
+    ask(mq.join(own), SaveCheckpoint, message, name="row", value=1)
+    later(mq)
+    assert message.renew().locked_until_ms > message.locked_until_ms
+    mq.signal_job("j", "go")
+    own.commit()
+    later(mq)
+    message.abandon()
+    later(mq, 120_000)
+    assert (mq.get_job("j").state, len(mq.list_steps("j"))) == ("queued", 2)
+
+
+def take_over(mq: mqlite.Embedded) -> None:
+    later(mq, 3_600_000)
+    assert mq.receive("q")
+
+
+def finish_elsewhere(mq: mqlite.Embedded) -> None:
+    later(mq, 3_600_000)
+    mq.receive("q")[0].complete()
+
+
+@pytest.mark.parametrize("lose", [take_over, finish_elsewhere, lambda mq: mq.cancel_job("j")])
+def test_a_checkpoint_does_not_commit_after_its_lease_is_lost(mq, own, lose) -> None:
+    ask(mq.join(own), SaveCheckpoint, running(mq), kind="step", name="pay")
+    lose(mq)
+    with pytest.raises(psycopg.errors.SerializationFailure, match="has lost its lease"):
+        own.commit()
+    assert mq.list_steps("j") == []
+
+
+def test_one_transaction_stores_a_step_and_completes_the_job(mq, own) -> None:
+    message, tx = running(mq), mq.join(own)
+    ask(tx, SaveCheckpoint, message, kind="step", name="pay")
+    tx.complete("q", *message.lease)
+    own.commit()
+    assert (mq.get_job("j").state, len(mq.list_steps("j"))) == ("completed", 1)
+
+
+@pytest.mark.parametrize("after_ms", [0, 3_600_000])
+def test_a_signal_that_commits_after_the_parking_wakes_the_job(mq, own, after_ms) -> None:
+    message = running(mq)
+    mq.join(own).signal_job("j", "go")
+    assert postgres.rows(mq.opened.database, "SELECT 1 FROM mqlite_jobs FOR UPDATE NOWAIT")
+    ask(mq, Park, message, kind="wait", name="go", after_ms=after_ms)
+    assert mq.receive("q") == []
+    own.commit()
+    assert [each.job_id for each in mq.receive("q")] == ["j"]
+
+
+def test_a_signal_that_commits_after_its_job_was_deleted_is_dropped(mq, own) -> None:
+    message = running(mq, retain="1s")
+    mq.join(own).signal_job("j", "go")
+    message.complete()
+    later(mq)
+    own.commit()
+    later(mq)
+    assert mq.list_steps(mq.enqueue("q", id="j")) == []
+
+
+def test_children_that_end_in_overlapping_transactions_wake_their_parent(mq, own) -> None:
+    ask(mq, Gather, running(mq), name="c", jobs=[mqlite.job("q"), mqlite.job("q")])
+    with connect() as other:
+        for connection, child in zip((own, other), mq.receive("q", max_messages=2), strict=True):
+            mq.join(connection).complete("q", *child.lease)
+    later(mq)
+    assert mq.get_job("j").state == "blocked"
+    own.commit()
+    assert [each.job_id for each in mq.receive("q")] == ["j"]
+
+
+def test_a_child_that_a_transaction_holds_is_canceled_after_it(mq, own) -> None:
+    ask(mq, Gather, running(mq), name="c", jobs=[mqlite.job("q", id="child")])
+    [child] = mq.receive("q")
+    mq.join(own).release("q", *child.lease)
+    assert mq.cancel_job("j").state == "canceled"
+    own.commit()
+    later(mq)
+    assert mq.get_job("child").state == "canceled"
+
+
+def end_as_0_2(url: str, job_id: str, phase: str) -> None:
+    postgres.rows(url, "DELETE FROM mqlite_messages WHERE job_id = ?", job_id)
+    sql = "UPDATE mqlite_jobs SET phase = ?, forget_at = 9000000000000 WHERE job_id = ?"
+    postgres.rows(url, sql, phase, job_id)
+
+
+@pytest.mark.parametrize(
+    ("ended", "phase", "other", "state"),
+    [("child", "completed", "j", "queued"), ("j", "canceled", "child", "canceled")],
+)
+def test_a_job_that_version_0_2_ends_reaches_its_family(
+    mq, url, ended, phase, other, state
+) -> None:
+    ask(mq, Gather, running(mq), name="c", jobs=[mqlite.job("q", id="child")])
+    end_as_0_2(url, ended, phase)
+    later(mq)
+    assert mq.get_job(other).state == state
+
+
+def test_version_0_2_deletes_checkpoints_and_changes_no_parked_jobs_arguments(mq, url) -> None:
+    ask(mq, Park, running(mq), kind="wait", name="go")
+    with pytest.raises(psycopg.Error, match="upgrade this program"):
+        postgres.rows(url, "UPDATE mqlite_messages SET body = 'new'")
+    mq.cancel_job("j")
+    postgres.rows(url, "DELETE FROM mqlite_failures")
+    postgres.rows(url, "DELETE FROM mqlite_jobs")
+    assert postgres.rows(url, "SELECT 1 FROM mqlite_checkpoints") == []
