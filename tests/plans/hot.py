@@ -250,6 +250,7 @@ HOT: Final[dict[str, list[str]]] = {
     "job_state.KEEP_ATTEMPTS": [ROWID],
     "job_state.KEEP_UNTIL": [ROWID],
     "job_state.END": [ROWID],
+    "plain_jobs.COMPLETE": [ROWID],
     "job_state.SELECT_FOLLOWERS": ["mqlite_dependencies_after (after_id=?)", _JOB],
     "job_state.SELECT_MESSAGES": [ROWID],
     "job_state.COUNT_DOWN": [ROWID],

@@ -73,6 +73,8 @@ def _serve(link: Link, arguments: WorkerArguments) -> None:
             f"--max-memory-per-child is {cap >> 20} MiB, but a process needs {used >> 20} MiB before"
             " its first job"
         )
+    if core := getattr(mq, "core", None):
+        core.store.leave_maintenance()  # to the supervisor
     child = Child(link, workers, StoreAddress.of(mq, ambient=application.open is None))
     if isinstance(mq, AsyncMQ):
         asyncio.run(_serve_async(child, workers, mq))

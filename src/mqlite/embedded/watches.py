@@ -63,7 +63,7 @@ class _QueueWatch(_Watch):
 
 def _watch_of(request: WatchRequest[Any]) -> _Watch:
     if isinstance(request, GetJob):
-        look = job_tracking.get_job(request.id)
+        look = job_tracking.get_job(request.id, alone=True)
         return _Watch(look, [job_state.end_of(request.id)], lambda job: job.finished)
     if isinstance(request, GetValues):
         read = stored_values.get_values(request.keys, request.known)

@@ -55,6 +55,7 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
     lease: bool = False
     diagnostics: bool = False
     lines: bool = False
+    own_row: bool = False
 
     @classmethod
     def no_lock(cls, text: str, *, postgres: str = "") -> Sql:
@@ -64,7 +65,13 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
 
     @classmethod
     def write(
-        cls, text: str, *, postgres: str = "", lease: bool = False, diagnostics: bool = False
+        cls,
+        text: str,
+        *,
+        postgres: str = "",
+        lease: bool = False,
+        diagnostics: bool = False,
+        own_row: bool = False,
     ) -> Sql:
         """An INSERT, UPDATE or DELETE. The database locks the rows that it changes.
 
@@ -72,8 +79,10 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
           server crashes, the message is delivered again.
         - `diagnostics`: it stores errors, reasons or notes. Characters that the database's encoding
           lacks are escaped, because a settlement must not fail for its explanation.
+        - `own_row`: no application's transaction can hold the row that it changes, so it needs no lock
+          timeout, nor a transaction to set one.
         """
-        return cls(text, "write", postgres, lease=lease, diagnostics=diagnostics)
+        return cls(text, "write", postgres, lease=lease, diagnostics=diagnostics, own_row=own_row)
 
     @classmethod
     def for_update(cls, text: str) -> Sql:

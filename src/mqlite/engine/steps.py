@@ -132,6 +132,10 @@ class Unlocked(_Step, frozen=True):
     """Whether the operation runs before the write lock is taken: see `Operation.optimistic`."""
 
 
+class Combines(_Step, frozen=True):
+    """Whether the store runs the `postgres` text of a statement, which may write to several tables."""
+
+
 class InCaller(_Step, frozen=True):
     """Whether the operation is part of an application's transaction, and others write concurrently.
     It must then leave the rows that they need to a follow-up: see `state/follow_ups.py`."""
@@ -189,14 +193,16 @@ class Signal(_Effect, frozen=True):
     """Something has happened that may be waited for: whoever waits on this channel looks again."""
 
     FIRST: ClassVar[int] = 2**32
+    FIRST_RARE: ClassVar[int] = 2**33
 
     channel: int
 
     @classmethod
-    def of(cls, name: str) -> Signal:
+    def of(cls, name: str, *, rare: bool = False) -> Signal:
         """The signal for a name. Channels share the waiters of queues, with numbers above any queue
-        id. A hash collision only causes a spurious wake-up."""
-        return cls(cls.FIRST + crc32(name.encode()))
+        id. A hash collision only causes a spurious wake-up. `rare` signals have numbers of their own,
+        so a store can spare their waiters the frequent ones."""
+        return cls((cls.FIRST_RARE if rare else cls.FIRST) + crc32(name.encode()))
 
 
 class Changed(_Effect, frozen=True):
@@ -239,6 +245,7 @@ STATEMENT_ROWS: Final = 64
 """The most rows of an `Insert` that are one statement on every store."""
 NOW: Final = Now()
 UNLOCKED: Final = Unlocked()
+COMBINES: Final = Combines()
 IN_CALLER: Final = InCaller()
 FOLLOW_UPS_EXPECTED: Final = FollowUpsExpected()
 HOLDER: Final = Holder()
@@ -261,6 +268,7 @@ Step = (
     | Insert
     | Append
     | Unlocked
+    | Combines
     | InCaller
     | FollowUpsExpected
     | Holder

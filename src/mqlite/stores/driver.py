@@ -15,6 +15,7 @@ from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     Changed,
+    Combines,
     Counted,
     Due,
     Earliest,
@@ -66,6 +67,8 @@ class Driver(ABC):
     """Runs operations on one connection. It opens and ends no transaction: whoever calls it owns
     one, and publishes the `effects` after the commit."""
 
+    combines = False
+
     def __init__(
         self,
         clock: Clock,
@@ -97,6 +100,7 @@ class Driver(ABC):
             Last: self._last,
             Now: self._now,
             Unlocked: lambda _: self.unlocked,
+            Combines: lambda _: self.combines,
             InCaller: lambda _: self.in_caller,
             FollowUpsExpected: lambda _: self.expects_follow_ups(),
             Holder: lambda _: self.holder,

@@ -56,6 +56,8 @@ class Maintenance:
         # What is due is unknown until a pass has looked: those look at once.
         self._ran = {each.name: float("-inf") if each.due else monotonic() for each in passes}
         self._asked: set[str] = set()
+        self.periodic = True
+        """If not, a pass runs only when its work is known to be due."""
         self.defers: Callable[[], bool] = lambda: False
         """Whether another process goes first. Passes then run late, and mostly find nothing to do."""
         meter.declare([each.name for each in passes])
@@ -120,6 +122,8 @@ class Maintenance:
         every_ms = each.every_ms * (
             _DEFERRED_CADENCE if defers and each.every_ms > _URGENT_MS else 1
         )
+        if not self.periodic and since != float("inf"):
+            every_ms = NEVER
         if since >= every_ms * _EARLY / 1000 or each.name in self._asked:
             return 0
         cadence = int(every_ms - since * 1000) + 1

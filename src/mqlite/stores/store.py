@@ -195,6 +195,9 @@ class Store(ABC):
         """Start the threads that a process needs to receive, wait or serve, and run overdue
         maintenance. A `broker` takes precedence in maintenance."""
 
+    def leave_maintenance(self) -> None:  # noqa: B027
+        """Another process is sure to run the periodic maintenance, so this one may skip it."""
+
     @abstractmethod
     def catch_up(self) -> None:
         """Run overdue maintenance before a request that depends on it, unless a thread does that."""

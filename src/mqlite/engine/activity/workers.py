@@ -24,12 +24,13 @@ from mqlite.activity import (
 from mqlite.engine.activity import task_history
 from mqlite.engine.names import check_name
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, POSTPONED, REPEATABLE, Many, Statement, Steps, operation
+from mqlite.engine.steps import NOW, POSTPONED, REPEATABLE, Last, Many, Statement, Steps, operation
 from mqlite.errors import InvalidArgument, MessageTooLarge, NotFound, PermissionDenied
 
 _MAX_REPORT_BYTES: Final = 4 * 1024 * 1024
 
-REGISTER: Final = Sql.write("""
+REGISTER: Final = Sql.write(
+    """
     INSERT INTO mqlite_workers (
         worker_id, key_id, started_at, seen_at, counted, draining, stopped, report)
     VALUES (?1, ?2, ?3, ?3, 0, ?4, ?5, ?6)
@@ -38,7 +39,9 @@ REGISTER: Final = Sql.write("""
            stopped = mqlite_workers.stopped | excluded.stopped, report = excluded.report
      WHERE coalesce(mqlite_workers.key_id, excluded.key_id) = excluded.key_id
     RETURNING counted, drain
-""")
+""",
+    own_row=True,
+)
 """Returns no row if the worker belongs to another credential."""
 DISOWN: Final = Sql.write("""
     UPDATE mqlite_workers SET key_id = NULL
@@ -95,7 +98,7 @@ def heartbeat(
     if len(report) > _MAX_REPORT_BYTES:
         raise MessageTooLarge(f"the report of a worker must be at most {_MAX_REPORT_BYTES} bytes")
     register = Statement(REGISTER, (worker.id, key_id, now, int(draining), int(stopped), report))
-    if not (registered := (yield register)):
+    if not (registered := (yield register if samples else Last(register))):
         yield Many(DISOWN, [(worker.id, now)])
         if not (registered := (yield register)):
             raise PermissionDenied(

@@ -96,10 +96,11 @@ def find(ids: Collection[str]) -> Steps[dict[str, Job]]:
 
 
 @operation(reads=True)
-def get_job(job_id: str) -> Steps[Job]:
-    """All that is known of a job. Raises InvalidArgument, NotFound."""
+def get_job(job_id: str, *, alone: bool = False) -> Steps[Job]:
+    """All that is known of a job. `alone`: it is no part of another operation. Raises InvalidArgument, NotFound."""
     check_name(job_id, "id")
-    rows = yield Statement(SELECT_JOB, (job_id,))
+    select = Statement(SELECT_JOB, (job_id,))
+    rows = yield Last(select) if alone else select
     if not rows:
         raise no_job(job_id)
     job = job_in(rows[0][3:])
@@ -149,7 +150,7 @@ def interrupted_in(queue_names: Sequence[str]) -> Steps[list[str]]:
     """`interrupted` for those of these queues that exist. Raises InvalidArgument."""
     check_names(queue_names)
     now: int = yield NOW
-    rows = yield Statement(SELECT_INTERRUPTED_IN, (json.dumps(queue_names), now))
+    rows = yield Last(Statement(SELECT_INTERRUPTED_IN, (json.dumps(queue_names), now)))
     return [id_ for (id_,) in rows]
 
 

@@ -8,6 +8,7 @@ from typing import Final
 
 from mqlite.activity import AttemptReport
 from mqlite.engine.catalog import Queue, resolve_queue
+from mqlite.engine.messages import plain_jobs
 from mqlite.engine.messages.settle import SIMPLE
 from mqlite.engine.names import check_present
 from mqlite.engine.state import job_limits, job_state, receipts, removal
@@ -85,30 +86,32 @@ def complete_batch(
     # No token has a NUL, where SQLite would cut what is asked.
     lost = {lease for lease in leases if not lease[1] or "\0" in lease[1]}
     wanted = [lease for lease in dict.fromkeys(leases) if lease not in lost]
-    completed = 0
     kept: list[Lease] = []
+    results, reports = results or {}, reports or {}
+    plain = not queue.config.retain_completed_ms and queue.config.ordering_mode == "standard"
     for at in range(0, len(wanted), CHUNK):
         chunk = wanted[at : at + CHUNK]
-        simple = 0
-        plain = not queue.config.retain_completed_ms and queue.config.ordering_mode == "standard"
-        if plain and not (results and all(map(results.get, chunk))):  # only jobs have results
+        # Only jobs have results, and a worker reports their attempts.
+        jobs = [each for each in chunk if each[0] in reports or results.get(each)] if plain else []
+        ended = set((yield from plain_jobs.complete(queue, jobs, results, reports, now)))
+        simple = len(ended)
+        if plain and len(jobs) < len(chunk):
             # Of several tokens for one message the last is asked for here, and the others below.
-            asked = (json.dumps(dict(chunk)), queue.id, now)
-            simple = yield Recorded(COMPLETE, RECORD, asked)
-            completed += simple
+            simple += yield Recorded(COMPLETE, RECORD, (json.dumps(dict(chunk)), queue.id, now))
+        if simple:
+            yield Event("completed", queue.id, simple)
         if simple < len(chunk):
-            held = yield from _finish_held(queue, chunk, results or {}, reports, now)
+            rest = [each for each in chunk if each not in ended]
+            held = yield from _finish_held(queue, rest, results, reports, now)
             kept += held
             if simple + len(held) < len(chunk):
-                known = yield from receipts.known([seq for seq, _ in chunk], now)
-                others = set(chunk).difference(held)
+                known = yield from receipts.known([seq for seq, _ in rest], now)
+                others = set(rest).difference(held)
                 lost |= {
                     each for each in others if not receipts.is_completed(known, queue.id, *each)
                 }
-    completed += len(kept)
-    if completed:
-        yield Event("completed", queue.id, completed)
     if kept:
+        yield Event("completed", queue.id, len(kept))
         rows = [receipts.row(each[0], _request(queue, each), now) for each in kept]
         yield Last(Many(receipts.INSERT_RECEIPT, rows))
     return [SettleResult(lease[0], lease not in lost) for lease in leases]

@@ -101,18 +101,35 @@ SELECT_FREED: Final = Sql.no_lock(f"""
 """)
 KEEP_ATTEMPTS: Final = Sql.write("UPDATE mqlite_jobs SET attempts = ?, arguments = ? WHERE seq = ?")
 """For a job whose message is deleted before it ends."""
+_KEYED: Final = """json_extract(?, '$."' || seq || '"')"""
+
+
+def set_ended(
+    phase: str,
+    error: str,
+    now: str,
+    canceled: str,
+    failed: str,
+    keeps: str,
+    result: str,
+    timing: str,
+) -> str:
+    """SQL: the assignments that end a job, from an expression for each value. `failed` includes
+    `canceled`, and `keeps` is the result of `keeps_arguments`."""
+    return f"""phase = {phase}, error = {error}, finished_at = {now}, forget_at = {now} + retain_ms,
+           unique_key = '', awaited = awaited + min(awaited, 1), waiting_for = 0,
+           attempts = coalesce({_OF_MESSAGE.format("delivery_count")}, attempts),
+           lease_until = CASE WHEN {canceled} = 1
+                              THEN coalesce({_OF_MESSAGE.format("locked_until")}, 0) ELSE 0 END,
+           former_key = CASE WHEN {failed} = 1 THEN unique_key ELSE '' END,
+           arguments = CASE WHEN keep_arguments = {keeps}
+                            THEN coalesce({ARGUMENTS.format("mqlite_jobs")}, arguments) END,
+           result = coalesce({result}, result), last_attempt = {timing}"""
+
+
 END: Final = Sql.write(
     f"""
-    UPDATE mqlite_jobs
-       SET phase = ?, error = ?, finished_at = ?, forget_at = ? + retain_ms, unique_key = '',
-           awaited = awaited + min(awaited, 1), waiting_for = 0,
-           attempts = coalesce({_OF_MESSAGE.format("delivery_count")}, attempts),
-           lease_until = CASE WHEN ? = 1 THEN coalesce({_OF_MESSAGE.format("locked_until")}, 0) ELSE 0 END,
-           former_key = CASE WHEN ? = 1 THEN unique_key ELSE '' END,
-           arguments = CASE WHEN keep_arguments = ?
-                            THEN coalesce({ARGUMENTS.format("mqlite_jobs")}, arguments) END,
-           result = coalesce(CAST(json_extract(?, '$."' || seq || '"') AS BLOB), result),
-           last_attempt = json_extract(?, '$."' || seq || '"')
+    UPDATE mqlite_jobs SET {set_ended("?", "?", "?", "?", "?", "?", f"CAST({_KEYED} AS BLOB)", _KEYED)}
      WHERE {_THESE} AND forget_at = 0
     RETURNING seq, job_id, queue_name, limit_key, followed, lease_until, parked_in, awaited
     """,
@@ -197,7 +214,7 @@ def end_of(job_id: str) -> Signal:
 
 def interruption_in(queue_name: str) -> Signal:
     """What tells the workers of a queue that a job was canceled as it ran."""
-    return Signal.of(f"queue {queue_name}")
+    return Signal.of(f"queue {queue_name}", rare=True)
 
 
 def fall_due(seqs: Sequence[int]) -> Steps[list[int]]:
@@ -241,6 +258,16 @@ def reopen(queue: Queue, seqs: Mapping[str, int]) -> Steps[None]:
         yield from _count_down({each.ref.seq: -len(each.after) for each in handlers})
 
 
+def is_short(result: bytes) -> bool:
+    """Whether it can be a part of a JSON parameter. PostgreSQL parses only ASCII JSON in every encoding."""
+    return len(result) <= _SHORT_RESULT_BYTES and result.isascii()
+
+
+def keeps_arguments(jobs: int) -> Steps[int]:
+    """The value of `keep_arguments` in those of so many ending jobs that may keep theirs."""
+    return 1 if (yield HasSpace(_SPARE_BYTES + jobs * MAX_ARGUMENT_BYTES)) else -1
+
+
 def keep_results(results: Sequence[tuple[bytes, MessageRef]]) -> Steps[dict[int, str]]:
     """Store the results of jobs whose messages are being completed. Returns the short ones instead,
     for `end`, which saves an update. Raises Unavailable if they take more space than the messages
@@ -254,8 +281,7 @@ def keep_results(results: Sequence[tuple[bytes, MessageRef]]) -> Steps[dict[int,
                 "the disk is full; there is no space for a result that is larger than its message",
                 reason="disk_full",
             )
-    # PostgreSQL parses only ASCII JSON in every encoding.
-    short = {seq: r.decode() for r, seq in rows if len(r) <= _SHORT_RESULT_BYTES and r.isascii()}
+    short = {seq: r.decode() for r, seq in rows if is_short(r)}
     if len(short) < len(rows):
         yield Many(KEEP_RESULT, [row for row in rows if row[1] not in short])
     return short
@@ -419,8 +445,8 @@ def _record(
     if not seqs:
         return []
     now: int = yield NOW
-    has_space = yield HasSpace(_SPARE_BYTES + len(seqs) * MAX_ARGUMENT_BYTES)
-    flags = int(ending == "canceled"), int(ending != "completed"), 1 if has_space else -1
+    keeps = yield from keeps_arguments(len(seqs))
+    flags = int(ending == "canceled"), int(ending != "completed"), keeps
     reports, results = reports or {}, results or {}
     size = _KEYED_ROWS if reports or results else len(seqs)
     statements = []

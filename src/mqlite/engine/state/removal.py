@@ -78,9 +78,13 @@ def remove_canceled(by_queue: Mapping[int, Sequence[MessageRef]]) -> Steps[None]
 
 def delete(refs: Sequence[MessageRef]) -> Many:
     """Deletes the rows of messages, and nothing that hangs on them."""
-    if len(refs) == 1:  # a list of one takes five times as long
-        return Many(DELETE, [(refs[0].seq,)])
-    return Many(DELETE_SEVERAL, [(json.dumps([ref.seq for ref in refs]),)])
+    return delete_numbers([ref.seq for ref in refs])
+
+
+def delete_numbers(seqs: Sequence[int]) -> Many:
+    if len(seqs) == 1:  # a list of one takes five times as long
+        return Many(DELETE, [(seqs[0],)])
+    return Many(DELETE_SEVERAL, [(json.dumps(seqs),)])
 
 
 def discard(refs: Sequence[MessageRef]) -> Steps[None]:

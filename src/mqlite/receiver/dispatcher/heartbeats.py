@@ -75,7 +75,7 @@ class Heartbeats:
         self._unconfirmed: list[TaskSample] = []
         self._batch = 0
         self._reported: object = None
-        self._due_s = 0.0
+        self._due_s = self._samples_due_s = 0.0
         self._failing = False
         self._timer = scheduler.add(self._step)
         self._timer.wake()
@@ -116,11 +116,18 @@ class Heartbeats:
         self._sum_up()
         running, draining = self._running(), self._run.stopping
         news = [(job.seq_number, job.delivery_count) for job in running], draining, self._problem()
-        if not (last or self._samples or news != self._reported or time.monotonic() >= self._due_s):
+        now_s, period_s = time.monotonic(), HEARTBEAT_MS / 1000 - _NEWS_S
+        # Samples take a dozen statements and the rest only one, so they go less often.
+        if sampled := bool(self._samples) and (last or now_s >= self._samples_due_s):
+            self._samples_due_s = now_s + period_s
+        if not (last or sampled or news != self._reported or now_s >= self._due_s):
             return
         try:
             if last and self._unconfirmed:
                 self._send(running, draining=True, stopped=False)
+            if sampled and not self._unconfirmed:  # otherwise that batch again, counted once
+                self._unconfirmed, self._samples = [*self._samples.values()], {}
+                self._batch += 1
             self._send(running, draining=draining, stopped=last)
         except (Unsupported, Closed):  # an older broker, or the end
             self._supported = False
@@ -128,7 +135,7 @@ class Heartbeats:
             self._failed(error)
         else:
             self._reported, self._failing = news, False
-            self._due_s = time.monotonic() + HEARTBEAT_MS / 1000 - _NEWS_S
+            self._due_s = time.monotonic() + period_s
             if self._login is not None:
                 self._login.accepted()
 
@@ -142,9 +149,6 @@ class Heartbeats:
             self._run.fail(error)
 
     def _send(self, running: list[RunningJob], *, draining: bool, stopped: bool) -> None:
-        if not self._unconfirmed:  # otherwise that batch again, which is counted once
-            self._unconfirmed, self._samples = [*self._samples.values()], {}
-            self._batch += 1
         worker = WorkerReport(
             id=self._worker.id,
             host=self._host,

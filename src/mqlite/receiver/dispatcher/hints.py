@@ -81,7 +81,7 @@ class Hints(ABC):
 
     def _read_cancellations(self, mq: BaseMQ, wait_ms: int) -> None:
         request = CanceledJobs(known=[*self._canceled], wait_time_ms=wait_ms)
-        if len(self._lanes) == 1:
+        if len(self._lanes) == 1 and mq.remote:  # as an older broker needs it
             [request.queue] = self._lanes
         else:
             request.queues = [*self._lanes]
@@ -128,9 +128,12 @@ class StoreHints(Hints):
             with suppress(MqliteError):
                 self._must_read_cancellations |= self._subscription.take_cancellations(self._lanes)
                 if self._must_read_cancellations:
-                    self._read_cancellations(self._mq, 0)
+                    # Claims are made on this thread too, so only held jobs can be meant.
+                    self._canceled = frozenset()
+                    if held := self._inflight.held():
+                        self._read_cancellations(self._mq, 0)
+                        self._cancel(held)
                     self._must_read_cancellations = False
-                    self._cancel(self._inflight.held() if self._canceled else ())
         return now + _POLL_MS if polls else None
 
     def _check(self, queues: Collection[str], few: int = _FEW) -> None:

@@ -14,12 +14,8 @@ from collections.abc import Sequence
 from time import monotonic
 from typing import Final
 
+from mqlite.engine.maintenance import due_times
 from mqlite.engine.steps import (
-    ACTIVATION_DUE,
-    EXPIRY_DUE,
-    LOCK_DUE,
-    RUN_DUE,
-    SLOT_DUE,
     Row,
     Signal,
 )
@@ -42,7 +38,6 @@ _DEADLINES_S: Final = 1.0
 _SENDER_S: Final = 10.0
 """Between the polls of a process that has only sent so far."""
 _STOP_S: Final = 1.0
-_QUEUED_RUN_MS: Final = 1000
 
 _READY: Final = "state = 'active' AND head = 1"
 SELECT_READY: Final = f"""
@@ -58,18 +53,7 @@ SELECT_READY: Final = f"""
              WHERE s.queue_id = q.id), 0) = 0
 """
 """The CASE saves a row for each queue while all of them are empty."""
-_EARLIEST: Final = (
-    (LOCK_DUE, "locked_until", "mqlite_messages WHERE state = 'locked'"),
-    (ACTIVATION_DUE, "visible_at", "mqlite_messages WHERE state = 'scheduled'"),
-    (EXPIRY_DUE, "expires_at", "mqlite_messages WHERE expires_at > 0 AND state <> 'dead_lettered'"),
-    (RUN_DUE, "next_run_at", "mqlite_schedules WHERE paused = 0 AND next_run_at > 0"),
-    (SLOT_DUE, "free_at", "mqlite_slots WHERE free_at IS NOT NULL"),
-    (SLOT_DUE, "due_at", "mqlite_follow_ups WHERE due_at > 0"),
-)
-SELECT_DEADLINES: Final = Query(
-    "SELECT EXISTS (SELECT 1 FROM mqlite_runs WHERE status = 'queued'), "
-    + ", ".join(f"(SELECT {at} FROM {rows} ORDER BY {at} LIMIT 1)" for _, at, rows in _EARLIEST)
-)
+SELECT_DEADLINES: Final = Query(f"SELECT {due_times.COLUMNS}")
 
 
 class Watcher:
@@ -166,7 +150,8 @@ class Watcher:
             queries += [SELECT_VERSIONS, SELECT_DEADLINES]
             *results, versions, earliest = self._clock.measure(self._server, monotonic(), queries)
             self._note_versions(*versions.rows()[0])
-            self._note_deadlines(*earliest.rows()[0])
+            for due in due_times.due_in(earliest.rows()[0], self._clock.now()):
+                self._deadlines.note(due.kind, due.at)
             self._refreshed = monotonic()
         else:
             results = Stream(self._server).ask(queries, monotonic(), last=True)
@@ -178,13 +163,6 @@ class Watcher:
         if catalog != self._catalog:  # an awaited queue may have been paused or deleted
             self._catalog = catalog
             self._waiters.wake()
-
-    def _note_deadlines(self, queued_runs: int, *times: int | None) -> None:
-        for (kind, _, _), at in zip(_EARLIEST, times, strict=True):
-            if at is not None:
-                self._deadlines.note(kind, max(at, 1))  # 0 would mean that it is unknown
-        if queued_runs:
-            self._deadlines.note(RUN_DUE, self._clock.now() + _QUEUED_RUN_MS)
 
     def _wake_signaled(self, rows: Sequence[Row]) -> None:
         signaled = self._signals.read(rows)

@@ -19,6 +19,7 @@ class DatabaseClock(SystemClock):
 
     def __init__(self) -> None:
         self._ahead = time.time_ns() - time.monotonic_ns()
+        self._set = False
 
     def now(self) -> int:
         return (time.monotonic_ns() + self._ahead) // 1_000_000
@@ -30,6 +31,10 @@ class DatabaseClock(SystemClock):
             asked = time.monotonic_ns()
             [(there,)] = connection.execute(_SELECT_TIME).fetchall()
             answers.append((time.monotonic_ns() - asked, there - asked))
+            took, most = answers[-1]
+            if self._set and most - took <= self._ahead <= most:
+                return
+        self._set = True
         took, most = min(answers)  # the quickest answer is wrong by the least
         # A busy process gets slow answers, which must not replace a better estimate that fits them.
         if not most - took <= self._ahead <= most:

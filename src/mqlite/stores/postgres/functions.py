@@ -22,9 +22,9 @@ from mqlite.model import (
     MESSAGE_TEXTS,
 )
 from mqlite.stores.postgres import fence, locks, settings, statements
+from mqlite.stores.postgres.channels import FOLLOW_UP, MAY_NOTIFY, common_channel
 from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.runner import qualified
-from mqlite.stores.postgres.wakeups import FOLLOW_UP, MAY_NOTIFY, channel_of
 
 _OPTIONS: Final = {
     "group_id": "text DEFAULT ''",
@@ -208,7 +208,7 @@ _SELECT_SOURCES: Final = """
 
 def _source(schema: str, text: str) -> str:
     # The channel goes in last: it begins with mqlite_, and would be qualified like a table.
-    return qualified(schema, text).replace("CHANNEL", channel_of(schema))
+    return qualified(schema, text).replace("CHANNEL", common_channel(schema))
 
 
 def installed(connection: Connection, schema: str) -> bool:

@@ -27,12 +27,13 @@ from mqlite.errors import (
 from mqlite.stores.effects import report
 from mqlite.stores.postgres import fence, settings
 from mqlite.stores.postgres.caller_connections import PostgresCaller, recognise
+from mqlite.stores.postgres.channels import FOLLOW_UP, NOTIFY, common_channel, notifications
 from mqlite.stores.postgres.connections import Connection, check_schema
 from mqlite.stores.postgres.failures import IN_THE_WAY, overtaken, reraise
 from mqlite.stores.postgres.greenlet_bridge import run_awaiting
 from mqlite.stores.postgres.name_cache import SharedNames
 from mqlite.stores.postgres.runner import PostgresRunner, qualified
-from mqlite.stores.postgres.wakeups import FOLLOW_UP, NOTIFY, channel_of, has_follow_ups, payload_of
+from mqlite.stores.postgres.wakeups import has_follow_ups
 from mqlite.stores.store import AsyncJoinedTransaction
 from mqlite.stores.transactions.orm import is_async
 
@@ -159,7 +160,7 @@ class PostgresJoined:
             elif isinstance(effect, Unrouted):
                 report(logging.getLogger("mqlite"), effect)
         if ready and not self.caller.two_phase():
-            runner.execute(NOTIFY, (channel_of(self._schema), payload_of(ready)))
+            runner.execute(NOTIFY, notifications(common_channel(self._schema), ready))
 
     def _reraise(self, error: BaseException) -> NoReturn:
         """Raise what the error means to somebody whose transaction is joined."""

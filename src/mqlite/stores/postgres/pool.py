@@ -20,7 +20,7 @@ from mqlite.stores.postgres.connections import Connection
 
 T = TypeVar("T")
 
-_IDLE_S: Final = 60.0
+_IDLE_S: Final = 10.0
 """A connection that nobody has needed for so long is closed."""
 
 

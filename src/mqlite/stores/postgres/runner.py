@@ -20,6 +20,7 @@ from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import (
     Append,
     Changed,
+    Effect,
     Insert,
     Last,
     Many,
@@ -109,6 +110,8 @@ class PostgresRunner(Driver):
     level; once that proves to be higher than READ COMMITTED, every operation gets a transaction.
     """
 
+    combines = True
+
     def __init__(
         self,
         connection: psycopg.Connection[Row],
@@ -123,6 +126,8 @@ class PostgresRunner(Driver):
     ) -> None:
         self.worked_s = 0.0
         """For how long operations have run on the connection since its plans were discarded."""
+        self.publish: Callable[[Sequence[Effect]], object] = lambda effects: None
+        """Gets the effects of a statement that has committed by itself, if a transaction follows."""
         self._connection = connection
         self._cursor = connection.cursor()
         self._shared = shared
@@ -154,8 +159,8 @@ class PostgresRunner(Driver):
         self.unlocked = unlocked and self._autocommits
         self.effects.clear()
         self._names = self._known = self._shared.latest
-        self._relied = self._changes = self._heard = False
-        self._among_jobs = False
+        self._relied = self._changes = self._heard = self._doubtful = False
+        self._among_jobs = self._has_committed = False
         self.in_caller = operation is None
         self._single = operation is not None
         self._locks, self._began_locked = locks, any(locks)
@@ -179,7 +184,7 @@ class PostgresRunner(Driver):
         return result
 
     def _confirm_names(self) -> None:
-        if self._relied and not self._heard:
+        if self._relied and (self._doubtful or not self._heard):
             self._look_at_names()
 
     def forget_names(self) -> None:
@@ -211,6 +216,9 @@ class PostgresRunner(Driver):
 
     def open(self) -> None:
         """Begin the transaction. Nobody deletes what names stand for until it ends."""
+        if self._has_committed:  # those effects hold, whatever becomes of this transaction
+            self._has_committed = False
+            self.publish(self.take_effects())
         try:
             self._cursor.execute(self._opening(), prepare=False)
         except LockNotAvailable as error:
@@ -220,7 +228,7 @@ class PostgresRunner(Driver):
         while self._cursor.nextset():
             pass
         [(catalogue,)] = self._cursor.fetchall()
-        self._heard = True
+        self._heard, self._doubtful = True, False
         if catalogue != self._known.catalogue:
             if self._relied:
                 self._shared.latest = KnownNames(catalogue)
@@ -410,8 +418,9 @@ class PostgresRunner(Driver):
         if text.waits or isinstance(last, Many):
             return super()._last(step)
         rows = self._rows_of(last, text.sql, self._commit)
-        if not rows:  # perhaps since the queue is not what it was
-            self._look_at_names()
+        # Perhaps it has found nothing because the queue is not what it was.
+        self._doubtful = not rows or (self._doubtful and last.sql.lock != "write")
+        self._has_committed |= bool(rows) and last.sql.lock == "write"
         return rows
 
     def _append(self, step: Append) -> int:
@@ -459,6 +468,7 @@ class PostgresRunner(Driver):
             [(number,)] = self._fetch(sql, parameters)
         else:
             [(number,)] = self._commit(statements.briefly(sql), parameters)
+            self._has_committed |= bool(number)
         return int(number)
 
     def _insert(self, step: Insert) -> list[int]:
@@ -497,7 +507,7 @@ def text_of(schema: str, sql: Sql, single: bool = False) -> Text:
         text,
         sql.key,
         alone=sql.lock == "exclusive",
-        waits=sql.lock != "no_lock" and "SKIP LOCKED" not in text,
+        waits=not (sql.lock == "no_lock" or sql.own_row or "SKIP LOCKED" in text),
         of_jobs="mqlite_jobs" in text,
     )
 

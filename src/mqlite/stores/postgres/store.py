@@ -15,7 +15,7 @@ import psycopg
 from psycopg.errors import LockNotAvailable
 
 from mqlite.clock import Clock
-from mqlite.engine.steps import SLOT_DUE, Effect, Operation, Pass
+from mqlite.engine.steps import Effect, Operation, Pass
 from mqlite.errors import Unavailable
 from mqlite.observation.schema import Pool
 from mqlite.runtime import forks
@@ -63,7 +63,9 @@ REPLAN_S: Final = 1.0
 """A connection plans its statements anew after this much work. The server keeps a plan for a nearly
 empty table until the next ANALYZE, however it has grown. Counting work rather than time, the slowest
 plans go soonest, and an idle connection pays nothing."""
-_LOOK_MS: Final = 1000
+_DUE_PASS_MS: Final = 300_000
+"""The period of a pass whose work falls due, which the poll of `Wakeups` finds within a second."""
+_OTHER_PASS_MS: Final = 60_000
 _NO_WAIT_S: Final = 0.25
 """The lock timeout of an operation with `no_wait`: enough for one of our own transactions to end."""
 _COMMIT_WITHIN_S: Final = 10.0
@@ -114,9 +116,15 @@ class PostgresStore(RemoteStore):
         self._follow_ups_until = float("-inf")
         self._line = Line(self._run, self.location.connections, _SETTLING)
         self._wakeups = Wakeups(
-            self.location.schema, self._connect, self._set_clock, self.waiters, self._logger
+            self.location.schema,
+            self._connect,
+            self._borrow,
+            self._server_clock,
+            self.names,
+            self.deadlines,
+            self.waiters,
+            self._logger,
         )
-        self._wakeups.on_follow_up = lambda: self.deadlines.note(SLOT_DUE, self.clock.now())
 
     @property
     def listener_healthy(self) -> bool:
@@ -134,13 +142,17 @@ class PostgresStore(RemoteStore):
         self.names.forget()
         return connection
 
-    def _set_clock(self, connection: Connection | None) -> None:
-        """Ask the server for the time, by default on a pooled connection if one comes free."""
-        if connection is not None:
-            self._server_clock.ask(connection)
-            return
-        with suppress(psycopg.Error, Unavailable):
-            self.pool_of_work.run(self._server_clock.ask, 1)
+    def _borrow(self, work: Callable[[Connection], object]) -> None:
+        """For a notification or a poll, which must not wait behind callers' transactions."""
+        pool = self.pool_of_work
+        (pool if pool.in_use < pool.size else self._pool_of_settling).run(work, 1)
+
+    def start(self, *, broker: bool = False) -> None:
+        self._wakeups.polls = True  # a claim does not check that its queue's settings are current
+        super().start()
+
+    def leave_maintenance(self) -> None:
+        self._wakeups.polls, self._maintenance.periodic = False, False
 
     def _run_in_turn(
         self, operation: Operation[T], deadline: float, abandoned: Callable[[T], object] | None
@@ -234,6 +246,7 @@ class PostgresStore(RemoteStore):
                 encoding=connection.info.parameter_status("server_encoding") or "UTF8",
                 queue_floors=self._floors,
             )
+            found.publish = self.tell
             found.expects_follow_ups = lambda: monotonic() < self._follow_ups_until
             self._runners[connection] = found
         return found
@@ -273,12 +286,11 @@ class PostgresStore(RemoteStore):
         self._follow_ups_until = monotonic() + _COMMIT_WITHIN_S
 
     def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
-        # What falls due by another process's send is not known here before a pass has looked.
-        often = [
-            each._replace(every_ms=min(each.every_ms, _LOOK_MS)) if each.due else each
+        seldom = [
+            each._replace(every_ms=max(each.every_ms, _DUE_PASS_MS if each.due else _OTHER_PASS_MS))
             for each in passes
         ]
-        return super()._maintained_by(often)
+        return super()._maintained_by(seldom)
 
     def vacuum(self, *, full: bool = False) -> None:
         self.admit()

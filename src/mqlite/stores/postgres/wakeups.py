@@ -1,5 +1,7 @@
-"""Receivers in other processes hear of what has become ready: by notifications, and by a look at
-the database, since nothing may depend on them."""
+"""Wakes receivers in other processes: by notifications, and by a poll, since nothing may depend on those.
+
+The same poll finds when timed work is due. So an idle process makes one statement a second.
+"""
 
 from __future__ import annotations
 
@@ -7,59 +9,57 @@ import logging
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
-from functools import partial
-from hashlib import blake2b
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from time import monotonic
 from typing import Final
 
 import psycopg
 
+from mqlite.engine.maintenance import due_times
 from mqlite.engine.steps import SLOT_DUE, Due, Effect, Gone, HeldBack, Signal
+from mqlite.errors import Unavailable
 from mqlite.runtime.interrupts import InterruptibleEvent, Log
 from mqlite.runtime.threads import daemon
-from mqlite.stores.postgres.clock import ASK_EVERY_S
+from mqlite.stores.deadlines import Deadlines
+from mqlite.stores.postgres.channels import (
+    FOLLOW_UP,
+    NOTIFY,
+    channel_for,
+    common_channel,
+    notifications,
+)
+from mqlite.stores.postgres.clock import ASK_EVERY_S, DatabaseClock
 from mqlite.stores.postgres.connections import Connection, is_direct
+from mqlite.stores.postgres.name_cache import SharedNames
 from mqlite.stores.postgres.runner import qualified
 from mqlite.stores.waiters import Waiters
 
 _SHORTEST_PAUSE_S: Final = 0.002
 _LONGEST_PAUSE_S: Final = 0.02
-"""After a notification, which is a commit that every listener hears. The pause doubles while there
-is more to tell, so a lone message is announced at once and a stream of them rarely."""
-_LOOK_S: Final = 1.0
-_LOOK_DEAF_S: Final = 0.1
-"""From one look at the queues where somebody waits to the next, without notifications."""
+"""After a notification, which is a commit that the server passes to every listener. The pause doubles
+while more follow, so a lone message is announced at once and a stream of them rarely."""
+_POLL_S: Final = 1.0
+_POLL_DEAF_S: Final = 0.1
+"""Between two polls of the awaited queues, where notifications do not arrive."""
 _PROBE_S: Final = 1.0
 _AGAIN_S: Final = 1.0
 _CONNECT_S: Final = 10.0
-_AT_MOST: Final = 500
-"""Ids in one notification, whose payload is limited to 8,000 bytes. The rest are found by the next
-look."""
 
-FOLLOW_UP: Final = "0"
-"""No queue's id: the word for a commit that has left follow-ups."""
-MAY_NOTIFY: Final = "current_setting('mqlite.notify', true) IS DISTINCT FROM 'off'"
-"""A caller turns it off in a transaction that it will prepare: PostgreSQL refuses that after NOTIFY."""
-NOTIFY: Final = f"SELECT pg_notify($1, $2) WHERE {MAY_NOTIFY}"
 _STAY_CONNECTED: Final = """
     SELECT set_config(name, '0', false) FROM pg_settings WHERE name = 'idle_session_timeout'
 """
 """A listener is idle by nature. The setting exists from PostgreSQL 14 on."""
-SELECT_READY: Final = """
-    SELECT awaited, false FROM unnest($1::bigint[]) AS awaited WHERE EXISTS (
-        SELECT 1 FROM mqlite_messages WHERE queue_id = awaited AND state = 'active' AND head = 1)
-    UNION ALL
-    SELECT awaited, true FROM unnest($1::bigint[]) AS awaited WHERE NOT EXISTS (
-        SELECT 1 FROM mqlite_queues WHERE id = awaited AND deleted_at IS NULL)
-    UNION ALL
-    (SELECT 0, false FROM mqlite_follow_ups WHERE due_at = 0 LIMIT 1)
+POLL_QUEUES: Final = """
+    SELECT ARRAY(SELECT awaited FROM unnest($1::bigint[]) AS awaited WHERE EXISTS (
+                SELECT 1 FROM mqlite_messages WHERE queue_id = awaited AND state = 'active' AND head = 1)),
+           EXISTS (SELECT 1 FROM mqlite_follow_ups WHERE due_at = 0)
 """
-
-
-def channel_of(schema: str) -> str:
-    """Where those who use the tables of this schema listen."""
-    return f"mqlite_{blake2b(schema.encode(), digest_size=8).hexdigest()}"
+POLL_ALL: Final = f"""{POLL_QUEUES},
+           ARRAY(SELECT awaited FROM unnest($1::bigint[]) AS awaited WHERE NOT EXISTS (
+                SELECT 1 FROM mqlite_queues WHERE id = awaited AND deleted_at IS NULL)),
+           (SELECT version FROM mqlite_catalogue), {due_times.COLUMNS}
+"""
 
 
 def has_follow_ups(effects: Sequence[Effect]) -> bool:
@@ -67,201 +67,217 @@ def has_follow_ups(effects: Sequence[Effect]) -> bool:
     return any(isinstance(effect, Due) and effect.kind == SLOT_DUE for effect in effects)
 
 
-def payload_of(words: Iterable[str]) -> str:
-    """What they are told; see `Wakeups`."""
-    return ",".join(sorted(words, key=lambda word: (word != FOLLOW_UP, -len(word)))[:_AT_MOST])
-
-
 class Wakeups:
-    """Tells other processes, and listens to them, on two connections of its own. It starts to listen
-    when somebody first waits, so a process that only sends is not woken by every notification.
+    """One thread notifies, on a connection that it gets from `borrow`. Another polls on such a connection,
+    until a caller first waits; from then on it listens and polls on a connection of its own.
 
-    What is told is the id of a queue: one of its receivers is to look, or all of them for a
-    negative one. A pooler that gives each transaction another session accepts LISTEN, and then
-    nobody hears anything. So behind a pooler the listener first sends itself a notification.
+    A pooler that gives each transaction another session accepts LISTEN, but passes no notifications. So
+    behind a pooler the listener first sends itself one.
     """
 
     def __init__(
         self,
         schema: str,
         connect: Callable[[float], Connection],
-        set_clock: Callable[[Connection | None], None],
+        borrow: Callable[[Callable[[Connection], object]], object],
+        clock: DatabaseClock,
+        names: SharedNames,
+        deadlines: Deadlines,
         waiters: Waiters,
         logger: logging.Logger | Log,
     ) -> None:
-        self.on_follow_up: Callable[[], None] = lambda: None
+        self.polls = True
+        """Whether to poll while no caller has waited."""
+        self.failing: set[str] = set()
+        """Which of the two threads cannot reach the server."""
         self._connect = connect
-        self._set_clock = set_clock
+        self._borrow = borrow
+        self._clock = clock
+        self._names = names
+        self._deadlines = deadlines
         self._waiters = waiters
         self._awaited = InterruptibleEvent()
-        waiters.elsewhere = self._tell_ready
-        waiters.on_wait = lambda _: self._awaited.set()
+        waiters.elsewhere = lambda queue_id: self._say(str(queue_id))
+        waiters.on_wait = self._on_wait
         self._logger = logger
-        self._select_ready = qualified(schema, SELECT_READY)
-        self._channel = channel_of(schema)
-        self._own = str(secrets.randbits(62) + 2**62)
-        """Nobody's id: the word by which the listener knows its own process."""
-        self._told_deaf = False
-        self._woke_all = monotonic()
+        self._schema = schema
+        self._common = common_channel(schema)
+        self._own = f"{self._common}_own_{secrets.token_hex(8)}"
+        """The channel on which this process interrupts its listener's wait."""
+        self._wanted: set[str] = set()
+        self._interrupt = self._deaf = self._listened = False
+        self._polled_all = self._clock_set = monotonic()
         self._words: set[str] = set()
-        self._working: set[Callable[[Connection], None]] = set()
-        """Which of `_speak` and `_listen` have succeeded on their present connection."""
-        self.failing: set[Callable[[Connection], None]] = set()
-        """Which of them cannot connect."""
         self._something = InterruptibleEvent()
         self._stopped = threading.Event()
-        self._threads = [
-            daemon(partial(self._keep, self._speak), "mqlite-wakeups"),
-            daemon(self._listen_once_awaited, "mqlite-wakeups"),
-        ]
+        self._threads = [daemon(work, "mqlite-wakeups") for work in (self._speak, self._watch)]
 
     def start(self) -> None:
         for thread in self._threads:
             thread.start()
 
     def stop(self) -> None:
+        self._interrupt = self._awaited.is_set()
         self._stopped.set()
         self._something.set()
         self._awaited.set()
         for thread in self._threads:
             if thread.ident is not None:
-                thread.join(_LOOK_S)
+                thread.join(_POLL_S)
 
     def tell(self, effects: Sequence[Effect]) -> None:
-        """Something is committed that concerns whoever waits, here or elsewhere."""
+        """Notify other processes of those of these committed effects that wake all waiters."""
         for effect in effects:
             if isinstance(effect, HeldBack | Gone):
                 self._say(str(-effect.queue_id))
             elif isinstance(effect, Signal):
                 self._say(str(-effect.channel))
 
-    def _tell_ready(self, queue_id: int) -> None:
-        self._say(str(queue_id))
-
     def _say(self, word: str) -> None:
         self._words.add(word)
         if not self._something.is_set():
             self._something.set()
 
-    def _listen_once_awaited(self) -> None:
-        while not self._awaited.wait(ASK_EVERY_S):
-            self._set_clock(None)
-        if not self._stopped.is_set():
-            self._keep(self._listen)
+    def _on_wait(self, id_: int) -> None:
+        if (channel := channel_for(self._common, id_)) not in self._wanted:
+            self._wanted.add(channel)
+            self._interrupt = self._awaited.is_set() and not self._deaf
+            self._something.set()
+            self._awaited.set()
 
-    def _keep(self, work: Callable[[Connection], None]) -> None:
-        """Run `work` until it returns, on a new connection whenever one is lost. A connection that
-        had worked is replaced at once and silently: idle timeouts end such connections routinely."""
-        logged = False
-        while True:
-            self._working.discard(work)
-            try:
-                with self._connect(_CONNECT_S) as connection:
-                    self.failing.discard(work)
-                    work(connection)
-                    return
-            except psycopg.Error as error:
-                if work in self._working:
-                    logged = False
-                    continue
-                if not logged:
-                    cause = str(error).partition("\n")[0]
-                    self._logger.warning("no connection for wake-ups; retrying: %s", cause)
-                logged = True
-                self.failing.add(work)
-                if self._stopped.wait(_AGAIN_S):
-                    return
-
-    def _speak(self, connection: Connection) -> None:
+    def _speak(self) -> None:
         """Send what has gathered, and what is left at the end: the process may exit right after
         its last send."""
-        pause = _SHORTEST_PAUSE_S
+        pause, failures = _SHORTEST_PAUSE_S, 0
         while True:
             self._something.clear()
-            if last := self._stopped.is_set():
-                self._words.add(self._own)  # ends the listener's wait
-            if words := self._words.copy():
-                self._words -= words
+            last = self._stopped.is_set()
+            if self._words or self._interrupt:
                 try:
-                    connection.execute(NOTIFY, (self._channel, payload_of(words)))
-                except psycopg.Error:
-                    self._words |= words
-                    raise
+                    self._borrow(self._notify)
+                except (psycopg.Error, Unavailable) as error:
+                    # The first failure is routine: an idle timeout may have ended the connection.
+                    if (failures := failures + 1) == 1 or self._pause_after(error, "speaker"):
+                        continue
+                    return
+                failures = 0
+                self.failing.discard("speaker")
                 time.sleep(0 if last else pause)
                 pause = min(2 * pause, _LONGEST_PAUSE_S) if self._words else _SHORTEST_PAUSE_S
             if last:
                 return
-            self._working.add(self._speak)
             self._something.wait()
 
+    def _notify(self, connection: Connection) -> None:
+        words, own = self._words.copy(), [self._own] * self._interrupt
+        self._words -= words
+        if own:
+            self._interrupt = False
+        try:
+            connection.execute(NOTIFY, notifications(self._common, words, *own))
+        except BaseException:
+            self._words |= words
+            raise
+
+    def _pause_after(self, error: Exception, thread: str) -> bool:
+        """Returns whether to try again."""
+        if not self.failing:
+            cause = str(error).partition("\n")[0]
+            self._logger.warning("no connection for wake-ups; retrying: %s", cause)
+        self.failing.add(thread)
+        return not self._stopped.wait(_AGAIN_S)
+
+    def _watch(self) -> None:
+        while not self._awaited.wait(_POLL_S):
+            if self.polls or monotonic() - self._clock_set >= ASK_EVERY_S:
+                with suppress(
+                    psycopg.Error, Unavailable
+                ):  # the callers' operations report an outage
+                    self._borrow(self._poll)
+        while not self._stopped.is_set():
+            self._listened = False
+            try:
+                with self._connect(_CONNECT_S) as connection:
+                    self.failing.discard("listener")
+                    self._listen(connection)
+            except psycopg.Error as error:
+                if not self._listened:  # else an idle timeout may have ended it, which is routine
+                    self._pause_after(error, "listener")
+
     def _listen(self, connection: Connection) -> None:
-        connection.execute(f"LISTEN {self._channel}")
+        connection.execute(f"LISTEN {self._common}; LISTEN {self._own}", prepare=False)
         hears = is_direct(connection) or self._probe(connection)
         if hears:
             connection.execute(_STAY_CONNECTED)
         else:
             self._go_deaf(connection)
-        asked = monotonic()
-        self._woke_all = asked - _LOOK_S  # a signal may have come before the LISTEN
+        self._deaf, listening = not hears, {self._common}
+        self._polled_all = float("-inf")  # a signal may have come before the LISTEN
         while not self._stopped.is_set():
-            self._look(connection)
-            self._working.add(self._listen)
+            if hears and (new := self._wanted - listening):
+                connection.execute("; ".join(f"LISTEN {name}" for name in new), prepare=False)
+                listening |= new
+                self._polled_all = float("-inf")
+            self._poll(connection)
+            self._listened = True
             if hears:
-                looked = monotonic()
-                while (left := looked + _LOOK_S - monotonic()) > 0 and not self._stopped.is_set():
-                    self._hear(connection, left)
+                self._hear_until(connection, monotonic() + _POLL_S)
             else:
-                self._stopped.wait(_LOOK_DEAF_S)
-            if monotonic() - asked >= ASK_EVERY_S:
-                asked = monotonic()
-                self._set_clock(connection)
+                self._stopped.wait(_POLL_DEAF_S)
 
     def _probe(self, connection: Connection) -> bool:
-        """Whether a notification arrives. It is sent on a new connection: the speaker's may be dead."""
+        """Whether a notification arrives. It is sent on a new connection: a pooled one may be dead."""
         with self._connect(_CONNECT_S) as sender:
-            sender.execute(NOTIFY, (self._channel, self._own))
-        hears, until = False, monotonic() + _PROBE_S
-        while not hears and (left := until - monotonic()) > 0 and not self._stopped.is_set():
-            hears = self._hear(connection, left)
-        return hears
+            sender.execute(NOTIFY, notifications(self._common, (), self._own))
+        return self._hear_until(connection, monotonic() + _PROBE_S)
 
-    def _hear(self, connection: Connection, timeout: float) -> bool:
-        """Wake who is told of within so many seconds; whether a word of this process was heard."""
-        for heard in connection.notifies(timeout=timeout, stop_after=1):
-            words = set(heard.payload.split(","))
+    def _hear_until(self, connection: Connection, until: float) -> bool:
+        """Wake the waiters that notifications name. Returns True at one from this process to itself."""
+        while (left := until - monotonic()) > 0 and not self._stopped.is_set():
+            heard = [*connection.notifies(timeout=left, stop_after=1)]
+            words = {word for each in heard for word in each.payload.split(",")}
             if FOLLOW_UP in words:
-                self.on_follow_up()
+                self._deadlines.note(SLOT_DUE, self._clock.now())
             for id_ in self._waiters.queues():
-                if (everybody := f"-{id_}" in words) or str(id_) in words:
-                    self._wake(id_, everybody=everybody)
-            if self._own in words:
+                if f"-{id_}" in words:
+                    self._waiters.wake_all(id_)
+                elif str(id_) in words:
+                    self._waiters.look(id_)
+            if any(each.channel == self._own for each in heard):
                 return True
         return False
 
     def _go_deaf(self, connection: Connection) -> None:
-        connection.execute("UNLISTEN *")  # or whoever has the session next hears it all
-        if not self._told_deaf and not self._stopped.is_set():
-            self._told_deaf = True
+        connection.execute("UNLISTEN *")  # or the next client of the session would hear it all
+        if not self._deaf and not self._stopped.is_set():
             self._logger.warning(
                 "the database's notifications do not arrive, as through a pooler in transaction "
                 "mode: polling every 100 ms while receivers wait"
             )
 
-    def _look(self, connection: Connection) -> None:
-        """Make up for lost notifications: wake a receiver of each queue that has a message. And wake all
-        who wait for a `Signal` or on a deleted queue; only once a second, as each then asks itself."""
-        if waiting := self._waiters.queues():
-            rested = monotonic() - self._woke_all >= _LOOK_S
-            for id_, no_queue in connection.execute(self._select_ready, (waiting,)).fetchall():
-                if not id_:
-                    self.on_follow_up()
-                elif rested or not no_queue:
-                    self._wake(id_, everybody=no_queue)
-            if rested:
-                self._woke_all = monotonic()
-
-    def _wake(self, queue_id: int, *, everybody: bool) -> None:
-        if everybody:
-            self._waiters.wake_all(queue_id)
-        else:
-            self._waiters.look(queue_id)
+    def _poll(self, connection: Connection) -> None:
+        """Make up for lost notifications: wake a receiver of each queue that has a message. Once a second,
+        also wake all who wait for a `Signal` or on a deleted queue, and read the catalog's version and
+        the due times."""
+        waiting = self._waiters.queues()
+        everything = monotonic() - self._polled_all >= _POLL_S
+        if not (waiting or everything):
+            return
+        sql = qualified(self._schema, POLL_ALL if everything else POLL_QUEUES)
+        [(ready, follow_ups, *rest)] = connection.execute(sql, (waiting,)).fetchall()
+        for id_ in ready:
+            self._waiters.look(id_)
+        if follow_ups:
+            self._deadlines.note(SLOT_DUE, self._clock.now())
+        if not everything:
+            return
+        self._polled_all = monotonic()
+        others, version, *times = rest
+        self._names.at(version)
+        for id_ in others:
+            self._waiters.wake_all(id_)
+        for due in due_times.due_in(times, self._clock.now()):
+            self._deadlines.note(due.kind, due.at)
+        if monotonic() - self._clock_set >= ASK_EVERY_S:
+            self._clock_set = monotonic()
+            self._clock.ask(connection)

@@ -1,0 +1,32 @@
+"""Finds when each kind of timed work is next due, for stores whose other processes do not announce it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from mqlite.engine.steps import ACTIVATION_DUE, EXPIRY_DUE, LOCK_DUE, RUN_DUE, SLOT_DUE, Due
+
+_QUEUED_RUN_MS: Final = 1000
+_EARLIEST: Final = (
+    (LOCK_DUE, "locked_until", "mqlite_messages WHERE state = 'locked'"),
+    (ACTIVATION_DUE, "visible_at", "mqlite_messages WHERE state = 'scheduled'"),
+    (EXPIRY_DUE, "expires_at", "mqlite_messages WHERE expires_at > 0 AND state <> 'dead_lettered'"),
+    (RUN_DUE, "next_run_at", "mqlite_schedules WHERE paused = 0 AND next_run_at > 0"),
+    (SLOT_DUE, "free_at", "mqlite_slots WHERE free_at IS NOT NULL"),
+    (SLOT_DUE, "due_at", "mqlite_follow_ups WHERE due_at >= 0"),
+)
+COLUMNS: Final = "EXISTS (SELECT 1 FROM mqlite_runs WHERE status = 'queued'), " + ", ".join(
+    f"(SELECT {at} FROM {rows} ORDER BY {at} LIMIT 1)" for _, at, rows in _EARLIEST
+)
+"""For a SELECT without a table; each reads one index entry."""
+
+
+def due_in(row: Sequence[int | None], now: int) -> Iterator[Due]:
+    """What the values of `COLUMNS` say."""
+    queued_runs, *times = row
+    for (kind, _, _), at in zip(_EARLIEST, times, strict=True):
+        if at is not None:
+            yield Due(kind, max(at, 1))  # 0 would mean that it is unknown
+    if queued_runs:
+        yield Due(RUN_DUE, now + _QUEUED_RUN_MS)
