@@ -98,7 +98,7 @@ def test_filters_apply_in_the_callers_transaction(
 def test_another_process_wakes_who_waits(
     mq: mqlite.Embedded, path: str, resources: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(wakeups, "_LOOK_S", 3600.0)  # nothing but a notification tells of it
+    monkeypatch.setattr(wakeups, "_POLL_S", 3600.0)  # nothing but a notification tells of it
     mq.create_queue("orders")
     receiver = patient_receiver(mq, "orders")
     sender = Process("sender.py", "psycopg", path, 1, 2)

@@ -33,7 +33,7 @@ from mqlite.runtime.lazy_imports import asyncio
 if TYPE_CHECKING:
     from mqlite.broker.auth import Tokens
     from mqlite.broker.serve import ServeOptions
-    from mqlite.embedded.subscriptions import Subscription
+    from mqlite.embedded.subscriptions import StoreSubscription
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -120,10 +120,10 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
             self.opened.core, request, self._context, lambda got: hand(self._with_deadlines(got))
         )
 
-    def _subscribe(self, wake: Callable[[], object]) -> tuple[Embedded, Subscription]:
-        from mqlite.embedded.subscriptions import Subscription  # only workers need it
+    def _subscribe(self, wake: Callable[[], object]) -> tuple[Embedded, StoreSubscription]:
+        from mqlite.embedded.subscriptions import StoreSubscription  # only workers need it
 
-        subscription = Subscription(self.core.store, wake)
+        subscription = StoreSubscription(self.core.store, wake)
         return _Subscriber(self.opened, subscription), subscription
 
     def _block(self) -> Generator[Embedded]:
@@ -206,7 +206,7 @@ class Guest(Embedded):
 class _Subscriber(Guest):
     """A handle whose claims keep a subscription up to date."""
 
-    def __init__(self, opened: Opened, subscription: Subscription) -> None:
+    def __init__(self, opened: Opened, subscription: StoreSubscription) -> None:
         super().__init__(opened)
         self._subscription = subscription
         self._queue = ""

@@ -19,7 +19,7 @@ class _Callback:
         self.set = call
 
 
-class Subscription:
+class StoreSubscription:
     """Keeps a place among the waiters of each queue, as a long poll does. `wake` is called from any
     thread when there is something to take. The methods are for one thread."""
 

@@ -9,13 +9,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from mqlite.receiver.dispatcher.timers import Bell
+from mqlite.receiver.dispatcher.timers import ThreadBell
 from mqlite.supervisor.children import ChildHandle
 
 _GATHER_S: Final = 0.001
 
 
-class ChildSelector(Bell):
+class ChildSelector(ThreadBell):
     """Calls a child's reader, on the loop's thread, when its socket is ready. Only that thread touches the
     selector, because changing one during a wait is not safe on every system."""
 

@@ -16,19 +16,27 @@ from patience import eventually, start
 
 pytestmark = pytest.mark.slow
 
+CHANNELS = "SELECT pg_listening_channels()"
 SESSIONS = "FROM pg_stat_activity WHERE datname = current_database() AND application_name = ?"
 
 
 @pytest.fixture(autouse=True)
 def listening(monkeypatch):
-    """Disables polling. Holds the server process of each connection that would have polled."""
+    """Disables polling. Holds the server process of each connection that listens for the first queue."""
+
+    def note(wakeups, connection):
+        if not wakeups._awaited.is_set():
+            return  # a statement would keep the connection from its idle timeout
+        if any(name.endswith("_1") for (name,) in connection.execute(CHANNELS)):
+            pids.add(connection.info.backend_pid)
+
     pids = set()
-    monkeypatch.setattr(Wakeups, "_look", lambda _, listener: pids.add(listener.info.backend_pid))
+    monkeypatch.setattr(Wakeups, "_poll", note)
     return pids
 
 
 def begin_to_listen(receiver):
-    with receiver.core.store.waiters.join(0):
+    with receiver.core.store.waiters.join(1):
         pass
 
 
@@ -93,6 +101,29 @@ def test_every_kind_of_send_wakes_a_receiver(schema, listening):
         assert_wakes(receiver, short_lived)
 
 
+def test_a_send_or_a_result_is_not_heard_by_the_receivers_of_other_queues(listening, monkeypatch):
+    def notifies(connection, **options):
+        for each in original(connection, **options):
+            heard.append((connection.info.backend_pid, each.payload))
+            yield each
+
+    heard, original = [], psycopg.Connection.notifies
+    monkeypatch.setattr(psycopg.Connection, "notifies", notifies)
+    url = configured.database()
+    with mqlite.open(f"{url}&application_name=receiver") as receiver:
+        receiver.create_queue("q")
+        receiver.create_queue("other")
+        begin_to_listen(receiver)
+        [pid] = listener(url, listening)
+        with mqlite.open(url) as sender:
+            sender.enqueue("other")
+            sender.receive("other")[0].complete()
+        with mqlite.open(url) as sender:
+            sender.send("q", "x")
+        eventually(lambda: (pid, "1") in heard)
+    assert {payload for each, payload in heard if each == pid} - {""} == {"1"}
+
+
 def test_notifications_resume_after_connections_are_cut(listening, caplog):
     pids = "SELECT pid FROM pg_stat_activity WHERE datname = current_database()"
     url = configured.database()
@@ -127,8 +158,9 @@ def test_an_idle_session_timeout_loses_no_notification(listening):
         begin_to_listen(receiver)
         before = listener(url, listening)
         assert_wakes(receiver, lambda: sender.send("q", "x"))
-        speakers = f"SELECT 1 {SESSIONS} AND query LIKE '%pg_notify%'"
-        eventually(lambda: not postgres.rows(url, speakers, "sender"))
+        speakers = f"SELECT pid {SESSIONS}"
+        used = set(postgres.rows(url, speakers, "sender"))
+        eventually(lambda: not used & set(postgres.rows(url, speakers, "sender")))
         assert_wakes(receiver, lambda: sender.send("q", "x"))
         assert listener(url, listening) == before
 

@@ -14,7 +14,7 @@ from mqlite.errors import Closed, MqliteError, NotFound, Unsupported
 from mqlite.model import MAX_BATCH
 from mqlite.receiver.backoff import lasting, pause_ms
 from mqlite.receiver.claims import Batch, Claim
-from mqlite.receiver.dispatcher.hints import Hints
+from mqlite.receiver.dispatcher.hints import QueueHints
 from mqlite.receiver.dispatcher.inflight import InFlight, SlotReservation, fill_deadline
 from mqlite.receiver.dispatcher.timers import Scheduler
 from mqlite.requests.receiving import Receive
@@ -59,7 +59,7 @@ class Claimer:
         self,
         mq: BaseMQ,
         inflight: InFlight,
-        hints: Hints,
+        hints: QueueHints,
         scheduler: Scheduler,
         look_after: Callable[[Sequence[Claim]], None],
         begin: Callable[[list[Batch]], None],

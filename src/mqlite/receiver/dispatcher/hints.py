@@ -35,7 +35,7 @@ _FEW: Final = 2
 """For more queues than this, one statement finds out which are worth a claim."""
 
 
-class Hints(ABC):
+class QueueHints(ABC):
     """`claims` is the handle to claim with. Cancellations only spare work, since a canceled job can be
     neither renewed nor settled; so failures to read them are left to claims and renewals to report."""
 
@@ -104,7 +104,7 @@ class Hints(ABC):
     def stop(self, timeout: float) -> None: ...
 
 
-class StoreHints(Hints):
+class StoreHints(QueueHints):
     """All of it runs on the `loop`."""
 
     def __init__(self, mq: BaseMQ, inflight: InFlight, loop: Scheduler) -> None:
@@ -212,7 +212,7 @@ class _LongPolls:
         self._poke.clear()
 
 
-class BrokerHints(Hints):
+class BrokerHints(QueueHints):
     """With one queue the claims are long polls, so it watches that queue only while it is missing."""
 
     def __init__(

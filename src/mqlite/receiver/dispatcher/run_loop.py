@@ -23,13 +23,13 @@ from mqlite.errors import Closed, LockLost, MqliteError, NotFound, OutcomeUnknow
 from mqlite.receiver.claims import Batch, Claim
 from mqlite.receiver.dispatcher.claiming import Claimer
 from mqlite.receiver.dispatcher.heartbeats import Heartbeats
-from mqlite.receiver.dispatcher.hints import BrokerHints, Hints, StoreHints
+from mqlite.receiver.dispatcher.hints import BrokerHints, QueueHints, StoreHints
 from mqlite.receiver.dispatcher.inflight import InFlight
 from mqlite.receiver.dispatcher.lease_renewal import Renewer
 from mqlite.receiver.dispatcher.settling import Settler
 from mqlite.receiver.dispatcher.skipped_runs import SkippedRuns
-from mqlite.receiver.dispatcher.timers import Bell, Scheduler
-from mqlite.receiver.dispatcher.watchdog import PREFETCH_WAIT_MS, Deadlines
+from mqlite.receiver.dispatcher.timers import Scheduler, ThreadBell
+from mqlite.receiver.dispatcher.watchdog import PREFETCH_WAIT_MS, DeadlineWatch
 from mqlite.receiver.lanes import LaneGroup
 from mqlite.receiver.logins import LoginWatch
 from mqlite.receiver.outcomes import COMPLETE, CUT_OFF, Outcome, Reject
@@ -60,7 +60,7 @@ class Run:
         *,
         wait_for_queues: bool = False,
         login: LoginWatch | None = None,
-        bell: Bell | None = None,
+        bell: ThreadBell | None = None,
     ) -> None:
         self.error: BaseException | None = None
         self.clean = True
@@ -76,7 +76,7 @@ class Run:
         self._alarm = self.watchdog.add(lambda now: None)
         self._inflight = inflight = InFlight(groups, clock, self.watchdog.bell.set)
         self._claims = self._reports = loop
-        self._hints: Hints
+        self._hints: QueueHints
         if mq.remote:
             self._claims, self._reports = (Scheduler(clock, self._crashed) for _ in range(2))
             self._hints = BrokerHints(mq, inflight, self.fail)
@@ -96,7 +96,7 @@ class Run:
         self._settler = Settler(mq, inflight, loop, self.fail)
         self._skipped = SkippedRuns(mq, inflight.held, self._reports)
         self._heartbeats = Heartbeats(mq, self, self._reports, login)
-        self._deadlines = Deadlines(inflight, self.watchdog, self._lost, self._take_back)
+        self._deadlines = DeadlineWatch(inflight, self.watchdog, self._lost, self._take_back)
         self.renewer = Renewer(
             mq, inflight.held, lambda queue: lanes[queue].reporter, self._lost, self.fail
         )

@@ -17,7 +17,7 @@ Duty = Callable[[int], int | None]
 """Gets the time of `Clock.elapsed`, and returns when it is due again, if at all."""
 
 
-class Bell(InterruptibleEvent):
+class ThreadBell(InterruptibleEvent):
     """What a thread sleeps on. No wait lasts beyond `until_s` of real time, even on a manual clock."""
 
     until_s = inf
@@ -37,7 +37,7 @@ class Bell(InterruptibleEvent):
 class Timer:
     """Says when a duty is due. Any thread may set it, and each run of the duty resets it."""
 
-    def __init__(self, duty: Duty, bell: Bell) -> None:
+    def __init__(self, duty: Duty, bell: ThreadBell) -> None:
         self.duty = duty
         self.woken = False
         self.at = NEVER
@@ -75,9 +75,9 @@ class Scheduler:
     """The timers of one thread, which runs them in the order of `add`. `fail` gets what a duty raises."""
 
     def __init__(
-        self, clock: Clock, fail: Callable[[Exception], object], bell: Bell | None = None
+        self, clock: Clock, fail: Callable[[Exception], object], bell: ThreadBell | None = None
     ) -> None:
-        self.bell = bell or Bell()
+        self.bell = bell or ThreadBell()
         self._clock = clock
         self._fail = fail
         self._timers: list[Timer] = []

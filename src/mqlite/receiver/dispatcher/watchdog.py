@@ -15,7 +15,7 @@ PREFETCH_WAIT_MS: Final = 100
 """How long a prefetched message waits for a handler before other workers may have it."""
 
 
-class Deadlines:
+class DeadlineWatch:
     """Set `leases` to the end of each new lease, and `handlers` to each new timeout."""
 
     def __init__(
