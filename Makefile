@@ -18,7 +18,7 @@ MAKE_VENV = $(BIN)/python -m pip --version >/dev/null 2>&1 || \
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help serve test test-newest test-slow test-libsql test-lowest check format bench fuzz chaos soak docs dist clean
+.PHONY: help serve test test-newest test-slow test-libsql test-lowest check format sql bench fuzz chaos soak docs dist clean
 
 help:
 	@echo 'make serve        run a broker on $(ADDR) with its database in $(DATA)/'
@@ -29,6 +29,7 @@ help:
 	@echo 'make test-lowest  run those of the broker with the lowest versions of what it needs'
 	@echo 'make check        formatting, lint, types, import rules'
 	@echo 'make format       let ruff format and fix what it can'
+	@echo 'make sql          update the snapshot of the SQL that PostgreSQL gets'
 	@echo 'make bench        run the benchmarks'
 	@echo 'make fuzz         throw a million mutated filters at the filter language'
 	@echo 'make chaos        kill brokers and programs on one PostgreSQL database for five minutes'
@@ -75,6 +76,9 @@ check: $(READY)
 format: $(READY)
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
+
+sql: $(READY)
+	PYTHONPATH=tests $(BIN)/python -m plans.snapshot
 
 bench: $(READY)
 	$(BIN)/python -m bench

@@ -18,7 +18,7 @@ from psycopg.rows import dict_row
 
 import mqlite
 import postgres
-from mqlite.stores.postgres import wakeups
+from mqlite.stores.postgres.notifications import wakeups
 from patience import Running, eventually, start
 
 from . import servers

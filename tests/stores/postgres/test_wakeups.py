@@ -10,7 +10,7 @@ import configured
 import insight
 import mqlite
 import postgres
-from mqlite.stores.postgres.wakeups import Wakeups
+from mqlite.stores.postgres.notifications.wakeups import Wakeups
 from observation.test_blockqueue_metrics import scrape
 from patience import eventually, start
 

@@ -22,8 +22,8 @@ from mqlite.model import (
     MESSAGE_TEXTS,
 )
 from mqlite.stores.postgres import fence, locks, settings, statements
-from mqlite.stores.postgres.channels import FOLLOW_UP, MAY_NOTIFY, common_channel
 from mqlite.stores.postgres.connections import Connection
+from mqlite.stores.postgres.notifications.channels import FOLLOW_UP, MAY_NOTIFY, common_channel
 from mqlite.stores.postgres.runner import qualified
 
 _OPTIONS: Final = {

@@ -27,13 +27,18 @@ from mqlite.errors import (
 from mqlite.stores.effects import report
 from mqlite.stores.postgres import fence, settings
 from mqlite.stores.postgres.caller_connections import PostgresCaller, recognise
-from mqlite.stores.postgres.channels import FOLLOW_UP, NOTIFY, common_channel, notifications
 from mqlite.stores.postgres.connections import Connection, check_schema
 from mqlite.stores.postgres.failures import IN_THE_WAY, overtaken, reraise
 from mqlite.stores.postgres.greenlet_bridge import run_awaiting
 from mqlite.stores.postgres.name_cache import SharedNames
+from mqlite.stores.postgres.notifications.channels import (
+    FOLLOW_UP,
+    NOTIFY,
+    common_channel,
+    notifications,
+)
+from mqlite.stores.postgres.notifications.wakeups import has_follow_ups
 from mqlite.stores.postgres.runner import PostgresRunner, qualified
-from mqlite.stores.postgres.wakeups import has_follow_ups
 from mqlite.stores.store import AsyncJoinedTransaction
 from mqlite.stores.transactions.orm import is_async
 

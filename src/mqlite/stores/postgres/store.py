@@ -34,6 +34,7 @@ from mqlite.stores.postgres.failures import committing, reraise
 from mqlite.stores.postgres.floors import QueueFloors
 from mqlite.stores.postgres.locks import NO_LOCKS
 from mqlite.stores.postgres.name_cache import SharedNames
+from mqlite.stores.postgres.notifications.wakeups import Wakeups
 from mqlite.stores.postgres.pool import ConnectionPool
 from mqlite.stores.postgres.runner import (
     LockedLate,
@@ -42,7 +43,6 @@ from mqlite.stores.postgres.runner import (
     PostgresRunner,
 )
 from mqlite.stores.postgres.transactions import PostgresTransaction
-from mqlite.stores.postgres.wakeups import Wakeups
 from mqlite.stores.remote import MustBeAlone, RemoteStore
 from mqlite.stores.store import (
     WAIT_S,

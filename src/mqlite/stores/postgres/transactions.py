@@ -16,8 +16,8 @@ from mqlite.engine.steps import Effect, Operation
 from mqlite.errors import MqliteError
 from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.failures import committing, overtaken, reraise
+from mqlite.stores.postgres.notifications.wakeups import has_follow_ups
 from mqlite.stores.postgres.runner import PostgresRunner
-from mqlite.stores.postgres.wakeups import has_follow_ups
 from mqlite.stores.store import WAIT_S
 from mqlite.stores.transactions.lifecycle import BackendTransaction, Parameters
 

@@ -22,16 +22,16 @@ from mqlite.errors import Unavailable
 from mqlite.runtime.interrupts import InterruptibleEvent, Log
 from mqlite.runtime.threads import daemon
 from mqlite.stores.deadlines import Deadlines
-from mqlite.stores.postgres.channels import (
+from mqlite.stores.postgres.clock import ASK_EVERY_S, DatabaseClock
+from mqlite.stores.postgres.connections import Connection, is_direct
+from mqlite.stores.postgres.name_cache import SharedNames
+from mqlite.stores.postgres.notifications.channels import (
     FOLLOW_UP,
     NOTIFY,
     channel_for,
     common_channel,
     notifications,
 )
-from mqlite.stores.postgres.clock import ASK_EVERY_S, DatabaseClock
-from mqlite.stores.postgres.connections import Connection, is_direct
-from mqlite.stores.postgres.name_cache import SharedNames
 from mqlite.stores.postgres.runner import qualified
 from mqlite.stores.waiters import Waiters
 

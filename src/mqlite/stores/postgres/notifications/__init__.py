@@ -1,0 +1,1 @@
+"""How the processes of one database wake each other."""
