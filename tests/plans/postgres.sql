@@ -376,8 +376,20 @@ SELECT job_id, expires_at, 0 FROM mqlite_messages WHERE
  FOR KEY SHARE;
 
 -- checkpoints.SAVE (write, waits)
-    INSERT INTO mqlite_checkpoints (job_id, kind, name, state, saved_at, fatal, value)
-    VALUES ($1, $2, $3, $4, $5, $6, $7)
+    INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id) VALUES ($1, $2, $3, $4, $5, $6, $7)
+    ON CONFLICT (job_id, name, kind) DO UPDATE
+       SET state = excluded.state, saved_at = excluded.saved_at, fatal = excluded.fatal,
+           value = excluded.value
+     WHERE excluded.kind <> 'step'
+    RETURNING id;
+
+-- checkpoints.SAVE_IF_HELD (write)
+    INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id)
+    SELECT $1, $2, $3, $4, $5, $6, job_id FROM mqlite_messages
+     WHERE
+    seq = $7 AND queue_id = $8 AND state || '' = 'locked' AND lock_token = $9 AND (locked_until > $10 OR substr(lock_token, 24, 1) = 'w')
+ AND expires_at = 0 AND job_id <> ''
+ AND set_config('lock_timeout', '50', true) = '50ms' FOR KEY SHARE SKIP LOCKED
     ON CONFLICT (job_id, name, kind) DO UPDATE
        SET state = excluded.state, saved_at = excluded.saved_at, fatal = excluded.fatal,
            value = excluded.value
@@ -400,12 +412,14 @@ SELECT job_id, expires_at, 0 FROM mqlite_messages WHERE
 -- checkpoints.SELECT_GATHER (no_lock)
 SELECT id, children FROM mqlite_checkpoints WHERE job_id = $1 AND name = $2 AND kind = 'gather';
 
+-- checkpoints.SELECT_JOB (no_lock, of_jobs)
+    SELECT CASE WHEN forget_at = 0 THEN parked_in ELSE 0 END,
+           (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = j.job_id LIMIT 1)
+      FROM mqlite_jobs AS j WHERE job_id = $1;
+
 -- checkpoints.SELECT_NAMED_SIZES (no_lock)
     SELECT id, coalesce(length(value), 0) FROM mqlite_checkpoints
      WHERE job_id = $1 AND name = $2 AND id + 0 > $3 ORDER BY id + 0 LIMIT nullif($4::bigint, -1);
-
--- checkpoints.SELECT_PARKED_IN (no_lock, of_jobs)
-SELECT CASE WHEN forget_at = 0 THEN parked_in ELSE 0 END FROM mqlite_jobs WHERE job_id = $1;
 
 -- checkpoints.SELECT_SIGNAL (no_lock)
 SELECT call_id FROM mqlite_checkpoints WHERE job_id = $1 AND name = $2 AND kind = 'signal';
@@ -430,7 +444,7 @@ SELECT call_id FROM mqlite_checkpoints WHERE job_id = $1 AND name = $2 AND kind 
       FROM mqlite_checkpoints AS c WHERE c.id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- chunks.SELECT_HEAVY (no_lock, of_jobs)
-SELECT 1 WHERE (SELECT coalesce(sum(body_size), 0) FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))) > 33554432 OR (SELECT coalesce(sum(body_size), 0) FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint))) > 33554432 OR (SELECT 1 FROM mqlite_failures WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($3::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_dependencies AS d ON d.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($4::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_dependencies AS d ON d.after_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($5::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL;
+SELECT 1 WHERE (SELECT coalesce(sum(body_size), 0) FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))) > 33554432 OR (SELECT coalesce(sum(body_size), 0) FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint))) > 33554432 OR (SELECT 1 FROM mqlite_failures WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($3::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_dependencies AS d ON d.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($4::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_dependencies AS d ON d.after_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($5::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($6::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT coalesce(sum(length(c.value)), 0) FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($7::text::jsonb)::bigint))) > 33554432;
 
 -- content.DROP_PAYLOAD (write, waits)
 DELETE FROM mqlite_payloads WHERE id = $1 AND
@@ -640,9 +654,9 @@ SELECT enqueued_at, payload_id, CASE WHEN payload_id IS NULL THEN body ELSE (SEL
 -- doctor.CHECKS[a finished delivery is still in its queue] (no_lock)
         SELECT seq FROM mqlite_finished AS f WHERE seq IN (SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = f.seq) LIMIT 6;
 
--- doctor.CHECKS[a job is blocked, and its wait is over] (no_lock, of_jobs)
-        SELECT j.job_id FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
-         WHERE j.phase = 'blocked' AND CASE c.kind
+-- doctor.CHECKS[a job is blocked, and has nothing to wait for] (no_lock, of_jobs)
+        SELECT j.job_id FROM mqlite_jobs AS j LEFT JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
+         WHERE j.phase = 'blocked' AND j.waiting_for = 0 AND (c.id IS NULL OR CASE c.kind
     WHEN 'wait' THEN (
         SELECT s.id FROM mqlite_checkpoints AS s
          WHERE s.job_id = c.job_id AND s.name = c.name AND s.kind = 'signal') IS NOT NULL
@@ -651,7 +665,7 @@ SELECT enqueued_at, payload_id, CASE WHEN payload_id IS NULL THEN body ELSE (SEL
     mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
     WHERE d.job_id = c.job_id
       AND d.place >= c.id * -10000 AND d.place < c.id * -10000 + c.children AND a.forget_at + 0 = 0 ORDER BY d.place DESC LIMIT 1) IS NULL
-    ELSE 1 = 0 END LIMIT 6;
+    ELSE 1 = 0 END) LIMIT 6;
 
 -- doctor.CHECKS[a job is not in the state of its message] (no_lock, of_jobs)
         SELECT j.job_id FROM mqlite_jobs AS j
@@ -667,7 +681,7 @@ SELECT enqueued_at, payload_id, CASE WHEN payload_id IS NULL THEN body ELSE (SEL
 
 -- doctor.CHECKS[a job's pending dependencies do not match its predecessors] (no_lock, of_jobs)
         SELECT job_id FROM mqlite_jobs AS j
-         WHERE forget_at = 0 AND (waiting_for > 0 OR phase = 'blocked') AND waiting_for <> (
+         WHERE forget_at = 0 AND waiting_for > 0 AND waiting_for <> (
             SELECT count(*) FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
              WHERE d.job_id = j.job_id AND d.place >= 0 AND a.forget_at = 0) LIMIT 6;
 
@@ -742,10 +756,10 @@ SELECT enqueued_at, payload_id, CASE WHEN payload_id IS NULL THEN body ELSE (SEL
          WHERE NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.job_id = c.job_id) LIMIT 6) AS found
          WHERE NOT EXISTS (SELECT 1 FROM mqlite_follow_ups);
 
--- doctor.CHECKS_AFTER_FOLLOW_UPS[a job is blocked, and its wait is over] (no_lock, of_jobs)
+-- doctor.CHECKS_AFTER_FOLLOW_UPS[a job is blocked, and has nothing to wait for] (no_lock, of_jobs)
         SELECT * FROM (
-        SELECT j.job_id FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
-         WHERE j.phase = 'blocked' AND CASE c.kind
+        SELECT j.job_id FROM mqlite_jobs AS j LEFT JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
+         WHERE j.phase = 'blocked' AND j.waiting_for = 0 AND (c.id IS NULL OR CASE c.kind
     WHEN 'wait' THEN (
         SELECT s.id FROM mqlite_checkpoints AS s
          WHERE s.job_id = c.job_id AND s.name = c.name AND s.kind = 'signal') IS NOT NULL
@@ -754,7 +768,7 @@ SELECT enqueued_at, payload_id, CASE WHEN payload_id IS NULL THEN body ELSE (SEL
     mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
     WHERE d.job_id = c.job_id
       AND d.place >= c.id * -10000 AND d.place < c.id * -10000 + c.children AND a.forget_at + 0 = 0 ORDER BY d.place DESC LIMIT 1) IS NULL
-    ELSE 1 = 0 END LIMIT 6) AS found
+    ELSE 1 = 0 END) LIMIT 6) AS found
          WHERE NOT EXISTS (SELECT 1 FROM mqlite_follow_ups);
 
 -- doctor.CHECKS_AFTER_FOLLOW_UPS[a job waits for a slot, and none is taken] (no_lock, of_jobs)
@@ -766,7 +780,7 @@ SELECT enqueued_at, payload_id, CASE WHEN payload_id IS NULL THEN body ELSE (SEL
 -- doctor.CHECKS_AFTER_FOLLOW_UPS[a job's pending dependencies do not match its predecessors] (no_lock, of_jobs)
         SELECT * FROM (
         SELECT job_id FROM mqlite_jobs AS j
-         WHERE forget_at = 0 AND (waiting_for > 0 OR phase = 'blocked') AND waiting_for <> (
+         WHERE forget_at = 0 AND waiting_for > 0 AND waiting_for <> (
             SELECT count(*) FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
              WHERE d.job_id = j.job_id AND d.place >= 0 AND a.forget_at = 0) LIMIT 6) AS found
          WHERE NOT EXISTS (SELECT 1 FROM mqlite_follow_ups);
