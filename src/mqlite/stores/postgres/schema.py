@@ -15,6 +15,7 @@ from psycopg.errors import (
     UndefinedTable,
 )
 
+from mqlite.engine import columns
 from mqlite.engine.migrations import UNFINISHED, Migration, migrations, not_applied, unfinished_copy
 from mqlite.errors import SchemaMismatch
 from mqlite.stores.postgres import failures, fence, functions
@@ -50,6 +51,27 @@ CREATE TRIGGER standby AFTER UPDATE OF lock_token ON mqlite_messages FOR EACH RO
     WHEN (NEW.standby = 1 AND NEW.state = 'locked') EXECUTE FUNCTION mqlite_refuse_standby();
 """
 """Version 0.2 would claim a standby like any active message, and exceed its limit."""
+_KEEP_CANCELED_STEPS: Final = f"""
+CREATE FUNCTION mqlite_keep_step() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    EXECUTE format('INSERT INTO %1$I.mqlite_finished (
+                        seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at,
+                        visible_at, ttl_ms, {columns.SENT})
+                    SELECT seq, 0, $2, $3, 0, 0, enqueued_at, visible_at, ttl_ms, {columns.SENT}
+                      FROM %1$I.mqlite_messages WHERE seq = $1 ON CONFLICT DO NOTHING', TG_TABLE_SCHEMA)
+        USING NEW.seq, NEW.phase, NEW.finished_at;
+    EXECUTE format('UPDATE %I.mqlite_jobs SET former_key = $2 WHERE seq = $1', TG_TABLE_SCHEMA)
+        USING NEW.seq, OLD.unique_key;
+    RETURN NULL;
+END $$;
+CREATE TRIGGER keep_step AFTER UPDATE OF forget_at ON mqlite_jobs FOR EACH ROW
+    WHEN (NEW.phase = 'canceled' AND OLD.forget_at = 0 AND NEW.step > 0 AND NEW.attempts = 0
+          AND NEW.error LIKE 'it comes after job %, which has failed'
+          AND strpos(current_query(), 'former_key') = 0)
+    EXECUTE FUNCTION mqlite_keep_step();
+"""
+"""Version 0.2 would delete the steps that a failure cancels, and no retry could restore them. Its
+statement is the one that does not know the column `former_key`."""
 _CHECK_LEASE: Final = """
 CREATE FUNCTION mqlite_check_lease() RETURNS trigger LANGUAGE plpgsql AS $$
 DECLARE
@@ -118,6 +140,7 @@ CREATE TRIGGER debounce AFTER UPDATE OF body ON mqlite_messages FOR EACH ROW
 its children, delete a job without its checkpoints, and give a parked job new arguments."""
 _AFTER_MIGRATION: Final = {
     "follow_ups": _REFUSE_STANDBY,
+    "job_repair": _KEEP_CANCELED_STEPS,
     "checkpoints": _CHECK_LEASE + _SERVE_PARKED_JOBS,
 }
 """The triggers that only PostgreSQL needs, by the name of the migration that they follow."""
