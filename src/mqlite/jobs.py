@@ -31,6 +31,9 @@ MAX_DEPENDENCIES: Final = 100_000
 """In all the `after` of one request."""
 MAX_LIMIT: Final = 10_000
 MAX_RESULT_BYTES: Final = 64 * 1024
+"""The default of `max_result_bytes`."""
+LARGEST_RESULT_BYTES: Final = 30 * 1024 * 1024
+"""Whatever `max_result_bytes` is, a result must fit into one HTTP request."""
 MAX_RESULT_DEPTH: Final = 100
 MAX_ARGUMENT_BYTES: Final = 4096
 """How much of its body a job shows as `arguments`, and keeps when it has finished."""

@@ -95,6 +95,7 @@ ENDPOINTS = [
         f"/mqlite.v1.AdminService/{name}"
         for name in ["RetryJob", "BulkStep", "ObserveRecent", "ListRecentStats"]
     ),
+    "/mqlite.v1.QueueService/GetResultLimit",
     *(
         f"/mqlite.v1.QueueService/{name}"
         for name in ["SaveCheckpoint", "Park", "Gather", "SignalJob", "ListSteps", "ListChildren"]

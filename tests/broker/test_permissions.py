@@ -46,6 +46,7 @@ NEEDED: Final = {
         "ListJobs",
         *("FindJobs", "Heartbeat", "ListAttempts", "ListFailureGroups"),
         "CanceledJobs",
+        "GetResultLimit",
         "WaitForMessages",
         "ReportProgress",
         *("SaveCheckpoint", "Park", "ListSteps", "ListChildren"),

@@ -13,6 +13,7 @@ from mqlite.cli.output import Output
 from mqlite.cli.streams import CommandError
 from mqlite.durations import parse_duration
 from mqlite.errors import Unavailable
+from mqlite.jobs import MAX_RESULT_BYTES
 from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.queue import MQ
 from mqlite.requests.checks import bearer_token
@@ -148,6 +149,7 @@ def overridden(variables: Mapping[str, str | None]) -> Iterator[None]:
 def open_embedded(name: str | None = None, /, **options: Unpack[OpenOptions]) -> Embedded:
     """The database of MQLITE_DB, opened in this process."""
     said: OpenOptions = {"synchronous": synchronous(), "max_message_bytes": max_message_bytes()}
+    said["max_result_bytes"] = _tolerant("MQLITE_MAX_RESULT_BYTES", MAX_RESULT_BYTES, _positive)
     return mqlite.open(name or database(), **(said | options))
 
 

@@ -200,7 +200,11 @@ def _variables_of_handle(mq: MQ | AsyncMQ, app: str) -> dict[str, str | None]:
     store = StoreAddress.of(mq, ambient=False)
     if not store.location:
         raise CommandError(f"the queue of {app} can be opened only by the application itself")
-    options = {"synchronous": "MQLITE_SYNC", "max_message_bytes": "MQLITE_MAX_MESSAGE_BYTES"}
+    options = {
+        "synchronous": "MQLITE_SYNC",
+        "max_message_bytes": "MQLITE_MAX_MESSAGE_BYTES",
+        "max_result_bytes": "MQLITE_MAX_RESULT_BYTES",
+    }
     chosen = {
         name: str(store.options[key]) for key, name in options.items() if key in store.options
     }

@@ -25,6 +25,7 @@ from mqlite.engine.messages.send import SequenceNumbers
 from mqlite.engine.steps import Pause, Plan, Work
 from mqlite.errors import Closed, InvalidArgument, MqliteError, OutcomeUnknown
 from mqlite.integers import MAX_INT64
+from mqlite.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES
 from mqlite.model import MAX_MESSAGE_BYTES, Publication, Published
 from mqlite.requests import checks
 from mqlite.requests.publishing import Publish
@@ -46,6 +47,7 @@ class OpenOptions(TypedDict, total=False):
 
     synchronous: str
     max_message_bytes: int
+    max_result_bytes: int
     dlq_max_age: Duration | None
     dlq_max_count: int | None
     dlq_max_bytes: int | None
@@ -69,11 +71,12 @@ class Core:
         max_message_bytes: int,
         pending: Pending,
         visit: bool = False,
+        max_result_bytes: int = MAX_RESULT_BYTES,
     ) -> None:
         self.store = store
         self.clock = store.clock
         self.max_message_bytes = max_message_bytes
-        self.sender = Sender(self.clock, max_message_bytes)
+        self.sender = Sender(self.clock, max_message_bytes, max_result_bytes)
         self.gathering = Gathering(store, self.sender)
         self.background = BackgroundPublisher(store, max_message_bytes, pending)
         self.receiving = Receiving(store)
@@ -91,6 +94,8 @@ class Core:
         max_message_bytes = _size(
             options.get("max_message_bytes", MAX_MESSAGE_BYTES), "max_message_bytes"
         )
+        max_result_bytes = options.get("max_result_bytes", MAX_RESULT_BYTES)
+        _check_result_limit(max_result_bytes, max_message_bytes)
         pending = Pending(
             _size(options.get("max_pending_messages", Pending().messages), "max_pending_messages"),
             _size(options.get("max_pending_bytes", Pending().bytes), "max_pending_bytes"),
@@ -116,7 +121,9 @@ class Core:
             share=options.get("share", options.get("clock") is None),
         )
         try:
-            return cls(store, bounds, retain_runs_ms, max_message_bytes, pending, visit)
+            return cls(
+                store, bounds, retain_runs_ms, max_message_bytes, pending, visit, max_result_bytes
+            )
         except BaseException:
             store.close()
             raise
@@ -264,6 +271,14 @@ class Core:
 
 def _size(value: int, field: str) -> int:
     return checks.integer(value, field, 1, MAX_INT64)
+
+
+def _check_result_limit(limit: int, max_message_bytes: int) -> None:
+    checks.integer(limit, "max_result_bytes", MAX_RESULT_BYTES, LARGEST_RESULT_BYTES)
+    if limit > max(max_message_bytes, MAX_RESULT_BYTES):
+        raise InvalidArgument(
+            f"max_result_bytes is {limit}, but cannot exceed max_message_bytes, which is {max_message_bytes}"
+        )
 
 
 def _check_types(options: OpenOptions) -> None:

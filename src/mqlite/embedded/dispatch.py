@@ -8,7 +8,7 @@ API get an error earlier, from the checks in `mqlite.requests`.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, Protocol, TypeVar, cast
 
 from mqlite.embedded import activity_plans, settlements
@@ -75,6 +75,7 @@ _PRODUCING: Final = frozenset(
         queues.CreateQueue,
         values.SetValue,
         values.AppendItem,
+        reports.GetResultLimit,
     )
 )
 """Requests whose result does not depend on overdue maintenance."""
@@ -145,7 +146,7 @@ def dispatch(
         store.start()
     elif kind not in _PRODUCING:
         store.catch_up()
-    if (operation := _OPERATIONS_FOR[store.merges].get(kind)) is not None:
+    if (operation := _operations(store.merges, core.sender.max_result_bytes).get(kind)) is not None:
         undo = core.receiving.give_back if kind is receiving.ReceiveDeferred else None
         return deliver(store.run(operation(request), abandoned=undo))
     if isinstance(request, Outgoing):
@@ -170,7 +171,9 @@ async def dispatch_async(
         claimed = await store.run_async(claim, abandoned=receiver.give_back)
     elif isinstance(request, settling.RenewBatch) and can_postpone(store, request):
         return await renew_or_postpone_async(store, request.queue, settlements.leases_of(request))
-    elif (operation := _OPERATIONS_FOR[store.merges].get(type(request))) is not None:
+    elif (
+        operation := _operations(store.merges, core.sender.max_result_bytes).get(type(request))
+    ) is not None:
         return await store.run_async(operation(request))
     elif isinstance(request, Outgoing):
         return await core.send_async(request)
@@ -198,7 +201,11 @@ def submit(
     if isinstance(request, settling.RenewBatch) and can_postpone(store, request):
         return False
     if not isinstance(request, receiving.Receive):
-        store.submit(_OPERATIONS_FOR[store.merges][type(request)](request), waiter, alone=alone)
+        store.submit(
+            _operations(store.merges, core.sender.max_result_bytes)[type(request)](request),
+            waiter,
+            alone=alone,
+        )
     elif store.merges:  # a merged claim cannot reserve memory for each of its callers
         return False
     else:
@@ -314,16 +321,22 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
     keys.RevokeKey: lambda r: access.revoke(r.id),
 }
 
-_MERGEABLE: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
-    **_OPERATIONS,
-    settling.Complete: lambda r: (
-        batching.complete(*settlements.held(r))
-        if r.result is None and r.attempt is None
-        else settlements.complete(r)
-    ),
-}
-_OPERATIONS_FOR: Final = {False: _OPERATIONS, True: _MERGEABLE}
-"""By `Store.merges`."""
+
+@cache
+def _operations(
+    merges: bool, max_result_bytes: int
+) -> dict[type[Request[Any]], Callable[[Any], Operation[Any]]]:
+    """`_OPERATIONS`, and the completions, which depend on `Store.merges` and the queue's limit."""
+
+    def complete(request: settling.Complete) -> Operation[Any]:
+        if merges and request.result is None and request.attempt is None:
+            return batching.complete(*settlements.held(request))
+        return settlements.complete(request, max_result_bytes)
+
+    return _OPERATIONS | {
+        settling.Complete: complete,
+        settling.CompleteBatch: lambda r: settlements.complete_batch(r, max_result_bytes),
+    }
 
 
 def _subscribe(core: Core, request: topics.Subscribe) -> Plan[None]:
@@ -431,6 +444,7 @@ _STEPS: Final[dict[type[Request[Any]], Callable[[Core, Any], Operation[Any] | Wo
     schedules.UpdateSchedule: lambda core, r: engine_schedules.update(
         _which(r), r.schedule, r.version, core.max_message_bytes
     ),
+    reports.GetResultLimit: lambda core, r: Work(lambda: core.sender.max_result_bytes),
     reports.Status: lambda core, r: Work(core.observer.status),
     reports.Observe: lambda core, r: Work(core.observer.observe),
     reports.History: lambda core, r: Work(partial(core.observer.past, r.queue, r.since_ms)),
@@ -475,4 +489,4 @@ def in_transaction(request: Request[T], sender: Sender, names: Names | None = No
             raise InvalidArgument("wait must be 0 inside a transaction")
         read: Operation[Any] = stored_values.get_values(request.keys, request.known)
         return read
-    return _OPERATIONS[type(request)](request)
+    return _operations(False, sender.max_result_bytes)[type(request)](request)

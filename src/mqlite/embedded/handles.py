@@ -270,6 +270,7 @@ def open_queue(
     - `synchronous`: NORMAL (default: a power failure may lose the last commits, a process crash
       loses none), FULL, EXTRA or OFF.
     - `max_message_bytes`: largest body, 1 MiB by default.
+    - `max_result_bytes`: largest result of a job; from 64 KiB, the default, to `max_message_bytes`.
     - `dlq_max_age`, `dlq_max_count`, `dlq_max_bytes`: dead letter retention for queues without
       their own; unlimited by default.
     - `retain_runs`: how long finished runs of schedules are kept, 30 days by default.

@@ -15,6 +15,7 @@ from mqlite.engine.messages import publishing, send
 from mqlite.engine.messages.routing import Routes, route, route_quickly
 from mqlite.engine.steps import Operation
 from mqlite.errors import OutcomeUnknown, Unavailable
+from mqlite.jobs import MAX_RESULT_BYTES
 from mqlite.model import OutMessage, Publication
 from mqlite.requests.publishing import Publish
 from mqlite.requests.sending import Send
@@ -50,9 +51,12 @@ class Sender:
     """Routes messages, and makes the operations. `target` is what the name was last known to
     stand for."""
 
-    def __init__(self, clock: Clock, max_message_bytes: int) -> None:
+    def __init__(
+        self, clock: Clock, max_message_bytes: int, max_result_bytes: int = MAX_RESULT_BYTES
+    ) -> None:
         self._clock = clock
         self.max_message_bytes = max_message_bytes
+        self.max_result_bytes = max_result_bytes
         self._threads = FilterThreads()
 
     def routes(self, request: Outgoing, target: Queue | Topic | None) -> Routes | None:

@@ -16,6 +16,7 @@ from mqlite.engine.messages import (
 from mqlite.engine.state.worker_leases import is_marked
 from mqlite.engine.steps import Operation
 from mqlite.errors import InvalidArgument
+from mqlite.jobs import MAX_RESULT_BYTES
 from mqlite.model import Lease
 from mqlite.requests import (
     checks,
@@ -37,8 +38,8 @@ def leases_of(
     return [(item.seq_number, item.lock_token) for item in request.messages]
 
 
-def stored(result: Any) -> bytes:
-    return bytes(checks.result(result) or b"")
+def stored(result: Any, most: int = MAX_RESULT_BYTES) -> bytes:
+    return bytes(checks.result(result, most=most) or b"")
 
 
 def _settlement(operation: Operation[T], leases: Sequence[Any]) -> Operation[T]:
@@ -47,22 +48,25 @@ def _settlement(operation: Operation[T], leases: Sequence[Any]) -> Operation[T]:
     return operation
 
 
-def complete(request: settling.Complete) -> Operation[None]:
-    result = b"" if request.result is None else stored(request.result)
+def complete(request: settling.Complete, max_result_bytes: int) -> Operation[None]:
+    result = b"" if request.result is None else stored(request.result, max_result_bytes)
     return settle.complete(
         request.queue, request.seq_number, request.lock_token, result, request.attempt
     )
 
 
-def _complete_batch(request: settling.CompleteBatch) -> Operation[Any]:
+def complete_batch(request: settling.CompleteBatch, max_result_bytes: int) -> Operation[Any]:
     leases, results = leases_of(request), request.results
     if results and len(results) != len(leases):
         raise InvalidArgument(f"results must be none or {len(leases)}, one for each message")
-    by_lease = dict(zip(leases, map(stored, results), strict=False))
+    by_lease = {
+        lease: stored(each, max_result_bytes) for lease, each in zip(leases, results, strict=False)
+    }
     if request.attempts and len(request.attempts) != len(leases):
         raise InvalidArgument(f"attempts must be none or {len(leases)}, one for each message")
     reports = {seq: each for (seq, _), each in zip(leases, request.attempts, strict=False) if each}
-    return settle_batch.complete_batch(request.queue, leases, by_lease, reports)
+    operation = settle_batch.complete_batch(request.queue, leases, by_lease, reports)
+    return _settlement(operation, request.messages)
 
 
 def _uncounted(operation: Operation[T], request: Any, outcome: AttemptOutcome) -> Operation[T]:
@@ -93,7 +97,6 @@ def _release_batch(request: settling.ReleaseBatch) -> Operation[Any]:
 
 
 OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
-    settling.Complete: complete,
     settling.Abandon: _abandon,
     settling.Release: lambda r: _uncounted(
         _settlement(settle.release(*held(r), r.after_ms), [r]), r, "released"
@@ -109,7 +112,6 @@ OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
     ),
     settling.Defer: lambda r: _uncounted(_settlement(settle.defer(*held(r)), [r]), r, "deferred"),
     settling.Renew: lambda r: _uncounted(renew.renew(*held(r), r.durable), r, "interrupted"),
-    settling.CompleteBatch: lambda r: _settlement(_complete_batch(r), r.messages),
     settling.ReleaseBatch: lambda r: _settlement(_release_batch(r), r.messages),
     settling.RenewBatch: lambda r: renew.renew_batch(r.queue, leases_of(r)),
 }

@@ -171,7 +171,7 @@ TOOLS: Final = (
         _LEASE,
         {
             "result": "The result of its job, if it has a job_id: a string that holds JSON, such as"
-            ' {"pages": 3}. At most 64 KiB.'
+            ' {"pages": 3}. At most 64 KiB by default.'
         },
         hints=_REMOVES,
         request=with_result,

@@ -31,11 +31,11 @@ from mqlite.receiver.outcomes import (
 from mqlite.receiver.payloads import preparing_for
 from mqlite.receiver.replies import reply_of
 from mqlite.receiver.reports import HANDLER_FAILED, log
+from mqlite.receiver.results import encode_result
 from mqlite.receiver.routes import Route, Router
 from mqlite.receiver.signatures import is_async
 from mqlite.receiver.single_starts import secure_claim
 from mqlite.receiver.tracebacks import raised
-from mqlite.requests import checks
 from mqlite.requests.base import Asking, run, run_async
 
 AroundJob = Callable[[Any], AbstractContextManager[object]]
@@ -218,7 +218,9 @@ class Judge:
             decided = claim.blocked.outcome
         if claim.message.job_id and isinstance(decided, Complete):
             try:
-                claim.result = checks.result(decided.answer)
+                claim.result = encode_result(claim.message, decided.answer)
+            except Unavailable as error:  # the result may be fine, so the job is retried
+                decided = error
             except Exception as error:  # of any kind: encoding runs the result's own code
                 decided = Reject("InvalidResult", str(error))  # another attempt would end alike
         if claim.message.reply_to and isinstance(decided, Complete) and claim.completes:

@@ -17,7 +17,7 @@ import msgspec
 from mqlite.durations import Duration, When, read_when, to_ms
 from mqlite.errors import InvalidArgument, MessageTooLarge
 from mqlite.integers import MAX_INT64, MIN_INT64
-from mqlite.jobs import MAX_RESULT_BYTES, MAX_RESULT_DEPTH
+from mqlite.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES, MAX_RESULT_DEPTH
 from mqlite.model import (
     MAX_BATCH,
     MAX_ITEMS,
@@ -232,17 +232,13 @@ def _encoded(value: str, field: str) -> bytes:
         raise InvalidArgument(f"{field} must be valid Unicode text") from None
 
 
-def result(value: Any, what: str = "result") -> msgspec.Raw | None:
+def result(value: Any, what: str = "result", most: int = MAX_RESULT_BYTES) -> msgspec.Raw | None:
     """The result of a job as JSON that everybody can read back. Raises InvalidArgument,
     MessageTooLarge."""
     if value is None:
         return None
     encoded = to_json(value, what)
-    if len(encoded) > MAX_RESULT_BYTES:
-        raise MessageTooLarge(
-            f"{what} is {len(encoded)} bytes of JSON, the limit is {MAX_RESULT_BYTES} bytes; "
-            "store it elsewhere and return its location"
-        )
+    result_size(len(encoded), most, what)
     try:
         level = [msgspec.json.decode(encoded)]
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
@@ -257,10 +253,20 @@ def result(value: Any, what: str = "result") -> msgspec.Raw | None:
     raise InvalidArgument(f"{what} must be nested less than {MAX_RESULT_DEPTH} deep")
 
 
+def result_size(size: int, most: int, what: str = "result") -> None:
+    """Raises MessageTooLarge."""
+    if size > most:
+        adjustable = what == "result" and size <= LARGEST_RESULT_BYTES
+        raise MessageTooLarge(
+            f"{what} is {size} bytes of JSON, the limit is {most} bytes; store it elsewhere and return"
+            f" its location{', or raise max_result_bytes' if adjustable else ''}"
+        )
+
+
 def json_text(value: str, field: str) -> Any:
     """What a text says in JSON, for a result. Raises InvalidArgument, MessageTooLarge."""
-    if len(value) > 16 * MAX_RESULT_BYTES:  # indentation and escapes are not stored
-        raise MessageTooLarge(f"{field} is over the limit of {MAX_RESULT_BYTES} bytes of JSON")
+    if len(value) > LARGEST_RESULT_BYTES:
+        raise MessageTooLarge(f"{field} is over the limit of {LARGEST_RESULT_BYTES} bytes of JSON")
     try:
         return msgspec.json.decode(value)
     except (msgspec.DecodeError, ValueError, RecursionError):

@@ -17,6 +17,10 @@ class Status(Request[StoreStatus]):
     pass
 
 
+class GetResultLimit(Request[int]):
+    """For workers: the queue's `max_result_bytes`."""
+
+
 class Observe(Request[Observation]):
     pass
 

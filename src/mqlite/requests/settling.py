@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any, TypeVar
+from collections.abc import Iterable, Sequence
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 from mqlite.activity import AttemptReport
 from mqlite.durations import Duration, to_ms
 from mqlite.errors import InvalidArgument, LockLost, Unsupported
+from mqlite.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES
 from mqlite.model import Int64, Lease, Leased, RenewResult, SettleResult
 from mqlite.requests import checks
 from mqlite.requests.base import Asking, Fields, Request
 
 T = TypeVar("T")
 
+_PART_BYTES: Final = 16 * 1024 * 1024
 _report_decoder = msgspec.msgpack.Decoder(list[AttemptReport | None])
 
 
@@ -97,15 +99,15 @@ def complete(
     result: Any = None,
     attempt: AttemptReport | None = None,
 ) -> Request[None]:
-    """Finish the message and remove it. A job stores the `result`: up to 64 KiB of any value that
-    `send` takes as `json`. It also stores the `attempt`, for `attempts`. Safe to retry for 30
-    minutes. Raises LockLost, MessageTooLarge."""
+    """Finish the message and remove it. A job stores the `result`: any value that `send` takes as
+    `json`, up to the queue's `max_result_bytes`. It also stores the `attempt`, for `attempts`. Safe to
+    retry for 30 minutes. Raises LockLost, MessageTooLarge."""
     seq_number, lock_token = checks.lease(seq_number, lock_token)
     return Complete(
         queue=queue,
         seq_number=seq_number,
         lock_token=lock_token,
-        result=checks.result(result),
+        result=_result(result),
         attempt=_report(attempt),
     )
 
@@ -188,12 +190,38 @@ def complete_batch(
     *,
     results: Iterable[Any] = (),
     attempts: Iterable[AttemptReport | None] = (),
-) -> Request[list[SettleResult]]:
+) -> Asking[list[SettleResult]]:
     """Complete messages in one transaction; returns a result for each, in order. `results` and
-    `attempts` are those of their jobs, as in `complete`: one for each, or none."""
-    kept = [*map(checks.result, checks.collection(results, "results"))]
+    `attempts` are those of their jobs, as in `complete`: one for each, or none. If results above
+    64 KiB add up to more than 16 MiB, it takes several transactions."""
+    kept = [*map(_result, checks.collection(results, "results"))]
     reports = _reports(checks.collection(attempts, "attempts"))
-    return CompleteBatch(queue=queue, messages=_items(leases), results=kept, attempts=reports)
+    items = _items(leases)
+    settled: list[SettleResult] = []
+    for part in _parts(kept) if len(kept) == len(items) else [slice(None)]:
+        settled += yield CompleteBatch(
+            queue=queue, messages=items[part], results=kept[part], attempts=reports[part]
+        )
+    return settled
+
+
+def _result(value: Any) -> msgspec.Raw | None:
+    """Only the queue knows its own limit."""
+    return checks.result(value, most=LARGEST_RESULT_BYTES)
+
+
+def _parts(results: Sequence[msgspec.Raw | None]) -> list[slice]:
+    """Split a batch with large results, so that each part fits into a request."""
+    sizes = [0 if each is None else len(each) for each in results]
+    if max(sizes, default=0) <= MAX_RESULT_BYTES:
+        return [slice(None)]
+    parts, start, total = [], 0, 0
+    for index, size in enumerate(sizes):
+        if total and total + size > _PART_BYTES:
+            parts.append(slice(start, index))
+            start, total = index, 0
+        total += size
+    return [*parts, slice(start, None)]
 
 
 def release_batch(queue: str, leases: Iterable[Lease | Leased]) -> Request[list[SettleResult]]:

@@ -81,6 +81,7 @@ class App:
     - `include`: modules with further tasks, which workers import.
     - `unknown_wait`: how long a job waits for a worker that knows its task.
     - `schema`: the PostgreSQL schema of the tables; with a broker, for enqueueing in a transaction.
+    - `max_result_bytes`: the largest result; from 64 KiB, the default, to the limit on messages.
 
     Other options are defaults for `task`. Raises InvalidArgument.
     """
@@ -96,11 +97,12 @@ class App:
         include: Iterable[str] = (),
         unknown_wait: Duration = DEFAULT_UNKNOWN_WAIT,
         schema: str = "public",
+        max_result_bytes: int | None = None,
         **defaults: Unpack[AppOptions],
     ) -> None:
         checks.check_known(defaults, AppOptions, "option")
         TaskRules("app", lambda: None, cast(TaskBehavior, defaults))
-        self._connection = AppConnection(location, token, schema)
+        self._connection = AppConnection(location, token, schema, max_result_bytes)
         self._defaults = defaults
         self._include = checks.collection(include, "include")
         self._unknown = UnknownTasks(unknown_wait, "unknown_wait")

@@ -15,7 +15,7 @@ import mqlite
 from mqlite.api.operations import AsyncSending
 from mqlite.durations import Duration
 from mqlite.errors import InvalidArgument, NotFound, PermissionDenied
-from mqlite.jobs import Job, OutJob
+from mqlite.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES, Job, OutJob
 from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.payloads import body_limit
@@ -66,7 +66,13 @@ def _create_for(wanted: list[OutJob], names: Collection[str]) -> Asking[None]:
 class AppConnection:
     """Safe to share between threads, event loops and forked processes."""
 
-    def __init__(self, location: AppLocation, token: str = "", schema: str = _PUBLIC) -> None:
+    def __init__(
+        self,
+        location: AppLocation,
+        token: str = "",
+        schema: str = _PUBLIC,
+        max_result_bytes: int | None = None,
+    ) -> None:
         """Raises InvalidArgument."""
         location = url_text(location)
         if not (
@@ -79,12 +85,17 @@ class AppConnection:
         self.location: str | os.PathLike[str] | MQ | Callable[[], MQ] | None = location
         self._token = token
         self._schema = schema
+        self._max_result_bytes = max_result_bytes
         self._directory = current_directory()
         self._resolved: dict[object, str | os.PathLike[str]] = {}
         self._mq: MQ | None = location if isinstance(location, MQ) else None
         self._locks: dict[object, threading.Lock] = {}
         self._async: dict[object, tuple[AsyncMQ, AsyncGenerator[None] | None]] = {}
         checks.text(schema, "schema")
+        if max_result_bytes is not None:
+            checks.integer(
+                max_result_bytes, "max_result_bytes", MAX_RESULT_BYTES, LARGEST_RESULT_BYTES
+            )
         if location is not None:
             for problem in self._unused_options(self._mq):
                 warn(problem)
@@ -138,13 +149,13 @@ class AppConnection:
 
     def relocated(self, database: str) -> AppConnection:
         """A connection to another database, in the same schema."""
-        return AppConnection(lambda: _open(self._resolve(database)))
+        return AppConnection(lambda: _open(self._resolve(database), self._max_result_bytes))
 
     def _open_database(self) -> MQ:
         if self.location is None:
             for problem in self._unused_options(None):
                 log.warning("%s", problem)
-        return _open(self._database())
+        return _open(self._database(), self._max_result_bytes)
 
     def opener(self, endpoint: str, token: str) -> Callable[[], MQ] | None:
         """How a worker opens the queue, given the broker and token of its command. None if the app
@@ -158,8 +169,12 @@ class AppConnection:
         if endpoint:
             own = self._token and not token
             return partial(mqlite.connect, endpoint, token=self._token) if own else None
-        plain = self._schema == _PUBLIC and not self._token
+        plain = self._schema == _PUBLIC and not (self._token or self._max_result_bytes)
         return None if plain and self._directory == current_directory() else self._open_database
+
+    def result_limit(self) -> int:
+        """The `max_result_bytes` with which the app would open a database."""
+        return int(size_limits(self._max_result_bytes)["max_result_bytes"])
 
     def body_limit(self) -> int:
         """The largest body that may be accepted. A broker's own limit is not known here."""
@@ -168,7 +183,12 @@ class AppConnection:
         return MAX_REQUEST_BYTES if isinstance(self.mq, mqlite.Client) else body_limit(self.mq)
 
     def _unused_options(self, mq: MQ | None) -> Iterator[str]:
-        """Why `token` or `schema` has no effect on this location."""
+        """Why an option has no effect on this location."""
+        if self._max_result_bytes and (mq or callable(self.location) or self._endpoint()):
+            yield (
+                "max_result_bytes has no effect, because the app does not open the database itself; pass"
+                " it to mqlite.open, or set MQLITE_MAX_RESULT_BYTES for the broker"
+            )
         if self._token and not self._endpoint():
             yield (
                 "token has no effect, because the app's location is not a broker's URL; a libSQL"
@@ -299,9 +319,9 @@ class AppConnection:
         return self._async[key][0]
 
 
-def _open(database: str | os.PathLike[str]) -> MQ:
+def _open(database: str | os.PathLike[str], max_result_bytes: int | None) -> MQ:
     synchronous = _variable("MQLITE_SYNC").upper() or "NORMAL"
-    return mqlite.open(database, synchronous=synchronous, max_message_bytes=_max_message_bytes())
+    return mqlite.open(database, synchronous=synchronous, **size_limits(max_result_bytes))
 
 
 async def _close_with_loop(client: AsyncMQ) -> AsyncGenerator[None]:
@@ -330,13 +350,25 @@ def _schema_in(url: str) -> str:
     return parse_qs(unwrapped(url).rpartition("?")[2]).get("schema", [""])[-1]
 
 
+def size_limits(max_result_bytes: int | None = None) -> dict[str, Any]:
+    """The options of `mqlite.open` that limit sizes, from the environment unless given."""
+    return {
+        "max_message_bytes": _max_message_bytes(),
+        "max_result_bytes": max_result_bytes or _size("MQLITE_MAX_RESULT_BYTES", MAX_RESULT_BYTES),
+    }
+
+
 def _max_message_bytes() -> int:
-    text = _variable("MQLITE_MAX_MESSAGE_BYTES")
+    return _size("MQLITE_MAX_MESSAGE_BYTES", MAX_MESSAGE_BYTES)
+
+
+def _size(variable: str, default: int) -> int:
+    text = _variable(variable)
     with suppress(ValueError):
-        if (size := int(text or MAX_MESSAGE_BYTES)) > 0:
+        if (size := int(text or default)) > 0:
             return size
-    log.warning("MQLITE_MAX_MESSAGE_BYTES is ignored: %r is not a positive whole number", text)
-    return MAX_MESSAGE_BYTES
+    log.warning("%s is ignored: %r is not a positive whole number", variable, text)
+    return default
 
 
 def _variable(name: str) -> str:

@@ -74,6 +74,9 @@ def open_app(
         if isinstance(opened.clock, _Ahead):
             # The next test can then open the file, and this handle reopens it if it is used again.
             stack.callback(opened.opened.suspend)
+        sender = opened.core.sender
+        stack.callback(setattr, sender, "max_result_bytes", sender.max_result_bytes)
+        sender.max_result_bytes = max(sender.max_result_bytes, app._connection.result_limit())
         if empty:
             apps.empty(app, opened)
         stack.enter_context(apps.connected(app, opened, raise_errors=raise_errors, hooks=hooks))

@@ -231,6 +231,7 @@ TABLE: Final = (
     _admin(bulk.BulkStep, BulkProgress, ONCE),
     _admin(reports.ObserveRecent, Observation, READ, right="observe"),
     _admin(reports.ListRecentStats, holding("queues", list[QueueOverview]), READ, right="observe"),
+    _queue(reports.GetResultLimit, holding("max_result_bytes", int), READ),
     _settle(resumable.SaveCheckpoint, holding("stored", bool)),
     _settle(resumable.Park),
     # Its lock token shows that the caller may also listen.

@@ -38,6 +38,7 @@ from mqlite.runtime.safe_logging import get_logger
 from mqlite.serialization.encoders import check_size, refuse_oversized
 from mqlite.stores.sqlite.transactions.django_setup import AtomicLock
 from mqlite.tasks import periodic
+from mqlite.tasks.connection import size_limits
 from mqlite.tasks.execution import DEFAULT_UNKNOWN_WAIT, QUEUE_SETTINGS, UnknownTasks, route_of
 from mqlite.tasks.retries import MAX_ATTEMPTS
 from mqlite.tasks.rules import TaskRules
@@ -153,7 +154,7 @@ class MqliteBackend(BaseTaskBackend):
         config = self.config
         run_options: Any = {"prefetch": 0} | config.worker  # short and long tasks share a queue
         with database.advising_commit(config.database), ExitStack() as on_failure:
-            mq = mqlite.open(database.location(config.database, config.schema))
+            mq = mqlite.open(database.location(config.database, config.schema), **size_limits())
             on_failure.callback(mq.close)
             mq.workers = TaskWorkers(self._establish)
             # Without a write if possible: a task may hold the lock of a SQLite file for long.

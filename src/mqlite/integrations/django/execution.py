@@ -17,7 +17,7 @@ from mqlite.integrations.django.compat import base, signals
 from mqlite.integrations.django.results import TaskAttempt, TaskRecord
 from mqlite.jobs import JobState
 from mqlite.receiver.outcomes import InvalidPayload
-from mqlite.requests.checks import result as encode_result
+from mqlite.receiver.results import encode_result
 from mqlite.requests.jobs import report_progress
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.tasks.resumable import only_parked
@@ -94,7 +94,7 @@ class _Execution:
             if task._parking:  # it has caught the exception that parks it
                 return
             self._record.return_value = results.as_json(returned)
-            kept = encode_result(self._record.fitted())
+            kept = encode_result(self._message, self._record.fitted())
         except mqlite.Snooze:
             raise
         except BaseException as error:  # a task that calls sys.exit must not end the worker

@@ -1,0 +1,31 @@
+"""Encodes the result of a job, within the limit of the queue that will store it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from mqlite.errors import Unsupported
+from mqlite.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES
+from mqlite.requests import checks
+from mqlite.requests.reports import GetResultLimit
+
+
+def encode_result(message: Any, value: Any) -> msgspec.Raw | None:
+    """Raises InvalidArgument and MessageTooLarge; Unavailable if the broker cannot report its limit.
+
+    A worker checks before it settles, because a refused settlement could not fail the job any more.
+    """
+    encoded = checks.result(value, most=LARGEST_RESULT_BYTES)
+    if encoded is not None and len(encoded) > MAX_RESULT_BYTES:
+        checks.result_size(len(encoded), _limit(message))
+    return encoded
+
+
+def _limit(message: Any) -> int:
+    try:
+        with message.mq.blocking() as mq:
+            return int(mq.do(GetResultLimit()))
+    except Unsupported:  # an older broker has no such option
+        return MAX_RESULT_BYTES
