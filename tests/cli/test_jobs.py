@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import mqlite
+from mqlite import testing
 from mqlite.broker.serve import serving
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
@@ -112,6 +113,34 @@ def test_arguments_are_shown_and_searched(ok: Ok, mq: Embedded) -> None:
     assert "x" * 100 in (shown := ok("jobs", "show", "a"))
     assert "\x1b" not in line + shown
     assert "arguments" not in ok("jobs", "show", "b")
+
+
+def test_a_waiting_job_is_shown_and_signaled(ok: Ok, cli: Run, mq: Embedded) -> None:
+    app = mqlite.App(":memory:")
+    label = app.task(name="label")(lambda parcel: parcel * 2)
+
+    @app.task(name="fulfill")
+    def fulfill() -> object:
+        task = mqlite.current_task()
+        task.step("charge", lambda: {"cents": 5})
+        task.gather("labels", [label.job(1), label.job(2)])
+        return task.wait_signal("approved", timeout="3d")
+
+    with testing.open_app(app, mq):
+        job = fulfill.using(id="a").enqueue()
+        testing.work(app)
+        shown = ok("jobs", "show", "a")
+        assert "\nwaiting      for signal approved until 2027-01-18T08:00:00Z\n" in shown
+        assert '\n  completed step charge value={"cents":5}\n' in shown
+        assert "\n  completed gather labels completed=2\n    completed " in shown
+        found = json.loads(ok("jobs", "show", "a", "--output=json"))
+        assert [child["result"] for child in found["children"]["labels"]] == [2, 4]
+        assert (len(found["steps"]), found["waiting"]["name"]) == (3, "approved")
+        assert "must be JSON" in cli("jobs", "signal", "a", "approved", "{broken").err
+        assert "duplicate" not in ok("jobs", "signal", "a", "approved", "yes")
+        assert "duplicate=true" in ok("jobs", "signal", "a", "approved", "false")
+        assert job.result() == "yes"
+        assert "is already completed" in cli("jobs", "signal", "a", "other").err
 
 
 def test_a_debounce(ok: Ok, mq: Embedded) -> None:

@@ -26,6 +26,7 @@ EXAMPLES = {
     "cancel": ["q {scheduled}"],
     "publish": ["events hello --key k", "events hello --no-wait"],
     "jobs enqueue": ["q hello --after {job}", "q hello --unique u --limit-key k --rate 1"],
+    "jobs signal": ["{job} approved yes"],
     "jobs cancel": ["{job}"],
     "receive": ["a", "a --wait 1ms --attempt-id x"],
     "receive-deferred": ["q --seq {deferred}"],

@@ -38,6 +38,9 @@ ROUTES = {
     "find_jobs": "QueueService/FindJobs",
     "retry_job": "AdminService/RetryJob",
     "cancel_job": "QueueService/CancelJob",
+    "list_steps": "QueueService/ListSteps",
+    "list_children": "QueueService/ListChildren",
+    "signal_job": "QueueService/SignalJob",
     "list_workers": "AdminService/ListWorkers",
     "drain_worker": "AdminService/DrainWorker",
     "list_attempts": "QueueService/ListAttempts",
@@ -56,6 +59,8 @@ REQUESTS: dict[str, dict[str, Any]] = {
         "messages": [{"body": "aGVsbG8=", "message_id": "m1", "group_id": "g1"}],
     },
     "list_attempts": {**EXAMPLES["list_attempts"], "uncounted": True},
+    "list_children": {"id": "a", "name": "n", "offset": 2, "limit": 3},
+    "signal_job": {"id": "a", "name": "n", "value": [1]},
     "reject": {**LEASE, "dead_letter_reason": "bad"},
     "complete": {**LEASE, "result": [1]},
     "enqueue": {

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 
+import mqlite
 from mqlite.activity import AttemptReport
 from mqlite.embedded import Embedded
+from mqlite.requests.resumable import Gather
 from mqlite.requests.settling import Release
 
 from .support import Agent
@@ -67,3 +69,22 @@ def test_starts_that_did_not_count_are_listed(agent: Agent, mq: Embedded) -> Non
     assert [each["outcome"] for each in agent.ok("list_attempts", id=job.id)["attempts"]] == [
         "released"
     ]
+
+
+def test_an_agent_sees_what_a_job_waits_for_and_signals_it(agent: Agent, mq: Embedded) -> None:
+    mq.create_queue("q")
+    mq.enqueue("q", id="a")
+    [message] = mq.receive("q")
+    lease = {"seq_number": message.seq_number, "lock_token": message.lock_token}
+    mq.do(Gather(queue="q", **lease, name="parts", jobs=[mqlite.job("q") for _ in range(40)]))
+    assert agent.ok("list_steps", id="a")["waiting"]["name"] == "parts"
+    results = [[str(number).ljust(100)] * 20 for number in range(40)]
+    mq.complete_batch("q", mq.receive("q", max_messages=40), results=results)
+    children, start = [], 0
+    while start is not None:  # they do not fit into one response
+        page = agent.ok("list_children", id="a", name="parts", start=start)
+        children, start = children + page["jobs"], page.get("next_offset")
+    assert [each["seq_number"] for each in children] == [*range(2, 42)]
+    assert "duplicate" not in agent.ok("signal_job", id="a", name="go", value='{"ok": true}')
+    assert agent.ok("signal_job", id="a", name="go")["duplicate"]
+    assert agent.ok("list_steps", id="a")["steps"][-1]["value"] == {"ok": True}

@@ -47,6 +47,9 @@ DOCUMENTED: dict[str, tuple[list[str], list[str]]] = {
     ),
     "retry_job": (["id"], []),
     "cancel_job": (["id"], ["reason"]),
+    "list_steps": (["id"], ["after", "limit", "full"]),
+    "list_children": (["id", "name"], ["start", "limit", "full"]),
+    "signal_job": (["id", "name"], ["value"]),
     "list_workers": ([], []),
     "drain_worker": (["id"], []),
     "list_attempts": ([], ["id", "queue", "seq_number"]),
@@ -79,7 +82,7 @@ READING = (
     "stats",
     "get_job",
     "list_jobs",
-    "find_jobs",
+    *("find_jobs", "list_steps", "list_children"),
     "list_keys",
     *("list_workers", "list_attempts", "list_failure_groups", "list_task_stats"),
 )
@@ -146,14 +149,22 @@ def test_arrays_and_closed_vocabularies(listed: dict[str, Tool]) -> None:
         ("read_only_hint", {*READING}),
         (
             "destructive_hint",
-            {"complete", "purge", "cancel_job", "revoke_key", "drain_worker", "bulk_step"},
+            {
+                "complete",
+                "purge",
+                "cancel_job",
+                "signal_job",
+                "revoke_key",
+                "drain_worker",
+                "bulk_step",
+            },
         ),
         (
             "idempotent_hint",
             {
                 *READING,
                 *("create_queue", "complete", "abandon", "reject", "defer", "revoke_key"),
-                *("cancel_job", "drain_worker"),
+                *("cancel_job", "signal_job", "drain_worker"),
             },
         ),
         ("open_world_hint", set()),

@@ -87,8 +87,9 @@ GROUPS: Final[dict[str, tuple[Entry, ...]]] = {
     "Jobs": (
         Entry("jobs enqueue", "jobs.enqueue", "enqueue a job and print its id"),
         Entry("jobs list", "jobs.list_jobs", "list jobs, and what they wait for"),
-        Entry("jobs show", "jobs.show", "show a job and its workflow"),
+        Entry("jobs show", "jobs.show", "show a job, its steps and its workflow"),
         Entry("jobs wait", "jobs.wait", "wait for a job, and print its result"),
+        Entry("jobs signal", "jobs.signal", "send a job the signal that it waits for"),
         Entry("jobs retry", "jobs.retry", "rerun a failed job and its canceled dependents"),
         Entry("jobs cancel", "jobs.cancel", "cancel a job and its dependents"),
     ),

@@ -11,6 +11,7 @@ import msgspec
 
 import mqlite
 from mqlite.cli import streams
+from mqlite.cli.activity.steps import SavedSteps
 from mqlite.cli.command import (
     DURATION,
     SEQ,
@@ -30,6 +31,7 @@ from mqlite.cli.times import moment, read_time
 from mqlite.errors import PermissionDenied
 from mqlite.jobs import JOB_STATES, MAX_LIMIT, MAX_LISTED, Job, JobState, Limit
 from mqlite.queue import MQ
+from mqlite.requests.checks import json_or_text
 
 _ID: Final = positional("job_id", "<id>")
 _BOUND: Final = Integer(1, MAX_LIMIT)
@@ -158,23 +160,29 @@ def _standing(job: Job) -> dict[str, str]:
 
 @store_command(
     "jobs show",
-    help="Show a job's state, progress, result or error, and workflow.",
+    help="Show a job's arguments, state, result or error, saved steps, children and workflow.",
 )
 @_ID
 def show(session: Session, job_id: str) -> None:
     with session.connect() as mq:
         job = mq.get_job(job_id)
         try:
-            workflow = _workflow(mq, job)
+            workflow, saved = _workflow(mq, job), SavedSteps.read(mq, job)
         except PermissionDenied:  # a `send` key may read a job by its id, but not list jobs
-            workflow = [job]
-            streams.note("other jobs of its workflow are shown only with the permission listen")
+            workflow, saved = [job], SavedSteps()
+            streams.note(
+                "its arguments, its steps and other jobs of its workflow are shown only with the permission listen"
+            )
     if session.out.json:
-        session.out.document(msgspec.to_builtins(job) | {"workflow": workflow})
+        session.out.document(
+            msgspec.to_builtins(job) | msgspec.to_builtins(saved) | {"workflow": workflow}
+        )
         return
-    for name, value in _facts(job).items():
+    for name, value in (_facts(job) | {"waiting": saved.awaited()}).items():
         for number, line in enumerate(value.splitlines()):
             session.out.line(f"{'' if number else name:<12} {line}")
+    for line in saved.lines(lambda children: _listed(children, job)):
+        session.out.line(line)
     if len(workflow) > 1:
         for line in _steps(workflow, job):
             session.out.line(line)
@@ -211,7 +219,6 @@ def _facts(job: Job) -> dict[str, str]:
 
 
 def _steps(workflow: list[Job], asked: Job) -> Iterator[str]:
-    """Of a large step the job that was asked for is shown, and those that hold it up."""
     steps: dict[int, list[Job]] = defaultdict(list)
     for job in workflow:
         steps[job.step].append(job)
@@ -219,12 +226,17 @@ def _steps(workflow: list[Job], asked: Job) -> Iterator[str]:
         states = Counter(job.state for job in jobs)
         yield ""
         yield f"step {step + 1}: " + ", ".join(f"{n} {state}" for state, n in states.items())
-        if more := max(len(jobs) - _SHOWN_OF_STEP, 0):
-            jobs.sort(key=lambda job: (job.id != asked.id, _RANKS.get(job.state, 0)))
-        for job in jobs[:_SHOWN_OF_STEP]:
-            yield f"{'*' if job.id == asked.id else ' '} {_line(job)}"
-        if more:
-            yield f"  and {more} more"
+        yield from _listed(jobs, asked)
+
+
+def _listed(jobs: list[Job], asked: Job) -> Iterator[str]:
+    """Of many jobs the one that was asked for is shown, and those that hold it up."""
+    if more := max(len(jobs) - _SHOWN_OF_STEP, 0):
+        jobs = sorted(jobs, key=lambda job: (job.id != asked.id, _RANKS.get(job.state, 0)))
+    for job in jobs[:_SHOWN_OF_STEP]:
+        yield f"{'*' if job.id == asked.id else ' '} {_line(job)}"
+    if more:
+        yield f"  and {more} more"
 
 
 @store_command(
@@ -236,6 +248,23 @@ def _steps(workflow: list[Job], asked: Job) -> Iterator[str]:
 def wait(session: Session, job_id: str, timeout: str | None) -> None:
     with session.connect() as mq:
         session.out.document(mq.wait_job(job_id, timeout=timeout))
+
+
+@store_command(
+    "jobs signal",
+    help="Send a job the signal that it waits for, or will wait for. The value is JSON, or else a"
+    " text. Fails if the job has finished.",
+)
+@_ID
+@positional("name", "<name>")
+@positional("value", "[<value>]", required=False)
+def signal(session: Session, job_id: str, name: str, value: str | None) -> None:
+    decoded = None if value is None else json_or_text(value, "the value")
+    with session.connect() as mq:
+        job = mq.signal_job(job_id, name, decoded)
+    if job.finished and not job.duplicate:
+        raise CommandError(f"job {job.id} is already {job.state}, so the signal has no effect")
+    _done(session, "jobs-signal", job)
 
 
 @store_command(

@@ -20,7 +20,7 @@ from mqlite.errors import InvalidArgument
 from mqlite.mcp.broker import MAX_SHOWN, BrokerClient, tool_error
 from mqlite.mcp.shortening import SECTIONS, JsonObject, narrowed, shortened
 from mqlite.requests.base import Request
-from mqlite.requests.checks import json_text
+from mqlite.requests.checks import json_or_text, json_text
 from mqlite.requests.queues import ListQueues
 from mqlite.wire.contract import BY_REQUEST, Rpc, Safety
 
@@ -174,6 +174,18 @@ def with_result(given: Given) -> JsonObject:
     if "result" in request:
         request["result"] = json_text(request["result"], "result")
     return request
+
+
+def with_value(given: Given) -> JsonObject:
+    request = dict(given)
+    if "value" in request:
+        request["value"] = json_or_text(request["value"], "value")
+    return request
+
+
+def with_start(given: Given) -> JsonObject:
+    """The argument `offset` selects from a response, so the request's own has another name."""
+    return {"offset" if name == "start" else name: value for name, value in given.items()}
 
 
 def with_reason(given: Given) -> JsonObject:

@@ -20,7 +20,7 @@ JsonObject = dict[str, Any]
 _BUDGET: Final = MAX_RESULT - 1_500  # the rest is for the notes
 _FIELD_LENGTHS: Final = (40_000, 16_000, 4_000, 1_000)
 """Multiples of four, so that the start of a base64 body can be decoded."""
-_ONE_ITEM: Final = ("get_job", "cancel_job", "retry_job")
+_ONE_ITEM: Final = ("get_job", "cancel_job", "retry_job", "signal_job")
 """Their response is the item itself, and not an object that holds items."""
 _LOCKING: Final = ("receive", "receive_deferred")
 _LEASE: Final = ("seq_number", "lock_token", "locked_until_ms")
@@ -31,12 +31,15 @@ _PEEK: Final = "call peek with the message's seq_number as from_seq, max: 1 and 
 _GET_JOB: Final = "call get_job with full: true"
 _WHOLE_FIELD: Final = {
     **dict.fromkeys((*_LOCKING, "peek"), _PEEK),
-    **dict.fromkeys(("enqueue", "cancel_job", "retry_job", "list_jobs", "find_jobs"), _GET_JOB),
+    **dict.fromkeys(
+        ("enqueue", "cancel_job", "retry_job", "signal_job", "list_jobs", "find_jobs"), _GET_JOB
+    ),
 }
 _CURSORS: Final[dict[str, Callable[[JsonObject, JsonObject], tuple[str, Any]]]] = {
     "peek": lambda last, following: ("from_seq", following["seq_number"]),
     "list_jobs": lambda last, following: ("before_seq", last["seq_number"]),
     "find_jobs": lambda last, following: ("before_seq", last["seq_number"]),
+    "list_steps": lambda last, following: ("after", last["number"]),
     "list_keys": lambda last, following: ("after_id", last["id"]),
 }
 """The argument that continues between two items, for the tools that have one."""
@@ -90,7 +93,7 @@ def shortened(
         and not _fits(result)
         and isinstance(result.get(listed), list)
     ):
-        notes += _page(tool, result, listed, offset)
+        notes += _page(tool, result, listed, shown.get("start", offset))
     return _written(result | {"omitted": notes} if notes else result)
 
 
@@ -200,7 +203,9 @@ def _page(tool: str, result: JsonObject, listed: str, offset: int) -> list[str]:
     if kept == len(items):
         return []
     argument, value = "offset", offset + kept
-    if tool in _CURSORS:
+    if tool == "list_children":
+        argument, result["next_offset"] = "start", value
+    elif tool in _CURSORS:
         argument, value = _CURSORS[tool](items[kept - 1], items[kept])
         if tool != "list_jobs":  # the broker's own cursor would skip what was dropped here
             result[f"next_{argument}"] = value

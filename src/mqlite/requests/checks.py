@@ -275,6 +275,16 @@ def json_text(value: str, field: str) -> Any:
         ) from None
 
 
+def json_or_text(value: str, field: str) -> Any:
+    """`json_text`, but a word that is no JSON is a text. Broken JSON is still refused."""
+    try:
+        return json_text(value, field)
+    except InvalidArgument:
+        if value.lstrip().startswith(("{", "[", '"')):
+            raise
+        return value
+
+
 def _bytes(body: Body, otherwise: str = "json=") -> bytes:
     if type(body) is bytes:
         return body

@@ -1,0 +1,77 @@
+"""What `jobs show` prints of a job that saves its place: its steps, children and wait."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Final
+
+import msgspec
+
+from mqlite.cli.output import named, shown
+from mqlite.cli.times import moment
+from mqlite.errors import Unsupported
+from mqlite.job_steps import JobStep
+from mqlite.jobs import Job
+from mqlite.queue import MQ
+
+_STEPS: Final = 20
+_VALUE_CHARS: Final = 80
+
+
+class SavedSteps(msgspec.Struct, omit_defaults=True):
+    """`children` are given by the name of their `gather`."""
+
+    steps: list[JobStep] = []
+    waiting: JobStep | None = None
+    children: dict[str, list[Job]] = {}
+
+    @classmethod
+    def read(cls, mq: MQ, job: Job) -> SavedSteps:
+        try:
+            steps = mq.list_steps(job)
+        except Unsupported:  # an older broker stores none
+            return cls()
+        return cls(
+            steps,
+            next((step for step in steps if step.state == "waiting"), None),
+            {
+                step.name: mq.list_children(job, step.name)
+                for step in steps
+                if step.kind == "gather"
+            },
+        )
+
+    def awaited(self) -> str:
+        """What the job waits for; empty if it does not."""
+        if (step := self.waiting) is None:
+            return ""
+        until = f" until {moment(step.due_at_ms)}" if step.due_at_ms else ""
+        if step.kind == "gather":
+            left = sum(not child.finished for child in self.children[step.name])
+            return f"for {left} of the {step.children} children of {shown(step.name)}"
+        return f"{'in sleep' if step.kind == 'sleep' else 'for signal'} {shown(step.name)}{until}"
+
+    def lines(self, listed: Callable[[list[Job]], Iterator[str]]) -> Iterator[str]:
+        """The latest steps. `listed` gives the lines of some jobs."""
+        if not self.steps:
+            return
+        yield ""
+        yield "saved steps:"
+        if earlier := max(len(self.steps) - _STEPS, 0):
+            yield f"  {earlier} earlier ones are in --output json"
+        for step in self.steps[earlier:]:
+            children = self.children[step.name] if step.kind == "gather" else []
+            yield f"  {step.state:<9} {step.kind} {shown(step.name)}{_details(step, children)}"
+            yield from (f"  {line}" for line in listed(children))
+
+
+def _details(step: JobStep, children: list[Job]) -> str:
+    if step.kind == "gather":
+        states = Counter(child.state for child in children)
+        return named({state: str(number) for state, number in states.items()})
+    text = named({"due": moment(step.due_at_ms) if step.due_at_ms else ""})
+    if step.value is not None:
+        value = msgspec.json.encode(step.value).decode()
+        text += f" value={value[:_VALUE_CHARS]}{'…' if len(value) > _VALUE_CHARS else ''}"
+    return text

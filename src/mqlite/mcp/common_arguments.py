@@ -1,0 +1,28 @@
+"""The arguments and hints that several tools share."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from mqlite.mcp.forwarding import Hints
+
+REPEATS: Final = Hints(repeats=True)
+REMOVES: Final = Hints(destroys=True, repeats=True)
+
+WHOLE: Final = ("full",)
+PAGED: Final = ("offset", "full")
+
+QUEUE: Final = {"queue": "Name of the queue, or of a subscription."}
+LEASE: Final = {
+    **QUEUE,
+    "seq_number": "The message's seq_number, as received.",
+    "lock_token": "The message's lock_token, as received.",
+}
+BODY: Final = {"body": "The content, as text, stored in UTF-8. At most 1 MiB."}
+GROUP: Final = {
+    "group_id": (
+        "Messages with the same group_id are delivered one at a time; group_fifo queues "
+        "require one."
+    )
+}
+JOB_ID: Final = {"id": "The id of the job, or the job_id of its message."}

@@ -1,0 +1,145 @@
+"""The tools for jobs and their steps."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from mqlite.jobs import JOB_STATES
+from mqlite.mcp.common_arguments import (
+    BODY,
+    GROUP,
+    JOB_ID,
+    QUEUE,
+    REMOVES,
+    WHOLE,
+)
+from mqlite.mcp.forwarding import (
+    INTEGER,
+    TEXT,
+    array_of,
+    one_job,
+    one_of,
+    tool,
+    with_start,
+    with_value,
+)
+from mqlite.requests import jobs, resumable
+
+_JOB_FILTERS: Final = {
+    "queue": "Only jobs of this queue.",
+    "state": "Only jobs in this state.",
+    "workflow": "The id of a job: only that one, and all that are linked to it by after.",
+    "before_seq": "Only jobs with a lower seq_number.",
+    "limit": "At most this many: 100 by default, up to 1000.",
+}
+
+JOB_TOOLS: Final = (
+    tool(
+        jobs.Enqueue,
+        "Send one message to a queue as a job, when you want its result, may cancel it, or "
+        "it has to wait for other jobs. Returns the job with its id and state. With your "
+        "own id the call is safe to retry; without one a retry creates a second job.",
+        {**QUEUE, **BODY},
+        {
+            "id": (
+                "Your id of the job; a UUID by default. If a job already has it, nothing is "
+                "enqueued, and that job is returned."
+            ),
+            "subject": "A short label, which lists of jobs show.",
+            **GROUP,
+            "delay_ms": "Milliseconds before it is due.",
+            "unique": (
+                "A key: while an unfinished job in the queue has this key, nothing is enqueued, "
+                "and that job is returned with duplicate: true."
+            ),
+            "after": "Ids of jobs that have to be completed first. If one of them fails or is"
+            " canceled, this job is canceled.",
+        },
+        request=one_job,
+        kinds={"delay_ms": INTEGER, "after": array_of(TEXT)},
+    ),
+    tool(
+        jobs.GetJob,
+        "Return the state of a job, its arguments, progress and attempts, and its result or error; or "
+        "wait until it finishes. It has finished when its state is completed, failed or "
+        "canceled; otherwise call again to wait longer. A blocked job waits for its "
+        "predecessors, or for what list_steps shows; a limited one for others with its limit_key. "
+        "A finished job is kept for a day by default.",
+        JOB_ID,
+        {
+            "wait_time_ms": "How long to wait for its end, in milliseconds: 0 (the default) to"
+            " 20000."
+        },
+        shown=WHOLE,
+    ),
+    tool(
+        jobs.ListJobs,
+        "List jobs, the newest first, with their arguments but no results. After a full page there may be more:"
+        " call it again with the seq_number of the last job as before_seq.",
+        optional=_JOB_FILTERS,
+        kinds={"state": one_of(JOB_STATES)},
+        shown=WHOLE,
+    ),
+    tool(
+        jobs.FindJobs,
+        "Search jobs by their arguments, task or error, the newest first. One call examines about"
+        " 10,000 jobs. Unless next_before_seq is 0 there may be more, even if it found none: call it"
+        " again with that as before_seq.",
+        optional={
+            "arguments": "Only if the arguments contain this text, in any case.",
+            "task": "Only of this task (the subject).",
+            "error": "Only if the error contains this text, in any case.",
+            **_JOB_FILTERS,
+        },
+        kinds={"state": one_of(JOB_STATES)},
+        shown=WHOLE,
+    ),
+    tool(
+        jobs.RetryJob,
+        "Run a failed job again, and restore the dependent jobs that its failure has canceled. Use it"
+        " after the cause is fixed. The response lists the ids that are restored, and those that are"
+        " still_canceled, usually because of another failed job. Needs a manage credential.",
+        JOB_ID,
+    ),
+    tool(
+        jobs.CancelJob,
+        "Cancel a job permanently, even a running one, and every job that depends on it. "
+        "Check the state in the response: a job that has already completed or failed keeps "
+        "that state. Safe to retry.",
+        JOB_ID,
+        {"reason": "The reason, stored as the error of the job."},
+        hints=REMOVES,
+    ),
+    tool(
+        resumable.ListSteps,
+        "List what a job has saved, oldest first: steps, checkpoints, sleeps, waits, signals and"
+        " gathers. waiting is what it waits for now: the kind wait needs signal_job with that name, and"
+        " gather the jobs of list_children. If the response has next_after, call again with that as"
+        " after.",
+        JOB_ID,
+        {"after": "Only steps with a higher number.", "limit": "At most this many, up to 1000."},
+        shown=WHOLE,
+    ),
+    tool(
+        resumable.ListChildren,
+        "List the child jobs of a job's gather in order, with their states and results. If the"
+        " response has next_offset, call again with that as start.",
+        {**JOB_ID, "name": "The name of a step of the kind gather, from list_steps."},
+        {"start": "Skip this many children.", "limit": "At most this many, up to 1000."},
+        request=with_start,
+        kinds={"start": INTEGER},
+        shown=WHOLE,
+    ),
+    tool(
+        resumable.SignalJob,
+        "Send a job the signal that it waits for, or will wait for. The first signal of a name wins"
+        " and cannot be taken back; a later one returns duplicate: true. If the job's state is"
+        " completed, failed or canceled, the signal came too late. Safe to retry.",
+        {**JOB_ID, "name": "The name of the signal."},
+        {
+            "value": 'What the job receives: a string that holds JSON, such as {"ok": true}, or a text.'
+        },
+        hints=REMOVES,
+        request=with_value,
+    ),
+)
