@@ -58,3 +58,32 @@ def test_what_workers_have_stored_on_a_full_disk_can_be_deleted(
         check=False,
     )
     assert ended.returncode == 0, ended.stderr
+
+
+DRAINING = """
+import contextlib, sys
+import mqlite
+
+with mqlite.open(sys.argv[1] + "/jobs.db", clock=mqlite.ManualClock()) as mq:
+    mq.create_queue("q")
+    mq.enqueue_batch(mqlite.chain(mqlite.job("q", id="first"), mqlite.job("q", "x" * 99_000, id="step")))
+    with contextlib.suppress(mqlite.Unavailable):
+        while True:
+            mq.enqueue_batch(mqlite.job("q", "x" * 3000) for _ in range(10))
+            mq.vacuum()
+    mq.receive("q")[0].reject()
+    while messages := mq.receive("q", max_messages=5):
+        mq.complete_batch("q", messages)
+    assert not any(job.arguments for job in mq.list_jobs(state="completed"))
+    mq.maintain()
+    assert mq.retry_job("first").restored == ["step"]
+    mq.receive("q")[0].complete()
+    assert len(mq.receive("q")[0].body) == 99_000
+"""
+
+
+def test_a_full_disk_drops_arguments_but_no_canceled_step(tmp_path: Path) -> None:
+    disk = tmp_path / "disk"
+    command = [*on_small_disk(disk, 3), sys.executable, "-c", DRAINING, str(disk)]
+    ended = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stderr

@@ -181,7 +181,7 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
         else:
             if seqs and selection.restore:
                 yield job_retry.settle_follow_ups()
-            apply = partial(_apply, action, queue_id, states, selection.restore)
+            apply = partial(_apply, action, queue_id, states, restore=selection.restore)
             for changed, steps in (yield from _in_chunks(apply, seqs)):
                 count += changed
                 found.append(steps)
@@ -284,7 +284,7 @@ def _forget(
 
 
 def _apply(
-    action: str, queue_id: int, states: Sequence[str], restore: bool, seqs: Sequence[int]
+    action: str, queue_id: int, states: Sequence[str], seqs: Sequence[int], restore: bool = False
 ) -> Steps[tuple[int, dependents.Dependents]]:
     """Change those of the messages that are still in one of the `states`; returns how many, and what
     became of the dependents of retried jobs."""
