@@ -10,6 +10,7 @@ import pytest
 
 import mqlite
 from mqlite import current_task, testing
+from mqlite.requests.resumable import SaveCheckpoint
 from mqlite.tasks import resumable
 
 
@@ -96,6 +97,58 @@ def test_async_steps_that_run_next_to_a_wait_are_stored_first(app):
         return await job.aresult()
 
     assert (asyncio.run(main()), calls) == (18, [1])
+
+
+def test_a_task_group_finishes_the_step_that_was_started_with_a_wait(app):
+    calls = []
+
+    async def ask():
+        calls.append("begun")
+        await asyncio.sleep(0.001)
+        calls.append("ended")
+
+    @app.task(name="flow", retries=0)
+    async def flow():
+        task = current_task()
+        await task.astep("first", int)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(task.asleep("nap", "1h"))
+            group.create_task(task.astep("ask", ask))
+
+    job = flow.enqueue()
+    testing.work(app)
+    assert calls == ["begun", "ended"]
+    assert (job.result(), calls) == (None, ["begun", "ended"])
+
+
+def test_parking_never_reaches_the_worker(app):
+    @app.around_job
+    def hook(message):
+        current_task().sleep("in a hook", "1s")
+        yield
+
+    @app.task(name="flow", retries=0)
+    def flow():
+        try:
+            current_task().sleep("nap", "1h")
+        except BaseException as parked:
+            raise BaseExceptionGroup("both", [parked, KeyError()]) from None
+
+    assert "ExceptionGroup: both (1 sub-exception)" in failure(flow.enqueue())
+
+
+def test_a_step_is_not_repeated_because_the_database_was_busy(app, monkeypatch):
+    calls, do = [], type(app.mq).do
+
+    def busy(mq, request):
+        if isinstance(request, SaveCheckpoint) and len(calls) < 3:
+            calls.append("refused")
+            raise mqlite.Unavailable("locked", reason="database_locked")
+        return do(mq, request)
+
+    monkeypatch.setattr(type(app.mq), "do", busy)
+    app.task(name="flow")(lambda: current_task().step("a", calls.append, "ran")).enqueue().result()
+    assert calls == ["ran", "refused", "refused"]
 
 
 def test_a_loop_continues_at_its_checkpoint_also_after_its_ttl(app):

@@ -24,6 +24,7 @@ from mqlite.receiver.outcomes import (
     Handler,
     InvalidPayload,
     Outcome,
+    Parked,
     Parking,
     Reject,
     released,
@@ -103,8 +104,11 @@ class QueueHandler:
             if not self._around:
                 result = handler(*given) if given else None
             else:
-                with self._hooks(batch, messages):
-                    result = handler(*given) if given else None
+                try:
+                    with self._hooks(batch, messages):
+                        result = handler(*given) if given else None
+                except Parked as stop:  # in a hook; a task's own route catches it
+                    result = stop.parking
             if type(result) is Parking:
                 message = messages[0]
                 result = run(message._doer, _park(batch.claims[0], result))
@@ -130,8 +134,11 @@ class QueueHandler:
             if not self._around:
                 result = (await handler(*given)) if given else None
             else:
-                with self._hooks(batch, messages):
-                    result = (await handler(*given)) if given else None
+                try:
+                    with self._hooks(batch, messages):
+                        result = (await handler(*given)) if given else None
+                except Parked as stop:
+                    result = stop.parking
             if type(result) is Parking:
                 message = messages[0]
                 result = await run_async(message._doer, _park(batch.claims[0], result))

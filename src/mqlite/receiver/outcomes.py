@@ -142,6 +142,14 @@ class Parking(Release):
         self.reason = reason
 
 
+class Parked(BaseException):
+    """Unwinds a task that waits, or that a draining worker stops. Let it pass."""
+
+    def __init__(self, parking: Parking) -> None:
+        super().__init__(parking.reason)
+        self.parking = parking
+
+
 COMPLETE: Final = Complete()
 RELEASE: Final = Release()
 CUT_OFF: Final = released("the worker stopped before the job had finished")

@@ -18,7 +18,7 @@ from mqlite.requests import jobs
 from mqlite.requests.base import Asked, Asking, run, run_async
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.tasks import step_calls
-from mqlite.tasks.resumable import JobRun
+from mqlite.tasks.resumable import JobRun, saved
 from mqlite.tasks.retries import attempt_of
 from mqlite.tasks.step_calls import decoded
 
@@ -38,6 +38,7 @@ class TaskContext:
     the queue, the properties and the times."""
 
     _on: Any = None
+    _has_warned = False
 
     def __init__(
         self,
@@ -115,18 +116,15 @@ class TaskContext:
             result = fn(*args, **kwargs)
             return await result if isawaitable(result) else result
         steps = self._steps
-        if stored := await self._run_async(steps.begin_step(name)):
-            return step_calls.result_of(name, fn, stored.value)
-        step_calls.check_transaction(self.message.mq, self._on, awaited=True)
-        steps.running.add(done := asyncio.get_running_loop().create_future())
-        try:
-            with steps.inside(name):
-                result = fn(*args, **kwargs)
-                request = steps.result(name, await result if isawaitable(result) else result)
-                await self._save_async(request, self._on)
-        finally:
-            steps.running.remove(done)
-            done.set_result(None)
+        async with steps.may_park():
+            with steps.running_async():
+                if stored := await self._run_async(steps.begin_step(name)):
+                    return step_calls.result_of(name, fn, stored.value)
+                step_calls.check_transaction(self.message.mq, self._on, awaited=True)
+                with steps.inside(name):
+                    result = fn(*args, **kwargs)
+                    request = steps.result(name, await result if isawaitable(result) else result)
+                    await self._save_async(request, self._on)
         return step_calls.result_of(name, fn, request.value)
 
     def checkpoint(self, name: str, value: Any, *, on: Any = None) -> None:
@@ -142,7 +140,8 @@ class TaskContext:
         if self.message is not None:
             on = self._on if on is None else on
             await self._save_async(await self._run_async(self._steps.checkpoint(name, value)), on)
-            self._steps.stop_if_draining()
+            async with self._steps.may_park():
+                self._steps.stop_if_draining()
 
     def restore(self, name: str, default: Any = None, *, type: Any = Any) -> Any:
         """The last committed value of a checkpoint, decoded to `type`; `default` if there is none."""
@@ -158,7 +157,7 @@ class TaskContext:
 
     async def asleep(self, name: str, duration: Duration) -> None:
         """`sleep` for async tasks."""
-        await self._run_async(self._waits("sleep").sleep(name, duration))
+        await self._wait_async(self._waits("sleep").sleep(name, duration))
 
     def wait_signal(self, name: str, timeout: Duration | None = None, *, type: Any = Any) -> Any:
         """The value of the job's signal of this name, decoded to `type`. Parks the job until it comes.
@@ -173,7 +172,7 @@ class TaskContext:
         type: Any = Any,
     ) -> Any:
         """`wait_signal` for async tasks."""
-        return await self._run_async(self._receiving(name, timeout, type))
+        return await self._wait_async(self._receiving(name, timeout, type))
 
     def gather(self, name: str, calls: Iterable[OutJob]) -> list[Any]:
         """Enqueue what `task.job` has made, once, and park the job until these children have ended.
@@ -182,12 +181,12 @@ class TaskContext:
 
     async def agather(self, name: str, calls: Iterable[OutJob]) -> list[Any]:
         """`gather` for async tasks."""
-        children = await self._run_async(self._waits("gather").gather(name, calls))
+        children = await self._wait_async(self._waits("gather").gather(name, calls))
         return [*map(self._decode, children)]
 
     def using(self, *, on: Any) -> TaskContext:
         """This context, with its steps and checkpoints stored in the transaction `on`. They then take
-        effect together with your own writes, when you commit."""
+        effect together with your own writes, when you commit. Waits do not use it."""
         if self.message is not None:
             _ = self._steps  # the copy shares them
         other = copy(self)
@@ -228,6 +227,13 @@ class TaskContext:
             )
         return self._steps
 
+    async def _wait_async(self, asked: Asking[T]) -> T:
+        if self.message is None:
+            return self._run(asked)
+        await asyncio.sleep(0)  # so that steps which were started together with the wait have begun
+        async with self._steps.may_park():
+            return await self._run_async(asked)
+
     def _restoring(self, name: str, default: Any, kind: Any) -> Asking[Any]:
         stored = None if self.message is None else (yield from self._steps.restore(name))
         return default if stored is None else decoded(stored.value, kind, f"checkpoint {name!r}")
@@ -241,7 +247,7 @@ class TaskContext:
         message: Any = self.message
         message.claim.check()
         if on is None:
-            self._run(request)
+            self._run(saved(request))
         else:
             joined = step_calls.joined(message.mq, on, awaited=False)
             step_calls.check_stored(request.name, run(joined, request))
@@ -250,7 +256,7 @@ class TaskContext:
         message: Any = self.message
         message.claim.check()
         if on is None:
-            await self._run_async(request)
+            await self._run_async(saved(request))
         elif step_calls.is_awaited(on):
             joined = step_calls.joined(message.mq, on, awaited=True)
             step_calls.check_stored(request.name, await run_async(joined, request))

@@ -12,7 +12,7 @@ from mqlite.api.messages import BaseMessage
 from mqlite.durations import Duration, to_ms
 from mqlite.errors import MqliteError, Unavailable
 from mqlite.model import QueueSettings
-from mqlite.receiver.outcomes import Abandon, Handler, Outcome, Reject, Release, released
+from mqlite.receiver.outcomes import Abandon, Handler, Outcome, Parked, Reject, Release, released
 from mqlite.receiver.reports import log
 from mqlite.receiver.routes import Route
 from mqlite.requests.activity import ListAttempts
@@ -56,6 +56,10 @@ def route_of(
             raise retry.requested(task.message, error) from error.__cause__
         if rejection := task._rejection(error):
             raise rejection from error
+        if isinstance(error, BaseExceptionGroup):
+            parked, others = error.split(Parked)
+            if parked and others:  # with `Parked` in it, the group would end the worker
+                raise others
 
     def scope(message: Any) -> TaskScope:
         return TaskScope(message, retry.attempts, decode)
@@ -87,11 +91,7 @@ def route_of(
                     await task._ablame(error)
                     check_failure(task, error)
                     raise
-            if task._parking is None:
-                return checked(message, result)
-            if running := task._steps.running:  # `asyncio.gather` leaves its other steps running
-                await asyncio.wait(running)
-            return task._parking
+            return task._parking or checked(message, result)
 
     def on_failure(message: BaseMessage, error: BaseException) -> Outcome:
         with scope(message):  # for the functions given as `retry_on` and `backoff`

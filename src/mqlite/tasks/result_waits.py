@@ -20,16 +20,16 @@ from mqlite.tasks.context import current_task
 
 _CHECK_S: Final = 1
 _MARK_S: Final = 5
-_warned: Final[set[str]] = set()
 
 
 def guarded(job_id: str, *, forever: bool) -> Asking[Job] | None:
     """Warns if a task is running. Returns the wait to use instead of a plain one, if that could hang."""
-    message: Any = current_task().message
+    task = current_task()
+    message: Any = task.message
     if message is None:
         return None
-    if message.subject not in _warned:
-        _warned.add(message.subject)
+    if not task._has_warned:
+        task._has_warned = True
         log.warning(
             "task %s waits for a job's result and holds a worker's slot meanwhile; use"
             " current_task().gather, which frees it",

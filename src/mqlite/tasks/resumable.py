@@ -7,32 +7,34 @@ their `finally` blocks and transactions end while the lease is still held.
 from __future__ import annotations
 
 import threading
-from collections.abc import Generator, Iterable
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncGenerator, Generator, Iterable
+from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
+from typing import Any, Final, NoReturn, cast
 
 import msgspec
 
 from mqlite.durations import Duration, to_ms
 from mqlite.engine.names import check_name
-from mqlite.errors import InvalidArgument, JobFailed, MessageTooLarge, MqliteError
+from mqlite.errors import (
+    InvalidArgument,
+    JobFailed,
+    MessageTooLarge,
+    MqliteError,
+    OutcomeUnknown,
+    Unavailable,
+)
 from mqlite.job_steps import MAX_STEPS, JobStep, StepKind, StepPage
 from mqlite.jobs import MAX_ENQUEUE, Job, OutJob
-from mqlite.receiver.outcomes import Parking
+from mqlite.receiver.outcomes import Parked, Parking
 from mqlite.requests import checks, jobs, resumable
 from mqlite.requests.base import Asking
 from mqlite.requests.resumable import Gather, ListSteps, Park, SaveCheckpoint
-
-if TYPE_CHECKING:
-    import asyncio
+from mqlite.runtime.lazy_imports import asyncio
 
 _step: Final[ContextVar[tuple[JobRun, str] | None]] = ContextVar("mqlite_step", default=None)
 """The step whose function is running."""
-
-
-class Parked(BaseException):
-    """Unwinds a task that waits, or that a draining worker stops. Let it pass."""
+_SAVE_RETRIES: Final = 2
 
 
 def only_parked(error: BaseException) -> bool:
@@ -42,14 +44,22 @@ def only_parked(error: BaseException) -> bool:
     return isinstance(error, Parked)
 
 
+def saved(request: SaveCheckpoint) -> Asking[None]:
+    """The work is done, so a transient error should not make the job repeat it. Each try waits for the
+    database by itself."""
+    for _ in range(_SAVE_RETRIES):
+        with suppress(Unavailable, OutcomeUnknown):
+            yield request
+            return
+    yield request
+
+
 class JobRun:
     """The stored steps of a job as one run sees them. Threads and coroutines may share it."""
 
     def __init__(self, message: Any) -> None:
         self.parking: Parking | None = None
         """Where the job stops. Once set, it holds even if the task catches `Parked`."""
-        self.running: set[asyncio.Future[None]] = set()
-        """One future for each async step that has not stored its result yet."""
         self.unstorable: BaseException | None = None
         """Why a step that has run could not be stored. Another attempt would only repeat its effects."""
         self._message = message
@@ -58,6 +68,7 @@ class JobRun:
             "seq_number": message.seq_number,
             "lock_token": message.lock_token,
         }
+        self._running: set[Any] = set()
         self._lock = threading.Lock()
         self._stored: dict[tuple[str, str], JobStep] | None = None
         self._counted: set[tuple[str, str]] = set()
@@ -185,14 +196,39 @@ class JobRun:
                 with suppress(MqliteError):  # the attempt's own error is the one to report
                     yield request
 
+    @contextmanager
+    def running_async(self) -> Generator[None]:
+        """Around an async step, until it has stored its result."""
+        self._running.add(done := asyncio.get_running_loop().create_future())
+        try:
+            yield
+        finally:
+            self._running.remove(done)
+            done.set_result(None)
+
+    @asynccontextmanager
+    async def may_park(self) -> AsyncGenerator[None]:
+        """Lets the concurrent steps finish before `Parked` unwinds the task. Otherwise a task group would
+        cancel them, and `asyncio.gather` would leave them behind."""
+        try:
+            yield
+        except Parked:
+            if self._running and not self._outer_step():
+                await asyncio.wait(self._running)
+            raise
+
+    def _outer_step(self) -> str:
+        step = _step.get()
+        return step[1] if step is not None and step[0] is self else ""
+
     def _begin(self, kind: StepKind, name: str) -> Asking[JobStep | None]:
-        stored = yield from self._find(kind, name)
-        if (outer := _step.get()) is not None and outer[0] is self:
+        if outer := self._outer_step():
             raise InvalidArgument(
-                f"{kind} {name!r} is nested in step {outer[1]!r}; call it from the task itself"
+                f"{kind} {name!r} is nested in step {outer!r}; call it from the task itself"
             )
         if self.parking is not None:
             self._stop(self.parking)
+        stored = yield from self._find(kind, name)
         self._count(kind, name)
         if kind != "wait":
             with self._lock:
@@ -254,4 +290,4 @@ class JobRun:
 
     def _stop(self, parking: Parking) -> NoReturn:
         self.parking = self.parking or parking
-        raise Parked(self.parking.reason)
+        raise Parked(self.parking)
