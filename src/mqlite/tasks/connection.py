@@ -12,7 +12,6 @@ from typing import Any, Final, TypeVar
 from urllib.parse import parse_qs
 
 import mqlite
-from mqlite.api.operations import AsyncSending
 from mqlite.durations import Duration
 from mqlite.errors import InvalidArgument, NotFound, PermissionDenied
 from mqlite.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES, Job, OutJob
@@ -26,7 +25,7 @@ from mqlite.runtime import forks
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.text_input import unwrapped
 from mqlite.stores.factory import packages_of_postgres
-from mqlite.stores.transactions.orm import is_async, on_postgres
+from mqlite.stores.transactions.orm import on_postgres
 from mqlite.stores.urls import (
     UrlObject,
     current_directory,
@@ -39,6 +38,7 @@ from mqlite.stores.urls import (
 from mqlite.tasks import unattended
 from mqlite.tasks.execution import QUEUE_SETTINGS
 from mqlite.tasks.options import warn
+from mqlite.tasks.transactions import is_awaited, is_handle
 from mqlite.transport.endpoint import same_endpoint
 from mqlite.wire.codec import MAX_REQUEST_BYTES
 
@@ -246,7 +246,7 @@ class AppConnection:
     ) -> list[Job]:
         if on is None:
             target: Any = await self.async_handle()
-        elif _is_awaited(on):
+        elif is_awaited(on):
             if self._mq is None and on_postgres(on):
                 await self.async_handle()
             target = self._joined(on)
@@ -260,7 +260,7 @@ class AppConnection:
         return await run_async(target, jobs.Enqueue(jobs=wanted))
 
     def _joined(self, on: Any) -> Any:
-        if _is_handle(on):
+        if is_handle(on):
             return on
         unopened = self._mq is None and not callable(self.location) and not self._endpoint()
         if unopened and not (on_server(self._named_database()) or on_postgres(on)):
@@ -333,17 +333,8 @@ async def _close_with_loop(client: AsyncMQ) -> AsyncGenerator[None]:
 
 
 def check_not_awaited(on: Any) -> None:
-    if on is not None and _is_awaited(on):
+    if on is not None and is_awaited(on):
         raise InvalidArgument("on= is an async connection or transaction; await aenqueue")
-
-
-def _is_handle(on: Any) -> bool:
-    """Whether it is one of mqlite's own transactions or handles."""
-    return hasattr(on, "enqueue_batch")
-
-
-def _is_awaited(on: Any) -> bool:
-    return isinstance(on, AsyncSending) if _is_handle(on) else is_async(on)
 
 
 def _schema_in(url: str) -> str:

@@ -17,7 +17,7 @@ from mqlite.receiver.outcomes import Parking, Reject
 from mqlite.requests import jobs
 from mqlite.requests.base import Asked, Asking, run, run_async
 from mqlite.runtime.lazy_imports import asyncio
-from mqlite.tasks import step_calls
+from mqlite.tasks import step_calls, transactions
 from mqlite.tasks.resumable import JobRun, saved
 from mqlite.tasks.retries import attempt_of
 from mqlite.tasks.step_calls import decoded
@@ -95,7 +95,7 @@ class TaskContext:
         steps = self._steps
         if stored := self._run(steps.begin_step(name)):
             return step_calls.result_of(name, fn, stored.value)
-        step_calls.check_transaction(self.message.mq, self._on, awaited=False)
+        transactions.check_transaction(self.message.mq, self._on, awaited=False)
         with steps.inside(name):
             request = steps.result(name, step_calls.not_awaitable(name, fn(*args, **kwargs)))
             self._save(request, self._on)
@@ -120,7 +120,7 @@ class TaskContext:
             with steps.running_async():
                 if stored := await self._run_async(steps.begin_step(name)):
                     return step_calls.result_of(name, fn, stored.value)
-                step_calls.check_transaction(self.message.mq, self._on, awaited=True)
+                transactions.check_transaction(self.message.mq, self._on, awaited=True)
                 with steps.inside(name):
                     result = fn(*args, **kwargs)
                     request = steps.result(name, await result if isawaitable(result) else result)
@@ -249,17 +249,17 @@ class TaskContext:
         if on is None:
             self._run(saved(request))
         else:
-            joined = step_calls.joined(message.mq, on, awaited=False)
-            step_calls.check_stored(request.name, run(joined, request))
+            joined = transactions.joined(message.mq, on, awaited=False)
+            transactions.check_stored(request.name, run(joined, request))
 
     async def _save_async(self, request: SaveCheckpoint, on: Any) -> None:
         message: Any = self.message
         message.claim.check()
         if on is None:
             await self._run_async(saved(request))
-        elif step_calls.is_awaited(on):
-            joined = step_calls.joined(message.mq, on, awaited=True)
-            step_calls.check_stored(request.name, await run_async(joined, request))
+        elif transactions.is_awaited(on):
+            joined = transactions.joined(message.mq, on, awaited=True)
+            transactions.check_stored(request.name, await run_async(joined, request))
         else:
             self._save(request, on)  # the connection belongs to this thread
 

@@ -12,7 +12,7 @@ from mqlite.jobs import Job, OutJob
 from mqlite.requests import checks, jobs, resumable
 from mqlite.requests.base import run, run_async
 from mqlite.stores.transactions.orm import on_postgres
-from mqlite.tasks import result_waits, step_calls
+from mqlite.tasks import result_waits, transactions
 from mqlite.tasks.arguments import Arguments
 from mqlite.tasks.connection import AppConnection
 from mqlite.tasks.options import EnqueueOptions
@@ -81,13 +81,13 @@ class TaskJob(Generic[V_co]):
         request, connection = resumable.signal_job(self.id, name, value), self._app._connection
         if on is None:
             return connection.run(request)
-        if step_calls.is_awaited(on):
+        if transactions.is_awaited(on):
             raise InvalidArgument("on= is an async connection or transaction; await asignal")
         return run(connection._joined(on), request)
 
     async def asignal(self, name: str, value: Any = None, *, on: Any = None) -> Job:
         """`signal` for async callers."""
-        if on is not None and not step_calls.is_awaited(on):
+        if on is not None and not transactions.is_awaited(on):
             return self.signal(name, value, on=on)  # the connection belongs to this thread
         request, connection = resumable.signal_job(self.id, name, value), self._app._connection
         if on is None:

@@ -1,0 +1,71 @@
+"""What `on=` may be, and how a step joins that transaction."""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import Any
+
+from mqlite.api.operations import AsyncSending
+from mqlite.errors import InvalidArgument, TransactionConflict
+from mqlite.stores.transactions import orm
+
+
+def is_awaited(on: Any) -> bool:
+    return isinstance(on, AsyncSending) if is_handle(on) else orm.is_async(on)
+
+
+def is_handle(on: Any) -> bool:
+    """Whether it is one of mqlite's own transactions or handles."""
+    return hasattr(on, "enqueue_batch")
+
+
+def joined(mq: Any, on: Any, *, awaited: bool) -> Any:
+    """The worker's queue inside the transaction `on`. Raises what `mq.join` raises."""
+    if not awaited and is_awaited(on):
+        raise InvalidArgument(
+            "on= is an async connection or transaction; await astep or acheckpoint"
+        )
+    if is_handle(on):
+        return on
+    if not hasattr(mq, "join"):
+        raise InvalidArgument(
+            "on= cannot join a transaction, because this worker reaches its queue through a broker"
+        )
+    return mq.join(on)
+
+
+def check_transaction(mq: Any, on: Any, *, awaited: bool) -> None:
+    """Refuse a transaction that cannot be joined before the step has had its effects."""
+    if on is None:
+        return
+    packages = orm.packages_of(on)
+    # Joining begins SQLAlchemy's transaction, which may lock a SQLite file while the step runs.
+    on_file = not mq.remote and getattr(mq.opened.location, "path", None)
+    if "sqlalchemy" in packages and on_file and (awaited or not is_awaited(on)):
+        return
+    joined(mq, on, awaited=awaited)
+    if library := _in_autocommit(orm.unproxied(on), packages):
+        raise orm.no_transaction(library)
+
+
+def _in_autocommit(on: Any, packages: set[str]) -> str:
+    """The library of a connection whose statements each commit by themselves."""
+    if "django" in packages:
+        return "Django" if on.get_autocommit() else ""
+    if "psycopg" in packages:
+        return "psycopg" if on.autocommit and not on.info.transaction_status else ""
+    if "asyncpg" in packages:
+        return "" if on.is_in_transaction() else "asyncpg"
+    if isinstance(on, sqlite3.Connection) and not on.in_transaction:
+        return (
+            "sqlite3" if on.isolation_level is None or getattr(on, "autocommit", 0) is True else ""
+        )
+    return ""
+
+
+def check_stored(name: str, stored: bool) -> None:
+    """A worker process that died may have had a commit under way, which this run did not see."""
+    if not stored:
+        raise TransactionConflict(
+            f"an earlier run has committed step {name!r} meanwhile: roll this transaction back"
+        )
