@@ -271,6 +271,11 @@ class BaseMQ(Settling, BaseHandle):
         the claim is undone."""
         return hand(self.do(request))
 
+    @property
+    def _on_server(self) -> bool:
+        """Whether a request takes a round trip."""
+        return True
+
     def _subscribe(self, wake: Callable[[], object]) -> tuple[BaseMQ, QueueSubscription]:
         """A subscription, and the handle to claim with. Only a handle that is not `remote` has one."""
         raise NotImplementedError

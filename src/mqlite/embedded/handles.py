@@ -120,6 +120,10 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
             self.opened.core, request, self._context, lambda got: hand(self._with_deadlines(got))
         )
 
+    @property
+    def _on_server(self) -> bool:
+        return self.core.store.merges
+
     def _subscribe(self, wake: Callable[[], object]) -> tuple[Embedded, StoreSubscription]:
         from mqlite.embedded.subscriptions import StoreSubscription  # only workers need it
 

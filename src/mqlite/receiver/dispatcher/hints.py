@@ -105,13 +105,13 @@ class QueueHints(ABC):
 
 
 class StoreHints(QueueHints):
-    """All of it runs on the `loop`."""
+    """All of it runs on the thread that `claims`."""
 
-    def __init__(self, mq: BaseMQ, inflight: InFlight, loop: Scheduler) -> None:
+    def __init__(self, mq: BaseMQ, inflight: InFlight, claims: Scheduler) -> None:
         super().__init__(mq, inflight)
-        self._timer = loop.add(self._take)
-        self._recheck = loop.add(self._check_missing)
-        self._fallback = loop.add(self._check_all)
+        self._timer = claims.add(self._take)
+        self._recheck = claims.add(self._check_missing)
+        self._fallback = claims.add(self._check_all)
         self._fallback.due(mq.clock.elapsed() + self._wait_ms)
         self.claims, self._subscription = mq._subscribe(self._timer.wake)
         self._must_read_cancellations = False

@@ -6,8 +6,8 @@ It has three threads, however many queues and child processes there are:
 - The *watchdog* never calls the queue. It enforces deadlines, checks children and conducts the shutdown.
 - The *renewer* keeps leases, also while the loop waits for a lock.
 
-A broker's long polls block, and any request to it may hang. So over HTTP, claims, hints and heartbeats have
-threads of their own.
+A server or broker works on several requests at once, and each takes a round trip. So there claims and
+heartbeats have threads of their own, as have a broker's long polls.
 """
 
 from __future__ import annotations
@@ -76,12 +76,13 @@ class Run:
         self._alarm = self.watchdog.add(lambda now: None)
         self._inflight = inflight = InFlight(groups, clock, self.watchdog.bell.set)
         self._claims = self._reports = loop
-        self._hints: QueueHints
-        if mq.remote:
+        if mq._on_server:
             self._claims, self._reports = (Scheduler(clock, self._crashed) for _ in range(2))
-            self._hints = BrokerHints(mq, inflight, self.fail)
-        else:
-            self._hints = StoreHints(mq, inflight, loop)
+        self._hints: QueueHints = (
+            BrokerHints(mq, inflight, self.fail)
+            if mq.remote
+            else StoreHints(mq, inflight, self._claims)
+        )
         self._claimer = Claimer(
             mq,
             inflight,
