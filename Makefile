@@ -55,7 +55,7 @@ test-newest:
 test-slow: $(READY)
 	-@$(BIN)/python -m pip install --quiet --disable-pip-version-check --group servers
 	-@sh tools/get_programs.sh
-	$(BIN)/pytest -n 3 -q -m slow
+	$(BIN)/pytest -n 3 --dist worksteal -q -m slow
 
 test-libsql: $(READY)
 	-@sh tools/get_programs.sh

@@ -16,11 +16,12 @@ PATIENCE_S: Final = 60.0
 
 
 def eventually(condition: Callable[[], object], within_s: float = PATIENCE_S) -> None:
-    """Wait until something is so."""
-    give_up = time.monotonic() + within_s
+    """Wait until something is so. A long wait checks less often, which leaves the CPU to the product."""
+    began = time.monotonic()
     while not condition():
-        assert time.monotonic() < give_up, "it never happened"
-        time.sleep(0.001)
+        waited = time.monotonic() - began
+        assert waited < within_s, "it never happened"
+        time.sleep(min(max(waited / 20, 0.001), 0.02))
 
 
 def lines(path: Path) -> list[str]:
