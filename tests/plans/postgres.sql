@@ -1251,6 +1251,13 @@ SELECT seq, limit_key FROM mqlite_slots WHERE seq = ANY (ARRAY(SELECT jsonb_arra
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint)) AND seq IS NOT NULL
     RETURNING free_at;
 
+-- job_results.KEEP_RESULT (write, waits, of_jobs)
+UPDATE mqlite_jobs SET result = $1 WHERE seq = $2 AND forget_at = 0;
+
+-- job_results.SELECT_FREED (no_lock)
+    SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND 0 = (SELECT retain_completed_ms FROM mqlite_queues WHERE id = queue_id);
+
 -- job_retention.FORGET[0] (write, waits, of_jobs)
 DELETE FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) RETURNING seq, step;
 
@@ -1379,9 +1386,6 @@ UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = ANY (ARRAY(SELECT jso
 -- job_state.KEEP_ATTEMPTS (write, waits, of_jobs)
 UPDATE mqlite_jobs SET attempts = $1, arguments = $2 WHERE seq = $3;
 
--- job_state.KEEP_RESULT (write, waits, of_jobs)
-UPDATE mqlite_jobs SET result = $1 WHERE seq = $2 AND forget_at = 0;
-
 -- job_state.KEEP_UNTIL (write, waits, of_jobs)
 UPDATE mqlite_jobs SET forget_at = greatest(forget_at, $1) WHERE seq = $2;
 
@@ -1406,10 +1410,6 @@ UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = $1 RETURNING seq, lim
     SELECT j.seq, d.after_id FROM mqlite_dependencies AS d JOIN mqlite_jobs AS j ON j.job_id = d.job_id
      WHERE d.after_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND j.waiting_for > 0
        AND j.if_failed BETWEEN $2 AND $3;
-
--- job_state.SELECT_FREED (no_lock)
-    SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND 0 = (SELECT retain_completed_ms FROM mqlite_queues WHERE id = queue_id);
 
 -- job_state.SELECT_MESSAGES (skip_locked)
 SELECT queue_id, seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq FOR UPDATE SKIP LOCKED;

@@ -13,6 +13,7 @@ if not TYPE_CHECKING:
         "deliveries",
         "dependents",
         "delivery_status",
+        "job_results",
         "publishing",
         "receive",
         "receive_attempts",

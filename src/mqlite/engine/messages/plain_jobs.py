@@ -8,6 +8,7 @@ from typing import Final
 
 from mqlite.activity import AttemptReport
 from mqlite.engine.catalog import Queue
+from mqlite.engine.messages import job_results
 from mqlite.engine.state import failure_history, job_state, receipts, removal
 from mqlite.engine.state.worker_leases import live
 from mqlite.engine.statements import Sql
@@ -80,7 +81,7 @@ def complete(
     given = {}
     for lease in leases:
         result, report = results.get(lease) or b"", reports.get(lease[0])
-        if job_state.is_short(result):
+        if job_results.is_short(result):
             timing = report and failure_history.timing(report)
             given[lease[0]] = lease[1], result.decode() or None, timing
     if not given:

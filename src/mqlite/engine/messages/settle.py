@@ -11,11 +11,11 @@ from typing import Final
 
 from mqlite.activity import AttemptReport
 from mqlite.engine.catalog import Queue, Topic
+from mqlite.engine.messages import job_results
 from mqlite.engine.names import check_present
 from mqlite.engine.state import (
     failure_history,
     fifo,
-    job_state,
     lease_expiry,
     receipts,
     removal,
@@ -72,7 +72,7 @@ def complete(
                 raise lock_lost(seq)
             return
         ref = fifo.ref(rows[0])
-        short = (yield from job_state.keep_results([(result, ref)])) if result else None
+        short = (yield from job_results.keep_results([(result, ref)])) if result else None
         yield from removal.finish(
             queue, [ref], "completed", reports={seq: report} if report else None, results=short
         )

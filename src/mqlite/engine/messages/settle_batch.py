@@ -8,10 +8,10 @@ from typing import Final
 
 from mqlite.activity import AttemptReport
 from mqlite.engine.catalog import Queue, resolve_queue
-from mqlite.engine.messages import plain_jobs
+from mqlite.engine.messages import job_results, plain_jobs
 from mqlite.engine.messages.settle import SIMPLE
 from mqlite.engine.names import check_present
-from mqlite.engine.state import job_limits, job_state, receipts, removal
+from mqlite.engine.state import job_limits, receipts, removal
 from mqlite.engine.state.fifo import REF, MessageRef
 from mqlite.engine.state.lease_expiry import release
 from mqlite.engine.state.worker_leases import is_marked, live
@@ -135,7 +135,7 @@ def _finish_held(
     held = {(row[1], row[0]): MessageRef(*row[1:]) for row in found}
     held = {lease: held[lease] for lease in leases if lease in held}
     given = [(results[lease], ref) for lease, ref in held.items() if results.get(lease)]
-    short = yield from job_state.keep_results(given)
+    short = yield from job_results.keep_results(given)
     if held:
         yield from removal.finish(
             queue, [*held.values()], "completed", reports=reports, results=short

@@ -19,7 +19,6 @@ from mqlite.activity import AttemptReport
 from mqlite.engine import content
 from mqlite.engine.catalog import Queue
 from mqlite.engine.state import admission, failure_history, follow_ups, job_limits, waits
-from mqlite.engine.state.failure_history import SMALL_BYTES
 from mqlite.engine.state.fifo import REF, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -35,14 +34,11 @@ from mqlite.engine.steps import (
     Statement,
     Steps,
 )
-from mqlite.errors import Unavailable
 from mqlite.jobs import MAX_ARGUMENT_BYTES
 from mqlite.model import MAX_WAIT_MS
 
 _DEEP: Final = 16
 """A cancellation follows this many steps one by one; beyond, it is cheaper to read the workflow."""
-_SHORT_RESULT_BYTES: Final = 256
-"""Such results are written by `END`, as one JSON text that SQLite searches for every row."""
 _KEYED_ROWS: Final = 48
 """SQLite searches a JSON object linearly, for each row: so many rows share one."""
 _SPARE_BYTES: Final = 16 * 1024 * 1024
@@ -93,11 +89,6 @@ REOPEN: Final = Sql.write("""
            note = '', error = '', arguments = NULL,
            debounce_key = CASE WHEN queue_id = ?2 THEN debounce_key ELSE '' END
      WHERE job_id = ?4
-""")
-KEEP_RESULT: Final = Sql.write("UPDATE mqlite_jobs SET result = ? WHERE seq = ? AND forget_at = 0")
-SELECT_FREED: Final = Sql.no_lock(f"""
-    SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
-     WHERE {_THESE} AND 0 = (SELECT retain_completed_ms FROM mqlite_queues WHERE id = queue_id)
 """)
 KEEP_ATTEMPTS: Final = Sql.write("UPDATE mqlite_jobs SET attempts = ?, arguments = ? WHERE seq = ?")
 """For a job whose message is deleted before it ends."""
@@ -258,33 +249,9 @@ def reopen(queue: Queue, seqs: Mapping[str, int]) -> Steps[None]:
         yield from _count_down({each.ref.seq: -len(each.after) for each in handlers})
 
 
-def is_short(result: bytes) -> bool:
-    """Whether it can be a part of a JSON parameter. PostgreSQL parses only ASCII JSON in every encoding."""
-    return len(result) <= _SHORT_RESULT_BYTES and result.isascii()
-
-
 def keeps_arguments(jobs: int) -> Steps[int]:
     """The value of `keep_arguments` in those of so many ending jobs that may keep theirs."""
     return 1 if (yield HasSpace(_SPARE_BYTES + jobs * MAX_ARGUMENT_BYTES)) else -1
-
-
-def keep_results(results: Sequence[tuple[bytes, MessageRef]]) -> Steps[dict[int, str]]:
-    """Store the results of jobs whose messages are being completed. Returns the short ones instead,
-    for `end`, which saves an update. Raises Unavailable if they take more space than the messages
-    free, and only the reserve is left."""
-    rows = [(result, ref.seq) for result, ref in results if ref.job_id]
-    growth = sum(len(result) - SMALL_BYTES for result, _ in rows)
-    if growth > 0 and not (yield HasSpace(growth)):
-        [(freed,)] = yield Statement(SELECT_FREED, (json.dumps([seq for _, seq in rows]),))
-        if growth > freed:
-            raise Unavailable(
-                "the disk is full; there is no space for a result that is larger than its message",
-                reason="disk_full",
-            )
-    short = {seq: r.decode() for r, seq in rows if is_short(r)}
-    if len(short) < len(rows):
-        yield Many(KEEP_RESULT, [row for row in rows if row[1] not in short])
-    return short
 
 
 def end(

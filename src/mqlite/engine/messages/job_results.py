@@ -1,0 +1,47 @@
+"""Stores the results of jobs whose messages are being completed."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final
+
+from mqlite.engine.state.failure_history import SMALL_BYTES
+from mqlite.engine.state.fifo import MessageRef
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import HasSpace, Many, Statement, Steps
+from mqlite.errors import Unavailable
+
+_SHORT_RESULT_BYTES: Final = 256
+"""Such results are written by `job_state.END`, as one JSON text that SQLite searches for every row."""
+_THESE: Final = "seq IN (SELECT value FROM json_each(?))"
+
+KEEP_RESULT: Final = Sql.write("UPDATE mqlite_jobs SET result = ? WHERE seq = ? AND forget_at = 0")
+SELECT_FREED: Final = Sql.no_lock(f"""
+    SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
+     WHERE {_THESE} AND 0 = (SELECT retain_completed_ms FROM mqlite_queues WHERE id = queue_id)
+""")
+
+
+def is_short(result: bytes) -> bool:
+    """Whether it can be a part of a JSON parameter. PostgreSQL parses only ASCII JSON in every encoding."""
+    return len(result) <= _SHORT_RESULT_BYTES and result.isascii()
+
+
+def keep_results(results: Sequence[tuple[bytes, MessageRef]]) -> Steps[dict[int, str]]:
+    """Store the results of jobs whose messages are being completed. Returns the short ones instead,
+    for `job_state.end`, which saves an update. Raises Unavailable if they take more space than the messages
+    free, and only the reserve is left."""
+    rows = [(result, ref.seq) for result, ref in results if ref.job_id]
+    growth = sum(len(result) - SMALL_BYTES for result, _ in rows)
+    if growth > 0 and not (yield HasSpace(growth)):
+        [(freed,)] = yield Statement(SELECT_FREED, (json.dumps([seq for _, seq in rows]),))
+        if growth > freed:
+            raise Unavailable(
+                "the disk is full; there is no space for a result that is larger than its message",
+                reason="disk_full",
+            )
+    short = {seq: r.decode() for r, seq in rows if is_short(r)}
+    if len(short) < len(rows):
+        yield Many(KEEP_RESULT, [row for row in rows if row[1] not in short])
+    return short
