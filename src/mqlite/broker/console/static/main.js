@@ -8,7 +8,7 @@ import { empty, heading, notice, tell } from "./parts.js";
 import { pages } from "./pages.js";
 
 let page = null;
-let drawing = 0;
+let drawing = 0, fallback = 0;
 
 // Not shown before it is known that a token is needed.
 const door = { shown: false, busy: false, problem: "" };
@@ -40,6 +40,8 @@ function go() {
 const allowed = ({ definition }) => can(definition.needs ?? "observe");
 
 function draw() {
+  cancelAnimationFrame(drawing);
+  clearTimeout(fallback);
   drawing = 0;
   patch(document.getElementById("console"), session.access ? frame() : signInPage());
   document.title = session.access && page ? `${titleOf(page)} · mqlite` : "mqlite";
@@ -151,7 +153,12 @@ function signInPage() {
   );
 }
 
-addEventListener("redraw", () => (drawing ||= requestAnimationFrame(draw)));
+addEventListener("redraw", () => {
+  if (drawing) return;
+  drawing = requestAnimationFrame(draw);
+  // A browser without a display, such as one that prints the page, may produce no further frame.
+  fallback = setTimeout(draw, 200);
+});
 addEventListener("hashchange", go);
 // What a click asks the broker outside of a form has no other place to fail in.
 addEventListener("unhandledrejection", (event) => {
