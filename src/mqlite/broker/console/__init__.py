@@ -30,6 +30,7 @@ _POLICY: Final = (
 )
 _SPARE: Final = re.compile(rb"^ *(?://.*\n|/\*(?:[^*]|\*(?!/))*\*/\n|\n)?", re.MULTILINE)
 _CSS_SPACES: Final = re.compile(rb"(?<=[{;:,]) | (?=[{}])")
+_CONTINUED: Final = re.compile(rb"^(?!.*//)(.*[,{(\[])\n", re.MULTILINE)
 _SAFE: Final[tuple[Header, ...]] = (
     (b"content-security-policy", _POLICY),
     (b"x-content-type-options", b"nosniff"),
@@ -100,11 +101,11 @@ def _read() -> dict[str, bytes]:
 
 
 def _compact(name: str, content: bytes) -> bytes:
-    """Without indentation and comment lines. No string in these files spans lines, and none in the
-    style sheet has a space next to punctuation."""
+    """Without indentation, comment lines and needless line breaks. No string in these files spans
+    lines, and none in the style sheet has a space next to punctuation."""
     if name.endswith(".css"):
         return _CSS_SPACES.sub(b"", _SPARE.sub(b"", content))
-    return _SPARE.sub(b"", content) if name.endswith(".js") else content
+    return _CONTINUED.sub(rb"\1", _SPARE.sub(b"", content)) if name.endswith(".js") else content
 
 
 def _kind(name: str) -> Header:
