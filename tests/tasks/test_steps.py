@@ -194,6 +194,20 @@ def test_only_a_manual_retry_clears_the_timeout_that_failed_the_job(app):
     assert job.result() == "yes"
 
 
+def test_a_manual_retry_clears_the_timeout_after_which_the_task_returned_a_rejection(app):
+    @app.task(name="flow")
+    def flow():
+        with suppress(TimeoutError):
+            return current_task().wait_signal("approved", timeout="1h")
+        return mqlite.Reject("NotApproved")
+
+    job = flow.enqueue()
+    assert failure(job) == "NotApproved"
+    job.signal("approved", "yes")
+    job.retry()
+    assert job.result() == "yes"
+
+
 def test_a_step_that_fails_while_a_timeout_is_handled_does_not_clear_it(app):
     answers = [1, 0]
 

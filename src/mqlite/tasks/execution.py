@@ -77,6 +77,8 @@ def route_of(
                     task._blame(error)
                     check_failure(task, error)
                     raise
+            if not task._parking and isinstance(result, Reject):
+                task._blame(result)
             return task._parking or checked(message, result)
 
     async def async_handler(message: Any) -> Any:
@@ -91,6 +93,8 @@ def route_of(
                     await task._ablame(error)
                     check_failure(task, error)
                     raise
+            if not task._parking and isinstance(result, Reject):
+                await task._ablame(result)
             return task._parking or checked(message, result)
 
     def on_failure(message: BaseMessage, error: BaseException) -> Outcome:

@@ -26,7 +26,7 @@ from mqlite.errors import (
 )
 from mqlite.job_steps import MAX_STEPS, JobStep, StepKind, StepPage
 from mqlite.jobs import MAX_ENQUEUE, Job, OutJob
-from mqlite.receiver.outcomes import Parked, Parking
+from mqlite.receiver.outcomes import Parked, Parking, Reject
 from mqlite.requests import checks, jobs, resumable
 from mqlite.requests.base import Asking
 from mqlite.requests.resumable import Gather, ListSteps, Park, SaveCheckpoint
@@ -75,6 +75,8 @@ class JobRun:
         self._used: set[str] = set()
         self._rewritten: set[str] = set()
         self._raised: list[tuple[BaseException, JobStep]] = []
+        self._last_raised: BaseException | None = None
+        """The last of those, until the task begins another step or wait."""
         self._step_errors: list[BaseException] = []
 
     def begin_step(self, name: str) -> Asking[JobStep | None]:
@@ -179,6 +181,8 @@ class JobRun:
         and only those, for `retry_job` to clear."""
         causes: dict[int, BaseException] = {}
         pending = [error]
+        if isinstance(error, Reject) and self._last_raised is not None:
+            pending.append(self._last_raised)  # a rejection is often returned, or raised later
         while pending:
             each = pending.pop()
             causes[id(each)] = each
@@ -230,6 +234,7 @@ class JobRun:
             self._stop(self.parking)
         stored = yield from self._find(kind, name)
         self._count(kind, name)
+        self._last_raised = None
         if kind != "wait":
             with self._lock:
                 if name in self._used:
@@ -283,6 +288,7 @@ class JobRun:
 
     def _raise(self, error: Exception, step: JobStep) -> NoReturn:
         self._raised.append((error, step))
+        self._last_raised = error
         raise error
 
     def _park(self, request: Park | Gather, what: str) -> NoReturn:
