@@ -177,7 +177,8 @@ class Watch:
             return
         for channel in self._waiters.queues():
             if wakeups.bucket_of(channel) in rung:
-                if channel < Signal.FIRST and self._receives_alone():
+                # Several receiving processes are all woken, and should read before they take the lock.
+                if channel < Signal.FIRST and self._listener.waits_alone(channel):
                     self._committer.expect_messages(channel)
                 self._wake(channel)
         for kind, bucket in wakeups.DUE.items():
@@ -185,11 +186,6 @@ class Watch:
                 self._deadlines.note(kind, self._clock.now())
         if wakeups.OUTBOX in rung:
             self._expected_at = monotonic()
-
-    def _receives_alone(self) -> bool:
-        """Several receiving processes are all woken, and should read before they take the lock."""
-        holding = self._membership.board.numbers[board.HOLDING : board.HOLDING + board.SLOTS]
-        return holding.tolist().count(0) >= board.SLOTS - 1
 
     def _pause(self) -> float:
         """An eighth of the time since an outbox announced a commit: its receiver then waits little

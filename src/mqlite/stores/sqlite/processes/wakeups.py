@@ -24,6 +24,7 @@ from mqlite.stores.sqlite.processes.board import (
     ADDRESSES,
     BUCKETS,
     FLAGS,
+    HOLDING,
     JOINED,
     SLOTS,
     STATE,
@@ -155,6 +156,18 @@ class Listener:
             memory, at = self._board.memory, FLAGS + bucket_of(channel) * SLOTS + self.slot
             if memory[at] == _IDLE:
                 memory[at] = _ARMED
+
+    def waits_alone(self, channel: int) -> bool:
+        """Whether no other living process waits on this channel."""
+        start = FLAGS + bucket_of(channel) * SLOTS
+        flags, numbers = (
+            self._board.memory[start : start + SLOTS].rstrip(b"\0"),
+            self._board.numbers,
+        )
+        return not any(
+            flag and slot != self.slot and numbers[HOLDING + slot]
+            for slot, flag in enumerate(flags)
+        )
 
     def wait(self, seconds: float) -> None:
         """Return at the next datagram, or after so long."""
