@@ -72,6 +72,7 @@ SHORT = {
     FILE: MEASURES,
     LOGGING: _DRAIN,
     HUEY: MEASURES,
+    "huey, SQLite": ("enqueue",),
     "Dramatiq, Redis": _DRAIN,
     "taskiq, Redis": _DRAIN,
     POSTGRES: MEASURES,
