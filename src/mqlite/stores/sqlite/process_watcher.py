@@ -32,6 +32,8 @@ _RESTING: Final = 8
 _QUIET_S: Final = 1.0
 EXPECTED_S: Final = 1.0
 """For so long after its announcement an outbox's commit is looked for more often."""
+_AWAITED_S: Final = 30.0
+"""An announced commit keeps the thread from resting for so long. A rollback is not announced."""
 FALLBACK_S: Final = 1.0
 """So often everybody who waits looks for itself, if others have committed: a wake-up may be lost."""
 _HOLDERS_S: Final = 0.2
@@ -66,6 +68,7 @@ class Watch:
         self._collected = 0
         """The value of `foreign.seen` when outbox effects were last collected."""
         self._expected_at = self._fallback_at = self._holders_at = float("-inf")
+        self._awaited_until = float("-inf")
         self._written, self._written_at = 0, monotonic()
         self._resting = False
         self._stopped = False
@@ -109,6 +112,7 @@ class Watch:
             pass
         if rows:
             self._expected_at = monotonic()  # more may follow, from a program that cannot say so
+            self._awaited_until = float("-inf")
 
     def _run(self, operation: Operation[int], deadline: float) -> int:
         operation.optimistic = True
@@ -186,6 +190,7 @@ class Watch:
                 self._deadlines.note(kind, self._clock.now())
         if wakeups.OUTBOX in rung:
             self._expected_at = monotonic()
+            self._awaited_until = self._expected_at + _AWAITED_S
 
     def _pause(self) -> float:
         """An eighth of the time since an outbox announced a commit: its receiver then waits little
@@ -193,4 +198,5 @@ class Watch:
         since = monotonic() - self._expected_at
         if since < EXPECTED_S:
             return max(SOON_S, min(since / 8, NEAR_S))
-        return FAR_S * _RESTING if self._resting else FAR_S
+        rests = self._resting and monotonic() >= self._awaited_until
+        return FAR_S * _RESTING if rests else FAR_S

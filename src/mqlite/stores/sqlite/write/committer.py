@@ -113,7 +113,7 @@ class Committer:
         self._membership = membership
         self._board = membership.board
         self._hurry = Hurry()
-        self.wait = LockWait(membership.board)
+        self.wait = LockWait(membership.board, connection)
         self._names = names
         self._names_version = names.version
         self._publisher = publisher
@@ -434,6 +434,8 @@ class Committer:
     ) -> T:
         """The first answer of `attempt` that is not `BUSY`. Raises Unavailable at the deadline."""
         contended_from = monotonic() + SLICE_S
+        if not self.contended:
+            self.wait.restart()
         try:
             while True:
                 self.wait.pause()

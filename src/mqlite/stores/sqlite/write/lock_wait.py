@@ -3,10 +3,14 @@
 SQLite has no queue for it, and its own busy handler backs off so far that it starves next to a busy
 writer. So writers poll, and one that has waited long says so on the board. The others then hold back,
 but only while it keeps saying so: a suspended process delays nobody.
+
+Quick polls catch the gaps between another program's transactions. One long transaction has no gaps,
+so a writer that sees no commits polls slowly.
 """
 
 from __future__ import annotations
 
+import sqlite3
 import time
 from typing import Final
 
@@ -16,15 +20,27 @@ RETRY_S: Final = 0.0005
 _SLOWEST_S: Final = 0.004
 _STARVING_MS: Final = 150
 _PRECEDENCE_MS: Final = 3
+_SLOW_MS: Final = 10
+_QUICK_AT_FIRST_S: Final = 2.0
+"""Transactions that write nothing also have gaps, and leave no commit to see."""
+_QUICK_AFTER_COMMIT_S: Final = 10.0
 
 
 class LockWait:
     """Used by the holder of the writer's turn."""
 
-    def __init__(self, board: Board) -> None:
+    def __init__(self, board: Board, connection: sqlite3.Connection) -> None:
         self.sleeping = False
         self._board = board
+        self._connection = connection
         self._since = 0
+        self._quick_until = 0.0
+        self._version: int | None = None
+
+    def restart(self) -> None:
+        """The lock was free since the last wait, so its holder is a new one."""
+        self._quick_until = time.monotonic() + _QUICK_AT_FIRST_S
+        self._version = None
 
     def must_yield(self) -> bool:
         """Whether another process has waited longer, and is about to try again."""
@@ -32,7 +48,7 @@ class LockWait:
         until = numbers[WAITING_UNTIL]
         if not until or (self._since and self._since <= numbers[WAITING_SINCE]):
             return False
-        if 0 < until - _now() <= _PRECEDENCE_MS:
+        if 0 < until - _now() <= _PRECEDENCE_MS + _SLOW_MS:
             return True
         numbers[WAITING_UNTIL] = 0
         return False
@@ -42,18 +58,32 @@ class LockWait:
         now = _now()
         self._since = self._since or now
         waited = now - self._since
+        slow_ms = _SLOW_MS if waited >= _STARVING_MS and not self._expects_gaps() else 0
         if waited >= _STARVING_MS and not self.must_yield():
             self._board.numbers[WAITING_SINCE] = self._since
-            self._board.numbers[WAITING_UNTIL] = now + _PRECEDENCE_MS
+            self._board.numbers[WAITING_UNTIL] = now + _PRECEDENCE_MS + slow_ms
             seconds = RETRY_S / 2
         else:
             # Many writers that poll quickly take the processor from the one that has the lock.
             seconds = min(RETRY_S + waited / 4000, _SLOWEST_S)
         self.sleeping = True
         try:
-            time.sleep(seconds)
+            time.sleep(max(seconds, slow_ms / 1000))
         finally:
             self.sleeping = False
+
+    def _expects_gaps(self) -> bool:
+        now = time.monotonic()
+        if self._version is not None and now < self._quick_until:
+            return True
+        try:
+            [(version,)] = self._connection.execute("PRAGMA data_version").fetchall()
+        except sqlite3.Error:  # an exclusive lock keeps readers out too
+            return now < self._quick_until
+        if self._version not in (None, version):
+            self._quick_until = now + _QUICK_AFTER_COMMIT_S
+        self._version = version
+        return now < self._quick_until
 
     def end(self) -> None:
         """The wait is over, with or without the lock."""
