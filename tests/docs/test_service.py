@@ -1,13 +1,14 @@
-"""The guide to a service runs as written, from an empty folder to a worker on PostgreSQL."""
+"""The guide to a service runs as written, from an empty folder to a worker on either database."""
 
 import json
 import os
 import re
 import shlex
 import signal
+import sqlite3
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from importlib.metadata import distribution
 from pathlib import Path
 
@@ -26,8 +27,11 @@ pytestmark = [
 ]
 
 
-@pytest.fixture
-def url():
+@pytest.fixture(params=["postgres", "sqlite"])
+def url(request):
+    if request.param == "sqlite":
+        yield re.search(r"`(sqlite\+.*?)`", pages.text("docs/service.md"))[1]
+        return
     name = f"shop_{os.getpid()}"
     with psycopg.connect(postgres.server(), autocommit=True) as server:
         server.execute(f"CREATE DATABASE {name}")
@@ -79,6 +83,8 @@ def test_every_block_runs(url, tmp_path):
     placed = json.loads((folder / "order.json").read_text())
     assert (sending["job_id"], sending["order"]) == (placed["job"], placed["order"])
     assert sending.keys() == json.loads(re.search(r"^    (\{.*)", text, re.MULTILINE)[1]).keys()
-    with psycopg.connect(url) as connection:
+    assert not [record for record in records if "mqlite.configure" in record["msg"]]
+    files = [folder / "shop.db"] if url.startswith("sqlite") else []
+    with closing(sqlite3.connect(*files) if files else psycopg.connect(url)) as connection:
         assert connection.execute("SELECT receipt_sent FROM orders").fetchall() == [(True,)]
-    assert not list(folder.glob("*.db"))
+    assert list(folder.glob("*.db")) == files
