@@ -18,7 +18,7 @@ from patience import eventually, start
 from .helpers import bodies
 from .modes import MODES, Caller
 
-CURE = r"mq\.join\(connection\) or end the transaction first"
+CURE = r"mq\.join\(connection\), or end the transaction first"
 
 
 def in_transaction(mq: mqlite.Embedded) -> None:
