@@ -213,7 +213,7 @@ def test_a_handler_that_does_not_end_is_cut_off(
     code, out, err = ended(process)
     assert code == 1
     assert out == "jobs: released=1\n"
-    assert "error: some handlers did not finish in time" in err
+    assert "error: some handlers did not finish in time\n" in err
     with mqlite.open(f"file:{database}") as again:
         [message] = again.peek("jobs")
     assert (message.state, message.delivery_count) == ("active", 0)

@@ -1,8 +1,9 @@
-"""Due work resumes soon after an outage, on every store."""
+"""Due work resumes soon after an outage, and does not delay a close during one, on every store."""
 
 from __future__ import annotations
 
 import logging
+import threading
 
 import pytest
 
@@ -13,7 +14,7 @@ from mqlite.observation.maintenance import MaintenanceMeter
 from mqlite.observation.reporting import FailureLog
 from mqlite.stores.deadlines import NEVER, Deadlines
 from mqlite.stores.maintenance import Maintenance
-from patience import eventually
+from patience import PATIENCE_S, eventually
 
 
 @pytest.mark.slow
@@ -34,3 +35,25 @@ def test_a_failed_pass_is_retried_long_before_its_period_ends():
     eventually(lambda: deadlines.earliest("run") == NEVER)
     maintenance.stop()
     assert not failures
+
+
+def test_no_pass_starts_after_a_stop():
+    """During an outage every pass is overdue, and each could wait seconds for the database."""
+    started, waiting = [], threading.Event()
+
+    def plan():
+        started.append("pass")
+        waiting.set()
+        eventually(lambda: maintenance._stop.requested)
+        yield from ()
+
+    clock = SystemClock()
+    meter = MaintenanceMeter(clock.now, FailureLog(logging.getLogger("test")))
+    passes = [Pass(name, 3_600_000, plan, name) for name in ("run", "expire")]
+    maintenance = Maintenance(passes, print, clock, Deadlines(), meter)
+    maintenance.start()
+    try:
+        assert waiting.wait(PATIENCE_S)
+    finally:
+        maintenance.stop()
+    assert started == ["pass"]

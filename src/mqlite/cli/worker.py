@@ -128,7 +128,8 @@ def worker(session: Session, module: str | None, app: str | None, **flags: Any) 
     counted, finished = ended
     _tell(session, counted)
     if not finished:
-        raise CommandError("some handlers did not finish in time; their messages were requeued")
+        # Their messages are not always requeued: a single attempt fails, and an outage settles none.
+        raise CommandError("some handlers did not finish in time")
 
 
 def _arguments(session: Session, app: str, flags: dict[str, Any]) -> WorkerArguments:

@@ -108,7 +108,7 @@ class Maintenance:
         urgent = [each for each in self._passes if each.due or each.every_ms <= _URGENT_MS]
         while not self._stop.requested:
             for each in self._passes:
-                if self._wait_ms(each) <= 0:
+                if self._wait_ms(each) <= 0 and not self._stop.requested:
                     self._run(each, urgent)
             self._stop.event.clear()
             wait_ms = min((self._wait_ms(each) for each in self._passes), default=NEVER)
