@@ -11,6 +11,7 @@ from contract.looks import DAY, HOUR, SECOND, one, states
 from contract.ways import World
 from mqlite import chain, job
 from mqlite.queue import MQ
+from mqlite.requests import checks
 from mqlite.requests.resumable import Gather, ListChildren, ListSteps, Park, SaveCheckpoint
 
 
@@ -47,6 +48,18 @@ def test_only_the_holder_of_the_lease_stores_a_checkpoint(world: World, mq: MQ) 
     with pytest.raises(mqlite.NotFound):
         mq.list_steps("j")
     assert mq.list_steps(mq.enqueue("q", id="j")) == []
+
+
+def test_stored_dicts_keep_their_order(mq: MQ) -> None:
+    parent, value = mq.enqueue("q"), {"z": 1, "a": 2}
+    message = one(mq, "q")
+    ask(mq, SaveCheckpoint, message, kind="step", name="plan", value=checks.result(value))
+    mq.signal_job(parent, "go", value)
+    ask(mq, Gather, message, name="all", jobs=[job("kids")])
+    one(mq, "kids").complete(result=value)
+    stored = [step.value for step in mq.list_steps(parent)[:2]]
+    stored += [child.result for child in mq.list_children(parent, "all")]
+    assert [list(each) for each in stored] == [["z", "a"]] * 3
 
 
 def test_a_sleeping_job_keeps_its_key_and_group_but_no_attempt_or_ttl(world: World, mq: MQ) -> None:

@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar, get_args
 import msgspec
 
 from mqlite.errors import InvalidArgument, MessageTooLarge
+from mqlite.job_steps import ChildPage, StepPage
 from mqlite.model import OutMessage, PeekedMessage
 from mqlite.requests.base import Request
 from mqlite.runtime.text_input import decode_text, without_bom
@@ -34,6 +35,9 @@ _encoder: Final = msgspec.json.Encoder(order="deterministic")
 
 def encode(answer: Any) -> bytes:
     """One line of JSON."""
+    if isinstance(answer, StepPage | ChildPage):
+        # A job that continues must get its dicts in the order in which it has stored them.
+        return msgspec.json.encode(answer) + b"\n"
     return _encoder.encode(answer) + b"\n"
 
 
