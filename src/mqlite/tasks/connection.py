@@ -20,7 +20,7 @@ from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.payloads import body_limit
 from mqlite.receiver.reports import log
 from mqlite.requests import checks, jobs, queues
-from mqlite.requests.base import Asked, Asking, run, run_async
+from mqlite.requests.base import Asked, Asking, Request, run, run_async
 from mqlite.runtime import forks
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.text_input import unwrapped
@@ -258,6 +258,14 @@ class AppConnection:
             creator = await self.async_handle() if on_postgres(on) else target
             await run_async(creator, _create_for(wanted, queue_names))
         return await run_async(target, jobs.Enqueue(jobs=wanted))
+
+    def signal(self, request: Request[Job], on: Any) -> Job:
+        return run(self._joined(on), request)
+
+    async def signal_async(self, request: Request[Job], on: Any) -> Job:
+        if on_postgres(on):
+            await self.async_handle()  # opens the store without blocking the loop
+        return await run_async(self._joined(on), request)
 
     def _joined(self, on: Any) -> Any:
         if is_handle(on):

@@ -10,8 +10,6 @@ from mqlite.durations import Duration, to_ms
 from mqlite.errors import InvalidArgument, JobFailed
 from mqlite.jobs import Job, OutJob
 from mqlite.requests import checks, jobs, resumable
-from mqlite.requests.base import run, run_async
-from mqlite.stores.transactions.orm import on_postgres
 from mqlite.tasks import result_waits, transactions
 from mqlite.tasks.arguments import Arguments
 from mqlite.tasks.connection import AppConnection
@@ -83,7 +81,7 @@ class TaskJob(Generic[V_co]):
             return connection.run(request)
         if transactions.is_awaited(on):
             raise InvalidArgument("on= is an async connection or transaction; await asignal")
-        return run(connection._joined(on), request)
+        return connection.signal(request, on)
 
     async def asignal(self, name: str, value: Any = None, *, on: Any = None) -> Job:
         """`signal` for async callers."""
@@ -92,9 +90,7 @@ class TaskJob(Generic[V_co]):
         request, connection = resumable.signal_job(self.id, name, value), self._app._connection
         if on is None:
             return await connection.run_async(request)
-        if on_postgres(on):
-            await connection.async_handle()  # opens the store without blocking the loop
-        return await run_async(connection._joined(on), request)
+        return await connection.signal_async(request, on)
 
     def status(self) -> Job:
         """Its current state, attempts, progress and error. Raises NotFound."""

@@ -17,6 +17,7 @@ from mqlite.model import MAX_PEEK
 from mqlite.receiver.frontend.lifecycle_hooks import Hooks
 from mqlite.receiver.outcomes import Outcome
 from mqlite.receiver.reports import Counts, log
+from mqlite.requests.base import Request
 from mqlite.requests.resumable import ListSteps
 from mqlite.tasks.app import App
 from mqlite.tasks.connection import AppConnection, check_not_awaited, create_queues
@@ -113,6 +114,16 @@ class InlineConnection(AppConnection):
         if not self.held.takes(on):
             return await super().enqueue_async(wanted, queue_names, on)
         return self._hold(wanted, on)
+
+    def signal(self, request: Request[Job], on: Any) -> Job:
+        if not self.held.takes(on):
+            return super().signal(request, on)
+        return self.held.add_signal(on, request)
+
+    async def signal_async(self, request: Request[Job], on: Any) -> Job:
+        if not self.held.takes(on):
+            return await super().signal_async(request, on)
+        return self.held.add_signal(on, request)
 
     def _hold(self, wanted: list[OutJob], on: Any) -> list[Job]:
         self.run(create_queues(self._app.queues))

@@ -3,7 +3,8 @@
 A queue in memory is not in the application's database. And in the usual rollback fixture a session
 commits only a savepoint, so no other connection would ever see its jobs. In both cases the jobs are
 held here, enqueued when the session commits, and dropped when it rolls back. Where the test shares
-the transaction, it sees its rows before any commit, and so it sees the jobs too.
+the transaction, it sees its rows before any commit, and so it sees the jobs too. Signals are held in
+the same way.
 """
 
 from __future__ import annotations
@@ -15,15 +16,26 @@ from typing import Any
 from mqlite.embedded import Embedded
 from mqlite.errors import InvalidArgument, NotFound
 from mqlite.jobs import Job, OutJob
+from mqlite.requests.base import Request, run
 from mqlite.stores.transactions.orm import on_postgres, packages_of
 
 
 class _HeldBatch:
     """`added` has the ids of the jobs that it added to the queue, once it is enqueued."""
 
-    def __init__(self, jobs: list[OutJob]) -> None:
+    def __init__(self, jobs: list[OutJob], signal: Request[Job] | None = None) -> None:
         self.jobs = jobs
+        self.signal = signal
         self.added: list[str] | None = None
+
+    def send(self, target: Any) -> list[Job]:
+        """Returns the jobs that it has enqueued."""
+        if self.signal is None:
+            enqueued: list[Job] = target.enqueue_batch(self.jobs)
+            return enqueued
+        with suppress(NotFound):  # the job was deleted before the commit
+            run(target, self.signal)
+        return []
 
 
 class _Undo(Exception):
@@ -87,11 +99,23 @@ class HeldJobs:
         with suppress(_Undo), self._mq.transaction() as trial:
             for batch in held.batches():
                 if batch.added is None and (related or any(job.id in ids for job in batch.jobs)):
-                    trial.enqueue_batch(batch.jobs)
+                    batch.send(trial)
             enqueued = trial.enqueue_batch(wanted)
             raise _Undo
         held.levels[-1].append(_HeldBatch(wanted))
         return enqueued
+
+    def add_signal(self, on: Any, request: Request[Job]) -> Job:
+        """Hold a signal. Returns and raises what sending it would."""
+        held = self._held(_sync(on))
+        with suppress(_Undo), self._mq.transaction() as trial:
+            for batch in held.batches():
+                if batch.added is None:
+                    batch.send(trial)
+            job = run(trial, request)
+            raise _Undo
+        held.levels[-1].append(_HeldBatch([], request))
+        return job
 
     def uncommitted(self) -> list[str]:
         """The ids of the jobs that are still held. Those in a transaction that the test may share
@@ -185,7 +209,7 @@ class HeldJobs:
     def _enqueue(self, held: _OpenTransaction, batches: list[_HeldBatch]) -> None:
         for batch in batches:
             if batch.added is None:
-                enqueued = self._mq.enqueue_batch(batch.jobs)
+                enqueued = batch.send(self._mq)
                 batch.added = [job.id for job in enqueued if not job.duplicate]
                 if held.outer is not None:
                     self._until_rollback(held.outer).extend(batch.added)
