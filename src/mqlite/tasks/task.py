@@ -10,7 +10,7 @@ from mqlite.durations import Duration, to_ms
 from mqlite.errors import InvalidArgument, JobFailed
 from mqlite.jobs import Job, OutJob
 from mqlite.requests import checks, jobs, resumable
-from mqlite.tasks import result_waits, transactions
+from mqlite.tasks import direct_calls, result_waits, transactions
 from mqlite.tasks.arguments import Arguments
 from mqlite.tasks.connection import AppConnection
 from mqlite.tasks.options import EnqueueOptions
@@ -223,7 +223,7 @@ class Task(TaskCaller[P, V_co], Generic[P, Ret_co, V_co]):
         self.priority = priority
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Ret_co:
-        return self.function(*args, **kwargs)
+        return direct_calls.call(self.function, args, kwargs)
 
     def get_job(self, id: str | UUID) -> TaskJob[V_co]:
         """The handle of a job that was enqueued earlier, perhaps by another process."""

@@ -1,0 +1,81 @@
+"""Keeps a task that another task calls directly away from the caller's steps.
+
+The called task chose its names for a job of its own. If it shared the caller's checkpoints, a second
+call would continue where the first had ended, and skip its work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import contextmanager
+from types import CoroutineType
+from typing import Any, TypeVar, cast
+
+from mqlite.receiver.reports import log
+from mqlite.requests.base import Asking
+from mqlite.tasks.context import _CALLED_DIRECTLY, TaskContext, _running, current_task
+from mqlite.tasks.resumable import JobRun
+
+T = TypeVar("T")
+
+
+def call(function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> T:
+    if (caller := current_task()).message is None:
+        return function(*args, **kwargs)
+    context = _DirectCall(caller)
+    with _current(context):
+        result = function(*args, **kwargs)
+    return cast(T, _awaited(context, result)) if isinstance(result, CoroutineType) else result
+
+
+async def _awaited(context: TaskContext, coroutine: Coroutine[Any, Any, T]) -> T:
+    with _current(context):
+        return await coroutine
+
+
+@contextmanager
+def _current(context: TaskContext) -> Generator[None]:
+    token = _running.set(context)
+    try:
+        yield
+    finally:
+        _running.reset(token)
+
+
+class _DirectCall(TaskContext):
+    """It describes the caller's job, but treats steps, checkpoints and waits as outside of a job."""
+
+    _has_warned_of_step = False
+
+    def __init__(self, caller: TaskContext) -> None:
+        self.__dict__ = caller.__dict__
+
+    def step(self, name: str, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+        self._warn_of_step(name)
+        return _CALLED_DIRECTLY.step(name, fn, *args, **kwargs)
+
+    async def astep(self, name: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        self._warn_of_step(name)
+        return await _CALLED_DIRECTLY.astep(name, fn, *args, **kwargs)
+
+    def checkpoint(self, name: str, value: Any, *, on: Any = None) -> None:
+        pass
+
+    async def acheckpoint(self, name: str, value: Any, *, on: Any = None) -> None:
+        pass
+
+    def _restoring(self, name: str, default: Any, kind: Any) -> Asking[Any]:
+        return _CALLED_DIRECTLY._restoring(name, default, kind)
+
+    def _waits(self, what: str) -> JobRun:
+        return _CALLED_DIRECTLY._waits(what)
+
+    def _warn_of_step(self, name: str) -> None:
+        if not (self._has_warned_of_step or self._steps._outer_step()):
+            self._has_warned_of_step = True
+            log.warning(
+                "step %r is not stored, because task %s called its task directly; make that call a"
+                " step, or use gather",
+                name,
+                self.name,
+            )
