@@ -21,7 +21,8 @@ class JobStep(msgspec.Struct, kw_only=True, omit_defaults=True):
     - `step`, `checkpoint`: the `value` is its result, or its latest value.
     - `signal`: it was sent to the job, with this `value`.
     - `sleep`: it lasts until `due_at_ms`.
-    - `wait`: for the signal of this name, until `due_at_ms` unless that is 0. It can be `timed_out`.
+    - `wait`: for the signal of this name, until `due_at_ms` unless that is 0. It can be `timed_out`;
+      the `value` counts how often it was.
     - `gather`: of `children` jobs. If it has `failed`, the `value` is the child that did not complete.
 
     At most one step is `waiting`, and that is what the job waits for. A wait is `abandoned` if the job

@@ -26,6 +26,9 @@ JOB_STATES: Final[tuple[JobState, ...]] = get_args(JobState)
 STATE_OF_JOB: Final = {"active": "queued", "locked": "running", "dead_lettered": "failed"}
 """By the state of its message, where the two differ."""
 
+NOT_NEEDED: Final = "not needed: no job before it has failed"
+"""The error of a failure job that is canceled for that reason."""
+
 MAX_ENQUEUE: Final = 10_000
 MAX_DEPENDENCIES: Final = 100_000
 """In all the `after` of one request."""

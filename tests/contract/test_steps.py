@@ -62,6 +62,24 @@ def test_stored_dicts_keep_their_order(mq: MQ) -> None:
     assert [list(each) for each in stored] == [["z", "a"]] * 3
 
 
+def test_a_wait_begins_anew_and_a_retry_clears_only_its_last_timeout(world: World, mq: MQ) -> None:
+    waiter = mq.enqueue("q")
+    message = one(mq, "q")
+    ask(mq, SaveCheckpoint, message, kind="wait", name="go", value=1)
+    ask(mq, Park, message, kind="wait", name="go", after_ms=HOUR)
+    assert steps(mq, waiter) == [("wait", "go", "waiting", 1)]
+    assert mq.receive("q") == []
+    world.later(HOUR)
+    message = one(mq, "q")
+    ask(mq, SaveCheckpoint, message, kind="wait", name="go", value=2, fatal=True)
+    message.reject("timed out")
+    mq.retry_job(waiter)
+    assert steps(mq, waiter) == [("wait", "go", "timed_out", 1)]
+    ask(mq, Park, one(mq, "q"), kind="wait", name="go")
+    assert states(mq, waiter) == ["blocked"]
+    assert mq.signal_job(waiter, "go").state == "queued"
+
+
 def test_a_sleeping_job_keeps_its_key_and_group_but_no_attempt_or_ttl(world: World, mq: MQ) -> None:
     sleeper = mq.enqueue("q", unique="u", group_id="g", ttl="1m")
     mq.enqueue("q", group_id="g")

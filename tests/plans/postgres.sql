@@ -1571,14 +1571,18 @@ UPDATE mqlite_keys SET revoked_at = $1 WHERE id = $2;
      WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND fatal = 1 AND kind = 'gather' RETURNING job_id, id, children;
 
 -- parking.CLEAR_TIMEOUTS (write, waits)
-DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND fatal = 1 AND kind = 'wait';
+DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND fatal = 1 AND kind = 'wait' RETURNING job_id, name, saved_at, value;
 
 -- parking.END_TTL (write, waits)
 UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE seq = $1;
 
 -- parking.INSERT_WAIT (write, waits)
     INSERT INTO mqlite_checkpoints (job_id, kind, name, state, saved_at, due_at, children)
-    VALUES ($1, $2, $3, 'waiting', $4, $5, $6) ON CONFLICT (job_id, name, kind) DO NOTHING RETURNING id;
+    VALUES ($1, $2, $3, 'waiting', $4, $5, $6)
+    ON CONFLICT (job_id, name, kind) DO UPDATE
+       SET state = 'waiting', saved_at = excluded.saved_at, due_at = excluded.due_at, fatal = 0
+     WHERE mqlite_checkpoints.state = 'timed_out'
+    RETURNING id;
 
 -- parking.PARK_JOB (write, waits, of_jobs)
 UPDATE mqlite_jobs SET parked_in = $1, phase = $2 WHERE seq = $3 RETURNING seq, limit_key;

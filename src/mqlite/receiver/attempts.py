@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack
+from inspect import isawaitable, iscoroutine
 from traceback import format_exception_only
 from typing import Any
 
@@ -111,6 +112,9 @@ class QueueHandler:
                     result = stop.parking
             if type(result) is Parking:
                 message = messages[0]
+                for roll_back in result.rollbacks:
+                    if iscoroutine(pending := roll_back()):
+                        pending.close()  # the task's own event loop has ended
                 result = run(message._doer, _park(batch.claims[0], result))
             return decide(result)
         except BaseException as error:
@@ -141,6 +145,9 @@ class QueueHandler:
                     result = stop.parking
             if type(result) is Parking:
                 message = messages[0]
+                for roll_back in result.rollbacks:
+                    if isawaitable(pending := roll_back()):
+                        await pending
                 result = await run_async(message._doer, _park(batch.claims[0], result))
             return decide(result)
         except BaseException as error:

@@ -134,12 +134,14 @@ def released(reason: str, delay: Duration = 0) -> Release:
 
 
 class Parking(Release):
-    """A job stops at a wait, or for a drain. The process that ran it makes the `request`."""
+    """A job stops at a wait, or for a drain. The process that ran it makes the `request`, after
+    the `rollbacks` of the transactions that the task has left open."""
 
     def __init__(self, request: settling.Release, reason: str) -> None:
         super().__init__()
         self.request = request
         self.reason = reason
+        self.rollbacks: list[Callable[[], Any]] = []
 
 
 class Parked(BaseException):

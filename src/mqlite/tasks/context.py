@@ -161,7 +161,8 @@ class TaskContext:
 
     def wait_signal(self, name: str, timeout: Duration | None = None, *, type: Any = Any) -> Any:
         """The value of the job's signal of this name, decoded to `type`. Parks the job until it comes.
-        Raises TimeoutError, and then does so in every later run until `job.retry()`."""
+        Raises TimeoutError, and this call then does so in every later run until `job.retry()`. A further
+        call waits anew."""
         return self._run(self._receiving(name, timeout, type))
 
     async def await_signal(
@@ -177,12 +178,12 @@ class TaskContext:
     def gather(self, name: str, calls: Iterable[OutJob]) -> list[Any]:
         """Enqueue what `task.job` has made, once, and park the job until these children have ended.
         Returns their results in order. Raises JobFailed if one failed or was canceled."""
-        return [*map(self._decode, self._run(self._waits("gather").gather(name, calls)))]
+        return [*map(self._result_of, self._run(self._waits("gather").gather(name, calls)))]
 
     async def agather(self, name: str, calls: Iterable[OutJob]) -> list[Any]:
         """`gather` for async tasks."""
         children = await self._wait_async(self._waits("gather").gather(name, calls))
-        return [*map(self._decode, children)]
+        return [*map(self._result_of, children)]
 
     def using(self, *, on: Any) -> TaskContext:
         """This context, with its steps and checkpoints stored in the transaction `on`. They then take
@@ -251,6 +252,7 @@ class TaskContext:
         else:
             joined = transactions.joined(message.mq, on, awaited=False)
             transactions.check_stored(request.name, run(joined, request))
+            self._steps.note_transaction(on)
 
     async def _save_async(self, request: SaveCheckpoint, on: Any) -> None:
         message: Any = self.message
@@ -260,6 +262,7 @@ class TaskContext:
         elif transactions.is_awaited(on):
             joined = transactions.joined(message.mq, on, awaited=True)
             transactions.check_stored(request.name, await run_async(joined, request))
+            self._steps.note_transaction(on)
         else:
             self._save(request, on)  # the connection belongs to this thread
 
@@ -270,9 +273,11 @@ class TaskContext:
     def _inputs(self) -> Asking[list[Any]]:
         results = []
         for id_ in (yield from jobs.get_job(self.id)).after if self.id else ():
-            job = yield from jobs.get_job(id_)
-            results.append(self._decode(job) if job.state == "completed" else None)
+            results.append(self._result_of((yield from jobs.get_job(id_))))
         return results
+
+    def _result_of(self, job: Job) -> Any:
+        return self._decode(job) if job.state == "completed" else None
 
     def _failed_jobs(self) -> Asking[list[Job]]:
         if not self.id:

@@ -45,8 +45,6 @@ def _current(context: TaskContext) -> Generator[None]:
 class _DirectCall(TaskContext):
     """It describes the caller's job, but treats steps, checkpoints and waits as outside of a job."""
 
-    _has_warned_of_step = False
-
     def __init__(self, caller: TaskContext) -> None:
         self.__dict__ = caller.__dict__
 
@@ -71,8 +69,8 @@ class _DirectCall(TaskContext):
         return _CALLED_DIRECTLY._waits(what)
 
     def _warn_of_step(self, name: str) -> None:
-        if not (self._has_warned_of_step or self._steps._outer_step()):
-            self._has_warned_of_step = True
+        if not (self._steps.has_warned or self._steps.outer_step()):
+            self._steps.has_warned = True
             log.warning(
                 "step %r is not stored, because task %s called its task directly; make that call a"
                 " step, or use gather",

@@ -7,6 +7,7 @@ their `finally` blocks and transactions end while the lease is still held.
 from __future__ import annotations
 
 import threading
+from collections import Counter
 from collections.abc import AsyncGenerator, Generator, Iterable
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
@@ -25,12 +26,13 @@ from mqlite.errors import (
     Unavailable,
 )
 from mqlite.job_steps import MAX_STEPS, JobStep, StepKind, StepPage
-from mqlite.jobs import MAX_ENQUEUE, Job, OutJob
+from mqlite.jobs import MAX_ENQUEUE, NOT_NEEDED, Job, OutJob
 from mqlite.receiver.outcomes import Parked, Parking, Reject
 from mqlite.requests import checks, jobs, resumable
 from mqlite.requests.base import Asking
 from mqlite.requests.resumable import Gather, ListSteps, Park, SaveCheckpoint
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.tasks.transactions import JoinedTransaction
 
 _step: Final[ContextVar[tuple[JobRun, str] | None]] = ContextVar("mqlite_step", default=None)
 """The step whose function is running."""
@@ -42,6 +44,10 @@ def only_parked(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return error.split(Parked)[1] is None
     return isinstance(error, Parked)
+
+
+def timeouts_of(wait: JobStep) -> int:
+    return int(wait.value or wait.state == "timed_out")
 
 
 def saved(request: SaveCheckpoint) -> Asking[None]:
@@ -62,6 +68,8 @@ class JobRun:
         """Where the job stops. Once set, it holds even if the task catches `Parked`."""
         self.unstorable: BaseException | None = None
         """Why a step that has run could not be stored. Another attempt would only repeat its effects."""
+        self.has_warned = False
+        """Of a step in a direct call."""
         self._message = message
         self._lease: dict[str, Any] = {
             "queue": message.queue,
@@ -74,6 +82,8 @@ class JobRun:
         self._counted: set[tuple[str, str]] = set()
         self._used: set[str] = set()
         self._rewritten: set[str] = set()
+        self._timeouts: Counter[str] = Counter()
+        self._transactions: list[JoinedTransaction] = []
         self._raised: list[tuple[BaseException, JobStep]] = []
         self._last_raised: BaseException | None = None
         """The last of those, until the task begins another step or wait."""
@@ -128,28 +138,27 @@ class JobRun:
             self._park(Park(**self._lease, kind="sleep", name=name, after_ms=ms), f"sleep {name!r}")
 
     def wait_signal(self, name: str, timeout: Duration | None) -> Asking[JobStep]:
+        """Each run first gets the stored timeouts of this name, one for each call, and then waits anew."""
         ms = None if timeout is None else to_ms(timeout, "timeout")
         is_first_call = self._stored is None
         wait = yield from self._begin("wait", name)
-        signal = yield from self._find("signal", name)
-        if signal is None and (wait is None or wait.state != "timed_out"):
-            now = 0 if is_first_call and wait is None else (yield from self._refresh(name))
-            wait, signal = (
-                (yield from self._find("wait", name)),
-                (yield from self._find("signal", name)),
-            )
-            if signal is None:
-                if not (0 < wait.due_at_ms <= now if wait else ms == 0):
-                    request = Park(**self._lease, kind="wait", name=name, after_ms=ms or 0)
-                    self._park(request, f"signal {name!r}")
-                wait = yield from self._store_failure("wait", name, None)
-        if wait is not None and wait.state == "timed_out":
-            self._raise(TimeoutError(f"signal {name!r} did not arrive in time"), wait)
-        assert signal is not None
-        return signal
+        if wait is None or self._timeouts[name] >= timeouts_of(wait):
+            now, signal = 0, (yield from self._find("signal", name))
+            if signal is None and not (is_first_call and wait is None):
+                now = yield from self._refresh(name)
+                wait = yield from self._find("wait", name)
+                signal = yield from self._find("signal", name)
+            if signal is not None:
+                return signal
+            if not (0 < wait.due_at_ms <= now if wait and wait.state != "timed_out" else ms == 0):
+                request = Park(**self._lease, kind="wait", name=name, after_ms=ms or 0)
+                self._park(request, f"signal {name!r}")
+            wait = yield from self._store_failure("wait", name, self._timeouts[name] + 1)
+        self._timeouts[name] += 1
+        self._raise(TimeoutError(f"signal {name!r} did not arrive in time"), wait)
 
     def gather(self, name: str, calls: Iterable[OutJob]) -> Asking[list[Job]]:
-        """The completed children."""
+        """The children, which have completed or are failure jobs that were not needed."""
         wanted = cast(jobs.Enqueue, jobs.enqueue_batch(calls)).jobs
         if len(wanted) > MAX_ENQUEUE:
             raise MessageTooLarge(
@@ -165,12 +174,20 @@ class JobRun:
             children = yield from resumable.list_children(self._message.job_id, name)
             if not all(child.finished for child in children):
                 self._park(Gather(**self._lease, name=name), f"children {name!r}")
-            if not (lost := [child for child in children if child.state != "completed"]):
+            if not (
+                lost := [c for c in children if c.state != "completed" and c.error != NOT_NEEDED]
+            ):
                 return children
             # A failure is the cause of the cancellations that follow it in a chain.
             cause = min(lost, key=lambda child: child.state != "failed")
             stored = yield from self._store_failure("gather", name, msgspec.to_builtins(cause))
         self._raise(JobFailed(msgspec.convert(stored.value, Job)), stored)
+
+    def note_transaction(self, on: Any) -> None:
+        """Remember a transaction with a step in it, which must end before the job is parked."""
+        with self._lock:
+            self._transactions = [t for t in self._transactions if t.on is not on and t.is_open()]
+            self._transactions.append(JoinedTransaction(on))
 
     def stop_if_draining(self) -> None:
         if self._message.claim.draining:
@@ -217,16 +234,16 @@ class JobRun:
         try:
             yield
         except Parked:
-            if self._running and not self._outer_step():
+            if self._running and not self.outer_step():
                 await asyncio.wait(self._running)
             raise
 
-    def _outer_step(self) -> str:
+    def outer_step(self) -> str:
         step = _step.get()
         return step[1] if step is not None and step[0] is self else ""
 
     def _begin(self, kind: StepKind, name: str) -> Asking[JobStep | None]:
-        if outer := self._outer_step():
+        if outer := self.outer_step():
             raise InvalidArgument(
                 f"{kind} {name!r} is nested in step {outer!r}; call it from the task itself"
             )
@@ -287,6 +304,8 @@ class JobRun:
         return stored
 
     def _raise(self, error: Exception, step: JobStep) -> NoReturn:
+        # Of several timeouts of one wait, only the latest can fail the job.
+        self._raised = [each for each in self._raised if each[1].number != step.number]
         self._raised.append((error, step))
         self._last_raised = error
         raise error
@@ -296,4 +315,5 @@ class JobRun:
 
     def _stop(self, parking: Parking) -> NoReturn:
         self.parking = self.parking or parking
+        self.parking.rollbacks = [each.roll_back for each in self._transactions]
         raise Parked(self.parking)

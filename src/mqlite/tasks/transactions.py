@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+from contextlib import suppress
 from typing import Any
 
 from mqlite.api.operations import AsyncSending
@@ -61,6 +62,38 @@ def _in_autocommit(on: Any, packages: set[str]) -> str:
             "sqlite3" if on.isolation_level is None or getattr(on, "autocommit", 0) is True else ""
         )
     return ""
+
+
+class JoinedTransaction:
+    """The transaction that `on` is in now. A task that commits by hand leaves it open when a wait or a
+    drain stops the job, and on SQLite it would then block every writer.
+
+    Only a transaction that can be recognized again counts as open, because a pool may have given the
+    connection to another user."""
+
+    def __init__(self, on: Any) -> None:
+        self.on = on
+        self._owner = orm.unproxied(on)
+        if "sqlalchemy" in orm.packages_of(on) and hasattr(on, "session_factory"):
+            self._owner = on()
+        self._identity = self._current()
+
+    def is_open(self) -> bool:
+        return self._identity is not None and self._current() == self._identity
+
+    def roll_back(self) -> Any:
+        """Returns an awaitable if the connection is async."""
+        return self._owner.rollback() if self.is_open() else None
+
+    def _current(self) -> Any:
+        owner, packages = self._owner, orm.packages_of(self._owner)
+        if "sqlalchemy" in packages:
+            sync = getattr(owner, "sync_session", None) or getattr(owner, "sync_connection", owner)
+            return sync.get_transaction()
+        if not packages.isdisjoint(("sqlite3", "aiosqlite")):
+            with suppress(sqlite3.ProgrammingError, ValueError):  # it is closed
+                return owner.total_changes if owner.in_transaction else None
+        return None
 
 
 def check_stored(name: str, stored: bool) -> None:

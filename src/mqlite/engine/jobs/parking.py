@@ -34,8 +34,13 @@ _LONGEST_MS: Final = 1000 * 365 * 24 * 3600 * 1000
 
 INSERT_WAIT: Final = Sql.write("""
     INSERT INTO mqlite_checkpoints (job_id, kind, name, state, saved_at, due_at, children)
-    VALUES (?, ?, ?, 'waiting', ?, ?, ?) ON CONFLICT (job_id, name, kind) DO NOTHING RETURNING id
+    VALUES (?, ?, ?, 'waiting', ?, ?, ?)
+    ON CONFLICT (job_id, name, kind) DO UPDATE
+       SET state = 'waiting', saved_at = excluded.saved_at, due_at = excluded.due_at, fatal = 0
+     WHERE mqlite_checkpoints.state = 'timed_out'
+    RETURNING id
 """)
+"""A wait that has timed out begins anew, and keeps the count of its timeouts."""
 SELECT_WAIT: Final = Sql.no_lock(f"""
     SELECT c.id, c.due_at, CASE WHEN c.state <> 'waiting' OR {waits.IS_OVER} THEN 1 ELSE 0 END
       FROM mqlite_checkpoints AS c WHERE c.job_id = ? AND c.name = ? AND c.kind = ?
@@ -63,7 +68,7 @@ SELECT_ANCESTOR: Final = Sql.no_lock("""
 """)
 _FATAL: Final = "job_id IN (SELECT value FROM json_each(?)) AND fatal = 1"
 CLEAR_TIMEOUTS: Final = Sql.write(
-    f"DELETE FROM mqlite_checkpoints WHERE {_FATAL} AND kind = 'wait'"
+    f"DELETE FROM mqlite_checkpoints WHERE {_FATAL} AND kind = 'wait' RETURNING job_id, name, saved_at, value"
 )
 CLEAR_GATHERS: Final = Sql.write(f"""
     UPDATE mqlite_checkpoints SET state = 'waiting', fatal = 0, value = NULL
@@ -134,7 +139,10 @@ def clear_fatal_waits(ids: Collection[str]) -> Steps[dict[int, dict[str, int]]]:
     """Forget the timeouts and failed gathers that have failed these jobs. Returns the failed children
     of those gathers, with their numbers, by queue."""
     named = json.dumps([*ids])
-    yield Many(CLEAR_TIMEOUTS, [(named,)])
+    for job_id, name, saved_at, value in (yield Statement(CLEAR_TIMEOUTS, (named,))):
+        if value and (handled := _timeouts_in(value) - 1) > 0:
+            row = ("wait", name, "timed_out", saved_at, 0, b"%d" % handled, job_id)
+            yield Statement(checkpoints.SAVE, row)
     failed: dict[int, dict[str, int]] = defaultdict(dict)
     for job_id, gather_id, number in (yield Statement(CLEAR_GATHERS, (named,))):
         first = waits.first_place(gather_id)
@@ -142,6 +150,11 @@ def clear_fatal_waits(ids: Collection[str]) -> Steps[dict[int, dict[str, int]]]:
         for queue_id, child_id, seq in rows:
             failed[queue_id][child_id] = seq
     return failed
+
+
+def _timeouts_in(value: bytes) -> int:
+    count = json.loads(value)
+    return count if isinstance(count, int) else 1
 
 
 def _set_aside(queue: Queue, seq: int, wait_id: int, due_at: int, now: int) -> Steps[None]:

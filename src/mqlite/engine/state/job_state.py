@@ -34,7 +34,7 @@ from mqlite.engine.steps import (
     Statement,
     Steps,
 )
-from mqlite.jobs import MAX_ARGUMENT_BYTES
+from mqlite.jobs import MAX_ARGUMENT_BYTES, NOT_NEEDED
 from mqlite.model import MAX_WAIT_MS
 
 _DEEP: Final = 16
@@ -379,7 +379,7 @@ def cancel_unneeded(handlers: Sequence[int]) -> Steps[RefsByQueue]:
     if not (seqs := [seq for (seq,) in rows]):
         return {}
     messages = yield Statement(SELECT_MESSAGES, (json.dumps(seqs),))
-    canceled = yield from end(seqs, "canceled", "not needed: no job before it has failed")
+    canceled = yield from end(seqs, "canceled", NOT_NEEDED)
     for queue_id, *ref in messages:
         canceled.setdefault(queue_id, []).append(MessageRef(*ref))
     return canceled
