@@ -32,7 +32,7 @@ from mqlite.requests import checks, jobs, resumable
 from mqlite.requests.base import Asking
 from mqlite.requests.resumable import Gather, ListSteps, Park, SaveCheckpoint
 from mqlite.runtime.lazy_imports import asyncio
-from mqlite.tasks.transactions import JoinedTransaction
+from mqlite.tasks.transactions import StepTransaction
 
 _step: Final[ContextVar[tuple[JobRun, str] | None]] = ContextVar("mqlite_step", default=None)
 """The step whose function is running."""
@@ -83,7 +83,7 @@ class JobRun:
         self._used: set[str] = set()
         self._rewritten: set[str] = set()
         self._timeouts: Counter[str] = Counter()
-        self._transactions: list[JoinedTransaction] = []
+        self._transactions: list[StepTransaction] = []
         self._raised: list[tuple[BaseException, JobStep]] = []
         self._last_raised: BaseException | None = None
         """The last of those, until the task begins another step or wait."""
@@ -187,7 +187,7 @@ class JobRun:
         """Remember a transaction with a step in it, which must end before the job is parked."""
         with self._lock:
             self._transactions = [t for t in self._transactions if t.on is not on and t.is_open()]
-            self._transactions.append(JoinedTransaction(on))
+            self._transactions.append(StepTransaction(on))
 
     def stop_if_draining(self) -> None:
         if self._message.claim.draining:

@@ -64,7 +64,7 @@ def _in_autocommit(on: Any, packages: set[str]) -> str:
     return ""
 
 
-class JoinedTransaction:
+class StepTransaction:
     """The transaction that `on` is in now. A task that commits by hand leaves it open when a wait or a
     drain stops the job, and on SQLite it would then block every writer.
 

@@ -71,7 +71,7 @@ def _details(step: JobStep, children: list[Job]) -> str:
         states = Counter(child.state for child in children)
         return named({state: str(number) for state, number in states.items()})
     text = named({"due": moment(step.due_at_ms) if step.due_at_ms else ""})
-    if step.value is not None:
+    if step.value is not None and step.kind != "wait":
         value = msgspec.json.encode(step.value).decode()
         text += f" value={value[:_VALUE_CHARS]}{'…' if len(value) > _VALUE_CHARS else ''}"
     return text

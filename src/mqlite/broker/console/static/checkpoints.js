@@ -43,7 +43,7 @@ export function stepsCard(page, { steps = [], next_after }) {
   if (!steps.length && !page.query.after) return null;
   const detail = ({ kind, name, state, children = 0, due_at_ms, value }) => {
     if (kind === "gather") return h("a", { href: page.href({ gather: name, offset: "" }) }, counted(children, "job"));
-    if (value === undefined) return state === "waiting" && due_at_ms > 0 && ["ends ", time(due_at_ms)];
+    if (value === undefined || kind === "wait") return state === "waiting" && due_at_ms > 0 && ["ends ", time(due_at_ms)];
     return shortened(value);
   };
   const columns = plain([
