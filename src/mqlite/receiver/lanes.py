@@ -46,7 +46,7 @@ class QueueLane:
         self.enough = 0
         """More is claimed when no more slots than this are taken."""
         self.scarce = False
-        """The last claim found fewer messages than it asked for."""
+        """No backlog is known, so nothing is prefetched."""
         self.redelivered = False
         """The last claim found a message that had been delivered before."""
         self.rank = 0.0

@@ -35,7 +35,7 @@ class InFlight:
     """A batch has a slot from the claim to the end of its handler; then its messages wait to be settled.
 
     There is a slot for each handler. Quick handlers get more, so that messages are prefetched: half of
-    the slots at a time, and none once a claim has found fewer than it asked for.
+    the slots at a time, and only while messages wait in the queue.
 
     A redelivered message may have ended the process the last time, with everything that was held next
     to it. So then no more is held than there are handlers, finished messages included.
@@ -101,7 +101,7 @@ class InFlight:
 
     def _free(self, lane: QueueLane) -> int:
         slots, idle = lane.concurrency, self._idle(lane)
-        if not (lane.redelivered or lane.group.ordered) and (idle or not lane.scarce):
+        if not (lane.redelivered or lane.group.ordered) and not lane.scarce:
             since = self._clock.elapsed() - AHEAD_MS
             while lane.lately and lane.lately[0] <= since:
                 lane.lately.popleft()
@@ -123,11 +123,11 @@ class InFlight:
     ) -> None:
         """The slots are used for these; those left over are free again. `singly`: a last delivery must
         begin before the next is claimed."""
-        lane, slots, _ = reservation
+        lane, slots, idle = reservation
         with self._lock:
             lane.group.batches.update(dict.fromkeys(batches))
             self._take(lane, len(batches) - slots)
-            lane.scarce = len(batches) < slots
+            lane.scarce = len(batches) < slots or slots <= idle
             counts = [c.message.delivery_count for b in batches for c in b.claims]
             lane.redelivered = max(counts, default=0) > 1
             # A claim holds one last delivery at most, and ends before a second.
@@ -199,6 +199,7 @@ class InFlight:
                     lane.lately.clear()
                 else:
                     lane.lately.append(now)
+                    lane.scarce &= lane.queue not in self._ready
                 if lane.taken <= lane.enough or group.taken == group.most - 1:
                     changed = True
             if changed or self.stopped:

@@ -344,6 +344,7 @@ class Run:
 
     def _give_up(self) -> None:
         """The queue has not responded about what is still held now."""
+        self._settler.given_up = True
         if self._claimer.waits_for_response:
             unknown = OutcomeUnknown("the receiver stopped before its last receive returned")
             reporter = next(iter(self.lanes.values())).reporter

@@ -61,6 +61,8 @@ class Settler:
         self._failed: list[Claim] = []
         self._gather_until_s = 0.0
         self._stopped = False
+        self.given_up = False
+        """Set when the shutdown has reported what is still unsettled."""
 
     def stop(self) -> None:
         """Try what is left once more, and give up what fails then."""
@@ -227,6 +229,8 @@ class Settler:
             self._inflight.settled([claim])
 
     def _not_settled(self, claims: Sequence[Claim], error: Exception) -> None:
+        if self.given_up:
+            return
         now = self._clock.elapsed()
         over = lasting(error)
         given_up = [claim for claim in claims if over or self._stopped or now >= claim.deadline]
