@@ -211,3 +211,25 @@ def test_a_single_job_is_followed_by_no_empty_claim(monkeypatch):
                     executor.end(batch, COMPLETE)
             mq.clock.advance(100)
         assert (len(claims), mq.stats("q").total) == (3, 0)
+
+
+@pytest.mark.parametrize("queues", ["a", "abcd"])
+def test_a_worker_without_a_free_slot_passes_its_wake_ups_on(queues):
+    with mqlite.open(":memory:", clock=mqlite.ManualClock()) as mq:
+        pool = PoolSettings()
+        lanes = [QueueLane(read_options(queue, {}), pool) for queue in queues]
+        group = LaneGroup(lanes, pool, Executor(mq.clock))
+        for queue in queues:
+            mq.create_queue(queue)
+        run = Run(mq, [group])
+        run.pause(group, False)
+        while run.loop.run_due():
+            pass
+        run.pause(group, True)
+        waiters = mq.core.store.waiters
+        others = [waiters.join(queue_id) for queue_id in waiters.queues()]
+        for queue in queues:
+            mq.send(queue, "work")
+        assert [place.woken for place in others] == [False] * len(queues)
+        run.loop.run_due()
+        assert [place.woken for place in others] == [True] * len(queues)

@@ -66,6 +66,9 @@ class StoreSubscription:
         states = self._store.run(readiness.queue_states([*queues]))
         for state in states:
             self.after_claim(state.name, state.id)
+            if state.next:  # no claim has used the wake-up for it yet
+                place = self._unused[state.name] = self._places[state.name]
+                place.woken = True
         return {state.name: bool(state.next) for state in states}
 
     def take_cancellations(self, queues: Collection[str]) -> bool:
