@@ -9,7 +9,7 @@ from functools import wraps
 from typing import Any
 
 import pytest
-from asgiref.sync import async_to_sync
+from asgiref.sync import async_to_sync, sync_to_async
 from django.conf import settings
 from django.contrib.auth.models import Group
 from django.core.exceptions import ImproperlyConfigured
@@ -93,6 +93,22 @@ async def nap() -> str:
     return await task.await_signal("never", timeout=0)
 
 
+@base.task
+def export(table: str) -> None:
+    task = mqlite.current_task()
+    for row in range(task.restore("row", 0), 2):
+        seen.append(f"{table}{row}")
+        task.checkpoint("row", row + 1)
+
+
+@base.task
+async def export_all() -> int:
+    await mqlite.current_task().acheckpoint("row", 1)
+    await export.acall("a")
+    await sync_to_async(export.call)("b")
+    return await mqlite.current_task().arestore("row")
+
+
 def classes(result: Any) -> list[type]:
     return [error.exception_class for error in result.errors]
 
@@ -155,6 +171,10 @@ class Cases(SimpleTestCase):
         send_signal(nap, result.id, "never", "after all")
         self.mq.retry_job(result.id)
         assert (self.worked(result).return_value, seen) == ("after all", ["once"])
+
+    def test_a_task_that_is_called_directly_does_not_share_the_callers_checkpoints(self) -> None:
+        assert self.worked(export_all.enqueue()).return_value == 1
+        assert seen == ["a0", "a1", "b0", "b1"]
 
     def test_a_task_is_part_of_the_transaction(self) -> None:
         with transaction.atomic():

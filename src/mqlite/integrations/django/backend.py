@@ -27,6 +27,7 @@ from mqlite.integrations.django.compat import (
     task_backends,
 )
 from mqlite.integrations.django.results import TaskCall, TaskRecord
+from mqlite.integrations.django.task_class import DjangoTask
 from mqlite.model import MAX_MESSAGE_BYTES, QueueInfo
 from mqlite.receiver.options import ReceiverOptions, read_options
 from mqlite.receiver.routes import Route
@@ -65,6 +66,7 @@ class BackendOptions(msgspec.Struct, rename="upper", forbid_unknown_fields=True)
 class MqliteBackend(BaseTaskBackend):
     """The BACKEND for the setting TASKS. Raises ImproperlyConfigured."""
 
+    task_class = DjangoTask
     supports_async_task = True
     supports_defer = True
     supports_get_result = True

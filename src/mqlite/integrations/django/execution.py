@@ -15,6 +15,7 @@ import mqlite
 from mqlite.integrations.django import database, results
 from mqlite.integrations.django.compat import base, signals
 from mqlite.integrations.django.results import TaskAttempt, TaskRecord
+from mqlite.integrations.django.task_class import DjangoTask
 from mqlite.jobs import JobState
 from mqlite.receiver.outcomes import InvalidPayload
 from mqlite.receiver.results import encode_result
@@ -90,7 +91,7 @@ class _Execution:
         result, pid, task = self._start(), os.getpid(), mqlite.current_task()
         context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
         try:
-            returned = result.task.call(*context, *result.args, **result.kwargs)
+            returned = _call_as_job(result.task)(*context, *result.args, **result.kwargs)
             if task._parking:  # it has caught the exception that parks it
                 return
             self._record.return_value = results.as_json(returned)
@@ -147,3 +148,8 @@ class _Execution:
         self._job.state, self._job.finished_at_ms = state, self._message.mq.clock.now()
         result = results.task_result(self._backend.alias, self._job, self._record)
         signals.task_finished.send_robust(type(self._backend), task_result=result)
+
+
+def _call_as_job(task: Any) -> Any:
+    """Our own `call` would treat the task as one that its job calls directly."""
+    return super(DjangoTask, task).call if isinstance(task, DjangoTask) else task.call
