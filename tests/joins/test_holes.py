@@ -180,7 +180,7 @@ def test_an_error_that_ends_the_callers_transaction_is_not_hidden(
 def test_an_operation_that_fails_after_it_wrote_undoes_only_itself(
     mq: mqlite.Embedded, caller: Caller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fail(told: object) -> str:
+    def fail(*_: object) -> str:
         raise RuntimeError("at the last moment")
 
     with caller.transaction():
