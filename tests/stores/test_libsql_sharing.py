@@ -164,7 +164,7 @@ def test_waiting_callers_are_woken_by_other_processes(started, path: Path):
             waiting = start(one.receive, "q", wait="20s")
             job = other.enqueue("q")
             [message] = waiting.result()
-            wakes(Signal.of("queue q").channel, lambda: other.cancel_job(job))
+            wakes(Signal.of("queue q", rare=True).channel, lambda: other.cancel_job(job))
             wakes(Signal.of("value k").channel, lambda: other.set_value("k", "v"))
             job = other.enqueue("q")
             [message] = other.receive("q")

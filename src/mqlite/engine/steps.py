@@ -193,7 +193,9 @@ class Signal(_Effect, frozen=True):
     """Something has happened that may be waited for: whoever waits on this channel looks again."""
 
     FIRST: ClassVar[int] = 2**32
-    FIRST_RARE: ClassVar[int] = 2**33
+    RARE: ClassVar[int] = 2**20
+    FIRST_RARE: ClassVar[int] = 2 * FIRST - RARE
+    """The top of the 32 bits in which libSQL records a signal."""
 
     channel: int
 
@@ -202,7 +204,8 @@ class Signal(_Effect, frozen=True):
         """The signal for a name. Channels share the waiters of queues, with numbers above any queue
         id. A hash collision only causes a spurious wake-up. `rare` signals have numbers of their own,
         so a store can spare their waiters the frequent ones."""
-        return cls((cls.FIRST_RARE if rare else cls.FIRST) + crc32(name.encode()))
+        number = crc32(name.encode())
+        return cls(cls.FIRST_RARE + number % cls.RARE if rare else cls.FIRST + number)
 
 
 class Changed(_Effect, frozen=True):
