@@ -233,3 +233,22 @@ def test_a_worker_without_a_free_slot_passes_its_wake_ups_on(queues):
         assert [place.woken for place in others] == [False] * len(queues)
         run.loop.run_due()
         assert [place.woken for place in others] == [True] * len(queues)
+
+
+def test_a_store_that_cannot_listen_is_asked_every_50_ms(monkeypatch):
+    with mqlite.open(":memory:", clock=mqlite.ManualClock()) as mq:
+        mq.create_queue("q")
+        executor, pool, waiters = Executor(mq.clock), PoolSettings(), mq.core.store.waiters
+        group = LaneGroup([QueueLane(read_options("q", {}), pool)], pool, executor)
+        mq.core.store.start()
+        waiters.poll = mq.core.store.catch_up
+        monkeypatch.setattr(waiters, "ready", lambda *_: None)
+        run = Run(mq, [group])
+        run.pause(group, False)
+        while run.loop.run_due():
+            pass
+        mq.send("q", "work")
+        mq.clock.advance(50)
+        while run.loop.run_due():
+            pass
+        assert len(executor.waiting) == 1

@@ -31,11 +31,9 @@ class StoreSubscription:
         self._unused: dict[str, Place] = {}
         self._cancellations: Place | None = None
 
-    def poll(self) -> bool:
-        """Returns whether the store has no thread that listens, so that this must be called regularly."""
-        if (poll := self._store.waiters.poll) is not None:
-            poll()
-        return poll is not None
+    def is_notified(self) -> bool:
+        """False where no thread may listen for other processes, as in a server's master before it forks."""
+        return self._store.waiters.poll is None
 
     def take_woken(self) -> list[str]:
         """The queues that may have got messages. Claim from each, or `pass_on` its wake-up."""

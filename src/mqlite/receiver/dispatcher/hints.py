@@ -116,10 +116,9 @@ class StoreHints(QueueHints):
         self.claims, self._subscription = mq._subscribe(self._timer.wake)
         self._must_read_cancellations = False
 
-    def _take(self, now: int) -> int | None:
-        polls = False
-        with suppress(MqliteError):
-            polls = self._subscription.poll()
+    def _take(self, now: int) -> None:
+        if not self._subscription.is_notified():
+            self._fallback.due(now + _POLL_MS)
         if self._stopped:
             self._subscription.leave_queues()
         elif woken := self._subscription.take_woken():
@@ -134,7 +133,6 @@ class StoreHints(QueueHints):
                         self._read_cancellations(self._mq, 0)
                         self._cancel(held)
                     self._must_read_cancellations = False
-        return now + _POLL_MS if polls else None
 
     def _check(self, queues: Collection[str], few: int = _FEW) -> None:
         if len(queues) > few:
@@ -152,7 +150,7 @@ class StoreHints(QueueHints):
             self._check([*self._missing], few=0)
 
     def _check_all(self, now: int) -> int:
-        """In case a wake-up was lost."""
+        """In case a wake-up was lost, or there are none."""
         self._must_read_cancellations = True
         self._timer.wake()
         if not self._stopped:
