@@ -117,7 +117,7 @@ def get_job(job_id: str, *, alone: bool = False) -> Steps[Job]:
 
 @operation(settles=True)
 def cancel_job(job_id: str, reason: str) -> Steps[Job]:
-    """End a job, whoever works on it; one that has ended stays as it is, but no retry restores it
+    """End a job, even a running one; a job that has ended stays as it is, but no retry restores it
     any more. Raises InvalidArgument, NotFound."""
     check_name(job_id, "id")
     unfinished = yield Statement(SELECT_UNFINISHED, (job_id,))

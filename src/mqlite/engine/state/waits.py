@@ -7,7 +7,7 @@ states.
 Children are dependencies of their parent at negative places, which keeps them, in every release, for
 as long as the parent can run. The parent's `waiting_for` stays 0, so they cannot cancel it.
 
-Whoever parks or wakes a job first locks its message, and only then checks the wait. So one of them
+An operation that parks or wakes a job locks its message, and only then checks the wait. So one of them
 always sees the other's change.
 """
 
