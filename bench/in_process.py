@@ -28,9 +28,10 @@ from mqlite.engine.messages.receive import CLAIM, CLAIM_ONE
 from mqlite.engine.messages.send import INTO_MESSAGES, OUTSIDE_LINES
 from mqlite.engine.messages.settle import COMPLETE
 from mqlite.engine.state.receipts import INSERT_RECEIPT
-from mqlite.model import RESPONSE_BODY_BYTES, OutMessage
 from mqlite.stores.sqlite.connection import LOG_LIMIT_BYTES
 from mqlite.stores.sqlite.maintenance.checkpoints import CHECKPOINT_BYTES
+from mqlite.types.limits import RESPONSE_BODY_BYTES
+from mqlite.types.messages import OutMessage
 
 BODY = b"x" * 256
 INSERT_ONE = INTO_MESSAGES.text + OUTSIDE_LINES

@@ -31,8 +31,9 @@ from mqlite.engine.admin import topics
 from mqlite.engine.messages import deliveries, receive
 from mqlite.engine.messages.deliveries import Item
 from mqlite.engine.state import finished, removal
-from mqlite.model import RESPONSE_BODY_BYTES, MessageData, Publication
 from mqlite.requests.publishing import Publish
+from mqlite.types.limits import RESPONSE_BODY_BYTES
+from mqlite.types.messages import MessageData, Publication
 from mqlite.wire.blockqueue.inputs import SubscriberOptions
 
 BATCH: Final = 100

@@ -9,15 +9,6 @@ TYPE_CHECKING = False  # importing `typing` would slow down short commands
 # Each public name is listed twice. The imports are for type checkers and for tools that bundle
 # programs. At run time the table loads a name on first use, so `mqlite version` loads no engine.
 if TYPE_CHECKING:
-    from .activity import (
-        AttemptReport as AttemptReport,
-        BulkProgress as BulkProgress,
-        FailureGroup as FailureGroup,
-        JobAttempt as JobAttempt,
-        RunningJob as RunningJob,
-        TaskStats as TaskStats,
-        WorkerInfo as WorkerInfo,
-    )
     from .api.messages import AsyncMessage as AsyncMessage, Message as Message
     from .broker.serve import asgi as asgi
     from .client.asynchronous import AsyncClient as AsyncClient, connect_async as connect_async
@@ -71,33 +62,6 @@ if TYPE_CHECKING:
         WorkerCrashed as WorkerCrashed,
         WrongProcess as WrongProcess,
     )
-    from .job_steps import JobStep as JobStep
-    from .jobs import Job as Job, JobPage as JobPage, Limit as Limit, OutJob as OutJob
-    from .keys import (
-        AccessKey as AccessKey,
-        CreatedKey as CreatedKey,
-        KeyPage as KeyPage,
-        generate_key_id as generate_key_id,
-    )
-    from .model import (
-        DeliveryStatus as DeliveryStatus,
-        Failure as Failure,
-        FilterTest as FilterTest,
-        MessageData as MessageData,
-        MessageStatus as MessageStatus,
-        MoveResult as MoveResult,
-        OutMessage as OutMessage,
-        Publication as Publication,
-        Published as Published,
-        QueueConfig as QueueConfig,
-        QueueInfo as QueueInfo,
-        QueueStats as QueueStats,
-        RenewResult as RenewResult,
-        SettleResult as SettleResult,
-        StoreStatus as StoreStatus,
-        SubscriptionInfo as SubscriptionInfo,
-        TopicInfo as TopicInfo,
-    )
     from .observation.schema import Observation as Observation
     from .queue import MQ as MQ, AsyncMQ as AsyncMQ
     from .receiver.claims import AsyncDelivery as AsyncDelivery, Delivery as Delivery
@@ -116,14 +80,53 @@ if TYPE_CHECKING:
     from .requests.jobs import chain as chain, job as job, limit as limit
     from .requests.publishing import publication as publication
     from .requests.sending import message as message
-    from .schedules import Schedule as Schedule, ScheduleRun as ScheduleRun
     from .tasks.app import App as App
     from .tasks.context import TaskContext as TaskContext, current_task as current_task
     from .tasks.task import Task as Task, TaskJob as TaskJob
-    from .values import StoredValue as StoredValue
+    from .types.activity import (
+        AttemptReport as AttemptReport,
+        BulkProgress as BulkProgress,
+        FailureGroup as FailureGroup,
+        JobAttempt as JobAttempt,
+        RunningJob as RunningJob,
+        TaskStats as TaskStats,
+        WorkerInfo as WorkerInfo,
+    )
+    from .types.job_steps import JobStep as JobStep
+    from .types.jobs import Job as Job, JobPage as JobPage, Limit as Limit, OutJob as OutJob
+    from .types.keys import (
+        AccessKey as AccessKey,
+        CreatedKey as CreatedKey,
+        KeyPage as KeyPage,
+        generate_key_id as generate_key_id,
+    )
+    from .types.messages import (
+        DeliveryStatus as DeliveryStatus,
+        Failure as Failure,
+        MessageData as MessageData,
+        MessageStatus as MessageStatus,
+        MoveResult as MoveResult,
+        OutMessage as OutMessage,
+        PeekedMessage as PeekedMessage,
+        Publication as Publication,
+        Published as Published,
+        RenewResult as RenewResult,
+        SettleResult as SettleResult,
+    )
+    from .types.queues import (
+        FilterTest as FilterTest,
+        QueueConfig as QueueConfig,
+        QueueInfo as QueueInfo,
+        QueueStats as QueueStats,
+        StoreStatus as StoreStatus,
+        SubscriptionInfo as SubscriptionInfo,
+        TopicInfo as TopicInfo,
+    )
+    from .types.schedules import Schedule as Schedule, ScheduleRun as ScheduleRun
+    from .types.values import StoredValue as StoredValue
 else:
     _NAMES = {
-        "activity": """
+        "types.activity": """
             JobAttempt AttemptReport BulkProgress FailureGroup RunningJob TaskStats WorkerInfo
         """,
         "api.messages": "AsyncMessage Message",
@@ -143,13 +146,15 @@ else:
             TransactionConflict TransactionNotWritable Unauthenticated Unavailable Unsupported
             VersionConflict WorkerCrashed WrongProcess
         """,
-        "job_steps": "JobStep",
-        "jobs": "Job JobPage Limit OutJob",
-        "keys": "AccessKey CreatedKey KeyPage generate_key_id",
-        "model": """
-            DeliveryStatus Failure FilterTest MessageData MessageStatus MoveResult OutMessage
-            Publication Published QueueConfig QueueInfo QueueStats RenewResult SettleResult
-            StoreStatus SubscriptionInfo TopicInfo
+        "types.job_steps": "JobStep",
+        "types.jobs": "Job JobPage Limit OutJob",
+        "types.keys": "AccessKey CreatedKey KeyPage generate_key_id",
+        "types.messages": """
+            DeliveryStatus Failure MessageData MessageStatus MoveResult OutMessage PeekedMessage
+            Publication Published RenewResult SettleResult
+        """,
+        "types.queues": """
+            FilterTest QueueConfig QueueInfo QueueStats StoreStatus SubscriptionInfo TopicInfo
         """,
         "observation.schema": "Observation",
         "queue": "MQ AsyncMQ",
@@ -162,16 +167,20 @@ else:
         "requests.jobs": "chain job limit",
         "requests.publishing": "publication",
         "requests.sending": "message",
-        "schedules": "Schedule ScheduleRun",
+        "types.schedules": "Schedule ScheduleRun",
         "tasks.app": "App",
         "tasks.context": "TaskContext current_task",
         "tasks.task": "Task TaskJob",
-        "values": "StoredValue",
+        "types.values": "StoredValue",
     }
     _MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}
     __all__ = sorted(_MODULES)
+    # Programs can reach these released modules as attributes, but mqlite no longer imports them.
+    _MOVED = ("activity", "jobs", "keys", "model", "schedules", "values")
 
     def __getattr__(name: str) -> object:
+        if name in _MOVED:
+            return _import_module(f".{name}", __name__)
         if name not in _MODULES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         value = globals()[name] = getattr(_import_module(f".{_MODULES[name]}", __name__), name)

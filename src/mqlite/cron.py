@@ -22,10 +22,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from mqlite.durations import from_epoch_ms, to_ms
+from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.lazy_imports import calendar, zoneinfo
 from mqlite.runtime.text_input import unwrapped
+from mqlite.types.times import from_epoch_ms
 
 _LONGEST: Final = 1000
 _HORIZON_YEARS: Final = 5

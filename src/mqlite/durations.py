@@ -13,16 +13,13 @@ from functools import lru_cache
 from typing import Final
 
 from mqlite.errors import InvalidArgument
-from mqlite.integers import MAX_INT64
-
-Duration = timedelta | str | int | float
-When = datetime | Duration
+from mqlite.types.integers import MAX_INT64
+from mqlite.types.times import EPOCH, Duration, When
 
 MAX_MS: Final = MAX_INT64
 
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_FIRST_MS: Final = (datetime.min.replace(tzinfo=UTC) - _EPOCH) // timedelta(milliseconds=1)
-_LAST_MS: Final = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // timedelta(milliseconds=1)
+_FIRST_MS: Final = (datetime.min.replace(tzinfo=UTC) - EPOCH) // timedelta(milliseconds=1)
+_LAST_MS: Final = (datetime.max.replace(tzinfo=UTC) - EPOCH) // timedelta(milliseconds=1)
 _RFC3339: Final = re.compile(
     r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d([.]\d{1,99})?(Z|[+-]\d\d:\d\d)", re.ASCII
 )
@@ -167,19 +164,11 @@ def to_epoch_ms(value: When, field: str, now: int) -> int:
     if isinstance(value, datetime):
         if value.tzinfo is None:
             raise InvalidArgument(f"{field} must carry a time zone, got the naive {value!r}")
-        return (value - _EPOCH) // timedelta(milliseconds=1)
+        return (value - EPOCH) // timedelta(milliseconds=1)
     until = now + _whole_ms(value, field, _WHEN)
     if until > MAX_MS:
         raise InvalidArgument(f"{field} is too far ahead: {value!r}")
     return until
-
-
-def from_epoch_ms(ms: int) -> datetime:
-    """The time in UTC; the last one that a datetime can say stands for all after it."""
-    try:
-        return _EPOCH + timedelta(milliseconds=ms)
-    except OverflowError:
-        return datetime.max.replace(tzinfo=UTC)
 
 
 @lru_cache(maxsize=1024)
@@ -193,7 +182,7 @@ def rfc3339(ms: int) -> str:
 
 @lru_cache(maxsize=1024)
 def _second(seconds: int) -> str:
-    return (_EPOCH + timedelta(seconds=seconds)).strftime("%Y-%m-%dT%H:%M:%S").zfill(19)
+    return (EPOCH + timedelta(seconds=seconds)).strftime("%Y-%m-%dT%H:%M:%S").zfill(19)
 
 
 def read_rfc3339(text: str) -> datetime | None:

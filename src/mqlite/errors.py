@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, ClassVar
 
 if TYPE_CHECKING:
-    from mqlite.jobs import Job
+    from mqlite.types.jobs import Job
 
 
 class MqliteError(Exception):

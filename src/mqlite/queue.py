@@ -25,9 +25,9 @@ from mqlite.api.operations import (
     BaseHandle,
     BaseMQ,
 )
-from mqlite.durations import Duration
-from mqlite.model import Body, SendFields
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.types.messages import Body, SendFields
+from mqlite.types.times import Duration
 
 if TYPE_CHECKING:
     from mqlite.receiver.claims import AsyncDelivery, Delivery

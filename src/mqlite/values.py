@@ -1,28 +1,3 @@
-"""Values that programs store under keys, next to their queues: results, progress, checkpoints."""
+"""A released import path. The definitions are in `mqlite.types`."""
 
-from __future__ import annotations
-
-from typing import Final
-
-import msgspec
-
-MAX_KEYS: Final = 1000
-"""In one read or deletion."""
-PAGE_ITEMS: Final = 1000
-PAGE_BYTES: Final = 2 * 1024 * 1024
-"""A response ends with the value or item that reaches this size."""
-
-
-class StoredValue(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What is stored under a key. `version` grows with each write. `item_count` is the length of
-    the key's list. `expires_at_ms` is 0 if it never expires."""
-
-    key: str
-    version: int
-    data: bytes = b""
-    item_count: int = 0
-    expires_at_ms: int = 0
-
-    def __repr__(self) -> str:
-        """Never the data."""
-        return f"<StoredValue {self.key!r} version={self.version} data={len(self.data)} bytes>"
+from mqlite.types.values import *  # noqa: F403

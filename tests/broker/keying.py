@@ -9,7 +9,7 @@ import mqlite
 from broker.support import TOKEN, Api
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
-from mqlite.keys import CreatedKey, Permission, generate_token
+from mqlite.types.keys import CreatedKey, Permission, generate_token
 
 MONITOR: Final = "mqk_monitor"
 QUEUE: Final = "/mqlite.v1.QueueService/"

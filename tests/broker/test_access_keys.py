@@ -21,7 +21,7 @@ from mqlite.broker.serve import asgi, serving
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
 from mqlite.errors import InvalidArgument, Unavailable
-from mqlite.keys import generate_token
+from mqlite.types.keys import generate_token
 from patience import PATIENCE_S, eventually
 
 

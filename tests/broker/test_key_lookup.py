@@ -21,7 +21,7 @@ from mqlite.broker.serve import serving
 from mqlite.embedded import Embedded
 from mqlite.engine.admin import keys
 from mqlite.errors import Unauthenticated, Unavailable
-from mqlite.keys import generate_token
+from mqlite.types.keys import generate_token
 from patience import PATIENCE_S
 
 

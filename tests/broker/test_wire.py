@@ -9,11 +9,12 @@ import msgspec
 import pytest
 
 from mqlite.errors import InvalidArgument, MqliteError
-from mqlite.model import MoveResult, OutMessage, QueueConfig, QueueInfo
 from mqlite.requests.base import Request
 from mqlite.requests.queues import CreateQueue
 from mqlite.requests.receiving import Receive
 from mqlite.requests.sending import Send
+from mqlite.types.messages import MoveResult, OutMessage
+from mqlite.types.queues import QueueConfig, QueueInfo
 from mqlite.wire import responses
 from mqlite.wire.codec import decode, encode
 from mqlite.wire.contract import BY_REQUEST

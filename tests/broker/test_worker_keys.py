@@ -13,9 +13,9 @@ import postgres
 from broker.keying import create
 from broker.support import TOKEN, TOKENS
 from mqlite import PermissionDenied
-from mqlite.activity import TaskSample, WorkerReport
 from mqlite.receiver.dispatcher import heartbeats
 from mqlite.requests.activity import Heartbeat
+from mqlite.types.activity import TaskSample, WorkerReport
 from patience import eventually, start
 
 

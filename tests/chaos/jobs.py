@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 import mqlite
-from mqlite.jobs import OutJob
+from mqlite.types.jobs import OutJob
 
 QUEUE: Final = "raced"
 CONCURRENCY: Final = 2

@@ -15,8 +15,8 @@ import mqlite
 from broker.support import Api
 from cli.conftest import Run
 from mqlite import AttemptReport
-from mqlite.activity import WorkerReport
 from mqlite.requests.activity import Heartbeat
+from mqlite.types.activity import WorkerReport
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import pytest
 import mqlite
 from client import stub
 from mqlite.cli.deadletters import CHUNK, in_chunks
-from mqlite.model import MoveResult
+from mqlite.types.messages import MoveResult
 
 from .conftest import Run
 

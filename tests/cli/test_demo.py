@@ -10,7 +10,7 @@ import mqlite
 from cli.conftest import Run
 from mqlite.broker.serve import serving
 from mqlite.clock import SystemClock
-from mqlite.jobs import JOB_STATES
+from mqlite.types.jobs import JOB_STATES
 
 
 def test_a_database_with_a_past(ok: Callable[..., str], cli: Run, database: Path) -> None:

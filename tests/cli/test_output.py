@@ -11,7 +11,7 @@ import pytest
 from mqlite.cli import streams
 from mqlite.cli.deadletters import in_chunks
 from mqlite.cli.output import Output, quoted, shown
-from mqlite.model import MoveResult
+from mqlite.types.messages import MoveResult
 
 
 class Terminal(io.StringIO):

@@ -9,10 +9,10 @@ import mqlite
 from console.conftest import MONITOR
 from console.tab import Tab
 from mqlite import AttemptReport, RunningJob
-from mqlite.activity import TaskSample, TimeHistogram, WorkerReport
 from mqlite.embedded import Embedded
 from mqlite.engine.activity import bulk_actions
 from mqlite.requests.activity import Heartbeat
+from mqlite.types.activity import TaskSample, TimeHistogram, WorkerReport
 
 HOSTILE = "<img src=x onerror=alert(1)>"
 TRACEBACK = f'Traceback (most recent call last):\n  File "{HOSTILE}", line 3, in address_of'

@@ -18,7 +18,7 @@ from broker.support import Api
 from console.tab import Tab
 from mqlite.broker.serve import serving
 from mqlite.embedded import Embedded
-from mqlite.model import MessageData
+from mqlite.types.messages import MessageData
 
 MESSAGE = {
     "body": "aXQncyAkSE9NRQ==",

@@ -13,7 +13,7 @@ from console.conftest import ADMINISTRATOR, MONITOR
 from console.tab import Tab
 from mqlite.broker.serve import asgi, serving
 from mqlite.embedded import Embedded
-from mqlite.keys import generate_key_id
+from mqlite.types.keys import generate_key_id
 
 
 def test_a_token_is_asked_for_and_forgotten(guarded: Tab) -> None:

@@ -9,7 +9,7 @@ from console.tab import Tab
 from mqlite.broker.serve import serving
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
-from mqlite.model import OutMessage
+from mqlite.types.messages import OutMessage
 
 
 def test_it_tells_what_is_stuck_and_why(tab: Tab, mq: Embedded) -> None:

@@ -7,7 +7,7 @@ from playwright.sync_api import expect
 from console.tab import Tab
 from mqlite.embedded import Embedded
 from mqlite.requests.schedules import CreateSchedule
-from mqlite.schedules import RunJob, ScheduleConfig
+from mqlite.types.schedules import RunJob, ScheduleConfig
 
 
 def test_a_schedule_is_tried_made_and_run(tab: Tab, mq: Embedded) -> None:

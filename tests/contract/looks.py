@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from mqlite.api.messages import Message
-from mqlite.jobs import Job
-from mqlite.model import MessageData, QueueInfo
 from mqlite.queue import MQ
+from mqlite.types.jobs import Job
+from mqlite.types.messages import MessageData
+from mqlite.types.queues import QueueInfo
 
 SECOND = 1000
 MINUTE = 60 * SECOND

@@ -9,8 +9,8 @@ import pytest
 import mqlite
 from contract.ways import World
 from mqlite import MQ, AttemptReport, InvalidArgument, ManualClock, NotFound, RunningJob
-from mqlite.activity import BOUNDS_MS, TaskSample, TimeHistogram, WorkerReport
 from mqlite.requests.activity import Heartbeat
+from mqlite.types.activity import BOUNDS_MS, TaskSample, TimeHistogram, WorkerReport
 
 TRACEBACK = 'Traceback (most recent call last):\n  File "shop.py", line 3\nKeyError: «é»'
 

@@ -10,8 +10,8 @@ import mqlite
 from contract.looks import HOUR, NOBODY, SECOND, counts, one, peeked, seqs
 from contract.ways import World
 from mqlite.api.messages import Message
-from mqlite.model import SettleResult
 from mqlite.queue import MQ
+from mqlite.types.messages import SettleResult
 
 MIB = 1024 * 1024
 IN_ONE_ANSWER = pytest.mark.without("libsql", "a libSQL server answers 10 MB at most")

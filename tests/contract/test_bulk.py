@@ -11,6 +11,7 @@ from mqlite import MQ, AttemptReport, InvalidArgument, ManualClock, NotFound
 from mqlite.engine.activity import bulk_actions, failure_groups
 from mqlite.engine.jobs import job_search
 from mqlite.requests.bulk import BulkStep
+from mqlite.types.jobs import JOB_STATES
 
 
 @pytest.fixture
@@ -138,7 +139,7 @@ def test_delete_takes_messages_with_their_jobs(mq: MQ, failing):
     assert mq.stats("mail").dead_lettered == 3
 
 
-@pytest.mark.parametrize("state", ["", *mqlite.jobs.JOB_STATES])
+@pytest.mark.parametrize("state", ["", *JOB_STATES])
 def test_an_action_applies_to_the_jobs_that_are_listed(mq: MQ, state: str, small_steps):
     mq.create_queue("q")
     for task in ("a", "b"):

@@ -9,8 +9,8 @@ import pytest
 from contract.looks import one
 from mqlite import chain, job
 from mqlite.engine.jobs import job_arguments
-from mqlite.jobs import MAX_ARGUMENT_BYTES
 from mqlite.queue import MQ
+from mqlite.types.jobs import MAX_ARGUMENT_BYTES
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,8 @@ import mqlite
 from mqlite.engine import sizes
 from mqlite.engine.admin import topics
 from mqlite.engine.messages import browse, receive, send
-from mqlite.model import MAX_PROPERTIES, MAX_PROPERTIES_BYTES, MAX_TEXT_BYTES, MESSAGE_TEXTS
+from mqlite.types.limits import MAX_PROPERTIES, MAX_PROPERTIES_BYTES, MAX_TEXT_BYTES
+from mqlite.types.messages import MESSAGE_TEXTS
 
 PAGE_BYTES = 10_000
 WIDE = "€" * 1000  # three bytes a character: four fill a page

@@ -9,8 +9,8 @@ from contract.looks import HOUR, SECOND, bodies, counts, one, peeked, seqs
 from contract.ways import World
 from mqlite import OutMessage
 from mqlite.engine.messages import browse
-from mqlite.model import Hold
 from mqlite.queue import MQ
+from mqlite.types.messages import Hold
 
 
 def test_peek_shows_every_state_in_order_without_locking_or_tokens(world: World) -> None:

@@ -13,7 +13,7 @@ from mqlite.durations import rfc3339
 from mqlite.engine.ids import message_id_of
 from mqlite.queue import MQ
 from mqlite.requests.schedules import CreateSchedule
-from mqlite.schedules import RunJob, ScheduleConfig
+from mqlite.types.schedules import RunJob, ScheduleConfig
 
 EVERY_MINUTE = "* * * * *"
 HOURLY = "0 * * * *"

@@ -15,8 +15,8 @@ import mqlite
 from contract.looks import SECOND, bodies, counts, one, peeked, seqs
 from contract.ways import World
 from mqlite import OutMessage
-from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.queue import MQ
+from mqlite.types.limits import MAX_MESSAGE_BYTES
 
 FIELDS = {
     "message_id": "id-1",

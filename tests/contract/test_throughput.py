@@ -10,8 +10,8 @@ import pytest
 import mqlite
 from contract.looks import MINUTE, SECOND, one
 from contract.ways import World
-from mqlite.activity import TaskSample, WorkerReport
 from mqlite.requests.activity import Heartbeat
+from mqlite.types.activity import TaskSample, WorkerReport
 
 HOUR = 60 * MINUTE
 

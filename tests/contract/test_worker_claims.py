@@ -10,7 +10,7 @@ from mqlite.requests.receiving import Receive, WaitForMessages
 from patience import PATIENCE_S, start
 
 
-def claim(world: World, most: int = 1, **fields: object) -> list[mqlite.model.MessageData]:
+def claim(world: World, most: int = 1, **fields: object) -> list[mqlite.MessageData]:
     return world.mq.do(Receive(queue="q", max_messages=most, **fields)).messages
 
 

@@ -29,10 +29,10 @@ from mqlite.api.messages import AsyncMessage, Message
 from mqlite.clock import ManualClock
 from mqlite.embedded.core import Core
 from mqlite.engine import doctor
-from mqlite.model import RenewResult
 from mqlite.queue import MQ
 from mqlite.stores.name_cache import NoNames
 from mqlite.stores.sqlite.runner import SqliteRunner
+from mqlite.types.messages import RenewResult
 from patience import PATIENCE_S, eventually, start
 
 T = TypeVar("T")

@@ -9,10 +9,10 @@ import shlex
 import pytest
 
 import mqlite
-from mqlite.activity import WorkerReport
 from mqlite.broker.rest import contract as rest
 from mqlite.cli import GROUPS, main
 from mqlite.requests.activity import Heartbeat
+from mqlite.types.activity import WorkerReport
 from mqlite.wire.contract import TABLE
 
 from . import pages

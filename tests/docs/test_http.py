@@ -7,11 +7,11 @@ import re
 import pytest
 
 from mqlite import errors
-from mqlite.jobs import Job, Limit, OutJob
-from mqlite.keys import AccessKey
-from mqlite.model import PeekedMessage
 from mqlite.requests.settings import ConfigFields
 from mqlite.requests.settling import Abandon, Reject, Settlement
+from mqlite.types.jobs import Job, Limit, OutJob
+from mqlite.types.keys import AccessKey
+from mqlite.types.messages import PeekedMessage
 from mqlite.wire.contract import BY_PATH
 
 from . import pages

@@ -10,7 +10,8 @@ import mqlite
 from mqlite import errors
 from mqlite.embedded import Embedded
 from mqlite.embedded.core import OpenOptions
-from mqlite.model import PeekedMessage, QueueSettings
+from mqlite.types.messages import PeekedMessage
+from mqlite.types.queues import QueueSettings
 
 from . import pages
 

@@ -13,7 +13,7 @@ import psycopg
 import pytest
 
 import mqlite
-from mqlite.model import MessageData
+from mqlite.types.messages import MessageData
 from patience import eventually, start
 
 from . import servers

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from mqlite import AttemptReport
-from mqlite.activity import WorkerReport
 from mqlite.embedded import Embedded
 from mqlite.requests.activity import Heartbeat
+from mqlite.types.activity import WorkerReport
 
 from .support import Agent
 

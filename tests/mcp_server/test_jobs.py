@@ -5,10 +5,10 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 
 import mqlite
-from mqlite.activity import AttemptReport
 from mqlite.embedded import Embedded
 from mqlite.requests.resumable import Gather
 from mqlite.requests.settling import Release
+from mqlite.types.activity import AttemptReport
 
 from .support import Agent
 

@@ -9,9 +9,9 @@ from mcp.types import Tool
 
 import mqlite
 from docs import pages
-from mqlite.jobs import JOB_STATES
 from mqlite.mcp.server import server
 from mqlite.mcp.tools import INSTRUCTIONS, TOOLS
+from mqlite.types.jobs import JOB_STATES
 
 from .support import Agent
 

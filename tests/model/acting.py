@@ -8,7 +8,7 @@ from hypothesis.stateful import RuleBasedStateMachine
 
 import mqlite
 from mqlite.engine.messages.receive import ClaimedMessages
-from mqlite.model import Lease
+from mqlite.types.messages import Lease
 
 from .beside import Beside
 

@@ -17,7 +17,7 @@ from mqlite.clock import ManualClock
 from mqlite.engine import doctor
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Statement, Steps, operation
-from mqlite.model import MessageData
+from mqlite.types.messages import MessageData
 
 from . import naming, sweeping
 from .claiming import ready

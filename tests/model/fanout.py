@@ -8,7 +8,8 @@ import msgspec
 
 from mqlite.engine.admin import topics
 from mqlite.engine.messages import deliveries, delivery_status, publishing as engine
-from mqlite.model import Publication, QueueConfig
+from mqlite.types.messages import Publication
+from mqlite.types.queues import QueueConfig
 
 from . import naming, publishing
 from .acting import Acting

@@ -17,7 +17,7 @@ import pytest
 
 import mqlite
 from mqlite.clock import ManualClock
-from mqlite.jobs import Limit, OutJob
+from mqlite.types.jobs import Limit, OutJob
 
 LEASE_MS: Final = 10_000
 ATTEMPTS: Final = 3

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from mqlite.model import Hold
+from mqlite.types.messages import Hold
 
 from .world import EXTENSIONS, LIVE, SETTINGS, STATES, Queue, Refused, Row, Topic, World
 

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 import mqlite
-from mqlite.model import Lease
+from mqlite.types.messages import Lease
 
 from . import settling
 from .acting import Acting, Call

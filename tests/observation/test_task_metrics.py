@@ -6,9 +6,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import mqlite
 from broker.support import Api
-from mqlite.activity import BOUNDS_MS, TaskSample, TimeHistogram, WorkerReport
 from mqlite.broker.serve import serving
 from mqlite.requests.activity import Heartbeat
+from mqlite.types.activity import BOUNDS_MS, TaskSample, TimeHistogram, WorkerReport
 
 FAMILIES = {
     "mqlite_task_jobs": {"queue", "task", "state"},

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 import mqlite
 from mqlite import OutMessage
 from mqlite.clock import ManualClock
-from mqlite.model import STATES
+from mqlite.types.messages import STATES
 from observation.looks import events, gauges
 
 SECOND = 1000

@@ -9,11 +9,11 @@ from typing import Final, NamedTuple
 from prometheus_client.parser import text_string_to_metric_families
 
 from mqlite import errors
-from mqlite.activity import TaskSample
 from mqlite.broker import task_metrics
 from mqlite.broker.metrics import exposition
-from mqlite.model import STATES
 from mqlite.observation import schema, vocabulary
+from mqlite.types.activity import TaskSample
+from mqlite.types.messages import STATES
 
 _SELECTOR: Final = re.compile(r"\b((?:mqlite_\w+)|up|ALERTS)\b(?:\{([^}]*)\})?")
 _MATCHER: Final = re.compile(r'(\w+)\s*(?:=~|!~|!=|=)\s*"([^"]*)"')

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 import mqlite
-from mqlite.model import MessageData
+from mqlite.types.messages import MessageData
 from patience import PATIENCE_S
 
 OWNER = Path(__file__).with_name("owner.py")

@@ -13,10 +13,11 @@ from mqlite.clock import ManualClock
 from mqlite.engine.admin import queues, topics
 from mqlite.engine.messages import receive, send
 from mqlite.engine.steps import Operation
-from mqlite.model import OutMessage, QueueConfig
 from mqlite.stores.name_cache import NameCache
 from mqlite.stores.sqlite.file.migration_ledger import BOOKS
 from mqlite.stores.sqlite.runner import SqliteRunner
+from mqlite.types.messages import OutMessage
+from mqlite.types.queues import QueueConfig
 
 from .statements import schema
 

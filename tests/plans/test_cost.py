@@ -34,7 +34,7 @@ from mqlite.engine.messages.browse import Wanted
 from mqlite.engine.schedules import runs
 from mqlite.engine.state import delayed, finished, lease_expiry, ttl_expiry
 from mqlite.engine.steps import Operation
-from mqlite.model import OutMessage, Publication
+from mqlite.types.messages import OutMessage, Publication
 
 from .ballast import MAX_BYTES, NOW, Database
 

@@ -15,13 +15,14 @@ from mqlite.engine.jobs import job_search
 from mqlite.engine.messages import browse
 from mqlite.requests import reports
 from mqlite.stores.sqlite.runner import SqliteRunner
+from mqlite.types.jobs import JOB_STATES
 from patience import eventually
 
 SIZES = (2_500, 25_000)
 PAGES: dict[str, Callable[[mqlite.Embedded], Any]] = {
     **{
         f"{state} jobs of {queue or 'all'}": lambda mq, s=state, q=queue: mq.find_jobs(q, state=s)
-        for state in mqlite.jobs.JOB_STATES
+        for state in JOB_STATES
         for queue in ("", "rare")
     },
     "all running jobs": lambda mq: mq.list_jobs(state="running"),

@@ -23,10 +23,10 @@ from mqlite.engine.messages import (
 )
 from mqlite.engine.state import lease_expiry
 from mqlite.engine.steps import Insert, Last, Many, Operation, Recorded, Statement, Steps
-from mqlite.model import OutMessage
 from mqlite.stores.name_cache import NameCache
 from mqlite.stores.sqlite.file.migration_ledger import BOOKS
 from mqlite.stores.sqlite.runner import SqliteRunner
+from mqlite.types.messages import OutMessage
 
 from .ballast import FAR, MAX_BYTES, NOW, Database
 from .statements import schema

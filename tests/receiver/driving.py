@@ -12,8 +12,8 @@ from typing import Any
 
 from contract.ways import Blocking, World
 from mqlite.api.messages import BaseMessage
-from mqlite.model import MessageData
 from mqlite.receiver.reports import Counts
+from mqlite.types.messages import MessageData
 from patience import PATIENCE_S, eventually, start
 
 Handle = Callable[..., Awaitable[Any]]

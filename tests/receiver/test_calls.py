@@ -12,11 +12,11 @@ import pytest
 import mqlite
 from contract.ways import World, together
 from mqlite import CallFailed
-from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.receiver.replies import PREFIX
 from mqlite.requests import hooks
 from mqlite.requests.receiving import Peek
 from mqlite.testing import drain
+from mqlite.types.limits import MAX_MESSAGE_BYTES
 from patience import PATIENCE_S, eventually, start
 from receiver.driving import Driven, Gate, call
 

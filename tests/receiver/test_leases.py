@@ -11,8 +11,8 @@ import pytest
 import insight
 from contract.ways import World
 from mqlite import Closed, LockLost, NotFound, Reject, Unavailable
-from mqlite.model import RenewResult
 from mqlite.receiver.dispatcher import run_loop
+from mqlite.types.messages import RenewResult
 from patience import PATIENCE_S, eventually, start
 from receiver.driving import Driven, Gate, call, only
 

@@ -18,7 +18,6 @@ import pytest
 import mqlite
 import postgres
 from forking import forks
-from mqlite.activity import TaskSample, WorkerReport
 from mqlite.clock import ManualClock
 from mqlite.errors import DatabaseLocked, InvalidArgument, MqliteError, SchemaMismatch
 from mqlite.requests.activity import Heartbeat
@@ -28,6 +27,7 @@ from mqlite.stores.factory import examine
 from mqlite.stores.postgres import copying as servers
 from mqlite.stores.postgres.connections import parse_location
 from mqlite.stores.sqlite.file import migration_ledger
+from mqlite.types.activity import TaskSample, WorkerReport
 
 SELECT_TABLES = """
     SELECT name FROM sqlite_master

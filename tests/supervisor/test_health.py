@@ -9,9 +9,9 @@ import time
 import psutil
 import pytest
 
-from mqlite.activity import WorkerReport
 from mqlite.requests.activity import Heartbeat
 from mqlite.supervisor.start_watch import StartWatch
+from mqlite.types.activity import WorkerReport
 from patience import eventually
 from supervisor.conftest import alive
 

@@ -7,9 +7,9 @@ import pytest
 
 import mqlite
 from mqlite import testing
-from mqlite.activity import WorkerReport
 from mqlite.cli import main
 from mqlite.requests.activity import Heartbeat
+from mqlite.types.activity import WorkerReport
 
 
 def test_an_alias_runs_the_jobs_of_the_old_name_and_replaces_its_schedule():

@@ -7,9 +7,9 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import msgspec
 
-from mqlite.model import Lease, MessageData, Received
 from mqlite.requests import jobs, settling
 from mqlite.requests.base import Asked, Asking, AsyncDoer, Doer, described, run, run_async
+from mqlite.types.messages import Lease, MessageData, Received
 
 P = ParamSpec("P")
 T = TypeVar("T")

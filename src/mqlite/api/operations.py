@@ -21,7 +21,6 @@ from weakref import WeakSet
 
 from mqlite.api.messages import AsyncMessage, Message, hand_out
 from mqlite.clock import Clock
-from mqlite.model import Received
 from mqlite.requests import (
     activity,
     bulk,
@@ -41,6 +40,7 @@ from mqlite.requests import (
     values,
 )
 from mqlite.requests.base import Request, awaited, blocking, described
+from mqlite.types.messages import Received
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -41,9 +41,10 @@ from mqlite.broker.routes import (
     HttpRoute,
     ServerCall,
 )
-from mqlite.durations import Duration, to_ms
+from mqlite.durations import to_ms
 from mqlite.errors import Closed, MqliteError, NotFound, PermissionDenied, Unsupported
 from mqlite.runtime.safe_logging import get_logger
+from mqlite.types.times import Duration
 from mqlite.wire.responses import NO_SUCH_PATH
 
 if TYPE_CHECKING:

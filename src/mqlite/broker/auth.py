@@ -15,9 +15,9 @@ from mqlite.broker.crossorigin import Cors, CrossOriginProtection
 from mqlite.engine.admin import keys
 from mqlite.engine.admin.keys import Presented
 from mqlite.errors import InvalidArgument, Unauthenticated
-from mqlite.keys import Permission
 from mqlite.observation.vocabulary import AuthenticationOutcome
 from mqlite.requests.checks import bearer_token
+from mqlite.types.keys import Permission
 from mqlite.wire.contract import Right
 
 if TYPE_CHECKING:

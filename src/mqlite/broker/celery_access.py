@@ -18,13 +18,13 @@ from mqlite.broker.auth import Rights
 from mqlite.embedded.core import Core
 from mqlite.embedded.dispatch import dispatch_async
 from mqlite.errors import PermissionDenied, VersionConflict
-from mqlite.model import OutMessage
 from mqlite.requests.base import Request
 from mqlite.requests.jobs import Enqueue
 from mqlite.requests.resumable import Gather
 from mqlite.requests.sending import Send
 from mqlite.requests.values import AppendItem, DeleteValues, GetValues, SetValue
-from mqlite.values import StoredValue
+from mqlite.types.messages import OutMessage
+from mqlite.types.values import StoredValue
 from mqlite.wire.celery import (
     DIGEST_PREFIX,
     ENVELOPE,

@@ -10,7 +10,6 @@ from collections.abc import Iterable, Iterator
 
 from mqlite.broker import task_metrics
 from mqlite.broker.exposition import counter, gauge, histogram, written
-from mqlite.model import STATES
 from mqlite.observation.schema import (
     CollectionStatus,
     Http,
@@ -22,6 +21,7 @@ from mqlite.observation.schema import (
     Runtime,
     StorageOperation,
 )
+from mqlite.types.messages import STATES
 
 Families = Iterator[list[str]]
 

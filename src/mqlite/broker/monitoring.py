@@ -17,11 +17,11 @@ from mqlite.broker.auth import EXEMPT, MONITOR, CredentialRefused, Rights
 from mqlite.broker.exposition import CONTENT_TYPE
 from mqlite.embedded.dispatch import dispatch_async
 from mqlite.errors import InvalidArgument, MqliteError, PermissionDenied
-from mqlite.model import StoreStatus
 from mqlite.observation.requests import RequestMeter
 from mqlite.observation.schema import Observation
 from mqlite.observation.vocabulary import Access
 from mqlite.requests.reports import Observe, Status
+from mqlite.types.queues import StoreStatus
 from mqlite.wire.responses import BrokerStatus
 
 if TYPE_CHECKING:

@@ -12,7 +12,6 @@ from typing import Any, Final
 
 import msgspec
 
-from mqlite.activity import HeartbeatReply
 from mqlite.broker import celery_access
 from mqlite.broker.asgi import JSON
 from mqlite.broker.requestlog import Notes
@@ -31,8 +30,6 @@ from mqlite.engine.activity import workers
 from mqlite.engine.messages.receive import ClaimedMessages
 from mqlite.engine.messages.send import SequenceNumbers
 from mqlite.errors import Closed, DedupConflict, MqliteError
-from mqlite.jobs import Job
-from mqlite.model import MoveResult
 from mqlite.requests.activity import Heartbeat
 from mqlite.requests.base import Request, WatchRequest
 from mqlite.requests.bulk import BulkStep
@@ -45,6 +42,9 @@ from mqlite.requests.settling import Settlement
 from mqlite.requests.topics import CreateTopic, DeleteTopic, PauseTopic, ResumeTopic
 from mqlite.requests.values import SetValue
 from mqlite.stores.futures import Waiter
+from mqlite.types.activity import HeartbeatReply
+from mqlite.types.jobs import Job
+from mqlite.types.messages import MoveResult
 from mqlite.wire import responses
 from mqlite.wire.codec import decode, encode
 from mqlite.wire.contract import PREFIX, TABLE, Rpc

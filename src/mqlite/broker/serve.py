@@ -28,11 +28,11 @@ from mqlite.broker.app import Broker
 from mqlite.broker.auth import Tokens
 from mqlite.broker.limits import Limits, Timeouts
 from mqlite.broker.monitoring import MetricsSetting
-from mqlite.durations import Duration
 from mqlite.errors import InvalidArgument
 from mqlite.requests.checks import check_known
 from mqlite.runtime.links import install_hint
 from mqlite.runtime.threads import daemon
+from mqlite.types.times import Duration
 
 if TYPE_CHECKING:
     from mqlite.broker.server.lifecycle import BrokerServer

@@ -7,16 +7,23 @@ from collections.abc import Iterator
 from itertools import accumulate
 from typing import Final, NamedTuple, get_args
 
-from mqlite.activity import BOUNDS_MS, OTHER, TaskSample, TimeHistogram, WorkerInfo, WorkerState
 from mqlite.broker.exposition import counter, gauge, histogram
 from mqlite.embedded.core import Core
 from mqlite.engine.activity import task_counts, task_history, workers
 from mqlite.engine.activity.task_history import TaskKey
 from mqlite.engine.schedules import run_counts
 from mqlite.engine.steps import Plan
-from mqlite.jobs import JOB_STATES
 from mqlite.observation.schema import Bucket, Histogram
-from mqlite.schedules import RunStatus
+from mqlite.types.activity import (
+    BOUNDS_MS,
+    OTHER,
+    TaskSample,
+    TimeHistogram,
+    WorkerInfo,
+    WorkerState,
+)
+from mqlite.types.jobs import JOB_STATES
+from mqlite.types.schedules import RunStatus
 
 MAX_LABELED: Final = 100
 """Further tasks are summed up under the labels `(other)`."""

@@ -18,9 +18,9 @@ from msgspec.structs import replace
 from mqlite.cli.files import read_file
 from mqlite.cli.streams import CommandError
 from mqlite.durations import parse_duration
-from mqlite.integers import MAX_INT64
 from mqlite.runtime.links import install_hint
 from mqlite.runtime.text_input import decode_text, unwrapped
+from mqlite.types.integers import MAX_INT64
 
 if TYPE_CHECKING:
     from yaml import Node

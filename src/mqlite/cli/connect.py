@@ -13,12 +13,12 @@ from mqlite.cli.output import Output
 from mqlite.cli.streams import CommandError
 from mqlite.durations import parse_duration
 from mqlite.errors import Unavailable
-from mqlite.jobs import MAX_RESULT_BYTES
-from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.queue import MQ
 from mqlite.requests.checks import bearer_token
 from mqlite.runtime.text_input import unwrapped
 from mqlite.transport.endpoint import holds_token, same_endpoint, without_credentials
+from mqlite.types.jobs import MAX_RESULT_BYTES
+from mqlite.types.limits import MAX_MESSAGE_BYTES
 
 if TYPE_CHECKING:
     from mqlite.embedded import AsyncEmbedded, Embedded

@@ -24,8 +24,8 @@ from mqlite.cli.receive import read_numbers
 from mqlite.cli.streams import CommandError
 from mqlite.durations import parse_duration, rfc3339
 from mqlite.errors import MqliteError, NotFound
-from mqlite.model import Failure, MoveResult
 from mqlite.queue import MQ
+from mqlite.types.messages import Failure, MoveResult
 
 CHUNK: Final = 1000
 _NAMED: Final = 10

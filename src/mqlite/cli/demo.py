@@ -16,8 +16,8 @@ from mqlite.cli.connect import Session, embedded
 from mqlite.cli.streams import CommandError
 from mqlite.clock import ManualClock
 from mqlite.errors import DatabaseLocked
-from mqlite.model import QueueSettings
 from mqlite.queue import MQ
+from mqlite.types.queues import QueueSettings
 
 _HOURS: Final = 6
 _STEP_MS: Final = 5 * 60_000

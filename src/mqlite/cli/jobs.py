@@ -29,9 +29,9 @@ from mqlite.cli.output import named, shown
 from mqlite.cli.streams import CommandError
 from mqlite.cli.times import moment, read_time
 from mqlite.errors import PermissionDenied
-from mqlite.jobs import JOB_STATES, MAX_LIMIT, MAX_LISTED, Job, JobState, Limit
 from mqlite.queue import MQ
 from mqlite.requests.checks import json_or_text
+from mqlite.types.jobs import JOB_STATES, MAX_LIMIT, MAX_LISTED, Job, JobState, Limit
 
 _ID: Final = positional("job_id", "<id>")
 _BOUND: Final = Integer(1, MAX_LIMIT)

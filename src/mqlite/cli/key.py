@@ -14,9 +14,8 @@ from mqlite.cli.connect import Session
 from mqlite.cli.output import Output, shown
 from mqlite.cli.streams import CommandError
 from mqlite.cli.times import read_time
-from mqlite.durations import from_epoch_ms
 from mqlite.errors import MqliteError, OutcomeUnknown
-from mqlite.keys import (
+from mqlite.types.keys import (
     DEFAULT_KEY_PAGE,
     KEY_SORTS,
     MAX_KEY_PAGE,
@@ -26,6 +25,7 @@ from mqlite.keys import (
     Permission,
     generate_key_id,
 )
+from mqlite.types.times import from_epoch_ms
 
 _LAST_MS: Final = 253_402_300_799_999
 """The end of the year 9999, with which dates end."""

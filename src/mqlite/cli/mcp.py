@@ -10,8 +10,8 @@ from mqlite import cli
 from mqlite.cli.command import command, is_located, located
 from mqlite.cli.connect import sendable, variable, visited
 from mqlite.cli.streams import CommandError
-from mqlite.keys import generate_token
 from mqlite.runtime.links import install_hint
+from mqlite.types.keys import generate_token
 
 
 def main() -> int:

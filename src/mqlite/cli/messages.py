@@ -31,18 +31,10 @@ from mqlite.cli.receive import read_numbers
 from mqlite.cli.streams import CommandError
 from mqlite.cli.times import read_time
 from mqlite.durations import parse_duration, rfc3339, to_epoch_ms
-from mqlite.model import (
-    DEFAULT_PEEK,
-    MAX_PEEK,
-    MAX_PRIORITY,
-    MAX_SEND,
-    STATES,
-    MessageFields,
-    OutMessage,
-    PeekedMessage,
-)
 from mqlite.queue import MQ
 from mqlite.runtime.text_input import decode_text, without_bom
+from mqlite.types.limits import DEFAULT_PEEK, MAX_PEEK, MAX_PRIORITY, MAX_SEND
+from mqlite.types.messages import STATES, MessageFields, OutMessage, PeekedMessage
 
 MAX_STDIN_BYTES: Final = 16 * 1024 * 1024
 MAX_BATCH_BYTES: Final = 256 * 1024 * 1024

@@ -10,8 +10,8 @@ from mqlite.cli.command import store_command
 from mqlite.cli.connect import Session
 from mqlite.cli.output import age, shown
 from mqlite.durations import rfc3339
-from mqlite.model import STATES
 from mqlite.observation.schema import Observation, QueueGauges, StorageOperation
+from mqlite.types.messages import STATES
 
 _LONGEST: Final = 5
 """So many queues are named of each kind."""

@@ -10,8 +10,8 @@ import msgspec
 
 from mqlite.cli import streams
 from mqlite.durations import rfc3339
-from mqlite.model import Hold, MessageData, PeekedMessage
 from mqlite.runtime.quoting import in_one_line, quote, safe_json
+from mqlite.types.messages import Hold, MessageData, PeekedMessage
 
 T = TypeVar("T")
 

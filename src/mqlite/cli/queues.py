@@ -28,16 +28,16 @@ from mqlite.cli.output import age, quoted, shown
 from mqlite.cli.streams import refusal
 from mqlite.durations import parse_duration
 from mqlite.errors import PermissionDenied
-from mqlite.model import (
+from mqlite.queue import MQ
+from mqlite.types.messages import OutMessage
+from mqlite.types.queues import (
     EXTENSION_SETTINGS,
     FilterTest,
-    OutMessage,
     QueueConfig,
     QueueKind,
     QueueOverview,
     SubscriptionInfo,
 )
-from mqlite.queue import MQ
 from mqlite.wire.responses import listed
 
 _UNBOUNDED = "-1"

@@ -25,9 +25,9 @@ from mqlite.cli.output import Output, received, received_line
 from mqlite.cli.streams import CommandError
 from mqlite.durations import parse_duration
 from mqlite.errors import Unsupported
-from mqlite.model import MAX_BATCH, MAX_WAIT_MS
 from mqlite.queue import MQ
 from mqlite.requests.checks import json_text
+from mqlite.types.limits import MAX_BATCH, MAX_WAIT_MS
 
 
 @store_command(

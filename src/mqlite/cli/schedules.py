@@ -22,10 +22,10 @@ from mqlite.cli.messages import content_options, read_body, read_fields
 from mqlite.cli.output import named, shown
 from mqlite.cli.times import moment
 from mqlite.errors import MqliteError
-from mqlite.integers import MAX_INT64
 from mqlite.queue import MQ
 from mqlite.requests.schedules import PAGE
-from mqlite.schedules import (
+from mqlite.types.integers import MAX_INT64
+from mqlite.types.schedules import (
     DEFAULT_NEXT_RUNS,
     MAX_NEXT_RUNS,
     MAX_RUNS,

@@ -19,9 +19,9 @@ from mqlite.cli.command import command, flag, is_located, located, option
 from mqlite.cli.settings import CONFIG, read_settings
 from mqlite.cli.streams import CommandError
 from mqlite.errors import InvalidArgument
-from mqlite.keys import generate_token
 from mqlite.requests.checks import bearer_token
 from mqlite.runtime.text_input import unwrapped
+from mqlite.types.keys import generate_token
 
 if TYPE_CHECKING:
     from mqlite.broker.monitoring import MetricsSetting

@@ -9,8 +9,9 @@ from mqlite.cli.connect import Session
 from mqlite.cli.messages import content_options, read_body, read_fields
 from mqlite.cli.output import quoted, shown
 from mqlite.durations import rfc3339
-from mqlite.model import DeliveryStatus, TopicInfo
 from mqlite.queue import MQ
+from mqlite.types.messages import DeliveryStatus
+from mqlite.types.queues import TopicInfo
 
 _TOPIC: Final = positional("topic", "<topic>")
 

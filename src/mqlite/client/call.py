@@ -13,7 +13,6 @@ from typing import Any, Final, Generic, TypeVar, cast
 import msgspec
 
 from mqlite.errors import MessageTooLarge, MqliteError, Unavailable, Unsupported, refused_with
-from mqlite.jobs import new_call_id
 from mqlite.observation import decoding
 from mqlite.observation.schema import Observation
 from mqlite.requests import checks
@@ -24,6 +23,7 @@ from mqlite.requests.resumable import SignalJob
 from mqlite.requests.settling import Renew, RenewBatch
 from mqlite.serialization.encoders import encode_json
 from mqlite.transport.http import Response
+from mqlite.types.jobs import new_call_id
 from mqlite.wire import contract
 from mqlite.wire.codec import MAX_REQUEST_BYTES
 from mqlite.wire.contract import Rpc

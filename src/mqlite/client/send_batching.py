@@ -23,9 +23,9 @@ from mqlite.errors import (
     MessageTooLarge,
     Unsupported,
 )
-from mqlite.model import OutMessage, texts_of
 from mqlite.requests.base import Request
 from mqlite.requests.sending import Send
+from mqlite.types.messages import OutMessage, texts_of
 
 MOST: Final = 256
 MOST_BYTES: Final = 1024 * 1024

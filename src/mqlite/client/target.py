@@ -8,12 +8,13 @@ from urllib.parse import urlsplit
 from mqlite import __version__
 from mqlite.client.retries import Patience
 from mqlite.clock import Clock, SystemClock
-from mqlite.durations import Duration, to_ms
+from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument, Unauthenticated
 from mqlite.requests import checks
 from mqlite.runtime.text_input import is_placeholder, unwrapped
 from mqlite.transport.endpoint import parse_endpoint, without_credentials
 from mqlite.transport.http import Origin
+from mqlite.types.times import Duration
 
 if TYPE_CHECKING:
     import ssl

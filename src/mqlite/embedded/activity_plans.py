@@ -6,7 +6,6 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from mqlite.activity import DEFAULT_WINDOW_MS, MAX_WINDOW_MS, BulkProgress, FailureGroup, TaskStats
 from mqlite.embedded.core import Core
 from mqlite.engine import catalog
 from mqlite.engine.activity import bulk_actions, failure_groups, task_counts, task_history
@@ -14,11 +13,19 @@ from mqlite.engine.admin import inventory
 from mqlite.engine.messages import browse
 from mqlite.engine.names import check_present, no_queue
 from mqlite.engine.steps import Plan, Work
-from mqlite.model import STATES, QueueOverview
 from mqlite.observation.schema import Observation
 from mqlite.requests.activity import ListFailureGroups, ListTaskStats
 from mqlite.requests.bulk import BulkStep
 from mqlite.requests.reports import ListRecentStats, ObserveRecent
+from mqlite.types.activity import (
+    DEFAULT_WINDOW_MS,
+    MAX_WINDOW_MS,
+    BulkProgress,
+    FailureGroup,
+    TaskStats,
+)
+from mqlite.types.messages import STATES
+from mqlite.types.queues import QueueOverview
 
 
 def list_failure_groups(core: Core, request: ListFailureGroups) -> Plan[list[FailureGroup]]:

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, TypedDict, TypeVar
 
 from mqlite.clock import Clock, ManualClock
-from mqlite.durations import Duration, to_ms
+from mqlite.durations import to_ms
 from mqlite.embedded.observing import Observer
 from mqlite.embedded.publish_buffer import BackgroundPublisher, Pending
 from mqlite.embedded.receiving import Receiving
@@ -24,9 +24,6 @@ from mqlite.engine.messages.routing import Routes
 from mqlite.engine.messages.send import SequenceNumbers
 from mqlite.engine.steps import Pause, Plan, Work
 from mqlite.errors import Closed, InvalidArgument, MqliteError, OutcomeUnknown
-from mqlite.integers import MAX_INT64
-from mqlite.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES
-from mqlite.model import MAX_MESSAGE_BYTES, Publication, Published
 from mqlite.requests import checks
 from mqlite.requests.publishing import Publish
 from mqlite.requests.sending import Send
@@ -38,6 +35,11 @@ from mqlite.stores.futures import Waiter
 from mqlite.stores.plan_driver import Stop, drive, drive_async
 from mqlite.stores.store import Store
 from mqlite.stores.urls import on_server
+from mqlite.types.integers import MAX_INT64
+from mqlite.types.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES
+from mqlite.types.limits import MAX_MESSAGE_BYTES
+from mqlite.types.messages import Publication, Published
+from mqlite.types.times import Duration
 
 T = TypeVar("T")
 

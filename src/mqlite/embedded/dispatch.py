@@ -41,7 +41,6 @@ from mqlite.engine.schedules import runs, schedules as engine_schedules
 from mqlite.engine.state import delayed, failure_history, stored_values
 from mqlite.engine.steps import Operation, Plan, Work
 from mqlite.errors import InvalidArgument
-from mqlite.model import DEFAULT_PEEK, MAX_PEEK, STATES, FilterTest, PeekedMessages
 from mqlite.requests import (
     activity,
     bulk,
@@ -62,9 +61,12 @@ from mqlite.requests import (
     values,
 )
 from mqlite.requests.base import Request, WatchRequest
-from mqlite.schedules import DEFAULT_NEXT_RUNS, DEFAULT_RUNS, MAX_NEXT_RUNS, MAX_RUNS
 from mqlite.stores.futures import Waiter
 from mqlite.stores.name_cache import Names
+from mqlite.types.limits import DEFAULT_PEEK, MAX_PEEK
+from mqlite.types.messages import STATES, PeekedMessages
+from mqlite.types.queues import FilterTest
+from mqlite.types.schedules import DEFAULT_NEXT_RUNS, DEFAULT_RUNS, MAX_NEXT_RUNS, MAX_RUNS
 
 T = TypeVar("T")
 

@@ -23,12 +23,12 @@ from mqlite.embedded.transaction import (
 )
 from mqlite.engine.messages import receive
 from mqlite.errors import MqliteError
-from mqlite.model import Received, RenewResult
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.requests import maintenance
 from mqlite.requests.base import Request, awaited, blocking
 from mqlite.runtime.interrupts import Block, Elsewhere, detach, undisturbed
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.types.messages import Received, RenewResult
 
 if TYPE_CHECKING:
     from mqlite.broker.auth import Tokens

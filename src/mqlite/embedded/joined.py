@@ -10,11 +10,11 @@ from mqlite.api.operations import AsyncSending, AsyncSettling, Sending, Settling
 from mqlite.clock import Clock, SystemClock
 from mqlite.embedded.dispatch import in_transaction
 from mqlite.embedded.sending import Sender
-from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.requests.base import Request
 from mqlite.runtime import forks
 from mqlite.stores import factory
 from mqlite.stores.store import AsyncJoinedTransaction, JoinedTransaction, Store
+from mqlite.types.limits import MAX_MESSAGE_BYTES
 
 T = TypeVar("T")
 

@@ -14,7 +14,6 @@ from mqlite.engine.activity import traffic
 from mqlite.engine.admin import inventory
 from mqlite.engine.messages import browse
 from mqlite.errors import Closed, InTransaction, WrongProcess
-from mqlite.model import STATES, StoreStatus
 from mqlite.observation.faults import fault_of
 from mqlite.observation.schema import (
     NO_HTTP,
@@ -26,6 +25,8 @@ from mqlite.observation.schema import (
     Storage,
 )
 from mqlite.stores.store import Store
+from mqlite.types.messages import STATES
+from mqlite.types.queues import StoreStatus
 
 _NOT_NOW: Final = (Closed, InTransaction, WrongProcess)
 """Errors that say of the one who asks that he may not, and nothing of the database."""

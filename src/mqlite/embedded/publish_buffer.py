@@ -22,7 +22,6 @@ from mqlite.engine.messages.routing import Routes
 from mqlite.engine.messages.send import weight
 from mqlite.engine.steps import Operation, Steps
 from mqlite.errors import Closed, MqliteError, NotFound, OutcomeUnknown, Unavailable
-from mqlite.model import Publication, Published
 from mqlite.observation.publishing import BufferMeter, FlushResult
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import undisturbed
@@ -31,6 +30,7 @@ from mqlite.runtime.safe_logging import get_logger
 from mqlite.runtime.threads import daemon
 from mqlite.stores.futures import Waiter
 from mqlite.stores.store import Store
+from mqlite.types.messages import Publication, Published
 
 LOGGER: Final = get_logger("mqlite.publishing")
 _AT_ONCE: Final = 1000

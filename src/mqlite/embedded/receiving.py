@@ -14,13 +14,13 @@ from mqlite.engine.content import Room
 from mqlite.engine.messages import batching, receive, undo_claims
 from mqlite.engine.sizes import size_of
 from mqlite.engine.steps import Operation
-from mqlite.model import MAX_BATCH, MAX_WAIT_MS
 from mqlite.requests.receiving import RECEIVE_AND_DELETE, Receive
 from mqlite.runtime.interrupts import UNDOING_S, detach, taken
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.stores.futures import Waiter
 from mqlite.stores.store import Store
 from mqlite.stores.waiters import Place
+from mqlite.types.limits import MAX_BATCH, MAX_WAIT_MS
 
 if TYPE_CHECKING:
     from mqlite.engine.messages.receive import ClaimedMessages, Taker

@@ -12,9 +12,9 @@ from mqlite.engine.messages import renew
 from mqlite.engine.messages.renew import Renewals
 from mqlite.engine.state.worker_leases import is_marked
 from mqlite.errors import Unavailable
-from mqlite.model import Lease
 from mqlite.requests.settling import RenewBatch
 from mqlite.stores.store import Store
+from mqlite.types.messages import Lease
 
 _POSTPONE_MS: Final = 3000
 _WAIT_S: Final = 0.1

@@ -19,12 +19,12 @@ from mqlite.engine.messages.send import SequenceNumbers, fits_one_statement, wei
 from mqlite.engine.sizes import metadata_length
 from mqlite.engine.steps import Merge, Operation, Steps
 from mqlite.errors import InTransaction, MqliteError, OutcomeUnknown, Unavailable
-from mqlite.model import OutMessage
 from mqlite.requests.publishing import Publish
 from mqlite.requests.sending import Send
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.stores.futures import Waiter
 from mqlite.stores.store import Contended, Store
+from mqlite.types.messages import OutMessage
 
 MOST: Final = 64
 MOST_BYTES: Final = 1024 * 1024

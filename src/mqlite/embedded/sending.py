@@ -15,13 +15,13 @@ from mqlite.engine.messages import publishing, send
 from mqlite.engine.messages.routing import Routes, route, route_quickly
 from mqlite.engine.steps import Operation
 from mqlite.errors import OutcomeUnknown, Unavailable
-from mqlite.jobs import MAX_RESULT_BYTES
-from mqlite.model import OutMessage, Publication
 from mqlite.requests.publishing import Publish
 from mqlite.requests.sending import Send
 from mqlite.runtime.executors import LastingExecutor
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.stores.store import WAIT_S
+from mqlite.types.jobs import MAX_RESULT_BYTES
+from mqlite.types.messages import OutMessage, Publication
 
 Outgoing = Send | Publish
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
 
-from mqlite.activity import AttemptOutcome
 from mqlite.engine.activity import uncounted_starts
 from mqlite.engine.jobs import checkpoints, parking
 from mqlite.engine.messages import (
@@ -16,14 +15,15 @@ from mqlite.engine.messages import (
 from mqlite.engine.state.worker_leases import is_marked
 from mqlite.engine.steps import Operation
 from mqlite.errors import InvalidArgument
-from mqlite.jobs import MAX_RESULT_BYTES
-from mqlite.model import Lease
 from mqlite.requests import (
     checks,
     resumable,
     settling,
 )
 from mqlite.requests.base import Request
+from mqlite.types.activity import AttemptOutcome
+from mqlite.types.jobs import MAX_RESULT_BYTES
+from mqlite.types.messages import Lease
 
 T = TypeVar("T")
 

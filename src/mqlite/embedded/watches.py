@@ -13,7 +13,6 @@ from mqlite.engine.messages import readiness
 from mqlite.engine.state import job_state, stored_values
 from mqlite.engine.steps import Operation, Signal
 from mqlite.errors import Closed
-from mqlite.model import MAX_WAIT_MS
 from mqlite.requests.base import WatchRequest
 from mqlite.requests.jobs import CanceledJobs, GetJob
 from mqlite.requests.receiving import Readiness, WaitForMessages
@@ -21,6 +20,7 @@ from mqlite.requests.values import GetValues
 from mqlite.runtime.interrupts import detach
 from mqlite.stores.store import Store
 from mqlite.stores.waiters import AsyncPlace, Place
+from mqlite.types.limits import MAX_WAIT_MS
 
 
 class _Watch:

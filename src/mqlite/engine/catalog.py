@@ -12,7 +12,7 @@ from mqlite.engine.names import check_present, no_queue
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import QueueById, Resolve, Row, Statement, Steps, operation
 from mqlite.errors import NotFound
-from mqlite.model import SETTING_TYPES, QueueConfig, QueueKind
+from mqlite.types.queues import SETTING_TYPES, QueueConfig, QueueKind
 
 SETTINGS: Final = tuple(SETTING_TYPES)
 _TOPIC_PAUSED: Final = """

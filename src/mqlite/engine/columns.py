@@ -14,7 +14,7 @@ import msgspec
 
 from mqlite.engine.content import BODY, PROPERTIES, Content, decode_properties
 from mqlite.engine.steps import Row
-from mqlite.model import MessageData, OutMessage
+from mqlite.types.messages import MessageData, OutMessage
 
 _PLAIN: Final = tuple(
     name for name in OutMessage.__struct_fields__ if name not in ("group_id", "properties", "body")

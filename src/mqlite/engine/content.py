@@ -13,7 +13,7 @@ import msgspec
 
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Insert, Many, Steps
-from mqlite.model import MessageData, OutMessage
+from mqlite.types.messages import MessageData, OutMessage
 
 INLINE_BYTES: Final = 1024
 """Longest content that is kept in the message's row (measured: 64 KiB inline costs six

@@ -11,7 +11,9 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from mqlite.errors import InvalidArgument
-from mqlite.model import MAX_TEXT_BYTES, FilterTest, MessageData, OutMessage
+from mqlite.types.limits import MAX_TEXT_BYTES
+from mqlite.types.messages import MessageData, OutMessage
+from mqlite.types.queues import FilterTest
 
 if TYPE_CHECKING:
     from mqlite.expr import Budget

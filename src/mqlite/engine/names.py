@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from mqlite.errors import InvalidArgument, NotFound
-from mqlite.model import MAX_NAME_BYTES
 from mqlite.runtime.lazy_imports import hashlib
+from mqlite.types.limits import MAX_NAME_BYTES
 
 INDEXED: Final = 255
 """The longest id, in characters, that is looked up as it is."""

@@ -12,17 +12,14 @@ from typing import Final
 from mqlite.engine.content import encode_properties
 from mqlite.engine.steps import Row
 from mqlite.errors import MessageTooLarge
-from mqlite.model import (
+from mqlite.types.limits import (
     MAX_FAN_OUT,
     MAX_PROPERTIES,
     MAX_PROPERTIES_BYTES,
     MAX_TEXT_BYTES,
-    MESSAGE_TEXTS,
     RESPONSE_BODY_BYTES,
-    MessageData,
-    OutMessage,
-    texts_of,
 )
+from mqlite.types.messages import MESSAGE_TEXTS, MessageData, OutMessage, texts_of
 
 PORTION_BYTES: Final = 5 * 1024 * 1024
 """The most bytes of messages that one statement reads: libSQL refuses responses over 10 MB, after

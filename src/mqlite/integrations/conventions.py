@@ -10,7 +10,6 @@ from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from mqlite.model import TRACE_PROPERTIES, MessageData, OutMessage, Publication
 from mqlite.receiver.outcomes import Abandon, Outcome, Reject
 from mqlite.receiver.replies import PREFIX as REPLIES
 from mqlite.requests import settling
@@ -21,6 +20,7 @@ from mqlite.requests.publishing import Publish
 from mqlite.requests.receiving import Receive, ReceiveDeferred
 from mqlite.requests.resumable import Gather
 from mqlite.requests.sending import Send
+from mqlite.types.messages import TRACE_PROPERTIES, MessageData, OutMessage, Publication
 
 M = TypeVar("M", bound=OutMessage)
 SpanAttributes = dict[str, str | int]

@@ -16,9 +16,9 @@ from mqlite import __version__
 from mqlite.errors import Closed, LockLost
 from mqlite.integrations import conventions
 from mqlite.integrations.conventions import Activity
-from mqlite.model import MessageData
 from mqlite.requests import hooks
 from mqlite.requests.hooks import Handling, Requesting
+from mqlite.types.messages import MessageData
 
 __all__ = ["instrument", "uninstrument"]
 

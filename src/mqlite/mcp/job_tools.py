@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from mqlite.jobs import JOB_STATES
 from mqlite.mcp.common_arguments import (
     BODY,
     GROUP,
@@ -24,6 +23,7 @@ from mqlite.mcp.forwarding import (
     with_value,
 )
 from mqlite.requests import jobs, resumable
+from mqlite.types.jobs import JOB_STATES
 
 _JOB_FILTERS: Final = {
     "queue": "Only jobs of this queue.",

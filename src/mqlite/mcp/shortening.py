@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from mqlite.model import QueueConfig
+from mqlite.types.queues import QueueConfig
 
 MAX_RESULT: Final = 48_000
 """In characters. Common hosts refuse a result of more than 25,000 tokens."""

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from mqlite.jobs import JOB_STATES
-from mqlite.keys import KEY_SORTS, PERMISSIONS
 from mqlite.mcp.common_arguments import (
     BODY,
     GROUP,
@@ -37,7 +35,6 @@ from mqlite.mcp.forwarding import (
     with_uncounted,
 )
 from mqlite.mcp.job_tools import JOB_TOOLS
-from mqlite.model import STATES
 from mqlite.requests import (
     activity,
     bulk,
@@ -49,6 +46,9 @@ from mqlite.requests import (
     sending,
     settling,
 )
+from mqlite.types.jobs import JOB_STATES
+from mqlite.types.keys import KEY_SORTS, PERMISSIONS
+from mqlite.types.messages import STATES
 
 INSTRUCTIONS: Final = (
     "mqlite is a durable message queue. Messages are delivered at least once, so the "

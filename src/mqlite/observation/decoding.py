@@ -9,7 +9,6 @@ from typing import Final
 
 import msgspec
 
-from mqlite.model import STATES
 from mqlite.observation.schema import Histogram, Observation, QueueGauges
 from mqlite.observation.vocabulary import (
     AUTHENTICATION,
@@ -18,6 +17,7 @@ from mqlite.observation.vocabulary import (
     STORAGE_RESULTS,
     TASKS,
 )
+from mqlite.types.messages import STATES
 
 MAX_BYTES: Final = 32 * 1024 * 1024
 

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from mqlite.activity import AttemptReport
 from mqlite.api.messages import BaseMessage
 from mqlite.receiver.tracebacks import Raised, raised
 from mqlite.requests import settling
 from mqlite.requests.base import Request
+from mqlite.types.activity import AttemptReport
 
 if TYPE_CHECKING:
     from mqlite.receiver.claims import Batch

@@ -12,7 +12,6 @@ from typing import Any
 from mqlite.api.messages import BaseMessage
 from mqlite.durations import to_ms
 from mqlite.errors import LockLost, OutcomeUnknown, Unavailable
-from mqlite.model import MAX_ERROR_BYTES
 from mqlite.receiver.attempt_reports import with_report
 from mqlite.receiver.claims import AsyncDelivery, Batch, Claim, Delivery, give
 from mqlite.receiver.job_records import note_running
@@ -39,6 +38,7 @@ from mqlite.receiver.signatures import is_async
 from mqlite.receiver.single_starts import secure_claim
 from mqlite.receiver.tracebacks import raised
 from mqlite.requests.base import Asking, run, run_async
+from mqlite.types.limits import MAX_ERROR_BYTES
 
 AroundJob = Callable[[Any], AbstractContextManager[object]]
 """Called with the message, or the list of a batch handler."""

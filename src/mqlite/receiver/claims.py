@@ -13,20 +13,20 @@ import msgspec
 from mqlite.api.messages import AsyncMessage, BaseMessage, Message
 from mqlite.clock import Clock
 from mqlite.errors import LockLost, Unavailable, Unsupported
-from mqlite.model import OutMessage, RenewResult
 from mqlite.receiver.attempt_reports import with_report
 from mqlite.receiver.outcomes import COMPLETE, Complete, Outcome, Reject, outcome_of
 from mqlite.requests import settling
 from mqlite.requests.base import AsyncDoer, Doer, Request
 from mqlite.requests.jobs import ReportProgress
 from mqlite.requests.settling import Renew, RenewBatch, Settlement
+from mqlite.types.messages import OutMessage, RenewResult
 
 if TYPE_CHECKING:
     import mqlite  # `Delivery.mq` has the public type of a handle, for programs
-    from mqlite.activity import AttemptReport
     from mqlite.receiver.lanes import QueueLane
     from mqlite.receiver.routes import Route
     from mqlite.receiver.tracebacks import Raised
+    from mqlite.types.activity import AttemptReport
 
 T = TypeVar("T")
 

@@ -9,13 +9,14 @@ from typing import Any, Final, TypedDict
 import msgspec
 
 from mqlite.api.messages import BaseMessage
-from mqlite.durations import Duration, to_ms
+from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument
-from mqlite.model import MAX_BATCH
 from mqlite.receiver.reports import OnError
 from mqlite.receiver.signatures import is_async
 from mqlite.requests import checks
 from mqlite.runtime.text_input import unwrapped
+from mqlite.types.limits import MAX_BATCH
+from mqlite.types.times import Duration
 
 _ON: Final = ("on", "true", "1", "yes")
 _OFF: Final = ("off", "false", "0", "no")

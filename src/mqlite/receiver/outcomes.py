@@ -7,16 +7,17 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
-from mqlite.durations import Duration, to_ms
+from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument, Unsupported
-from mqlite.model import Lease
 from mqlite.requests import checks, settling
 from mqlite.requests.base import run
 from mqlite.requests.settling import Settlement
+from mqlite.types.messages import Lease
+from mqlite.types.times import Duration
 
 if TYPE_CHECKING:
-    from mqlite.activity import AttemptReport
     from mqlite.api.operations import BaseMQ
+    from mqlite.types.activity import AttemptReport
 
 
 Handler = Callable[..., Any]

@@ -11,7 +11,6 @@ import msgspec
 
 from mqlite.api.messages import BaseMessage
 from mqlite.errors import InvalidArgument
-from mqlite.model import MAX_SEND_BYTES
 from mqlite.receiver.outcomes import Decided, Handler, InvalidPayload, judge
 from mqlite.receiver.signatures import (
     POSITIONAL,
@@ -24,6 +23,7 @@ from mqlite.receiver.signatures import (
 from mqlite.requests import hooks
 from mqlite.runtime.text_input import without_bom
 from mqlite.serialization.decoders import decoder, misfit
+from mqlite.types.limits import MAX_SEND_BYTES
 
 Prepared = tuple[tuple[Any, ...], Callable[[Any], list[Decided]]]
 """What a handler is to be called with, nothing if it is not to be called; and what tells from that

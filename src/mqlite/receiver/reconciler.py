@@ -9,7 +9,7 @@ from contextlib import suppress
 from mqlite.errors import NameConflict, NotFound, VersionConflict
 from mqlite.requests.base import Asking
 from mqlite.requests.schedules import CreateSchedule, DeleteSchedule, UpdateSchedule, list_schedules
-from mqlite.schedules import Schedule, ScheduleConfig
+from mqlite.types.schedules import Schedule, ScheduleConfig
 
 Schedules = Mapping[tuple[str, str], ScheduleConfig]
 """By queue and name."""

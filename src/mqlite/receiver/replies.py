@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Final
 
 from mqlite.api.messages import BaseMessage
 from mqlite.errors import MqliteError, NotFound, OutcomeUnknown, Unavailable
-from mqlite.model import OutMessage
 from mqlite.receiver.claims import Claim
 from mqlite.receiver.outcomes import Complete
 from mqlite.receiver.reports import log
 from mqlite.requests.sending import message
 from mqlite.runtime.quoting import in_one_line
+from mqlite.types.messages import OutMessage
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ

@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 
 from mqlite.errors import Unsupported
-from mqlite.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES
 from mqlite.requests import checks
 from mqlite.requests.reports import GetResultLimit
+from mqlite.types.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES
 
 
 def encode_result(message: Any, value: Any) -> msgspec.Raw | None:

@@ -26,7 +26,7 @@ from mqlite.receiver.signatures import (
 )
 from mqlite.requests.base import READ_CLOCK, Asking
 from mqlite.requests.queues import ListQueues, create_queue
-from mqlite.schedules import Schedule, ScheduleConfig
+from mqlite.types.schedules import Schedule, ScheduleConfig
 
 PREFIX: Final = "cron."
 """So begin the names of queues that belong to such functions."""

@@ -9,8 +9,8 @@ from traceback import format_exception, walk_tb
 from types import FrameType
 from typing import Final, NamedTuple
 
-from mqlite.activity import MAX_TRACEBACK_BYTES
 from mqlite.receiver.outcomes import Abandon, Decided, InvalidPayload, Outcome, Reject
+from mqlite.types.activity import MAX_TRACEBACK_BYTES
 
 _HEAD_BYTES: Final = MAX_TRACEBACK_BYTES // 4
 _HALF_LINE: Final = 500

@@ -6,7 +6,11 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from mqlite.activity import (
+from mqlite.errors import InvalidArgument, Unsupported
+from mqlite.requests import checks
+from mqlite.requests.base import Asking, Request
+from mqlite.requests.jobs import JobRef, id_of
+from mqlite.types.activity import (
     MAX_WINDOW_MS,
     Amount,
     FailureGroup,
@@ -17,12 +21,8 @@ from mqlite.activity import (
     WorkerInfo,
     WorkerReport,
 )
-from mqlite.durations import Duration
-from mqlite.errors import InvalidArgument, Unsupported
-from mqlite.model import Int64
-from mqlite.requests import checks
-from mqlite.requests.base import Asking, Request
-from mqlite.requests.jobs import JobRef, id_of
+from mqlite.types.integers import Int64
+from mqlite.types.times import Duration
 
 
 class Heartbeat(Request[HeartbeatReply]):

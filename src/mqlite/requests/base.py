@@ -13,8 +13,8 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVa
 import msgspec
 
 from mqlite.clock import Clock
-from mqlite.model import Int64
 from mqlite.requests import hooks
+from mqlite.types.integers import Int64
 
 P = ParamSpec("P")
 T = TypeVar("T")

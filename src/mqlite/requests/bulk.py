@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TypedDict, Unpack
 
-from mqlite.activity import BulkProgress, FailureGroup
 from mqlite.errors import InvalidArgument
-from mqlite.jobs import MAX_LISTED
 from mqlite.requests import checks
 from mqlite.requests.base import Asking, Request
 from mqlite.requests.jobs import JobRef, id_of
+from mqlite.types.activity import BulkProgress, FailureGroup
+from mqlite.types.jobs import MAX_LISTED
 
 
 class BulkStep(Request[BulkProgress]):

@@ -14,17 +14,14 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from mqlite.durations import Duration, When, read_when, to_ms
+from mqlite.durations import read_when, to_ms
 from mqlite.errors import InvalidArgument, MessageTooLarge
-from mqlite.integers import MAX_INT64, MIN_INT64
-from mqlite.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES, MAX_RESULT_DEPTH
-from mqlite.model import (
-    MAX_BATCH,
-    MAX_ITEMS,
-    MAX_PEEK,
-    MAX_PRIORITY,
-    MAX_SEND,
-    MAX_WAIT_MS,
+from mqlite.runtime.text_input import is_placeholder, unwrapped
+from mqlite.serialization.encoders import to_json
+from mqlite.types.integers import MAX_INT64, MIN_INT64
+from mqlite.types.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES, MAX_RESULT_DEPTH
+from mqlite.types.limits import MAX_BATCH, MAX_ITEMS, MAX_PEEK, MAX_PRIORITY, MAX_SEND, MAX_WAIT_MS
+from mqlite.types.messages import (
     MESSAGE_TEXTS,
     RECEIVE_MODES,
     STATES,
@@ -35,8 +32,7 @@ from mqlite.model import (
     ReceiveMode,
     SendFields,
 )
-from mqlite.runtime.text_input import is_placeholder, unwrapped
-from mqlite.serialization.encoders import to_json
+from mqlite.types.times import Duration, When
 
 T = TypeVar("T")
 M = TypeVar("M", bound=OutMessage)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from mqlite.durations import Duration, to_ms
-from mqlite.model import Int64, MoveResult
+from mqlite.durations import to_ms
 from mqlite.requests import checks
 from mqlite.requests.base import Request
+from mqlite.types.integers import Int64
+from mqlite.types.messages import MoveResult
+from mqlite.types.times import Duration
 
 
 class Redrive(Request[MoveResult]):

@@ -11,8 +11,8 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 if TYPE_CHECKING:
-    from mqlite.model import MessageData
     from mqlite.requests.base import AsyncDoer, Doer, Request
+    from mqlite.types.messages import MessageData
 
 T = TypeVar("T")
 

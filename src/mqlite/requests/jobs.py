@@ -9,14 +9,26 @@ from typing import TYPE_CHECKING, Any, Final, Unpack, cast
 
 import msgspec
 
-from mqlite.durations import MAX_MS, Duration, When, to_epoch_ms, to_ms
+from mqlite.durations import MAX_MS, to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument, JobFailed, MessageTooLarge
-from mqlite.jobs import DEFAULT_LISTED, MAX_LIMIT, MAX_LISTED, Job, JobPage, JobState, Limit, OutJob
-from mqlite.model import MAX_ITEMS, MAX_WAIT_MS, Body, Int64, MessageFields, OutMessage, SendFields
 from mqlite.requests import checks
 from mqlite.requests.base import Asking, Request, WatchRequest
 from mqlite.runtime.uuids import new_uuid
 from mqlite.serialization.decoders import decoder, misfit
+from mqlite.types.integers import Int64
+from mqlite.types.jobs import (
+    DEFAULT_LISTED,
+    MAX_LIMIT,
+    MAX_LISTED,
+    Job,
+    JobPage,
+    JobState,
+    Limit,
+    OutJob,
+)
+from mqlite.types.limits import MAX_ITEMS, MAX_WAIT_MS
+from mqlite.types.messages import Body, MessageFields, OutMessage, SendFields
+from mqlite.types.times import Duration, When
 
 JobRef = Job | OutJob | str
 """A job, or its id."""

@@ -4,20 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from mqlite.durations import When
-from mqlite.keys import (
+from mqlite.durations import read_when, to_epoch_ms
+from mqlite.errors import InvalidArgument
+from mqlite.requests import checks
+from mqlite.requests.base import READ_CLOCK, Asking, Request
+from mqlite.types.integers import Int64
+from mqlite.types.keys import (
     DEFAULT_KEY_PAGE,
     MAX_KEY_PAGE,
+    PERMISSIONS,
     CreatedKey,
     KeyPage,
     KeySort,
     Permission,
-    expiry_ms,
-    permission_list,
 )
-from mqlite.model import Int64
-from mqlite.requests import checks
-from mqlite.requests.base import READ_CLOCK, Asking, Request
+from mqlite.types.times import When
 
 
 class CreateKey(Request[CreatedKey]):
@@ -53,8 +54,8 @@ def create_key(
     created: CreatedKey = yield CreateKey(
         id=checks.text(id, "id"),
         name=checks.text(name, "name"),
-        permissions=permission_list(permissions),
-        expires_at_ms=expiry_ms(expires_at, (yield READ_CLOCK)),
+        permissions=_permission_list(permissions),
+        expires_at_ms=_expiry_ms(expires_at, (yield READ_CLOCK)),
     )
     return created
 
@@ -78,3 +79,21 @@ def list_keys(
 def revoke_key(id: str) -> Request[None]:
     """Revoke a key permanently, from the next request on. Idempotent. Raises NotFound."""
     return RevokeKey(id=checks.text(id, "id"))
+
+
+def _expiry_ms(expires_at: When | None, now: int) -> int:
+    """When a key expires (epoch ms), 0 for never. Raises InvalidArgument."""
+    if expires_at is None:
+        return 0
+    expiry = to_epoch_ms(read_when(expires_at, "expires_at"), "expires_at", now)
+    if expiry <= 0:  # which would mean never
+        raise InvalidArgument("expires_at must be in the future; leave it out for no expiry")
+    return expiry
+
+
+def _permission_list(permissions: Iterable[str]) -> list[str]:
+    """What is asked for a key, once gone through; which there are is for the engine to say.
+    Raises InvalidArgument."""
+    if isinstance(permissions, str) or not isinstance(permissions, Iterable):
+        raise InvalidArgument(f"permissions must be a list of {', '.join(PERMISSIONS)}")
+    return [*permissions]

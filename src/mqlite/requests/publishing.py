@@ -6,10 +6,12 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import Unpack
 
-from mqlite.durations import Duration, When, to_epoch_ms, to_ms
+from mqlite.durations import to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument
-from mqlite.model import (
-    MAX_SEND,
+from mqlite.requests import checks
+from mqlite.requests.base import Asking, Request
+from mqlite.types.limits import MAX_SEND
+from mqlite.types.messages import (
     Body,
     DeliveryStatus,
     MessageStatus,
@@ -17,8 +19,7 @@ from mqlite.model import (
     Published,
     SendFields,
 )
-from mqlite.requests import checks
-from mqlite.requests.base import Asking, Request
+from mqlite.types.times import Duration, When
 
 
 class Publish(Request[list[Published]]):

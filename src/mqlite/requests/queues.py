@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Unpack
 
 from mqlite.errors import NotFound
-from mqlite.model import QueueInfo, QueueKind, QueueSettings
 from mqlite.requests import checks
 from mqlite.requests.base import Asking, Request
 from mqlite.requests.settings import ConfigFields, stored
+from mqlite.types.queues import QueueInfo, QueueKind, QueueSettings
 
 
 class CreateQueue(Request[None]):

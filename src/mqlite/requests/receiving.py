@@ -6,19 +6,13 @@ from collections.abc import Iterable
 
 import msgspec
 
-from mqlite.durations import Duration
 from mqlite.errors import NotFound, Unsupported
-from mqlite.model import (
-    Failure,
-    Int64,
-    PeekedMessages,
-    QueueStats,
-    Received,
-    ReceiveMode,
-    State,
-)
 from mqlite.requests import checks
 from mqlite.requests.base import Asking, Request, WatchRequest
+from mqlite.types.integers import Int64
+from mqlite.types.messages import Failure, PeekedMessages, Received, ReceiveMode, State
+from mqlite.types.queues import QueueStats
+from mqlite.types.times import Duration
 
 RECEIVE_AND_DELETE = 1
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 from msgspec.structs import asdict
 
 from mqlite.errors import Unsupported
-from mqlite.model import Int64, QueueOverview, StoreStatus
 from mqlite.observation.schema import Observation, Samples
 from mqlite.requests import checks
 from mqlite.requests.base import Asking, Request
 from mqlite.requests.queues import ListQueues
 from mqlite.requests.receiving import Stats
+from mqlite.types.integers import Int64
+from mqlite.types.queues import QueueOverview, StoreStatus
 
 
 class Status(Request[StoreStatus]):

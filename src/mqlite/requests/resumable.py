@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from mqlite.job_steps import ChildPage, JobStep, StepPage
-from mqlite.jobs import Job, OutJob, new_call_id
-from mqlite.model import Int64
 from mqlite.requests import checks
 from mqlite.requests.base import Asking, Request
 from mqlite.requests.jobs import JobRef, id_of
 from mqlite.requests.settling import Release
+from mqlite.types.integers import Int64
+from mqlite.types.job_steps import ChildPage, JobStep, StepPage
+from mqlite.types.jobs import Job, OutJob, new_call_id
 
 
 class SaveCheckpoint(Request[bool]):

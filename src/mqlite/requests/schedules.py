@@ -7,13 +7,13 @@ from typing import Final, TypeVar, Unpack
 
 import msgspec
 
-from mqlite.durations import from_epoch_ms, to_ms
+from mqlite.durations import to_ms
 from mqlite.errors import Unsupported
-from mqlite.integers import MAX_INT64
-from mqlite.model import Int64, SendFields
 from mqlite.requests import checks
 from mqlite.requests.base import Asking, Request
-from mqlite.schedules import (
+from mqlite.types.integers import MAX_INT64, Int64
+from mqlite.types.messages import SendFields
+from mqlite.types.schedules import (
     DEFAULT_NEXT_RUNS,
     DEFAULT_RUNS,
     MAX_NEXT_RUNS,
@@ -23,6 +23,7 @@ from mqlite.schedules import (
     ScheduleRun,
     ScheduleSettings,
 )
+from mqlite.types.times import from_epoch_ms
 
 T = TypeVar("T")
 

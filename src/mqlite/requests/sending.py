@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final, Unpack
 
-from mqlite.durations import Duration, When, to_epoch_ms, to_ms
+from mqlite.durations import to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument
-from mqlite.model import Body, Int64, OutMessage, SendFields
 from mqlite.requests import checks
 from mqlite.requests.base import READ_CLOCK, Asking, Request
+from mqlite.types.integers import Int64
+from mqlite.types.messages import Body, OutMessage, SendFields
+from mqlite.types.times import Duration, When
 
 _SKEW_MS: Final = 5000
 """A broker's clock may be so far ahead without a short delay being refused."""

@@ -12,10 +12,10 @@ import msgspec
 
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument
-from mqlite.integers import MAX_INT64
-from mqlite.model import SETTING_TYPES, Int64, QueueSettings
 from mqlite.requests import checks
 from mqlite.requests.base import Fields
+from mqlite.types.integers import MAX_INT64, Int64
+from mqlite.types.queues import SETTING_TYPES, QueueSettings
 
 _POSITIVE: Final = ("lock_duration", "max_delivery_count")
 _UNBOUNDED: Final = -1

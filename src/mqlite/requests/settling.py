@@ -7,13 +7,15 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from mqlite.activity import AttemptReport
-from mqlite.durations import Duration, to_ms
+from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument, LockLost, Unsupported
-from mqlite.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES
-from mqlite.model import Int64, Lease, Leased, RenewResult, SettleResult
 from mqlite.requests import checks
 from mqlite.requests.base import Asking, Fields, Request
+from mqlite.types.activity import AttemptReport
+from mqlite.types.integers import Int64
+from mqlite.types.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES
+from mqlite.types.messages import Lease, Leased, RenewResult, SettleResult
+from mqlite.types.times import Duration
 
 T = TypeVar("T")
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from mqlite.durations import When, read_when, to_epoch_ms
-from mqlite.model import Body, FilterTest, Int64, OutMessage, SubscriptionInfo, TopicInfo
+from mqlite.durations import read_when, to_epoch_ms
 from mqlite.requests import checks
 from mqlite.requests.base import READ_CLOCK, Asking, Fields, Request
 from mqlite.requests.queues import ListQueues, present_generation
+from mqlite.types.integers import Int64
+from mqlite.types.messages import Body, OutMessage
+from mqlite.types.queues import FilterTest, SubscriptionInfo, TopicInfo
+from mqlite.types.times import When
 
 
 class SubscriptionFilter(Fields):

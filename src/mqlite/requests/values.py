@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from uuid import uuid4
 
-from mqlite.durations import Duration
 from mqlite.errors import InvalidArgument
-from mqlite.model import Body, Int64
 from mqlite.requests import checks
 from mqlite.requests.base import Asking, Request, WatchRequest
-from mqlite.values import MAX_KEYS, PAGE_BYTES, PAGE_ITEMS, StoredValue
+from mqlite.types.integers import Int64
+from mqlite.types.messages import Body
+from mqlite.types.times import Duration
+from mqlite.types.values import MAX_KEYS, PAGE_BYTES, PAGE_ITEMS, StoredValue
 
 
 class SetValue(Request[int]):

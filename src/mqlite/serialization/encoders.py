@@ -12,8 +12,8 @@ from typing import Any, Final
 import msgspec
 
 from mqlite.errors import InvalidArgument, MessageTooLarge
-from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.serialization.decoders import misfit
+from mqlite.types.limits import MAX_MESSAGE_BYTES
 
 _MASK: Final = b"**********"
 """What pydantic writes instead of a secret."""

@@ -13,7 +13,6 @@ from mqlite.engine import doctor
 from mqlite.engine.migrations import SCHEMA_VERSION, Migration
 from mqlite.engine.steps import Operation, Pass
 from mqlite.errors import Closed, InvalidArgument, Unavailable, WrongProcess
-from mqlite.model import StoreStatus
 from mqlite.observation.recorder import Recorder
 from mqlite.observation.schema import Pool
 from mqlite.runtime import forks
@@ -30,6 +29,7 @@ from mqlite.stores.transactions.lifecycle import (
     refuse_inside,
 )
 from mqlite.stores.waiters import Waiters
+from mqlite.types.queues import StoreStatus
 
 T = TypeVar("T")
 

@@ -8,7 +8,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from mqlite.errors import LockLost, MqliteError, WorkerCrashed
-from mqlite.model import MAX_RENEW_BATCH
 from mqlite.receiver.attempt_reports import report_of
 from mqlite.receiver.claims import Batch, Claim, ClaimState
 from mqlite.receiver.dispatcher.lease_renewal import Renewer
@@ -16,6 +15,7 @@ from mqlite.requests.receiving import WaitForMessages
 from mqlite.requests.settling import Renew
 from mqlite.supervisor.children import Assignment, ChildHandle
 from mqlite.supervisor.processes import describe_exit
+from mqlite.types.limits import MAX_RENEW_BATCH
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ

@@ -8,11 +8,8 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from mqlite.api.messages import BaseMessage
-from mqlite.durations import Duration
 from mqlite.engine.names import check_name
 from mqlite.errors import InvalidArgument, PermissionDenied
-from mqlite.jobs import Job, OutJob
-from mqlite.model import MAX_PRIORITY
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.frontend.lifecycle_hooks import Hooks
 from mqlite.receiver.options import MAX_CONCURRENCY, RunOptions, read_options
@@ -39,6 +36,9 @@ from mqlite.tasks.options import (
 )
 from mqlite.tasks.rules import TaskRules
 from mqlite.tasks.task import PreparedJob, Task, TaskJob
+from mqlite.types.jobs import Job, OutJob
+from mqlite.types.limits import MAX_PRIORITY
+from mqlite.types.times import Duration
 
 if TYPE_CHECKING:
     from uuid import UUID

@@ -14,7 +14,6 @@ from typing import Any, Final, NamedTuple, Union, get_args, get_origin
 import msgspec
 
 from mqlite.errors import InvalidArgument
-from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.receiver.outcomes import InvalidPayload
 from mqlite.receiver.signatures import (
     POSITIONAL,
@@ -27,6 +26,7 @@ from mqlite.receiver.signatures import (
 from mqlite.runtime.text_input import without_bom
 from mqlite.serialization.decoders import annotation_decoder, misfit
 from mqlite.serialization.encoders import check_size, checked_json, refuse_oversized, to_json
+from mqlite.types.limits import MAX_MESSAGE_BYTES
 
 Decode = Callable[[bytes], Any]
 _Call = tuple[tuple[Any, ...], dict[str, Any]]

@@ -12,10 +12,7 @@ from typing import Any, Final, TypeVar
 from urllib.parse import parse_qs
 
 import mqlite
-from mqlite.durations import Duration
 from mqlite.errors import InvalidArgument, NotFound, PermissionDenied
-from mqlite.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES, Job, OutJob
-from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.payloads import body_limit
 from mqlite.receiver.reports import log
@@ -40,6 +37,9 @@ from mqlite.tasks.execution import QUEUE_SETTINGS
 from mqlite.tasks.options import warn
 from mqlite.tasks.transactions import is_awaited, is_handle
 from mqlite.transport.endpoint import same_endpoint
+from mqlite.types.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES, Job, OutJob
+from mqlite.types.limits import MAX_MESSAGE_BYTES
+from mqlite.types.times import Duration
 from mqlite.wire.codec import MAX_REQUEST_BYTES
 
 T = TypeVar("T")

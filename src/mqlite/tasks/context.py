@@ -9,9 +9,7 @@ from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, overload
 
 from mqlite.api.messages import AsyncMessage
-from mqlite.durations import Duration
 from mqlite.errors import InvalidArgument
-from mqlite.jobs import MAX_LISTED, Job, OutJob
 from mqlite.receiver.claims import AsyncDelivery, Delivery
 from mqlite.receiver.outcomes import Parking, Reject
 from mqlite.requests import jobs
@@ -21,6 +19,8 @@ from mqlite.tasks import step_calls, transactions
 from mqlite.tasks.resumable import JobRun, saved
 from mqlite.tasks.retries import attempt_of
 from mqlite.tasks.step_calls import decoded
+from mqlite.types.jobs import MAX_LISTED, Job, OutJob
+from mqlite.types.times import Duration
 
 if TYPE_CHECKING:
     from mqlite.requests.resumable import SaveCheckpoint

@@ -7,11 +7,9 @@ from inspect import isawaitable
 from types import CoroutineType
 from typing import Any, Final
 
-from mqlite.activity import UNKNOWN_TASK
 from mqlite.api.messages import BaseMessage
-from mqlite.durations import Duration, to_ms
+from mqlite.durations import to_ms
 from mqlite.errors import MqliteError, Unavailable
-from mqlite.model import QueueSettings
 from mqlite.receiver.outcomes import Abandon, Handler, Outcome, Parked, Reject, Release, released
 from mqlite.receiver.reports import log
 from mqlite.receiver.routes import Route
@@ -21,6 +19,9 @@ from mqlite.tasks.context import DecodeResult, TaskContext, TaskScope
 from mqlite.tasks.resumable import only_parked
 from mqlite.tasks.retries import MAX_ATTEMPTS
 from mqlite.tasks.rules import TaskRules
+from mqlite.types.activity import UNKNOWN_TASK
+from mqlite.types.queues import QueueSettings
+from mqlite.types.times import Duration
 
 QUEUE_SETTINGS: Final[QueueSettings] = {
     "max_delivery_count": MAX_ATTEMPTS,

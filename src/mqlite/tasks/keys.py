@@ -11,12 +11,12 @@ from typing import Any, Final
 import msgspec
 
 from mqlite.errors import InvalidArgument
-from mqlite.jobs import Limit
-from mqlite.model import MAX_NAME_BYTES
 from mqlite.receiver.signatures import SUPPLIED, signature_of
 from mqlite.requests import jobs
 from mqlite.serialization.encoders import canonical_json
 from mqlite.tasks.options import TaskBehavior, warn
+from mqlite.types.jobs import Limit
+from mqlite.types.limits import MAX_NAME_BYTES
 
 _PLACEHOLDER: Final = re.compile(r"(?:\$|%\(|\{|<)\s*(\w+)")
 """A variable in the syntax of any common template language."""

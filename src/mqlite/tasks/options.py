@@ -8,8 +8,8 @@ import warnings
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Protocol, TypedDict
 
-from mqlite.durations import Duration, When
-from mqlite.jobs import Limit
+from mqlite.types.jobs import Limit
+from mqlite.types.times import Duration, When
 
 DEFAULT_QUEUE: Final = "default"
 

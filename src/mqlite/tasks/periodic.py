@@ -11,7 +11,7 @@ from mqlite.receiver.reconciler import DeclaredSchedules, Schedules, reconcile
 from mqlite.receiver.reports import log
 from mqlite.receiver.schedules import PERIODIC
 from mqlite.requests.base import Asking
-from mqlite.schedules import Schedule
+from mqlite.types.schedules import Schedule
 
 _MARK: Final = {PERIODIC: "1"}
 

@@ -9,14 +9,14 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any, Final
 
-from mqlite.activity import WorkerInfo
 from mqlite.errors import MqliteError, PermissionDenied, Unavailable, Unsupported
-from mqlite.jobs import Job
 from mqlite.receiver.reports import log
 from mqlite.requests import activity, jobs, values
 from mqlite.requests.base import Asking
 from mqlite.runtime.lazy_imports import hashlib
 from mqlite.tasks.context import current_task
+from mqlite.types.activity import WorkerInfo
+from mqlite.types.jobs import Job
 
 _CHECK_S: Final = 1
 _MARK_S: Final = 5

@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn, cast
 
 import msgspec
 
-from mqlite.durations import Duration, to_ms
+from mqlite.durations import to_ms
 from mqlite.engine.names import check_name
 from mqlite.errors import (
     InvalidArgument,
@@ -25,14 +25,15 @@ from mqlite.errors import (
     OutcomeUnknown,
     Unavailable,
 )
-from mqlite.job_steps import MAX_STEPS, JobStep, StepKind, StepPage
-from mqlite.jobs import MAX_ENQUEUE, NOT_NEEDED, Job, OutJob
 from mqlite.receiver.outcomes import Parked, Parking, Reject
 from mqlite.requests import checks, jobs, resumable
 from mqlite.requests.base import Asking
 from mqlite.requests.resumable import Gather, ListSteps, Park, SaveCheckpoint
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.tasks.transactions import StepTransaction
+from mqlite.types.job_steps import MAX_STEPS, JobStep, StepKind, StepPage
+from mqlite.types.jobs import MAX_ENQUEUE, NOT_NEEDED, Job, OutJob
+from mqlite.types.times import Duration
 
 _step: Final[ContextVar[tuple[JobRun, str] | None]] = ContextVar("mqlite_step", default=None)
 """The step whose function is running."""

@@ -8,11 +8,11 @@ from typing import Final
 from mqlite.api.messages import BaseMessage
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument, WorkerCrashed
-from mqlite.model import MAX_ERROR_BYTES
 from mqlite.receiver.outcomes import Abandon, Reject
 from mqlite.receiver.reports import log
 from mqlite.requests import checks
 from mqlite.tasks.options import TaskDefaults
+from mqlite.types.limits import MAX_ERROR_BYTES
 
 MAX_ATTEMPTS: Final = 1_000_000
 DEFAULT_RETRIES: Final = 9

@@ -11,14 +11,14 @@ from msgspec.structs import replace
 from mqlite.cron import Cron
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument
-from mqlite.jobs import OutJob
 from mqlite.receiver.signatures import signature_of
 from mqlite.requests import checks, jobs
 from mqlite.runtime.uuids import new_uuid
-from mqlite.schedules import RunJob, ScheduleConfig
 from mqlite.tasks.keys import TaskKeys
 from mqlite.tasks.options import TaskBehavior
 from mqlite.tasks.retries import RetryPolicy
+from mqlite.types.jobs import OutJob
+from mqlite.types.schedules import RunJob, ScheduleConfig
 
 _JSON: Final = "application/json"
 _OF_EACH_JOB: Final = ("ttl", "retain", "keep_arguments", "debounce", "max_debounce")

@@ -6,15 +6,16 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import update_wrapper
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack
 
-from mqlite.durations import Duration, to_ms
+from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument, JobFailed
-from mqlite.jobs import Job, OutJob
 from mqlite.requests import checks, jobs, resumable
 from mqlite.tasks import direct_calls, result_waits, transactions
 from mqlite.tasks.arguments import Arguments
 from mqlite.tasks.connection import AppConnection
 from mqlite.tasks.options import EnqueueOptions
 from mqlite.tasks.rules import TaskRules
+from mqlite.types.jobs import Job, OutJob
+from mqlite.types.times import Duration
 
 if TYPE_CHECKING:
     from uuid import UUID

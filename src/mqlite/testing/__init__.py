@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Unpack
 
 from mqlite.clock import ManualClock, SystemClock
-from mqlite.durations import Duration, to_ms
+from mqlite.durations import to_ms
 from mqlite.embedded import AsyncEmbedded, Embedded, open as open_queue
 from mqlite.errors import InvalidArgument
 from mqlite.receiver.attempts import QueueHandler
@@ -26,6 +26,7 @@ from mqlite.tasks.app import App
 from mqlite.tasks.task import Task
 from mqlite.testing import apps
 from mqlite.testing.inline import Inline
+from mqlite.types.times import Duration
 
 __all__ = [
     "ManualClock",

@@ -9,11 +9,9 @@ from contextvars import ContextVar
 from typing import Any, Final
 
 from mqlite.clock import ManualClock
-from mqlite.durations import MAX_MS, Duration, to_ms
+from mqlite.durations import MAX_MS, to_ms
 from mqlite.embedded import AsyncEmbedded, Embedded
 from mqlite.errors import InvalidArgument, JobFailed, NotFound
-from mqlite.jobs import MAX_LISTED, Job, JobState, OutJob
-from mqlite.model import MAX_PEEK
 from mqlite.receiver.frontend.lifecycle_hooks import Hooks
 from mqlite.receiver.outcomes import Outcome
 from mqlite.receiver.reports import Counts, log
@@ -24,6 +22,9 @@ from mqlite.tasks.connection import AppConnection, check_not_awaited, create_que
 from mqlite.tasks.task import Task
 from mqlite.testing.inline import Inline
 from mqlite.testing.sessions import HeldJobs
+from mqlite.types.jobs import MAX_LISTED, Job, JobState, OutJob
+from mqlite.types.limits import MAX_PEEK
+from mqlite.types.times import Duration
 
 _RATE_STEP_MS: Final = 1000
 _RATE_STEPS: Final = 100_000

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Literal
 
-from mqlite.activity import AttemptReport
 from mqlite.errors import InvalidArgument, LockLost
-from mqlite.model import MAX_BATCH
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.attempt_reports import report_of
 from mqlite.receiver.attempts import QueueHandler
@@ -15,6 +13,8 @@ from mqlite.receiver.claims import AsyncDelivery, Batch, Claim
 from mqlite.receiver.outcomes import Decided, Outcome, settle
 from mqlite.receiver.replies import failure_of, send_replies
 from mqlite.receiver.reports import Counts
+from mqlite.types.activity import AttemptReport
+from mqlite.types.limits import MAX_BATCH
 
 
 class Inline:

@@ -15,9 +15,9 @@ from typing import Any
 
 from mqlite.embedded import Embedded
 from mqlite.errors import InvalidArgument, NotFound
-from mqlite.jobs import Job, OutJob
 from mqlite.requests.base import Request, run
 from mqlite.stores.transactions.orm import on_postgres, packages_of
+from mqlite.types.jobs import Job, OutJob
 
 
 class _HeldBatch:

@@ -14,10 +14,10 @@ from typing import Any, Final, TypeVar, get_args
 import msgspec
 
 from mqlite.errors import InvalidArgument, MessageTooLarge
-from mqlite.job_steps import ChildPage, StepPage
-from mqlite.model import OutMessage, PeekedMessage
 from mqlite.requests.base import Request
 from mqlite.runtime.text_input import decode_text, without_bom
+from mqlite.types.job_steps import ChildPage, StepPage
+from mqlite.types.messages import OutMessage, PeekedMessage
 
 MAX_REQUEST_BYTES: Final = 32 * 1024 * 1024
 R = TypeVar("R", bound=Request[Any])

@@ -8,30 +8,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from mqlite.activity import (
-    BulkProgress,
-    FailureGroup,
-    HeartbeatReply,
-    JobAttempt,
-    TaskStats,
-    WorkerInfo,
-)
 from mqlite.errors import MqliteError, NotFound, QueueChanged
-from mqlite.job_steps import ChildPage, StepPage
-from mqlite.jobs import Job, JobPage
-from mqlite.keys import CreatedKey, KeyPage
-from mqlite.model import (
-    DeliveryStatus,
-    Failure,
-    FilterTest,
-    MessageStatus,
-    Published,
-    QueueOverview,
-    QueueStats,
-    SettleResult,
-    SubscriptionInfo,
-    TopicInfo,
-)
 from mqlite.observation.schema import Observation, Samples
 from mqlite.requests import (
     activity,
@@ -51,8 +28,21 @@ from mqlite.requests import (
     values,
 )
 from mqlite.requests.base import Request
-from mqlite.schedules import Schedule, ScheduleRun
-from mqlite.values import StoredValue
+from mqlite.types.activity import (
+    BulkProgress,
+    FailureGroup,
+    HeartbeatReply,
+    JobAttempt,
+    TaskStats,
+    WorkerInfo,
+)
+from mqlite.types.job_steps import ChildPage, StepPage
+from mqlite.types.jobs import Job, JobPage
+from mqlite.types.keys import CreatedKey, KeyPage
+from mqlite.types.messages import DeliveryStatus, Failure, MessageStatus, Published, SettleResult
+from mqlite.types.queues import FilterTest, QueueOverview, QueueStats, SubscriptionInfo, TopicInfo
+from mqlite.types.schedules import Schedule, ScheduleRun
+from mqlite.types.values import StoredValue
 from mqlite.wire import responses
 from mqlite.wire.responses import holding
 

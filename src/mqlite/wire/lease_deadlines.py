@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from mqlite.model import MessageData, RenewResult
+from mqlite.types.messages import MessageData, RenewResult
 
 _DATE_PRECISION_MS: Final = 1000
 

@@ -8,16 +8,15 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from mqlite.errors import LockLost, MqliteError, Unavailable, refused_with
-from mqlite.model import (
+from mqlite.types.messages import (
     MessageData,
     MoveResult,
     PeekedMessage,
     PeekedMessages,
-    QueueInfo,
     Received,
     RenewResult,
-    StoreStatus,
 )
+from mqlite.types.queues import QueueInfo, StoreStatus
 from mqlite.wire.lease_deadlines import Arrival
 
 T = TypeVar("T")

@@ -25,8 +25,8 @@ from mqlite.embedded import Embedded
 from mqlite.engine.admin import keys
 from mqlite.engine.catalog import Topic
 from mqlite.errors import MessageTooLarge
-from mqlite.keys import generate_token
-from mqlite.model import Publication, Published
+from mqlite.types.keys import generate_token
+from mqlite.types.messages import Publication, Published
 from mqlite.wire.codec import decode
 from patience import PATIENCE_S, eventually
 

@@ -21,8 +21,8 @@ from mqlite.engine.messages import browse, deliveries, delivery_status
 from mqlite.engine.schedules import schedules
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Operation
-from mqlite.model import QueueConfig
-from mqlite.schedules import ScheduleConfig
+from mqlite.types.queues import QueueConfig
+from mqlite.types.schedules import ScheduleConfig
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ import pytest
 
 import mqlite
 from mqlite.engine.maintenance import janitor
-from mqlite.model import MAX_SEND
+from mqlite.types.limits import MAX_SEND
 from patience import eventually
 
 SECOND = 1000

@@ -15,8 +15,8 @@ from msgspec import msgpack
 import mqlite
 from mqlite.embedded import Embedded
 from mqlite.engine.migrations import migrations
-from mqlite.model import ReceiveMode
 from mqlite.stores.sqlite.file import migration_ledger
+from mqlite.types.messages import ReceiveMode
 
 ROWS = Path(__file__).with_name("written_at_migration_2.sql")
 WRITTEN_AT = 1_800_000_000_000

@@ -14,7 +14,7 @@ from mqlite.engine.messages.deliveries import Item, Listed, shown_id
 from mqlite.engine.messages.receive import ClaimedMessages
 from mqlite.engine.messages.undo_claims import undo
 from mqlite.errors import Closed, LockLost, MqliteError
-from mqlite.model import MessageData
+from mqlite.types.messages import MessageData
 from mqlite.wire.blockqueue import inputs, notation, outputs
 from mqlite.wire.blockqueue.fields import LONGEST_LEASE, LONGEST_POLL, STATES, DeliveryState
 from mqlite.wire.blockqueue.notation import milliseconds, optional_time

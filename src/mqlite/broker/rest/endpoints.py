@@ -20,7 +20,7 @@ from mqlite.engine.catalog import Topic
 from mqlite.engine.ids import IdentityKind, number_of
 from mqlite.engine.steps import Operation
 from mqlite.errors import InvalidArgument, MessageTooLarge, MqliteError, NotFound
-from mqlite.integers import MAX_INT64
+from mqlite.types.integers import MAX_INT64
 from mqlite.wire.blockqueue import fields, inputs, notation, outputs
 from mqlite.wire.contract import Right
 

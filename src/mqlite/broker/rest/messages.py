@@ -14,8 +14,8 @@ from mqlite.embedded.dispatch import dispatch_async
 from mqlite.engine.ids import uuid_of
 from mqlite.engine.messages import delivery_status
 from mqlite.errors import InvalidArgument
-from mqlite.model import DeliveryStatus, Publication, Published
 from mqlite.requests.publishing import Publish
+from mqlite.types.messages import DeliveryStatus, Publication, Published
 from mqlite.wire.blockqueue import fields, inputs, outputs
 from mqlite.wire.blockqueue.fields import STATES
 from mqlite.wire.blockqueue.notation import instant, milliseconds, optional_time

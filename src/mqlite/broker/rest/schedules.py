@@ -11,8 +11,8 @@ from mqlite.durations import rfc3339
 from mqlite.engine.schedules import runs, schedules
 from mqlite.engine.schedules.schedules import Which
 from mqlite.errors import InvalidArgument
-from mqlite.model import OutMessage
-from mqlite.schedules import Schedule, ScheduleConfig, ScheduleRun
+from mqlite.types.messages import OutMessage
+from mqlite.types.schedules import Schedule, ScheduleConfig, ScheduleRun
 from mqlite.wire.blockqueue import fields, inputs, notation, outputs
 from mqlite.wire.blockqueue.notation import optional_time
 

@@ -21,7 +21,7 @@ from mqlite.engine.admin import topics
 from mqlite.engine.catalog import Topic
 from mqlite.engine.ids import uuid_of
 from mqlite.errors import InvalidArgument, NameConflict
-from mqlite.model import QueueConfig, TopicInfo
+from mqlite.types.queues import QueueConfig, TopicInfo
 from mqlite.wire.blockqueue import fields, inputs, notation, outputs
 from mqlite.wire.blockqueue.notation import duration, milliseconds
 

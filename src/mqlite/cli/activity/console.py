@@ -11,8 +11,8 @@ from mqlite.cli import connect, streams
 from mqlite.cli.command import command, flag, located, option, positional
 from mqlite.cli.serve import cannot_listen, is_loopback
 from mqlite.cli.streams import CommandError
-from mqlite.keys import generate_token
 from mqlite.runtime.threads import daemon
+from mqlite.types.keys import generate_token
 
 DEFAULT_ADDR = "127.0.0.1:6755"
 

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from mqlite.activity import BulkProgress, FailureGroup, JobAttempt
 from mqlite.cli.command import SEQ, Command, OneOf, flag, option, positional, several, store_command
 from mqlite.cli.connect import Session
 from mqlite.cli.deadletters import dependents, note_still_canceled
 from mqlite.cli.messages import read_properties
 from mqlite.cli.output import Progress, named, shown, span
 from mqlite.cli.times import moment
-from mqlite.jobs import JOB_STATES
-from mqlite.model import STATES
+from mqlite.types.activity import BulkProgress, FailureGroup, JobAttempt
+from mqlite.types.jobs import JOB_STATES
+from mqlite.types.messages import STATES
 
 _ERROR_CHARS: Final = 200
 

@@ -11,9 +11,9 @@ import msgspec
 from mqlite.cli.output import named, shown
 from mqlite.cli.times import moment
 from mqlite.errors import Unsupported
-from mqlite.job_steps import JobStep
-from mqlite.jobs import Job
 from mqlite.queue import MQ
+from mqlite.types.job_steps import JobStep
+from mqlite.types.jobs import Job
 
 _STEPS: Final = 20
 _VALUE_CHARS: Final = 80

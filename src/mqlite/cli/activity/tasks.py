@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from mqlite.activity import Percentiles, TaskStats
 from mqlite.cli.command import DURATION, option, store_command
 from mqlite.cli.connect import Session
 from mqlite.cli.output import named, shown, span
+from mqlite.types.activity import Percentiles, TaskStats
 
 
 @store_command(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 
-from mqlite.activity import MAX_WORKERS, RunningJob, WorkerInfo
 from mqlite.cli import streams
 from mqlite.cli.command import SEQ, flag, option, positional, store_command
 from mqlite.cli.connect import Session
@@ -13,6 +12,7 @@ from mqlite.cli.streams import CommandError
 from mqlite.cli.times import moment
 from mqlite.queue import MQ
 from mqlite.receiver.process_marks import has_ended
+from mqlite.types.activity import MAX_WORKERS, RunningJob, WorkerInfo
 
 _MIB = 1024 * 1024
 _SHOWN_QUEUES = 10

@@ -15,7 +15,6 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from mqlite.activity import BulkProgress
 from mqlite.engine.catalog import Queue, existing_queue
 from mqlite.engine.jobs import job_retry, job_search
 from mqlite.engine.messages import browse, deadletters, dependents
@@ -25,9 +24,10 @@ from mqlite.engine.state import chunks, delayed, fifo, job_retention, removal
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Event, Operation, Plan, QueueById, Statement, Steps, operation
 from mqlite.errors import InvalidArgument
-from mqlite.integers import MAX_INT64
-from mqlite.jobs import JOB_STATES, MAX_LISTED, STATE_OF_JOB, JobPage
-from mqlite.model import STATES, PeekedMessage, PeekedMessages
+from mqlite.types.activity import BulkProgress
+from mqlite.types.integers import MAX_INT64
+from mqlite.types.jobs import JOB_STATES, MAX_LISTED, STATE_OF_JOB, JobPage
+from mqlite.types.messages import STATES, PeekedMessage, PeekedMessages
 
 T = TypeVar("T")
 

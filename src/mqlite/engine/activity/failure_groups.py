@@ -7,11 +7,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from mqlite.activity import MAX_TASK_CHARS, OTHER, FailureGroup
 from mqlite.engine.messages.browse import FAILING
 from mqlite.engine.state import failure_causes
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Plan, Row, Statement, Steps, Work, operation
+from mqlite.types.activity import MAX_TASK_CHARS, OTHER, FailureGroup
 
 CHUNK: Final = 2_000
 MAX_LISTED: Final = 1_000

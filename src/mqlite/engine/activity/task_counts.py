@@ -6,12 +6,12 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import Final
 
-from mqlite.activity import MAX_TASK_CHARS, TaskSample, TaskStats
 from mqlite.engine.activity.task_history import TaskKey, TaskLimit
 from mqlite.engine.catalog import all_queues
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Plan, Row, Statement, Steps, operation
-from mqlite.jobs import JOB_STATES, STATE_OF_JOB
+from mqlite.types.activity import MAX_TASK_CHARS, TaskSample, TaskStats
+from mqlite.types.jobs import JOB_STATES, STATE_OF_JOB
 
 CHUNK: Final = 20_000
 

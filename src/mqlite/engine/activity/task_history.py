@@ -10,7 +10,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from mqlite.activity import (
+from mqlite.engine.statements import LockKey, Sql
+from mqlite.engine.steps import NOW, Many, Statement, Steps, operation
+from mqlite.types.activity import (
     MAX_TASK_CHARS,
     MAX_TASKS,
     MAX_TASKS_OF_QUEUE,
@@ -19,8 +21,6 @@ from mqlite.activity import (
     TaskSample,
     TimeHistogram,
 )
-from mqlite.engine.statements import LockKey, Sql
-from mqlite.engine.steps import NOW, Many, Statement, Steps, operation
 
 TaskKey = tuple[str, str]
 """A queue and a task."""

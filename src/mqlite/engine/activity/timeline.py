@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from mqlite.activity import AttemptOutcome, AttemptReport, JobAttempt
 from mqlite.engine.activity.uncounted_starts import OUTCOMES
 from mqlite.engine.activity.workers import list_workers
 from mqlite.engine.catalog import Queue, existing_queue
@@ -15,6 +14,7 @@ from mqlite.engine.state import failure_history, removal
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, QueueById, Statement, Steps, operation
 from mqlite.errors import InvalidArgument, NotFound
+from mqlite.types.activity import AttemptOutcome, AttemptReport, JobAttempt
 
 _NO_REJECTION: Final = (None, removal.MAX_DELIVERIES, removal.TTL_EXPIRED)
 _JOB: Final = """

@@ -11,13 +11,13 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
-from mqlite.activity import UNKNOWN_TASK, AttemptOutcome, AttemptReport
 from mqlite.engine.catalog import Queue
 from mqlite.engine.names import check_present
 from mqlite.engine.state import failure_history, job_state
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Many, Operation, Resolve, Row, Statement, Steps
-from mqlite.model import Lease
+from mqlite.types.activity import UNKNOWN_TASK, AttemptOutcome, AttemptReport
+from mqlite.types.messages import Lease
 
 T = TypeVar("T")
 

@@ -9,7 +9,12 @@ from typing import Final
 import msgspec
 from msgspec.structs import asdict, replace
 
-from mqlite.activity import (
+from mqlite.engine.activity import task_history
+from mqlite.engine.names import check_name
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import NOW, POSTPONED, REPEATABLE, Last, Many, Statement, Steps, operation
+from mqlite.errors import InvalidArgument, MessageTooLarge, NotFound, PermissionDenied
+from mqlite.types.activity import (
     DEAD_AFTER_MS,
     MAX_RUNNING,
     MAX_TASKS,
@@ -21,11 +26,6 @@ from mqlite.activity import (
     WorkerReport,
     WorkerState,
 )
-from mqlite.engine.activity import task_history
-from mqlite.engine.names import check_name
-from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, POSTPONED, REPEATABLE, Last, Many, Statement, Steps, operation
-from mqlite.errors import InvalidArgument, MessageTooLarge, NotFound, PermissionDenied
 
 _MAX_REPORT_BYTES: Final = 4 * 1024 * 1024
 

@@ -11,7 +11,8 @@ from mqlite.engine.state import delayed, lease_expiry, ttl_expiry
 from mqlite.engine.state.fifo import count
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Row, Statement, Steps, operation
-from mqlite.model import STATES, QueueKind, QueueOverview
+from mqlite.types.messages import STATES
+from mqlite.types.queues import QueueKind, QueueOverview
 
 PAGE: Final = 64
 """Queues in one statement: between two, a read that takes long goes on in a new snapshot."""

@@ -12,7 +12,7 @@ from mqlite.engine.names import check_choice
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Last, Row, Statement, Steps, operation
 from mqlite.errors import InvalidArgument, KeyConflict, NotFound
-from mqlite.keys import (
+from mqlite.types.keys import (
     DEFAULT_KEY_PAGE,
     KEY_SORTS,
     MAX_KEY_NAME_BYTES,

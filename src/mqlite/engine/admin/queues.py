@@ -33,7 +33,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument, NameConflict, QueueChanged, QueueNotEmpty
-from mqlite.model import EXTENSION_SETTINGS, SETTING_TYPES, QueueConfig, QueueInfo
+from mqlite.types.queues import EXTENSION_SETTINGS, SETTING_TYPES, QueueConfig, QueueInfo
 
 LONGEST_MS: Final = 2**62
 """Longest duration that can be added to a time without leaving 64 bits."""

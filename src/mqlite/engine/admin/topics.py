@@ -27,7 +27,8 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument, NameConflict, NotFound
-from mqlite.model import MAX_SUBSCRIPTIONS, QueueConfig, SubscriptionInfo, TopicInfo
+from mqlite.types.limits import MAX_SUBSCRIPTIONS
+from mqlite.types.queues import QueueConfig, SubscriptionInfo, TopicInfo
 
 SELECT_TOPIC_OF: Final = Sql.no_lock("SELECT topic FROM mqlite_subscriptions WHERE queue_id = ?")
 INSERT_TOPIC: Final = Sql.write("""

@@ -28,8 +28,8 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument, MessageTooLarge, Unavailable
-from mqlite.job_steps import MAX_STEPS, ChildPage, JobStep, StepPage
-from mqlite.jobs import MAX_ENQUEUE, MAX_LISTED, Job
+from mqlite.types.job_steps import MAX_STEPS, ChildPage, JobStep, StepPage
+from mqlite.types.jobs import MAX_ENQUEUE, MAX_LISTED, Job
 
 _PAGE_BYTES: Final = 2 * 1024 * 1024
 _STATES: Final = {

@@ -11,7 +11,7 @@ from typing import Final
 from mqlite.engine.state import job_state
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Statement, Steps
-from mqlite.jobs import MAX_ARGUMENT_BYTES, Job
+from mqlite.types.jobs import MAX_ARGUMENT_BYTES, Job
 
 READ_BYTES: Final = 32 * 1024 * 1024
 """How much one list or search reads. SQLite loads a whole body to return its start."""

@@ -28,7 +28,8 @@ from mqlite.engine.steps import (
     Steps,
 )
 from mqlite.errors import GroupRequired, InvalidArgument, MessageTooLarge, NotFound, Unavailable
-from mqlite.jobs import (
+from mqlite.runtime.uuids import new_uuid
+from mqlite.types.jobs import (
     DEFAULT_RETAIN_MS,
     MAX_DEPENDENCIES,
     MAX_ENQUEUE,
@@ -38,7 +39,6 @@ from mqlite.jobs import (
     OutJob,
     new_call_id,
 )
-from mqlite.runtime.uuids import new_uuid
 
 _LONGEST_MS: Final = 2**60
 """Small enough that a sum of several times and durations fits into 64 bits."""

@@ -35,7 +35,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument, NotFound
-from mqlite.jobs import MAX_LISTED, Job
+from mqlite.types.jobs import MAX_LISTED, Job
 
 _THESE: Final = "seq IN (SELECT value FROM json_each(?))"
 

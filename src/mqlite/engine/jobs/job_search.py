@@ -20,8 +20,8 @@ from mqlite.engine.names import check_choice, check_name
 from mqlite.engine.state import fifo
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Statement, Steps, operation
-from mqlite.integers import MAX_INT64
-from mqlite.jobs import DEFAULT_LISTED, JOB_STATES, MAX_LISTED, Job, JobPage
+from mqlite.types.integers import MAX_INT64
+from mqlite.types.jobs import DEFAULT_LISTED, JOB_STATES, MAX_LISTED, Job, JobPage
 
 MOST_EXAMINED: Final = 10_000
 _WINDOW: Final = 2_000

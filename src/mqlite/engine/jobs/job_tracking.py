@@ -18,7 +18,7 @@ from mqlite.engine.state import canceled_steps, failure_history, fifo, removal
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Last, Many, QueueById, Row, Statement, Steps, operation
 from mqlite.errors import InvalidArgument, NotFound
-from mqlite.jobs import MAX_NOTE_CHARS, Job
+from mqlite.types.jobs import MAX_NOTE_CHARS, Job
 
 _STATE: Final = """
     CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'

@@ -27,7 +27,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument
-from mqlite.jobs import Job, OutJob
+from mqlite.types.jobs import Job, OutJob
 
 _LONGEST_MS: Final = 1000 * 365 * 24 * 3600 * 1000
 """A deadline must be a time that clients can show."""

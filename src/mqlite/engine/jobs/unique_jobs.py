@@ -20,8 +20,8 @@ from mqlite.engine.catalog import Queue
 from mqlite.engine.state import job_limits, waits
 from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import ACTIVATION_DUE, EXPIRY_DUE, Due, Event, Many, Statement, Steps
-from mqlite.jobs import OutJob
 from mqlite.runtime.lazy_imports import hashlib
+from mqlite.types.jobs import OutJob
 
 _THESE: Final = "seq IN (SELECT value FROM json_each(?))"
 _BETWEEN: Final = """

@@ -10,7 +10,7 @@ from mqlite.engine.state import chunks, removal
 from mqlite.engine.state.fifo import REF, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Event, Plan, Statement, Steps, operation
-from mqlite.integers import MAX_INT64
+from mqlite.types.integers import MAX_INT64
 
 CHUNK: Final = 1000
 CHUNKS_PER_PASS: Final = 100

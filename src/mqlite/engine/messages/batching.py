@@ -8,7 +8,7 @@ from mqlite.engine.messages import receive, settle, settle_batch
 from mqlite.engine.messages.receive import ClaimedMessages, Taker
 from mqlite.engine.steps import Merge, Operation, Steps, operation
 from mqlite.errors import LockLost
-from mqlite.model import Lease
+from mqlite.types.messages import Lease
 
 
 def complete(queue_name: str, seq: int, token: str) -> Operation[None]:

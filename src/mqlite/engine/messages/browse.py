@@ -20,15 +20,10 @@ from mqlite.engine.state import failure_causes, job_state, removal
 from mqlite.engine.state.fifo import IN_STATE, count, places
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Plan, Row, Statement, Steps, Work, operation
-from mqlite.integers import MAX_INT64
-from mqlite.model import (
-    RESPONSE_BODY_BYTES,
-    STATES,
-    Hold,
-    PeekedMessage,
-    PeekedMessages,
-    QueueStats,
-)
+from mqlite.types.integers import MAX_INT64
+from mqlite.types.limits import RESPONSE_BODY_BYTES
+from mqlite.types.messages import STATES, Hold, PeekedMessage, PeekedMessages
+from mqlite.types.queues import QueueStats
 
 if TYPE_CHECKING:
     from mqlite.expr.message import Filter

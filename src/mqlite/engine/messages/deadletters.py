@@ -31,8 +31,8 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import Canceled, InvalidArgument, MqliteError
-from mqlite.jobs import MAX_LISTED
-from mqlite.model import MoveResult
+from mqlite.types.jobs import MAX_LISTED
+from mqlite.types.messages import MoveResult
 
 CHUNK: Final = 500
 _PREVIEWED: Final = 10_000

@@ -21,7 +21,7 @@ from mqlite.engine.state.fifo import REF, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import LOCK_DUE, NOW, Due, Event, Last, Row, Statement, Steps, operation
 from mqlite.errors import Finished, LockLost, MqliteError, NotFound, Paused
-from mqlite.model import Failure, MessageData, OutMessage
+from mqlite.types.messages import Failure, MessageData, OutMessage
 
 LONGEST_LEASE_MS: Final = 12 * 3600 * 1000
 NO_REASON: Final = "delivery negatively acknowledged"

@@ -22,7 +22,7 @@ from mqlite.engine.state.fifo import MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, QueueById, Statement, Steps, operation
 from mqlite.errors import NotFound
-from mqlite.model import DeliveryStatus, MessageStatus
+from mqlite.types.messages import DeliveryStatus, MessageStatus
 
 _UNFINISHED: Final = (*WAITING, "locked")
 _order: Final = attrgetter("subscription", "seq_number")

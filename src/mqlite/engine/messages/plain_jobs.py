@@ -6,14 +6,14 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from mqlite.activity import AttemptReport
 from mqlite.engine.catalog import Queue
 from mqlite.engine.messages import job_results
 from mqlite.engine.state import failure_history, job_state, receipts, removal
 from mqlite.engine.state.worker_leases import live
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import COMBINES, Last, Many, Statement, Steps
-from mqlite.model import Lease
+from mqlite.types.activity import AttemptReport
+from mqlite.types.messages import Lease
 
 _PLAIN_JOB: Final = """
     forget_at + 0 = 0 AND limit_key || '' = '' AND followed + awaited + parked_in = 0

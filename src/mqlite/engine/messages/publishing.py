@@ -28,8 +28,8 @@ from mqlite.engine.state import dedup
 from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import NOW, Event, Insert, Operation, QueueById, Row, Statement, Steps
 from mqlite.errors import DedupConflict, InvalidArgument, NoSubscription
-from mqlite.model import TRACE_PROPERTIES, MessageData, OutMessage, Publication, Published
 from mqlite.runtime.uuids import new_uuid
+from mqlite.types.messages import TRACE_PROPERTIES, MessageData, OutMessage, Publication, Published
 
 _PAYLOAD_OF: Final = f"""
       FROM {{table}} AS d CROSS JOIN mqlite_payloads AS p ON p.id = d.payload_id

@@ -47,8 +47,9 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument
-from mqlite.jobs import MAX_ARGUMENT_BYTES
-from mqlite.model import MAX_DEFERRED_BATCH, RESPONSE_BODY_BYTES, Lease, MessageData, ReceiveMode
+from mqlite.types.jobs import MAX_ARGUMENT_BYTES
+from mqlite.types.limits import MAX_DEFERRED_BATCH, RESPONSE_BODY_BYTES
+from mqlite.types.messages import Lease, MessageData, ReceiveMode
 
 _READY: Final = """
     queue_id = ? AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > ?)

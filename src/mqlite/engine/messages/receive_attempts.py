@@ -19,7 +19,7 @@ from mqlite.engine.names import stored_keys
 from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import Statement, Steps
 from mqlite.errors import InvalidArgument
-from mqlite.model import Lease, MessageData, ReceiveMode
+from mqlite.types.messages import Lease, MessageData, ReceiveMode
 
 if TYPE_CHECKING:
     from mqlite.engine.messages.receive import ClaimedMessages

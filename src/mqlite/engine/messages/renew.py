@@ -14,7 +14,8 @@ from mqlite.engine.state.worker_leases import is_marked, live
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import LOCK_DUE, NOW, Due, Last, Statement, Steps, operation
 from mqlite.errors import InvalidArgument
-from mqlite.model import MAX_RENEW_BATCH, Lease, RenewResult
+from mqlite.types.limits import MAX_RENEW_BATCH
+from mqlite.types.messages import Lease, RenewResult
 
 RENEW: Final = Sql.write(
     f"""

@@ -16,7 +16,7 @@ from mqlite.engine.state import fifo, finished
 from mqlite.engine.state.fifo import MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import EXPIRY_DUE, Due, Event, Many, Ready, Row, Steps
-from mqlite.model import MessageData
+from mqlite.types.messages import MessageData
 
 
 class Taken(msgspec.Struct, array_like=True):

@@ -11,7 +11,7 @@ from mqlite.engine.catalog import Subscription, Topic
 from mqlite.engine.filters import Uncompiled, budget_of, failure_text, sample_of
 from mqlite.engine.sizes import check_fan_out
 from mqlite.engine.steps import Stage, Unrouted
-from mqlite.model import OutMessage
+from mqlite.types.messages import OutMessage
 
 if TYPE_CHECKING:
     from mqlite.expr import Budget

@@ -45,14 +45,14 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import DedupConflict, GroupRequired, InvalidArgument, MessageTooLarge, NotFound
-from mqlite.model import (
+from mqlite.types.limits import (
     MAX_PRIORITY,
     MAX_PROPERTIES,
     MAX_SEND,
     MAX_SEND_BYTES,
     MAX_TEXT_BYTES,
-    OutMessage,
 )
+from mqlite.types.messages import OutMessage
 
 _REPEATED_MS: Final = 10_000
 """Within this time a store has made its last attempt."""

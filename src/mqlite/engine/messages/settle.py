@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from mqlite.activity import AttemptReport
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.messages import job_results
 from mqlite.engine.names import check_present
@@ -36,7 +35,8 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import LockLost
-from mqlite.model import MAX_TEXT_BYTES
+from mqlite.types.activity import AttemptReport
+from mqlite.types.limits import MAX_TEXT_BYTES
 
 FENCE: Final = f"""
     seq = ? AND queue_id = ? AND state = 'locked' AND lock_token = ? AND {live()}

@@ -6,7 +6,6 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from mqlite.activity import AttemptReport
 from mqlite.engine.catalog import Queue, resolve_queue
 from mqlite.engine.messages import job_results, plain_jobs
 from mqlite.engine.messages.settle import SIMPLE
@@ -27,7 +26,8 @@ from mqlite.engine.steps import (
     Steps,
     operation,
 )
-from mqlite.model import Lease, SettleResult
+from mqlite.types.activity import AttemptReport
+from mqlite.types.messages import Lease, SettleResult
 
 CHUNK: Final = 512
 

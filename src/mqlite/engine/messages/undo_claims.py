@@ -24,7 +24,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument
-from mqlite.model import Lease
+from mqlite.types.messages import Lease
 
 SELECT_THERE: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))

@@ -45,9 +45,9 @@ from mqlite.errors import (
     NotFound,
     Unavailable,
 )
-from mqlite.integers import MAX_INT64
-from mqlite.model import OutMessage, Publication
-from mqlite.schedules import RunStatus, Schedule, ScheduleRun
+from mqlite.types.integers import MAX_INT64
+from mqlite.types.messages import OutMessage, Publication
+from mqlite.types.schedules import RunStatus, Schedule, ScheduleRun
 
 CHUNK: Final = 1000
 PUNCTUAL_MS: Final = 60_000

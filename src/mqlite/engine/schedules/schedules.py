@@ -20,9 +20,10 @@ from mqlite.engine.sizes import page
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, RUN_DUE, Due, Resolve, Row, Statement, Steps, operation
 from mqlite.errors import InvalidArgument, NameConflict, NotFound, VersionConflict
-from mqlite.jobs import OutJob
-from mqlite.model import MAX_NAME_BYTES, OutMessage
-from mqlite.schedules import (
+from mqlite.types.jobs import OutJob
+from mqlite.types.limits import MAX_NAME_BYTES
+from mqlite.types.messages import OutMessage
+from mqlite.types.schedules import (
     ClockChange,
     MisfirePolicy,
     OverlapPolicy,

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from mqlite.engine.state import follow_ups
 from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import IN_CALLER, NOW, Many, Ready, Row, Statement, Steps
-from mqlite.jobs import MAX_LIMIT
+from mqlite.types.jobs import MAX_LIMIT
 
 KEPT_MS: Final = 1000
 """How long a slot is kept for a job that a worker has already come for. Otherwise the worker that

@@ -18,8 +18,8 @@ from mqlite.engine.names import INDEXED, key_of
 from mqlite.engine.state.fifo import listed
 from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import Event, Many, Row, Statement, Steps
-from mqlite.model import OutMessage
 from mqlite.runtime.lazy_imports import hashlib
+from mqlite.types.messages import OutMessage
 
 SELECT_KNOWN: Final = Sql.advisory(
     """

@@ -8,9 +8,9 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import Final, NamedTuple
 
-from mqlite.activity import MAX_TASK_CHARS
 from mqlite.engine.state.removal import APP_REQUESTED, MAX_DELIVERIES
 from mqlite.engine.steps import Row
+from mqlite.types.activity import MAX_TASK_CHARS
 
 ERROR_CHARS: Final = 1_000
 _TYPE_CHARS: Final = 100

@@ -7,14 +7,15 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
-from mqlite.activity import MAX_TRACEBACK_BYTES, AttemptReport
 from mqlite.engine.catalog import existing_queue
 from mqlite.engine.state.fifo import MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import HasSpace, Many, Row, Statement, Steps, operation
 from mqlite.errors import NotFound
-from mqlite.integers import MAX_INT64
-from mqlite.model import MAX_ERROR_BYTES, MAX_NAME_BYTES, Failure
+from mqlite.types.activity import MAX_TRACEBACK_BYTES, AttemptReport
+from mqlite.types.integers import MAX_INT64
+from mqlite.types.limits import MAX_ERROR_BYTES, MAX_NAME_BYTES
+from mqlite.types.messages import Failure
 
 KEPT: Final = 100
 """How many failures of one message are kept: the latest."""

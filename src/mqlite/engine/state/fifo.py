@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from mqlite.engine.state import follow_ups
 from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import IN_CALLER, Many, Ready, Row, Statement, Steps
-from mqlite.model import STATES
+from mqlite.types.messages import STATES
 
 _PG_PROMOTE: Final = """
     WITH first AS MATERIALIZED (

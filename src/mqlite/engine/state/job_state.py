@@ -15,7 +15,6 @@ from typing import Final, Literal, NamedTuple, get_args
 
 import msgspec
 
-from mqlite.activity import AttemptReport
 from mqlite.engine import content
 from mqlite.engine.catalog import Queue
 from mqlite.engine.state import admission, failure_history, follow_ups, job_limits, waits
@@ -34,8 +33,9 @@ from mqlite.engine.steps import (
     Statement,
     Steps,
 )
-from mqlite.jobs import MAX_ARGUMENT_BYTES, NOT_NEEDED
-from mqlite.model import MAX_WAIT_MS
+from mqlite.types.activity import AttemptReport
+from mqlite.types.jobs import MAX_ARGUMENT_BYTES, NOT_NEEDED
+from mqlite.types.limits import MAX_WAIT_MS
 
 _DEEP: Final = 16
 """A cancellation follows this many steps one by one; beyond, it is cheaper to read the workflow."""

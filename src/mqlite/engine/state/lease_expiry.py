@@ -37,8 +37,8 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument
-from mqlite.model import Lease
 from mqlite.runtime.random_pool import Randoms
+from mqlite.types.messages import Lease
 
 CHUNK: Final = 500
 _RECHECK_MS: Final = 100

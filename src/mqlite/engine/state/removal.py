@@ -6,13 +6,13 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Final, Literal
 
-from mqlite.activity import AttemptReport
 from mqlite.engine import content
 from mqlite.engine.catalog import Queue
 from mqlite.engine.state import canceled_steps, failure_history, fifo, finished, job_state
 from mqlite.engine.state.fifo import MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Event, Many, Steps
+from mqlite.types.activity import AttemptReport
 
 MAX_DELIVERIES: Final = "MaxDeliveryCountExceeded"
 TTL_EXPIRED: Final = "TTLExpired"

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from mqlite.activity import AttemptReport
 from mqlite.durations import MAX_MS
 from mqlite.engine.catalog import Queue
 from mqlite.engine.state import failure_history, fifo, job_state, removal, superseded
@@ -13,7 +12,8 @@ from mqlite.engine.state.fifo import REF, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ACTIVATION_DUE, Due, Many, Ready, Row, Steps
 from mqlite.errors import InvalidArgument
-from mqlite.model import QueueConfig
+from mqlite.types.activity import AttemptReport
+from mqlite.types.queues import QueueConfig
 
 COLUMNS: Final = f"{REF}, delivery_count, message_id, head"
 

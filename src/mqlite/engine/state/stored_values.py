@@ -12,8 +12,8 @@ from mqlite.engine.names import check_name, check_range
 from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import NOW, Operation, Row, Signal, Statement, Steps, operation
 from mqlite.errors import MessageTooLarge, VersionConflict
-from mqlite.integers import MAX_INT64
-from mqlite.values import MAX_KEYS, PAGE_BYTES, PAGE_ITEMS, StoredValue
+from mqlite.types.integers import MAX_INT64
+from mqlite.types.values import MAX_KEYS, PAGE_BYTES, PAGE_ITEMS, StoredValue
 
 T = TypeVar("T")
 

@@ -22,7 +22,7 @@ from mqlite.engine.state import follow_ups
 from mqlite.engine.state.fifo import REF, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import IN_CALLER, NOW, Many, Statement, Steps
-from mqlite.jobs import MAX_ENQUEUE
+from mqlite.types.jobs import MAX_ENQUEUE
 
 _THESE: Final = "seq IN (SELECT value FROM json_each(?))"
 _NAMED: Final = "job_id IN (SELECT value FROM json_each(?))"

@@ -24,8 +24,8 @@ from mqlite.integrations.celery.database import (
     logger,
     shared_database,
 )
-from mqlite.model import MAX_NAME_BYTES, MAX_WAIT_MS
-from mqlite.values import MAX_KEYS
+from mqlite.types.limits import MAX_NAME_BYTES, MAX_WAIT_MS
+from mqlite.types.values import MAX_KEYS
 from mqlite.wire.celery import DIGEST_PREFIX
 
 if TYPE_CHECKING:

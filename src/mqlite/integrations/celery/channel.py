@@ -23,7 +23,8 @@ from mqlite.integrations.celery.fetcher import Fetcher, PrefetchWindow
 from mqlite.integrations.celery.leases import LeaseKeeper, Verdict
 from mqlite.integrations.celery.queues import QueueAdmin, QueueDeclaration
 from mqlite.integrations.celery.routing import EXCHANGE_TYPES, RoutingTable
-from mqlite.model import MAX_BATCH, ReceiveMode
+from mqlite.types.limits import MAX_BATCH
+from mqlite.types.messages import ReceiveMode
 from mqlite.wire.celery import ExchangeBinding
 
 if TYPE_CHECKING:

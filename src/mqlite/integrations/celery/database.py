@@ -17,8 +17,8 @@ from mqlite.integrations import celery_plugin
 from mqlite.integrations.celery import django_site
 from mqlite.integrations.celery.directories import anchor_paths
 from mqlite.integrations.celery.settings import DatabaseAddress, handle_options
-from mqlite.model import MAX_MESSAGE_BYTES
 from mqlite.runtime import forks
+from mqlite.types.limits import MAX_MESSAGE_BYTES
 
 if TYPE_CHECKING:
     from mqlite.embedded import Outbox

@@ -9,7 +9,8 @@ from typing import Any
 from kombu.message import Message as KombuMessage
 from kombu.utils import json
 
-from mqlite.model import MAX_PRIORITY, MessageData
+from mqlite.types.limits import MAX_PRIORITY
+from mqlite.types.messages import MessageData
 from mqlite.wire.celery import ENVELOPE
 
 

@@ -14,8 +14,8 @@ from mqlite.errors import Closed, NotFound
 from mqlite.integrations.celery.database import SharedDatabase, is_transient, logger
 from mqlite.integrations.celery.leases import LeaseKeeper
 from mqlite.integrations.celery.queues import QueueAdmin, QueueDeclaration
-from mqlite.model import MAX_BATCH, MAX_WAIT_MS
 from mqlite.runtime.threads import daemon
+from mqlite.types.limits import MAX_BATCH, MAX_WAIT_MS
 
 _WAIT_S: Final = MAX_WAIT_MS / 1000
 _BATCH_WINDOW_S: Final = 0.002

@@ -13,8 +13,9 @@ from typing import Final, Literal
 from mqlite.api.messages import Message
 from mqlite.errors import LockLost, MqliteError, NotFound
 from mqlite.integrations.celery.database import SharedDatabase, is_transient, logger
-from mqlite.model import MAX_RENEW_BATCH, Lease
 from mqlite.runtime.threads import daemon
+from mqlite.types.limits import MAX_RENEW_BATCH
+from mqlite.types.messages import Lease
 
 Verdict = Literal["complete", "release", "requeue", "reject"]
 

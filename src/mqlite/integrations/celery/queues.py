@@ -15,12 +15,13 @@ from msgspec.structs import asdict
 from mqlite.errors import NotFound, QueueChanged
 from mqlite.integrations.celery.database import SharedDatabase, logger
 from mqlite.integrations.celery.routing import RoutingTable
-from mqlite.model import MAX_BATCH, MAX_PEEK, QueueConfig, QueueSettings
 from mqlite.requests.base import run
 from mqlite.requests.queues import CreateQueue, create_queue
 from mqlite.requests.settings import ConfigFields
 from mqlite.runtime.threads import daemon
-from mqlite.values import MAX_KEYS
+from mqlite.types.limits import MAX_BATCH, MAX_PEEK
+from mqlite.types.queues import QueueConfig, QueueSettings
+from mqlite.types.values import MAX_KEYS
 from mqlite.wire.celery import IN_USE_PREFIX, ExchangeBinding
 
 _ARGUMENTS: Final = ("x-expires", "x-message-ttl", "x-max-priority", "x-queue-type", "x-queue-mode")

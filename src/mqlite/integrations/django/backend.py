@@ -28,7 +28,6 @@ from mqlite.integrations.django.compat import (
 )
 from mqlite.integrations.django.results import TaskCall, TaskRecord
 from mqlite.integrations.django.task_class import DjangoTask
-from mqlite.model import MAX_MESSAGE_BYTES, QueueInfo
 from mqlite.receiver.options import ReceiverOptions, read_options
 from mqlite.receiver.routes import Route
 from mqlite.requests.base import Asking
@@ -43,6 +42,8 @@ from mqlite.tasks.connection import size_limits
 from mqlite.tasks.execution import DEFAULT_UNKNOWN_WAIT, QUEUE_SETTINGS, UnknownTasks, route_of
 from mqlite.tasks.retries import MAX_ATTEMPTS
 from mqlite.tasks.rules import TaskRules
+from mqlite.types.limits import MAX_MESSAGE_BYTES
+from mqlite.types.queues import QueueInfo
 
 _APP: Final = "mqlite.integrations.django"
 _SPARE_DELIVERIES: Final = 2

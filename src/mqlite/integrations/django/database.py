@@ -12,7 +12,6 @@ from urllib.request import url2pathname
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
-from mqlite.activity import JobAttempt
 from mqlite.clock import SystemClock
 from mqlite.engine.activity import timeline
 from mqlite.engine.admin import queues
@@ -23,8 +22,6 @@ from mqlite.engine.names import check_name
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Operation, Statement, Steps, operation
 from mqlite.errors import InvalidArgument, MqliteError, NotFound, SchemaMismatch, Unavailable
-from mqlite.jobs import Job
-from mqlite.model import MessageData, QueueInfo
 from mqlite.runtime.links import install_hint
 from mqlite.stores import factory
 from mqlite.stores.sqlite.caller_connections import main_file
@@ -34,6 +31,10 @@ from mqlite.stores.sqlite.location import SqliteLocation
 from mqlite.stores.sqlite.transactions import django_setup
 from mqlite.stores.store import AsyncJoinedTransaction
 from mqlite.stores.transactions.orm import unproxied
+from mqlite.types.activity import JobAttempt
+from mqlite.types.jobs import Job
+from mqlite.types.messages import MessageData
+from mqlite.types.queues import QueueInfo
 
 T = TypeVar("T")
 

@@ -16,13 +16,13 @@ from mqlite.integrations.django import database, results
 from mqlite.integrations.django.compat import base, signals
 from mqlite.integrations.django.results import TaskAttempt, TaskRecord
 from mqlite.integrations.django.task_class import DjangoTask
-from mqlite.jobs import JobState
 from mqlite.receiver.outcomes import InvalidPayload
 from mqlite.receiver.results import encode_result
 from mqlite.requests.jobs import report_progress
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.tasks.resumable import only_parked
 from mqlite.tasks.retries import RetryPolicy, describe
+from mqlite.types.jobs import JobState
 
 _log: Final = get_logger("mqlite.receiver")
 

@@ -16,14 +16,14 @@ from django.conf import settings
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from mqlite.activity import JobAttempt
-from mqlite.durations import from_epoch_ms
 from mqlite.engine.state.removal import TTL_EXPIRED
 from mqlite.errors import JobFailed
 from mqlite.integrations.django.compat import base, normalize_json
-from mqlite.jobs import MAX_RESULT_BYTES, Job
-from mqlite.model import MessageData
 from mqlite.tasks.retries import NO_ATTEMPTS_LEFT
+from mqlite.types.activity import JobAttempt
+from mqlite.types.jobs import MAX_RESULT_BYTES, Job
+from mqlite.types.messages import MessageData
+from mqlite.types.times import from_epoch_ms
 
 _ERROR: Final = re.compile(r"(\w+\.[\w.<>]+): (.*)", re.DOTALL)
 _UNKNOWN_WORKER: Final = "unknown"

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final
 
 from mqlite.api.messages import Message
 from mqlite.errors import Closed, MqliteError, NotFound, Unsupported
-from mqlite.model import MAX_BATCH
 from mqlite.receiver.backoff import lasting, pause_ms
 from mqlite.receiver.claims import Batch, Claim
 from mqlite.receiver.dispatcher.hints import QueueHints
@@ -19,6 +18,7 @@ from mqlite.receiver.dispatcher.inflight import InFlight, SlotReservation, fill_
 from mqlite.receiver.dispatcher.timers import Scheduler
 from mqlite.requests.receiving import Receive
 from mqlite.runtime.threads import daemon
+from mqlite.types.limits import MAX_BATCH
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ

@@ -15,7 +15,17 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from mqlite import __version__
-from mqlite.activity import (
+from mqlite.errors import Closed, MqliteError, PermissionDenied, Unsupported
+from mqlite.receiver.attempt_reports import report_of, waited_ms
+from mqlite.receiver.claims import Batch, Claim
+from mqlite.receiver.dispatcher.timers import Scheduler
+from mqlite.receiver.lanes import WorkerStamp
+from mqlite.receiver.logins import LoginWatch
+from mqlite.receiver.process_marks import own_mark
+from mqlite.receiver.replies import PREFIX as REPLIES
+from mqlite.receiver.reports import log
+from mqlite.requests.activity import Heartbeat
+from mqlite.types.activity import (
     BOUNDS_MS,
     HEARTBEAT_MS,
     MAX_RUNNING,
@@ -27,16 +37,6 @@ from mqlite.activity import (
     TimeHistogram,
     WorkerReport,
 )
-from mqlite.errors import Closed, MqliteError, PermissionDenied, Unsupported
-from mqlite.receiver.attempt_reports import report_of, waited_ms
-from mqlite.receiver.claims import Batch, Claim
-from mqlite.receiver.dispatcher.timers import Scheduler
-from mqlite.receiver.lanes import WorkerStamp
-from mqlite.receiver.logins import LoginWatch
-from mqlite.receiver.process_marks import own_mark
-from mqlite.receiver.replies import PREFIX as REPLIES
-from mqlite.receiver.reports import log
-from mqlite.requests.activity import Heartbeat
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ

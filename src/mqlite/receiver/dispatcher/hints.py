@@ -14,7 +14,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from mqlite.errors import MqliteError, NotFound, Unsupported
-from mqlite.model import MAX_WAIT_MS
 from mqlite.receiver.backoff import lasting, pause_ms, wait_until
 from mqlite.receiver.claims import Claim
 from mqlite.receiver.dispatcher.inflight import InFlight
@@ -23,6 +22,7 @@ from mqlite.receiver.lanes import QueueLane
 from mqlite.requests.jobs import CanceledJobs
 from mqlite.requests.receiving import Readiness, WaitForMessages
 from mqlite.runtime.threads import daemon
+from mqlite.types.limits import MAX_WAIT_MS
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ

@@ -9,10 +9,10 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from mqlite.clock import Clock
-from mqlite.model import MAX_BATCH
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.claims import Batch, Claim
 from mqlite.receiver.lanes import LaneGroup, QueueLane
+from mqlite.types.limits import MAX_BATCH
 
 UNSETTLED: Final = 2 * MAX_BATCH
 """How many finished messages of a queue may wait to be settled before claims pause."""

@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from mqlite.api.messages import AsyncMessage, Message
 from mqlite.errors import InvalidArgument, LockLost, Unsupported
-from mqlite.model import MAX_RENEW_BATCH, Lease, RenewResult
 from mqlite.receiver.backoff import NEVER, lasting
 from mqlite.receiver.claims import AsyncDelivery, Claim, Delivery, give
 from mqlite.receiver.dispatcher.timers import Scheduler
 from mqlite.receiver.reports import OnError, Reporter
 from mqlite.runtime.threads import daemon
 from mqlite.sleep_watch import SleepWatch
+from mqlite.types.limits import MAX_RENEW_BATCH
+from mqlite.types.messages import Lease, RenewResult
 
 if TYPE_CHECKING:
     from mqlite.api.operations import AsyncBaseMQ, BaseMQ

@@ -19,7 +19,6 @@ from mqlite.errors import (
     Unavailable,
     Unsupported,
 )
-from mqlite.model import MAX_BATCH, MAX_TEXT_BYTES, SettleResult
 from mqlite.receiver.backoff import NEVER, lasting, pause_ms
 from mqlite.receiver.claims import Claim
 from mqlite.receiver.dispatcher.inflight import InFlight
@@ -28,6 +27,8 @@ from mqlite.receiver.outcomes import Complete, Release, settle
 from mqlite.receiver.replies import failure_of, send_replies
 from mqlite.requests.base import run
 from mqlite.requests.settling import ReleaseBatch, release_batch
+from mqlite.types.limits import MAX_BATCH, MAX_TEXT_BYTES
+from mqlite.types.messages import SettleResult
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ

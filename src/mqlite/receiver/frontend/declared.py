@@ -16,10 +16,7 @@ from typing import (
     overload,
 )
 
-from mqlite.durations import Duration, When
 from mqlite.errors import InvalidArgument
-from mqlite.jobs import Job, OutJob
-from mqlite.model import MessageFields
 from mqlite.receiver.options import ReceiverOptions
 from mqlite.receiver.payloads import body_limit
 from mqlite.receiver.signatures import returned
@@ -27,6 +24,9 @@ from mqlite.requests import jobs, sending
 from mqlite.requests.jobs import JobOptions, JobRef
 from mqlite.serialization.decoders import decoder
 from mqlite.serialization.encoders import check_size, checked_json, to_json
+from mqlite.types.jobs import Job, OutJob
+from mqlite.types.messages import MessageFields
+from mqlite.types.times import Duration, When
 
 if TYPE_CHECKING:
     from mqlite.api.operations import AsyncBaseMQ, AsyncSending, BaseMQ, Sending

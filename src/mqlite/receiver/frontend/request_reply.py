@@ -15,9 +15,8 @@ from weakref import WeakSet
 
 from mqlite.api.messages import BaseMessage
 from mqlite.clock import Clock
-from mqlite.durations import Duration, to_ms
+from mqlite.durations import to_ms
 from mqlite.errors import CallFailed, Closed, InvalidArgument, MqliteError, NotFound
-from mqlite.model import Body, SendFields
 from mqlite.receiver.backoff import wait_until
 from mqlite.receiver.frontend.receivers import AsyncReceiver, Receiver, receiver_on
 from mqlite.receiver.options import ReceiverOptions
@@ -27,6 +26,8 @@ from mqlite.receiver.replies import ERROR, PREFIX
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import InterruptibleEvent, undisturbed
 from mqlite.serialization.decoders import decoder
+from mqlite.types.messages import Body, SendFields
+from mqlite.types.times import Duration
 
 if TYPE_CHECKING:
     from mqlite.api.operations import AsyncBaseMQ, BaseHandle, BaseMQ

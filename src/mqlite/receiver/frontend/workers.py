@@ -15,7 +15,6 @@ from typing import (
 )
 
 from mqlite.cron import Cron
-from mqlite.durations import Duration
 from mqlite.errors import InvalidArgument, WrongProcess
 from mqlite.receiver.attempts import QueueHandler
 from mqlite.receiver.frontend.declared import Declare, DeclareAny, DeclareBatch, Worker
@@ -32,7 +31,8 @@ from mqlite.receiver.schedules import PREFIX, CronFunction, cron_handler, establ
 from mqlite.receiver.signatures import is_async
 from mqlite.requests import base
 from mqlite.requests.schedules import schedule_config
-from mqlite.schedules import ScheduleSettings
+from mqlite.types.schedules import ScheduleSettings
+from mqlite.types.times import Duration
 
 if TYPE_CHECKING:
     from mqlite.api.operations import AsyncBaseMQ, BaseMQ

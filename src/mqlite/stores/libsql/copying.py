@@ -10,7 +10,6 @@ from itertools import chain
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from mqlite.activity import DEAD_AFTER_MS
 from mqlite.clock import SystemClock
 from mqlite.engine.sizes import octets
 from mqlite.engine.steps import Row
@@ -20,6 +19,7 @@ from mqlite.stores.libsql.failures import LOST, open_patiently, row_too_large, t
 from mqlite.stores.libsql.hrana import Query, Server, Stream
 from mqlite.stores.libsql.location import LibsqlLocation, parse_location
 from mqlite.stores.sqlite.admin.copying import SqliteSide
+from mqlite.types.activity import DEAD_AFTER_MS
 
 if TYPE_CHECKING:
     from mqlite.stores.copying import CopiedTable, Rows

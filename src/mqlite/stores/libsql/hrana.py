@@ -23,7 +23,6 @@ import msgspec
 from mqlite import __version__
 from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument
-from mqlite.integers import MAX_INT64
 from mqlite.stores.libsql.failures import (
     NoDatabase,
     Refused,
@@ -41,6 +40,7 @@ from mqlite.transport.http import (
     Unreached,
     reason,
 )
+from mqlite.types.integers import MAX_INT64
 
 PATH: Final = "/v2/pipeline"
 ANSWER_S: Final = 10.0

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from time import monotonic, sleep
 from typing import Final
 
-from mqlite.activity import DEAD_AFTER_MS
 from mqlite.engine.migrations import (
     SCHEMA_VERSION,
     UNFINISHED,
@@ -22,6 +21,7 @@ from mqlite.stores.libsql.hrana import Query, Server, Stream
 from mqlite.stores.libsql.location import LibsqlLocation
 from mqlite.stores.sqlite.file import migration_ledger
 from mqlite.stores.sqlite.file.preflight import GO_TABLES
+from mqlite.types.activity import DEAD_AFTER_MS
 
 _SELECT_TABLES: Final = Query("SELECT name FROM sqlite_master WHERE type = 'table'")
 _WORKERS_MIGRATION: Final = 11

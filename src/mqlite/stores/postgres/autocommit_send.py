@@ -8,7 +8,7 @@ from typing import Any, Final
 from mqlite.engine import columns
 from mqlite.engine.messages import send
 from mqlite.engine.steps import Append
-from mqlite.model import MESSAGE_TEXTS
+from mqlite.types.messages import MESSAGE_TEXTS
 
 _MESSAGE: Final = f"{send.PLACED}, {columns.SENT}".split(", ")
 _MORE: Final = ["catalogue", "job_id", "job_subject", "job_retain_ms", "job_call_id", "queue_name"]

@@ -19,9 +19,9 @@ from typing import Any, Final
 from mqlite.engine import columns
 from mqlite.engine.messages import receive
 from mqlite.engine.steps import Effect, Event, Gone, Ready, Row
-from mqlite.integers import MAX_INT64
-from mqlite.model import MessageData
 from mqlite.stores.postgres.columns import array
+from mqlite.types.integers import MAX_INT64
+from mqlite.types.messages import MessageData
 
 QUEUE_PARAMETER: Final = {
     receive.CLAIM_ONE: 2,

@@ -13,18 +13,18 @@ from mqlite.engine import content, names
 from mqlite.engine.messages import send
 from mqlite.engine.state import dedup, fifo, follow_ups
 from mqlite.engine.statements import LockKind, Sql
-from mqlite.model import (
+from mqlite.stores.postgres import fence, locks, settings, statements
+from mqlite.stores.postgres.connections import Connection
+from mqlite.stores.postgres.notifications.channels import FOLLOW_UP, MAY_NOTIFY, common_channel
+from mqlite.stores.postgres.runner import qualified
+from mqlite.types.limits import (
     MAX_MESSAGE_BYTES,
     MAX_PRIORITY,
     MAX_PROPERTIES,
     MAX_PROPERTIES_BYTES,
     MAX_TEXT_BYTES,
-    MESSAGE_TEXTS,
 )
-from mqlite.stores.postgres import fence, locks, settings, statements
-from mqlite.stores.postgres.connections import Connection
-from mqlite.stores.postgres.notifications.channels import FOLLOW_UP, MAY_NOTIFY, common_channel
-from mqlite.stores.postgres.runner import qualified
+from mqlite.types.messages import MESSAGE_TEXTS
 
 _OPTIONS: Final = {
     "group_id": "text DEFAULT ''",

@@ -19,9 +19,9 @@ import msgspec
 from mqlite.engine.content import INLINE_BYTES
 from mqlite.engine.state import receipts
 from mqlite.engine.state.removal import APP_REQUESTED
-from mqlite.model import QueueConfig
 from mqlite.stores.sqlite.file import migration_ledger
 from mqlite.stores.sqlite.location import SqliteLocation
+from mqlite.types.queues import QueueConfig
 
 VERSION: Final = "5"
 """Of the schema."""

@@ -1,4 +1,4 @@
-"""Public types for the steps of a job that saves its place. Units are those of `mqlite.model`."""
+"""Public types for the steps of a job that saves its place. Units are those of `mqlite.types`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from mqlite.jobs import Job
+from mqlite.types.jobs import Job
 
 StepKind = Literal["step", "checkpoint", "sleep", "gather", "wait", "signal"]
 StepState = Literal["completed", "waiting", "timed_out", "failed", "abandoned"]

@@ -1,0 +1,251 @@
+"""Public types for operators: workers, attempts, failure groups and statistics by task.
+
+A message's task is its `subject`. Units are those of `mqlite.types`.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+HEARTBEAT_MS: Final = 5_000
+DEAD_AFTER_MS: Final = 30_000
+REMOVED_AFTER_MS: Final = 5 * 60_000
+MAX_WORKERS: Final = 10_000
+MAX_RUNNING: Final = 1_000
+"""Running jobs that one heartbeat lists."""
+MAX_TRACEBACK_BYTES: Final = 16 * 1024
+MAX_TASK_CHARS: Final = 255
+MAX_TASKS: Final = 2_000
+MAX_TASKS_OF_QUEUE: Final = 200
+OTHER: Final = "(other)"
+"""The name under which tasks beyond these limits are counted."""
+MAX_WINDOW_MS: Final = 7 * 24 * 3600 * 1000
+DEFAULT_WINDOW_MS: Final = 3600 * 1000
+
+BOUNDS_MS: Final[tuple[int, ...]] = tuple(
+    sorted(
+        {
+            step * 10**power // 10
+            for power in range(9)
+            for step in (10, 12, 15, 20, 25, 30, 40, 50, 60, 80)
+        }
+    )
+)
+"""Upper bounds of the buckets of a duration histogram. Stored histograms depend on them."""
+
+Amount = Annotated[int, msgspec.Meta(ge=0, le=2**53)]
+WorkerState = Literal["running", "draining", "dead"]
+AttemptOutcome = Literal[
+    "running",
+    "completed",
+    "failed",
+    "rejected",
+    "canceled",
+    "interrupted",
+    "released",
+    "snoozed",
+    "deferred",
+]
+"""The last four do not count against the limit of attempts."""
+UNKNOWN_TASK: Final = "UnknownTask"
+"""Begins the reason why a job was released by a worker that does not know its task."""
+
+
+class AttemptReport(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
+    """What a worker adds to a settlement, for `attempts` and `failure_groups`.
+
+    `waited_ms` is the time from when the message was due until its handler started. `number` and
+    `max_attempts` default to those of the queue. `location` is where the exception was raised.
+    `reason` says why a start that does not count has ended."""
+
+    worker: str = ""
+    waited_ms: Amount | None = None
+    ran_ms: Amount | None = None
+    number: Amount = 0
+    max_attempts: Amount = 0
+    error_type: str = ""
+    location: str = ""
+    traceback: str = ""
+    reason: str = ""
+
+
+class JobAttempt(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """Attempt `number` of `max_attempts` of a job or message. Worker, times and traceback are empty
+    if no worker reported them, as when a lease expired."""
+
+    number: int
+    max_attempts: int
+    outcome: AttemptOutcome
+    worker: str = ""
+    started_at_ms: int = 0
+    finished_at_ms: int = 0
+    waited_ms: int | None = None
+    ran_ms: int | None = None
+    error: str = ""
+    error_type: str = ""
+    location: str = ""
+    traceback: str = ""
+
+
+class RunningJob(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """A message whose handler runs in process `pid`. `job_id` is empty for a plain message."""
+
+    queue: str
+    seq_number: Amount
+    job_id: str = ""
+    task: str = ""
+    delivery_count: Amount = 0
+    number: Amount = 0
+    max_attempts: Amount = 0
+    pid: Amount = 0
+    started_at_ms: Amount = 0
+    waited_ms: Amount | None = None
+
+
+class WorkerReport(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """The status that a worker reports. `capacity` is how many jobs it can run concurrently, `busy`
+    how many it is running, and `running` lists up to 1,000 of them. `memory_bytes` includes its
+    child processes. `problem` says why it cannot run jobs. `process_mark` lets a process on the same
+    machine recognize the worker's."""
+
+    id: str
+    host: str = ""
+    pid: Amount = 0
+    version: str = ""
+    queues: list[str] = []
+    capacity: Amount = 0
+    busy: Amount = 0
+    memory_bytes: Amount = 0
+    running: list[RunningJob] = []
+    problem: str = ""
+    process_mark: str = ""
+
+
+class WorkerInfo(WorkerReport, kw_only=True, omit_defaults=True):
+    """A worker as of its last heartbeat. It is `dead` after 30 seconds without one, and while it has a
+    `problem`."""
+
+    state: WorkerState
+    started_at_ms: int
+    last_heartbeat_ms: int
+
+
+class TimeHistogram(msgspec.Struct, omit_defaults=True):
+    """A histogram. `buckets` maps an index into `BOUNDS_MS` to a count."""
+
+    buckets: dict[Annotated[int, msgspec.Meta(ge=0, lt=len(BOUNDS_MS))], Amount] = {}
+    sum_ms: Amount = 0
+
+    def add(self, other: TimeHistogram) -> None:
+        for bucket, count in other.buckets.items():
+            self.buckets[bucket] = self.buckets.get(bucket, 0) + count
+        self.sum_ms = min(self.sum_ms + other.sum_ms, 2**53)
+
+    def percentiles(self) -> Percentiles | None:
+        """None for an empty histogram."""
+        if not (total := sum(self.buckets.values())):
+            return None
+        return Percentiles(*(self._at(share * total) for share in (0.5, 0.95, 0.99)))
+
+    def _at(self, rank: float) -> int:
+        """Interpolates inside the bucket."""
+        for bucket, count in sorted(self.buckets.items()):
+            if count >= rank:
+                low = BOUNDS_MS[bucket - 1] if bucket else 0
+                return round(low + (BOUNDS_MS[bucket] - low) * rank / count)
+            rank -= count
+        return BOUNDS_MS[-1]
+
+
+class Percentiles(msgspec.Struct, frozen=True):
+    """Estimates from a histogram with ten buckets for each power of ten."""
+
+    p50_ms: int
+    p95_ms: int
+    p99_ms: int
+
+
+class TaskSample(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """The attempts of one task that ended in some period."""
+
+    queue: str = ""
+    task: str = ""
+    succeeded: Amount = 0
+    failed: Amount = 0
+    waiting: TimeHistogram = msgspec.field(default_factory=TimeHistogram)
+    running: TimeHistogram = msgspec.field(default_factory=TimeHistogram)
+
+    def add(self, other: TaskSample) -> None:
+        self.succeeded += other.succeeded
+        self.failed += other.failed
+        self.waiting.add(other.waiting)
+        self.running.add(other.running)
+
+
+class TaskStats(msgspec.Struct, kw_only=True):
+    """One task of one queue; `task` is empty for messages without a subject.
+
+    `counts` maps job states to the number of its jobs and messages at `counted_at_ms`. The rest
+    describes the attempts that ended in the last `window_ms`, in all workers: `per_second` counts the
+    successful ones, and `failure_rate` is the share that failed."""
+
+    queue: str
+    task: str
+    counts: dict[str, int]
+    counted_at_ms: int
+    window_ms: int
+    succeeded: int
+    failed: int
+    per_second: float
+    failure_rate: float
+    waiting: Percentiles | None
+    running: Percentiles | None
+    job_counts: dict[str, int] = {}
+    """As `counts`, but without plain messages, and without the states that have no job."""
+
+
+class FailureGroup(msgspec.Struct, kw_only=True):
+    """Messages of one task whose latest failure has the same type and location: `dead` letters, and
+    those that are `retrying`. `error` is the most recent one, of message `seq_number`. The `id` is
+    stable, and selects these messages in `peek` and in bulk actions."""
+
+    id: str
+    queue: str
+    task: str
+    error_type: str
+    location: str
+    error: str = ""
+    dead: int = 0
+    retrying: int = 0
+    first_at_ms: int = 0
+    last_at_ms: int = 0
+    seq_number: int = 0
+    job_id: str = ""
+    counted_at_ms: int = 0
+
+    @property
+    def count(self) -> int:
+        return self.dead + self.retrying
+
+
+class BulkProgress(msgspec.Struct, kw_only=True, frozen=True):
+    """The progress of a bulk action. Of the `examined` messages, `count` matched and were changed,
+    or would be in a dry run. `cursor` continues the action, and is empty at the end.
+
+    A retry also gives the ids of the dependent jobs that it has `restored`, and of those that are
+    `still_canceled`; at most 1,000 of each."""
+
+    examined: int = 0
+    count: int = 0
+    cursor: str = ""
+    restored: tuple[str, ...] = ()
+    still_canceled: tuple[str, ...] = ()
+
+
+class HeartbeatReply(msgspec.Struct, frozen=True):
+    """The store's time, and whether the worker was told to drain."""
+
+    now_ms: int
+    drain: bool

@@ -1,0 +1,28 @@
+"""Limits on the size of requests and responses."""
+
+from __future__ import annotations
+
+from typing import Final
+
+MAX_SEND: Final = 100_000
+MAX_SEND_BYTES: Final = 1024 * 1024 * 1024
+MAX_ITEMS: Final = 1_000_000
+"""In any list argument that has no lower limit."""
+MAX_SUBSCRIPTIONS: Final = 10_000
+MAX_FAN_OUT: Final = 1_000_000
+"""Deliveries that one call makes to the subscriptions of a topic."""
+MAX_BATCH: Final = 256
+MAX_WAIT_MS: Final = 20_000
+MAX_RENEW_BATCH: Final = 512
+MAX_DEFERRED_BATCH: Final = 10_000
+MAX_PEEK: Final = 1000
+DEFAULT_PEEK: Final = 32
+MAX_NAME_BYTES: Final = 255
+MAX_PRIORITY: Final = 1000
+MAX_ERROR_BYTES: Final = 16 * 1024
+MAX_MESSAGE_BYTES: Final = 1024 * 1024
+MAX_TEXT_BYTES: Final = 64 * 1024
+MAX_PROPERTIES: Final = 2_000
+MAX_PROPERTIES_BYTES: Final = 1024 * 1024
+RESPONSE_BODY_BYTES: Final = 32 * 1024 * 1024
+"""Of the messages in one response: their bodies, properties and text fields."""

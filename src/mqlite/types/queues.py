@@ -1,0 +1,161 @@
+"""The settings and statistics of queues, topics and the database."""
+
+from __future__ import annotations
+
+from itertools import dropwhile
+from typing import Annotated, Any, Final, Literal, TypedDict, get_type_hints
+
+import msgspec
+
+from mqlite.types.times import Duration
+
+QueueKind = Literal["queue", "subscription"]
+OrderingMode = Literal["standard", "group_fifo", "strict_fifo"]
+MaxCounts = Literal["deliveries", "failures"]
+ClaimOrder = Literal["sequence", "due_time"]
+
+ORDERING_MODES: Final[tuple[OrderingMode, ...]] = ("standard", "group_fifo", "strict_fifo")
+
+
+class QueueConfig(msgspec.Struct, kw_only=True, frozen=True):
+    """A queue's settings. For `dlq_*`, 0 inherits the bound given to `mqlite.open` or the broker,
+    and -1 is unlimited."""
+
+    lock_duration_ms: Annotated[int, "lease of a delivery (0: 30s)"] = 30_000
+    max_delivery_count: Annotated[int, "deliveries before a message is dead-lettered (0: 10)"] = 10
+    default_ttl_ms: Annotated[int, "default time to live (0: unlimited)"] = 0
+    dead_letter_on_expire: Annotated[bool, "dead-letter what expires (default true)"] = True
+    dedup_window_ms: Annotated[int, "dedup window (0: off)"] = 0
+    ordering_mode: Annotated[OrderingMode, ", ".join(ORDERING_MODES)] = "standard"
+    dlq_max_age_ms: Annotated[
+        int, "keep dead letters this long (0: the broker's bound, -1: no bound)"
+    ] = 0
+    dlq_max_count: Annotated[int, "keep this many dead letters (0, -1: as above)"] = 0
+    dlq_max_bytes: Annotated[int, "keep dead letters up to this size (0, -1: as above)"] = 0
+    retry_initial_delay_ms: Annotated[int, "delay before the first retry"] = 0
+    retry_max_delay_ms: Annotated[int, "upper bound of the retry delay"] = 0
+    retry_multiplier: Annotated[float, "growth of the retry delay"] = 2.0
+    retry_jitter: Annotated[float, "share of the retry delay that varies"] = 0.0
+    max_counts: Annotated[MaxCounts, "what --max-delivery counts: deliveries or failures"] = (
+        "deliveries"
+    )
+    retain_completed_ms: Annotated[int, "keep finished messages this long"] = 0
+    keep_leases: Annotated[bool, "leases taken directly on the file outlive their process"] = False
+    claim_order: Annotated[ClaimOrder, "sequence or due_time"] = "sequence"
+
+
+SETTING_TYPES: Final[dict[str, Any]] = get_type_hints(QueueConfig)
+EXTENSION_SETTINGS: Final = frozenset(
+    dropwhile(lambda name: name != "retry_initial_delay_ms", SETTING_TYPES)
+)
+"""Settings beyond the mqlite contract, which come last: left out of an update they keep their
+value, because a client that does not know them cannot mean to reset them."""
+
+
+class QueueSettings(TypedDict, total=False):
+    """Settings as callers give them to `create_queue`; see `QueueConfig`."""
+
+    lock_duration: Duration
+    max_delivery_count: int
+    default_ttl: Duration
+    dead_letter_on_expire: bool
+    dedup_window: Duration
+    ordering_mode: OrderingMode
+    dlq_max_age: Duration | None
+    dlq_max_count: int | None
+    dlq_max_bytes: int | None
+    retry_initial_delay: Duration
+    retry_max_delay: Duration
+    retry_multiplier: float
+    retry_jitter: float
+    max_counts: MaxCounts
+    retain_completed: Duration
+    keep_leases: bool
+    claim_order: ClaimOrder
+
+
+class QueueInfo(msgspec.Struct, kw_only=True, frozen=True):
+    """A queue as `list_queues` returns it. `generation` changes when the queue is recreated;
+    `delete_queue` can require it."""
+
+    name: str
+    kind: QueueKind
+    generation: str
+    config: QueueConfig
+    paused: bool = False
+
+
+class SubscriptionInfo(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
+    """A subscription; an empty `expr` matches every message."""
+
+    topic: str
+    name: str
+    expr: str = ""
+
+
+class TopicInfo(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
+    """A topic. Its `id` is a UUID, which changes when the topic is recreated."""
+
+    name: str
+    id: str
+    created_at_ms: int
+    paused: bool = False
+
+
+class FilterTest(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
+    """The result of `test_filter`. `valid`: it compiles; `ran`: there was a sample message;
+    `matched`: the filter accepts it; `error`: why it does not compile, or failed."""
+
+    valid: bool
+    error: str = ""
+    ran: bool
+    matched: bool
+
+
+class QueueStats(msgspec.Struct, kw_only=True, frozen=True):
+    """Messages of a queue by state. The age is that of the oldest active or locked
+    message, 0 when there is none."""
+
+    queue: str
+    active: int = 0
+    locked: int = 0
+    deferred: int = 0
+    scheduled: int = 0
+    dead_lettered: int = 0
+    total: int = 0
+    oldest_message_age_ms: int = 0
+
+
+class QueueOverview(QueueStats, kw_only=True, frozen=True):
+    """`QueueStats` in a list of all queues. `retrying` are the live messages that have failed; `topic`
+    is that of a subscription; `next_lease_end_ms` is when the first lease ends if nobody renews it, 0
+    where there is none."""
+
+    kind: QueueKind
+    topic: str = ""
+    retrying: int = 0
+    next_lease_end_ms: int = 0
+    paused: bool = False
+    topic_paused: bool = False
+
+
+class StoreStatus(msgspec.Struct, kw_only=True, frozen=True):
+    """A snapshot of the store for an operator; never holds a credential.
+
+    `pragmas` are the settings read from the open database, and `warnings` lists problems. Sizes are
+    file sizes, so 0 for a queue in memory.
+    """
+
+    backend: str
+    location: str
+    schema_version: str
+    ping_ms: int
+    db_size_bytes: int
+    queues: int
+    subscriptions: int
+    remote: bool = False
+    wal_size_bytes: int = 0
+    free_pages: int = 0
+    sqlite_version: str = ""
+    pragmas: dict[str, str | int] = {}
+    warnings: list[str] = []

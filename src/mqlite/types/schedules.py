@@ -1,0 +1,105 @@
+"""The nouns of schedules: what is sent at the times of a cron expression, and what came of each
+time. Units are those of `mqlite.types`."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Final, Literal
+
+import msgspec
+
+from mqlite.types.integers import Int64
+from mqlite.types.jobs import Limit
+from mqlite.types.messages import Body, OutMessage, SendFields
+from mqlite.types.times import Duration, from_epoch_ms
+
+MAX_RUNS: Final = 1000
+DEFAULT_RUNS: Final = 100
+MAX_NEXT_RUNS: Final = 100
+DEFAULT_NEXT_RUNS: Final = 5
+
+MisfirePolicy = Literal["fire_once", "skip", "within"]
+OverlapPolicy = Literal["skip", "allow", "queue"]
+ClockChange = Literal["literal", "once"]
+RunStatus = Literal["queued", "running", "completed", "skipped", "failed"]
+
+
+class RunJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """The options of the job that each run of a schedule enqueues; see `OutJob`."""
+
+    ttl_ms: Int64 = 0
+    retain_ms: Int64 = 0
+    unique: str = ""
+    limit: Limit | None = None
+    expire_running: bool = True
+    keep_arguments: bool = True
+
+
+class ScheduleConfig(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """What a schedule sends, and when.
+
+    `cron` has five fields and is evaluated in `timezone`. `misfire_policy` handles missed times:
+    one run for all of them (`fire_once`), no run (`skip`), or one run if the latest is `within` the
+    grace time. `overlap_policy` applies while the previous run's message is unfinished: the new run
+    is skipped (`skip`), starts anyway (`allow`), or waits (`queue`).
+
+    `clock_change` handles times that a daylight saving change skips or repeats: they are due as
+    often as they occur on the clock (`literal`), or exactly `once`. With `job`, each run is a job,
+    whose id is the run's `message_id`.
+    """
+
+    name: str = ""
+    cron: str = ""
+    timezone: str = "UTC"
+    message: OutMessage = msgspec.field(default_factory=OutMessage)
+    misfire_policy: str = "fire_once"
+    misfire_grace_ms: Int64 = 0
+    overlap_policy: str = "skip"
+    clock_change: str = "literal"
+    job: RunJob | None = None
+
+
+class ScheduleSettings(SendFields, total=False):
+    """What `create_schedule` takes beside name, queue and `cron`; see `ScheduleConfig`."""
+
+    body: Body
+    timezone: str
+    misfire_policy: MisfirePolicy
+    misfire_grace: Duration
+    overlap_policy: OverlapPolicy
+    clock_change: ClockChange
+
+
+class Schedule(ScheduleConfig, kw_only=True, omit_defaults=True, forbid_unknown_fields=False):
+    """A schedule of a queue or topic. Its `id` is a UUID; `version` increases with every change,
+    but not with runs. `next_run_at_ms` is 0 if no run is pending."""
+
+    id: str
+    queue: str
+    version: int
+    paused: bool = False
+    next_run_at_ms: int = 0
+    created_at_ms: int = 0
+    updated_at_ms: int = 0
+
+    @property
+    def next_run_at(self) -> datetime | None:
+        return from_epoch_ms(self.next_run_at_ms) if self.next_run_at_ms else None
+
+
+class ScheduleRun(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
+    """One run of a schedule. It is `completed` once its message is completed, canceled or
+    dead-lettered. `error` says why a run was skipped or failed."""
+
+    id: str
+    schedule_id: str
+    scheduled_for_ms: int
+    status: RunStatus
+    message_id: str = ""
+    started_at_ms: int = 0
+    finished_at_ms: int = 0
+    error: str = ""
+
+    @property
+    def scheduled_for(self) -> datetime:
+        return from_epoch_ms(self.scheduled_for_ms)

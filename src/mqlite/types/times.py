@@ -1,0 +1,19 @@
+"""The types in which callers give durations and times. `mqlite.durations` parses them."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import Final
+
+Duration = timedelta | str | int | float
+When = datetime | Duration
+
+EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+def from_epoch_ms(ms: int) -> datetime:
+    """Converts epoch milliseconds to UTC. A time beyond `datetime.max` is clamped to it."""
+    try:
+        return EPOCH + timedelta(milliseconds=ms)
+    except OverflowError:
+        return datetime.max.replace(tzinfo=UTC)
