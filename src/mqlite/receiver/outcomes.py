@@ -67,6 +67,10 @@ class Abandon(Outcome):
         return f"delivery limit reached; last error: {self.error or 'unknown'}"
 
 
+Retry = Abandon
+"""Another name for `Abandon`: count this attempt as failed, and run the job again."""
+
+
 class Snooze(Outcome):
     """Redeliver the message after `delay`, without counting a failure. On a queue that counts
     deliveries, it uses up a delivery as `Abandon` does."""
