@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import asyncio
 import compileall
+import inspect
 import os
 import pickle
 import pkgutil
@@ -46,6 +47,43 @@ def test_type_checkers_see_the_names_that_programs_get() -> None:
     [checked] = [node.body for node in source.body if isinstance(node, ast.If)]
     imported = {name.asname: node.module for node in checked for name in node.names}
     assert imported == mqlite._MODULES
+
+
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("activity", "WorkerInfo"),
+        ("jobs", "Job"),
+        ("keys", "generate_key_id"),
+        ("model", "PeekedMessage"),
+        ("model", "QueueConfig"),
+        ("schedules", "Schedule"),
+        ("values", "StoredValue"),
+    ],
+)
+def test_a_moved_module_keeps_its_released_path(module: str, name: str) -> None:
+    assert pkgutil.resolve_name(f"mqlite.{module}:{name}") is getattr(mqlite, name)
+    assert getattr(mqlite.__getattr__(module), name) is getattr(mqlite, name)
+
+
+def test_the_classes_that_public_methods_return_are_exported() -> None:
+    public = [getattr(mqlite, name) for name in mqlite.__all__]
+    returned = {
+        word
+        for owner in filter(inspect.isclass, public)
+        for name, method in inspect.getmembers(owner, inspect.isfunction)
+        if not name.startswith("_") and name not in ("begin", "prepare")
+        for word in re.findall(r"\w+", str(inspect.signature(method).return_annotation))
+    }
+    sources = Path(mqlite.__file__).parent.rglob("*.py")
+    classes = {
+        name
+        for file in sources
+        for name in re.findall(r"(?m)^class (\w+)", file.read_text("utf-8"))
+    }
+    assert "TaskCaller" in returned & classes
+    # The cursor is that of sqlite3, and `receive` unpacks `Received` into a list of messages.
+    assert returned & classes - set(mqlite.__all__) <= {"Cursor", "Received"}
 
 
 DEPLOYED = """

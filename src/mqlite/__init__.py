@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from .broker.serve import asgi as asgi
     from .client.asynchronous import AsyncClient as AsyncClient, connect_async as connect_async
     from .client.sync import Client as Client, connect as connect
-    from .clock import ManualClock as ManualClock
+    from .clock import Clock as Clock, ManualClock as ManualClock
     from .embedded import (
         AsyncEmbedded as AsyncEmbedded,
         AsyncJoined as AsyncJoined,
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
         WorkerCrashed as WorkerCrashed,
         WrongProcess as WrongProcess,
     )
-    from .observation.schema import Observation as Observation
+    from .observation.schema import Observation as Observation, Samples as Samples
     from .queue import MQ as MQ, AsyncMQ as AsyncMQ
     from .receiver.claims import AsyncDelivery as AsyncDelivery, Delivery as Delivery
     from .receiver.frontend.declared import Worker as Worker
@@ -74,6 +74,7 @@ if TYPE_CHECKING:
         Defer as Defer,
         Outcome as Outcome,
         Reject as Reject,
+        Retry as Retry,
         Snooze as Snooze,
     )
     from .receiver.reports import Counts as Counts
@@ -82,7 +83,12 @@ if TYPE_CHECKING:
     from .requests.sending import message as message
     from .tasks.app import App as App
     from .tasks.context import TaskContext as TaskContext, current_task as current_task
-    from .tasks.task import Task as Task, TaskJob as TaskJob
+    from .tasks.task import (
+        PreparedJob as PreparedJob,
+        Task as Task,
+        TaskCaller as TaskCaller,
+        TaskJob as TaskJob,
+    )
     from .types.activity import (
         AttemptReport as AttemptReport,
         BulkProgress as BulkProgress,
@@ -108,6 +114,7 @@ if TYPE_CHECKING:
         MoveResult as MoveResult,
         OutMessage as OutMessage,
         PeekedMessage as PeekedMessage,
+        PeekedMessages as PeekedMessages,
         Publication as Publication,
         Published as Published,
         RenewResult as RenewResult,
@@ -117,6 +124,7 @@ if TYPE_CHECKING:
         FilterTest as FilterTest,
         QueueConfig as QueueConfig,
         QueueInfo as QueueInfo,
+        QueueOverview as QueueOverview,
         QueueStats as QueueStats,
         StoreStatus as StoreStatus,
         SubscriptionInfo as SubscriptionInfo,
@@ -124,6 +132,7 @@ if TYPE_CHECKING:
     )
     from .types.schedules import Schedule as Schedule, ScheduleRun as ScheduleRun
     from .types.values import StoredValue as StoredValue
+    from .wire.responses import BrokerStatus as BrokerStatus
 else:
     _NAMES = {
         "types.activity": """
@@ -133,14 +142,14 @@ else:
         "broker.serve": "asgi",
         "client.asynchronous": "AsyncClient connect_async",
         "client.sync": "Client connect",
-        "clock": "ManualClock",
+        "clock": "Clock ManualClock",
         "embedded": """
             AsyncEmbedded AsyncJoined AsyncOutbox AsyncTransaction Embedded Joined Outbox
             Transaction configure open open_async outbox
         """,
         "errors": """
             CallFailed Canceled Closed DatabaseLocked DedupConflict Finished GroupRequired
-            InTransaction InvalidArgument WorkerCrashed JobFailed KeyConflict LockLost MessageTooLarge
+            InTransaction InvalidArgument JobFailed KeyConflict LockLost MessageTooLarge
             MqliteError NameConflict NoSubscription NotFound OutcomeUnknown Paused
             PermissionDenied QueueChanged QueueNotEmpty SchemaMismatch TransactionClosed
             TransactionConflict TransactionNotWritable Unauthenticated Unavailable Unsupported
@@ -151,15 +160,16 @@ else:
         "types.keys": "AccessKey CreatedKey KeyPage generate_key_id",
         "types.messages": """
             DeliveryStatus Failure MessageData MessageStatus MoveResult OutMessage PeekedMessage
-            Publication Published RenewResult SettleResult
+            PeekedMessages Publication Published RenewResult SettleResult
         """,
         "types.queues": """
-            FilterTest QueueConfig QueueInfo QueueStats StoreStatus SubscriptionInfo TopicInfo
+            FilterTest QueueConfig QueueInfo QueueOverview QueueStats StoreStatus SubscriptionInfo
+            TopicInfo
         """,
-        "observation.schema": "Observation",
+        "observation.schema": "Observation Samples",
         "queue": "MQ AsyncMQ",
         "receiver.claims": "AsyncDelivery Delivery",
-        "receiver.outcomes": "Abandon Complete Defer Outcome Reject Snooze",
+        "receiver.outcomes": "Abandon Complete Defer Outcome Reject Retry Snooze",
         "receiver.frontend.receivers": "AsyncReceiver Receiver",
         "receiver.reports": "Counts",
         "receiver.frontend.declared": "Worker",
@@ -170,8 +180,9 @@ else:
         "types.schedules": "Schedule ScheduleRun",
         "tasks.app": "App",
         "tasks.context": "TaskContext current_task",
-        "tasks.task": "Task TaskJob",
+        "tasks.task": "PreparedJob Task TaskCaller TaskJob",
         "types.values": "StoredValue",
+        "wire.responses": "BrokerStatus",
     }
     _MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}
     __all__ = sorted(_MODULES)

@@ -61,7 +61,8 @@ def test_only_the_named_exceptions_are_retried(app, retry_on, attempts):
 
 def test_a_task_may_give_up_or_choose_its_pause(app):
     assert run_out(failing(app, mqlite.Reject("Gone", "for good"))[0]).error == "Gone: for good"
-    task, started = failing(app, mqlite.Abandon("1m", "busy"), name="asks", retries=2)
+    task, started = failing(app, mqlite.Retry("1m", "busy"), name="asks", retries=2)
+    assert mqlite.Retry is mqlite.Abandon
     assert "busy" in run_out(task).error
     assert started == [0, 60, 120]
 
