@@ -13,8 +13,11 @@ T = TypeVar("T")
 
 
 class LastingExecutor(ThreadPoolExecutor):
-    """The standard library's executors refuse work once the main thread has ended, although other
-    threads may keep the program running for days. This one then gives each call a thread of its own."""
+    """An executor that keeps working after the main thread has ended.
+
+    The standard library's executors refuse work from then on, although other threads may keep the
+    program running for days. This one then runs each call in a new thread.
+    """
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         try:

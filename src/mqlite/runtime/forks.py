@@ -26,7 +26,7 @@ _after_fork: Final[list[Callable[[], object]]] = []
 _before_patch: Final[list[Callable[[], object]]] = []
 _after_patch: Final[list[Callable[[], object]]] = []
 _resetting: Final[dict[object, threading.Lock]] = {}
-"""A lock for each process: an inherited one may be held by a thread that the child lacks."""
+"""One lock per process, because an inherited lock may be held by a thread that the child lacks."""
 
 
 def on_fork(reset: Callable[[], object]) -> None:
@@ -35,7 +35,7 @@ def on_fork(reset: Callable[[], object]) -> None:
 
 
 def before_patch(stop: Callable[[], object]) -> None:
-    """Call `stop` when gevent is about to patch; the latest to be registered goes first."""
+    """Call `stop` when gevent is about to patch. Callbacks run in reverse order of registration."""
     _before_patch.append(stop)
 
 
@@ -45,7 +45,7 @@ def on_patch(reset: Callable[[], object]) -> None:
 
 
 def check() -> int:
-    """Return the process id, after resetting what a fork or a patch has outdated."""
+    """Return the process id, after resetting any state that a fork or a patch has invalidated."""
     global pid, _lock_factory
     current = os.getpid()
     if current != pid or threading.Lock is not _lock_factory:
@@ -62,8 +62,8 @@ def check() -> int:
 
 
 def prepare_for_patch(event: Any) -> None:
-    """A gevent plugin. gevent cannot patch safely while another thread runs: the import in which it
-    patches then fails."""
+    """A gevent plugin that stops our threads before gevent patches. If another thread is running
+    during the patch, the import that triggers it fails."""
     if patched() or not event.will_patch_module("thread"):
         return
     check()
@@ -72,7 +72,7 @@ def prepare_for_patch(event: Any) -> None:
     deadline = time.monotonic() + _THREADS_S
     for thread in threading.enumerate():
         if thread.name.startswith("mqlite") and thread is not threading.current_thread():
-            with suppress(RuntimeError):  # it is just being started
+            with suppress(RuntimeError):  # the thread has not started yet
                 thread.join(max(deadline - time.monotonic(), 0))
 
 
@@ -83,9 +83,9 @@ def patched(module: str = "threading") -> bool:
 
 
 def in_master() -> bool:
-    """Whether this is a server's master process in which no thread may work in the background.
+    """Whether this is a server's master process, in which no background thread may run.
 
-    uWSGI forks at any moment: if a thread holds the interpreter's lock then, the worker hangs. A
+    uWSGI can fork at any moment, and the worker hangs if another thread holds the GIL then. A
     gunicorn master that gevent has patched stops running greenlets, which then keep their locks.
     """
     uwsgi = sys.modules.get("uwsgi")
@@ -95,7 +95,8 @@ def in_master() -> bool:
 
 
 def _in_arbiter() -> bool:
-    """Only the main greenlet's stack tells gunicorn's master from its workers."""
+    """Whether this is gunicorn's master. Only the main greenlet's stack distinguishes it from a
+    worker."""
     main = sys.modules["greenlet"].getcurrent()
     while main.parent is not None:
         main = main.parent

@@ -1,15 +1,15 @@
 """Locks and events that survive exceptions raised by signal handlers.
 
-Ctrl-C, a timeout by SIGALRM and `PyThreadState_SetAsyncExc` raise between two instructions,
-wherever CPython looks for them: when a function written in C has returned, when one written in
-Python is entered, and at a jump backwards. Three rules follow for everything that is held:
+Ctrl-C, a SIGALRM timeout and `PyThreadState_SetAsyncExc` raise wherever CPython checks for them:
+after a C function returns, on entry to a Python function, and at a backward jump. Code that holds a
+resource must therefore follow three rules:
 
-- What one C function does is done or not done. `with lock:` is safe, and so is the first call of
-  a `finally` where that is one like `lock.release`. Attributes that are read and set with no call
-  in between change together.
-- The answer of `lock.acquire()` can be lost, and the lock is taken all the same: see `taken`.
-- `Condition`, `Event` and what is built on them are written in Python. Interrupted, they keep their
-  inner lock, and whoever uses them next hangs: see `InterruptibleEvent` and `undisturbed`.
+- A single C call is atomic. So `with lock:` is safe, and so is a C function such as `lock.release`
+  as the first call of a `finally`. Attribute reads and writes with no call in between are also
+  atomic.
+- The result of `lock.acquire()` can be lost although the lock was acquired. Use `taken`.
+- `Condition`, `Event` and the classes built on them are written in Python. An interrupt can leave
+  their inner lock held, and their next user hangs. Use `InterruptibleEvent` or `undisturbed`.
 """
 
 from __future__ import annotations
@@ -32,30 +32,35 @@ from mqlite.runtime.threads import daemon
 T = TypeVar("T")
 
 UNDOING_S: Final = 1.0
-"""For so long an exception is held up by what has to be undone."""
+"""The longest time for which cleanup may delay an exception."""
 
 
 def taken(lock: threading.Lock, timeout: float = 0) -> bool:
-    """Whether the lock was taken within `timeout` seconds. The answer arrives: here
-    `acquire` is called by C, and nothing is called between it and the caller's next step."""
+    """Acquires the lock within `timeout` seconds, and returns whether it succeeded.
+
+    An interrupt cannot lose the result. `map` calls `acquire` from C, and CPython does not check
+    for signals between the unpacking and the caller's next step.
+    """
     (answer,) = map(lock.acquire, (True,), (timeout,))
     return answer
 
 
 def pass_over(error: OSError) -> None:
-    """For an error of the system's that says enough. One that a signal handler has raised, as a
-    TimeoutError may be, goes on to the caller who has asked for it."""
+    """Ignores an error from a system call, but re-raises one from a signal handler.
+
+    A handler may raise TimeoutError, which is an OSError too, but has no `errno`.
+    """
     if error.errno is None:
         raise error
 
 
 class InterruptibleEvent(threading.Event):
-    """An event that may be interrupted at any point; then it may wake somebody for nothing."""
+    """An event whose methods may be interrupted at any point. That can cause a spurious wake-up."""
 
     def __init__(self) -> None:
         self._set = False
         self._unset = threading.Lock()
-        """Free when there is something to wake for."""
+        """Locked while the event is not set. Waiters block on it."""
         self._unset.acquire()
 
     def is_set(self) -> bool:
@@ -65,7 +70,7 @@ class InterruptibleEvent(threading.Event):
         self._set = True
         try:  # noqa: SIM105 - `suppress` would be a call in between
             self._unset.release()
-        except RuntimeError:  # it is free
+        except RuntimeError:  # already released
             pass
 
     def clear(self) -> None:
@@ -74,7 +79,7 @@ class InterruptibleEvent(threading.Event):
 
     def wait(self, timeout: float | None = None) -> bool:
         if not self._set and taken(self._unset, -1 if timeout is None else timeout) and self._set:
-            self.set()  # for the next who waits
+            self.set()  # wake the next waiter too
         return self._set
 
 
@@ -85,20 +90,20 @@ def detach(call: Callable[[], object]) -> None:
     call of a `finally` or an `except` it happens whatever else interrupts.
     """
     try:
-        # A raw thread that logs would stay in `threading.enumerate()` for ever.
+        # Use a `Thread`, because a raw thread that logs stays in `threading.enumerate()` forever.
         daemon(call, "mqlite-call").start()
     except RuntimeError:
         call()  # the interpreter is shutting down, and starts no more threads
 
 
 class Elsewhere(Generic[T]):
-    """A call in another thread, whose end can be waited for."""
+    """A call that runs in another thread, with an interrupt-safe wait for its result."""
 
     _result: T
 
     def __init__(self, work: Callable[[], T]) -> None:
         self.failed = False
-        """Whether it has raised something."""
+        """Whether the call has raised an exception."""
         self._error: BaseException | None = None
         self._running = threading.Lock()
         self._running.acquire()
@@ -108,7 +113,7 @@ class Elsewhere(Generic[T]):
     def start(self) -> None:
         try:
             _thread.start_new_thread(detach, (self,))
-        except RuntimeError:  # as in `detach`
+        except RuntimeError:  # the interpreter is shutting down
             self()
 
     def __call__(self) -> None:
@@ -120,26 +125,27 @@ class Elsewhere(Generic[T]):
         self._running.release()
 
     def result(self) -> T:
-        """What the call answers. Raises what it raises. To be asked once."""
+        """Waits for the call, and returns its result or raises its error. Call this only once."""
         with self._running:
             pass
         if self._error is not None:
             try:
                 raise self._error
             finally:
-                self._error = None  # its traceback knows of this object: neither would ever go
+                self._error = None  # break the reference cycle through the traceback
         return self._result
 
     def wait(self) -> None:
-        """Until it is done, for a second at most: what is to be undone does not hold up an
-        exception for longer."""
+        """Waits for the call, but for no more than `UNDOING_S`."""
         if taken(self._running, UNDOING_S):
             self._running.release()
 
 
 def undisturbed(work: Callable[[], T], undo: Callable[[T], object] = lambda _: None) -> T:
-    """What `work` answers, in a thread that no signal handler interrupts; only the wait for it
-    can be. Then it goes on to its end, and what it answers is given to `undo`."""
+    """Runs `work` in a thread that no signal handler interrupts, and returns its result.
+
+    If the wait is interrupted, `work` still finishes, and its result is passed to `undo`.
+    """
     if forks.in_master():  # a thread that is still ending could hold the GIL at the fork
         return work()
     call = Elsewhere(work)
@@ -155,15 +161,16 @@ def undisturbed(work: Callable[[], T], undo: Callable[[T], object] = lambda _: N
 
 
 class Log(logging.Logger):
-    """Writes to another logger, in a thread that no signal handler interrupts: the locks of
-    `logging` would stay taken, and stop everybody who has something to say."""
+    """Forwards records to another logger, in a thread that no signal handler interrupts. An
+    interrupt could otherwise leave the locks of `logging` held, and block every thread that
+    logs."""
 
     def __init__(self, logger: logging.Logger) -> None:
         super().__init__(logger.name)
         self._inner = logger
 
     def isEnabledFor(self, level: int) -> bool:
-        # Not the other's own method, which takes a lock.
+        # Avoid `inner.isEnabledFor`, which takes a lock.
         inner = self._inner
         return level > inner.manager.disable and level >= inner.getEffectiveLevel()
 
@@ -171,13 +178,14 @@ class Log(logging.Logger):
         sanitize(record)
         writing = Elsewhere(partial(self._inner.handle, record))
         writing.start()
-        # Not for ever: the program may itself have been interrupted while it wrote to its log, and
-        # this thread still have the lock that the other one waits for.
+        # The wait is limited: this thread may have been interrupted while logging, and still hold
+        # the lock that the writing thread needs.
         writing.wait()
 
 
 class _Exit:
-    """Makes the object that a `with` statement on a `Block` calls at its end."""
+    """The descriptor for `Block.__exit__`. A `with` statement looks it up before it calls
+    `__enter__`, and gets a callable that holds the only strong reference to the generator."""
 
     def __get__(self, block: Block[Any] | None, _: type) -> Callable[..., None]:
         if block is None:
@@ -213,26 +221,25 @@ def _leave(
 
 
 class Block(ABC, Generic[T]):
-    """A context manager that is written as a generator which yields once, and that comes to its
-    end however the `with` statement is left.
+    """A context manager written as a generator, whose cleanup runs however the block is left.
 
-    An exception can come before the first instruction of an `__exit__`. So the generator is held
-    by nothing but the very object that the statement calls at its end: once the statement is
-    left that object is gone, and the generator closed. (What an `__exit__` itself knows of stays
-    alive with the traceback, for as long as anybody looks at that.)
+    An interrupt can arrive before the first instruction of an ordinary `__exit__`. So only the exit
+    callable, which the `with` statement holds, refers to the generator. When the statement ends,
+    that callable is freed, and CPython closes the generator. A reference from the frame of
+    `__exit__` would not work, because the traceback keeps that frame alive.
     """
 
     _entered: Callable[[], Generator[T] | None] | None = None
-    """Finds the generator of the `with` statement that is just being entered."""
+    """A weak reference to the generator of the `with` statement that is being entered."""
 
     @cached_property
     def _kept(self) -> list[Generator[T]]:
-        """Those that were entered by no `with` statement, but by hand or an ExitStack."""
+        """The generators that were entered by an explicit `__enter__` or an ExitStack."""
         return []
 
     @abstractmethod
     def _block(self) -> Generator[T]:
-        """What comes before the block, what the block is given, and what comes after it."""
+        """Sets up, yields the block's value once, and cleans up, as with `contextmanager`."""
 
     def __enter__(self) -> T:
         entered, self._entered = self._entered, None

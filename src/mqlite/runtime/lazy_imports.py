@@ -15,7 +15,7 @@ _listed: Final[list[str]] = []
 
 
 class _Deferred:
-    """Stands in for a module, and replaces itself in the globals of whoever uses it."""
+    """Stands in for a module. On first use it replaces itself in the calling module's globals."""
 
     __slots__ = ("__name",)
 
@@ -36,8 +36,8 @@ class _Deferred:
 
 
 def defer(package: str, *modules: str) -> Callable[[str], Any]:
-    """A `__getattr__` for a package, by which `from package import module` is deferred for these.
-    `from package.module import name` still imports at once."""
+    """Returns a `__getattr__` for a package, which defers `from package import module` for the
+    listed modules. `from package.module import name` still imports immediately."""
     _listed.extend(f"{package}.{module}" for module in modules)
 
     def module_of(name: str) -> Any:
@@ -49,9 +49,9 @@ def defer(package: str, *modules: str) -> Callable[[str], Any]:
 
 
 def import_deferred() -> None:
-    """Call this before starting a background thread: a fork while that thread imports would leave
-    the child with half a module."""
-    for name in _listed:  # it grows meanwhile
+    """Imports all deferred modules. Call this before starting a background thread, because a fork
+    while that thread imports would leave the child with a half-initialized module."""
+    for name in _listed:  # these imports may append to the list
         import_module(name)
 
 

@@ -8,5 +8,6 @@ DOCS_URL: Final = "https://github.com/mqlite-py/mqlite"
 
 
 def install_hint(extra: str) -> str:
-    """What to type where an extra is missing: there is no package on PyPI yet."""
+    """Returns the command that installs an extra. It uses a clone, as there is no package on PyPI
+    yet."""
     return f"pip install '.[{extra}]' in a clone of {DOCS_URL}"

@@ -12,8 +12,8 @@ _QUOTED = {
 
 
 def quote(text: str) -> str:
-    """Text in double quotes with Go's escapes, so that whatever it holds is one safe line. A lone
-    surrogate that stands for a byte (`surrogateescape`) is shown as that byte."""
+    """Returns the text in double quotes with Go's escapes, so that it is always one safe line. A
+    lone surrogate that stands for a byte (`surrogateescape`) is shown as that byte."""
     parts: list[str] = []
     for char in text:
         if char in _QUOTED:
@@ -30,13 +30,13 @@ def quote(text: str) -> str:
 
 
 def in_one_line(text: str) -> str:
-    """Text with a space for each line break and control character."""
+    """Replaces each line break and control character with a space."""
     if text.isprintable():
         return text
     return "".join(char if char.isprintable() else " " for char in text)
 
 
 def safe_json(encoded: bytes) -> str:
-    """The same JSON value, with escapes for the control characters, line separators and direction
+    """Returns the same JSON, with escapes for the control characters, line separators and direction
     overrides that JSON allows unescaped."""
     return _RAW_IN_JSON.sub(lambda found: f"\\u{ord(found[0]):04x}", encoded.decode())

@@ -1,6 +1,6 @@
 """A pool of random strings, refilled in batches.
 
-`urandom` releases the GIL, and beside a busy writer thread it takes longer to get that back than all
+`urandom` releases the GIL. While the writer thread is busy, reacquiring it takes longer than all
 the rest of a publish or a claim.
 """
 
@@ -17,8 +17,8 @@ _AT_ONCE: Final = 256
 
 
 class Randoms:
-    """Calling it answers the next: what `form` makes of so many random `digits`, in base 16. No two
-    processes have the same."""
+    """Each call returns `form` applied to a new random string of `digits` hexadecimal digits. The
+    pool is cleared after a fork, so that processes never share values."""
 
     def __init__(self, digits: int, form: Callable[[str], str] = str) -> None:
         self._digits = digits

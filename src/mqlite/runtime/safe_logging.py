@@ -14,7 +14,7 @@ from mqlite.runtime.quoting import in_one_line
 
 
 def get_logger(name: str) -> logging.Logger:
-    """The logger of this name. Its records are sanitized, whatever handlers the program has."""
+    """Returns the named logger, with a filter that sanitizes its records for all handlers."""
     logger = logging.getLogger(name)
     logger.addFilter(sanitize)
     return logger
@@ -29,7 +29,8 @@ class SafeFormatter(logging.Formatter):
 
 
 class _JobFormatter(SafeFormatter):
-    """Adds the logger and the job to what a handler logs. mqlite's own messages already name them."""
+    """Appends the logger, task and job to lines that a job logs. mqlite's own messages are left
+    alone, because they already name the job."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         line, job = super().formatMessage(record), getattr(record, "job_id", "")
@@ -50,7 +51,8 @@ class LineHandler(logging.StreamHandler[TextIO]):
         self._second = 0, ""
 
     def write_info(self, message: str) -> None:
-        """The line that a record at INFO would give. Standard error is line-buffered."""
+        """Writes the line of an INFO record without the cost of creating one. It does not flush,
+        because standard error is line-buffered."""
         second, ms = divmod(time.time_ns() // 1_000_000, 1000)
         if second != self._second[0]:
             self._second = second, time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(second))
@@ -60,8 +62,8 @@ class LineHandler(logging.StreamHandler[TextIO]):
 
 
 def sanitize(record: logging.LogRecord) -> bool:
-    """A logging filter that puts the message, and the text of each exception in the traceback, on one
-    line without control characters. A record that needs none of this stays as it is."""
+    """A logging filter that puts the message, and the text of each exception in the traceback, on
+    one line without control characters. Other records are left unchanged."""
     with suppress(Exception):  # the handler reports a message that cannot be formatted
         message = record.getMessage()
         if not message.isprintable():
@@ -74,7 +76,8 @@ def sanitize(record: logging.LogRecord) -> bool:
 
 
 def _flatten(trace: TracebackException) -> bool:
-    """Make each exception of the chain or group format as one line; whether any did not before."""
+    """Makes each exception of the chain or group format as one line. Returns whether any
+    changed."""
     changed, pending = False, [trace]
     while pending:
         each = pending.pop()

@@ -26,7 +26,7 @@ _PLACEHOLDER: Final = (
 
 
 def unwrapped(text: str) -> str:
-    """A setting without the whitespace, byte order mark and matching quotes around it."""
+    """Returns a setting without the whitespace, byte order mark and matching quotes around it."""
     text = text.strip().removeprefix(_BOM).strip()
     while len(text) > 1 and text[0] + text[-1] in _PAIRS and text[-1] not in text[1:-1]:
         text = text[1:-1].strip()
@@ -41,7 +41,7 @@ def is_placeholder(text: str) -> bool:
 
 
 def without_bom(data: bytes) -> bytes:
-    """Text that starts with a byte order mark, as plain UTF-8. Other data is returned unchanged."""
+    """Converts text that starts with a byte order mark to plain UTF-8. Other data is unchanged."""
     if not data.startswith(_ANY_MARK):
         return data
     encoding = next(name for mark, name in _MARKS.items() if data.startswith(mark))
@@ -52,7 +52,7 @@ def without_bom(data: bytes) -> bytes:
 
 
 def decode_text(data: bytes) -> str:
-    """The text of a file: UTF-8, or UTF-16 or UTF-32 with a byte order mark. Raises ValueError,
+    """Decodes a file in UTF-8, or in UTF-16 or UTF-32 with a byte order mark. Raises ValueError,
     which names the encoding and quotes none of the data."""
     data = without_bom(data)
     if data.startswith(_ANY_MARK[1:]):

@@ -15,7 +15,7 @@ _OWNER: Final = "mqlite_process"
 
 
 def daemon(work: Callable[[], object], name: str) -> threading.Thread:
-    """A daemon thread that is not started yet."""
+    """Returns a daemon thread that has not been started yet."""
 
     def run() -> None:
         if forks.patched():
@@ -27,8 +27,12 @@ def daemon(work: Callable[[], object], name: str) -> threading.Thread:
 
 
 def _run_confined(work: Callable[[], object]) -> None:
-    """Under gevent a thread is a greenlet, and a forked child would resume it, on its parent's
-    connections. Killing it there would run its cleanup on them too. So the child never switches to it."""
+    """Runs `work` in a greenlet that a forked child never resumes.
+
+    Under gevent a thread is a greenlet, which survives a fork and would use the parent's
+    connections. Killing it in the child would run its cleanup on those connections too. So its
+    `switch` and `throw` methods are replaced by ones that do nothing in another process.
+    """
     current = sys.modules["greenlet"].getcurrent()
     kind, attributes = type(current), vars(current)
 
@@ -52,7 +56,8 @@ def _run_confined(work: Callable[[], object]) -> None:
 
 
 def _keep_forking_thread() -> None:
-    """A handler may fork, and then continues in the child."""
+    """Lets the forking greenlet continue in the child, because a job handler may fork on
+    purpose."""
     if forks.patched():
         attributes = vars(sys.modules["greenlet"].getcurrent())
         if _OWNER in attributes:

@@ -14,7 +14,7 @@ _after_time: Final = Randoms(
 
 
 def new_uuid(now: int) -> str:
-    """A UUID of version 7 for this time in epoch milliseconds."""
+    """Returns a version 7 UUID for this time in epoch milliseconds."""
     return _time(now) + _after_time()
 
 

@@ -1,9 +1,8 @@
-"""Moves a stopped queue from one database into another, of whatever kinds, and compares them.
+"""Copies a stopped queue from one database to another, of any backend, and verifies the copy.
 
-Which tables and columns there are is read from the schema. Tables are copied in the order in which
-they were made, so that nothing refers to a row that is not there yet, and each ascending by its key.
-So whatever a copy has come to is the beginning of the source, and one that was broken off needs no
-books to go on.
+The tables and columns are read from the schema. Tables are copied in creation order, so that no row
+refers to one that is still missing, and rows are copied in key order. A partial copy is therefore a
+prefix of the source, and can resume without bookkeeping.
 """
 
 from __future__ import annotations
@@ -25,9 +24,9 @@ Rows = Generator[Row, None, None]
 Tell = Callable[[str], object]
 
 _PASSING: Final = ("mqlite_effects", "mqlite_locks")
-"""Not copied: pending wake-ups and lock rows mean nothing in a database that is opened anew."""
+"""Not copied: pending wake-ups and lock rows have no meaning in a newly opened database."""
 _BOOKKEEPING: Final = (*_PASSING, "mqlite_ledger", "mqlite_meta", "mqlite_catalogue")
-"""Ours, and not copied: the target has its own."""
+"""The mqlite tables that are not copied, because the target has its own."""
 _CHUNK_ROWS: Final = 5_000
 _CHUNK_BYTES: Final = 8 * 1024 * 1024
 _TELL_EVERY: Final = 1_000
@@ -44,8 +43,11 @@ _DROP_UNFINISHED: Final = f"DROP TABLE IF EXISTS {UNFINISHED}"
 
 
 class CopiedTable(NamedTuple):
-    """A table of the schema. `columns` are SQLite's types by name; `key` the places of those that
-    identify a row; `numbered`: no number of a row is ever used again."""
+    """A table of the schema.
+
+    `columns` maps column names to SQLite types. `key` has the indexes of the primary key's columns.
+    `numbered` is true for an AUTOINCREMENT table, whose ids are never reused.
+    """
 
     name: str
     columns: dict[str, str]
@@ -56,7 +58,7 @@ class CopiedTable(NamedTuple):
         return tuple(row[place] for place in self.key)
 
     def said(self, row: Row) -> str:
-        """Names a row in an error, by the parts of its key that are not binary."""
+        """Describes a row for an error message, by the parts of its key that are not binary."""
         key = zip(self.key_names, self.key_of(row), strict=True)
         shown = (f"{name} {value!r}" for name, value in key if not isinstance(value, bytes))
         return ", ".join([self.name, *shown])
@@ -71,18 +73,18 @@ class CopiedTable(NamedTuple):
         return ", ".join(self.key_names)
 
     def behind(self, key: Row) -> str:
-        """The condition for rows behind the one with this key; none for an empty one."""
+        """Returns a WHERE clause for the rows after this key, or nothing for an empty key."""
         return f"WHERE ({self.order}) > ({', '.join('?' * len(key))})" if key else ""
 
     def select(self, after: Row) -> str:
-        """The rows behind the one with this key, in order."""
+        """Returns the query for the rows after this key, in key order."""
         columns = ", ".join(self.columns)
         return f"SELECT {columns} FROM {self.name} {self.behind(after)} ORDER BY {self.order}"
 
 
 class Database(Protocol):
-    """One side of a copy, which nobody else writes to. Statements are in the engine's words, and
-    what is raised is for users."""
+    """The source or target of a copy, which no other program writes to. Its methods take SQL in
+    SQLite's dialect, and raise errors that can be shown to users."""
 
     name: str
 
@@ -91,35 +93,34 @@ class Database(Protocol):
     def transaction(self) -> AbstractContextManager[object]: ...
 
     def rows(self, table: CopiedTable, after: Row = ()) -> Rows:
-        """`CopiedTable.select`, read as the rows are asked for."""
+        """Streams the rows of `CopiedTable.select`."""
 
     def insert(self, table: CopiedTable, rows: Sequence[Row]) -> None:
-        """All of them, or none. Raises InvalidArgument for what this kind of database cannot
-        store."""
+        """Inserts all rows or none. Raises InvalidArgument for a value that it cannot store."""
 
     def table_names(self) -> list[str]:
-        """All its tables, apart from those of the database system itself."""
+        """Returns the names of all tables, except for the database system's own."""
 
     def last_number(self, table: CopiedTable) -> int:
-        """The highest that any row of the table has had."""
+        """Returns the highest id that the table has ever assigned."""
 
     def number_after(self, table: CopiedTable, last: int) -> None:
-        """The next row gets a higher number."""
+        """Makes the table assign only ids above `last`."""
 
 
 class Kind(Protocol):
-    """A module for one kind of database. Both raise as `copy` does."""
+    """A backend's module for copies. Both functions raise the same errors as `copy`."""
 
     def source(self, database: str) -> AbstractContextManager[Database]:
-        """A queue that is there, and stays as it is."""
+        """Opens an existing queue, without changing it."""
 
     def target(self, database: str) -> AbstractContextManager[Database]:
-        """A database with the latest schema, which may be an unfinished copy."""
+        """Opens a database and applies the latest schema. It may hold an unfinished copy."""
 
 
 class Copied(NamedTuple):
-    """What both sides hold now; `rows` says how many were compared, by table. `left_behind` are
-    the tables of the source that are not the queue's."""
+    """The result of a copy. `rows` has the number of verified rows for each table. `left_behind`
+    lists the source's tables that do not belong to the queue."""
 
     source: str
     target: str
@@ -128,8 +129,8 @@ class Copied(NamedTuple):
 
 
 class _Common(NamedTuple):
-    """How many rows of a table both sides begin with, the key of the last, and whether that is
-    all."""
+    """The prefix of a table that is identical on both sides: its number of rows, the key of its
+    last row, and whether it covers the whole table."""
 
     rows: int
     last: Row
@@ -140,11 +141,12 @@ _NOTHING: Final = _Common(0, (), False)
 
 
 def copy(source: str, target: str, tell: Tell, kind_of: Callable[[str], Kind]) -> Copied:
-    """Copy the queue in one database into another, which is empty or has an unfinished copy of the
-    same source, and compare them row by row. `tell` hears how far it is.
+    """Copies the queue from `source` to `target`, and compares them row by row.
 
-    The source stays as it is; nobody can write to it meanwhile. Until all is compared the target
-    cannot be opened. Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable.
+    The target must be empty, or hold an unfinished copy of the same source. It cannot be opened as
+    a queue until the comparison has succeeded. The source is not changed, and must not be written
+    to meanwhile. `tell` receives progress messages. Raises InvalidArgument, DatabaseLocked,
+    SchemaMismatch, Unavailable.
     """
     with kind_of(source).source(normalized(source)) as old:
         if old.execute(_COUNT_APPLIED) != [(len(migrations()),)]:
@@ -172,7 +174,7 @@ def copy(source: str, target: str, tell: Tell, kind_of: Callable[[str], Kind]) -
 
 @cache
 def tables() -> Sequence[CopiedTable]:
-    """What is copied, in order."""
+    """Returns the tables to copy, in creation order."""
     with closing(sqlite3.connect(":memory:")) as connection:
         for migration in migrations():
             connection.executescript(migration.script)
@@ -191,7 +193,7 @@ def _described(connection: sqlite3.Connection, name: str, numbered: bool) -> Cop
 
 
 class _Source:
-    """Reads the source, and tells how far it is."""
+    """Reads the source and reports progress."""
 
     def __init__(self, database: Database, tell: Tell) -> None:
         self.database = database
@@ -199,7 +201,7 @@ class _Source:
         self._totals: dict[str, int] = {}
 
     def rows(self, doing: str, table: CopiedTable, behind: _Common = _NOTHING) -> Rows:
-        """The rows behind those that both sides have."""
+        """Yields the rows after the common prefix. `doing` labels the progress messages."""
         if table.name not in self._totals:
             [(total,)] = self.database.execute(f"SELECT count(*) FROM {table.name}")
             self._totals[table.name] = total
@@ -211,8 +213,8 @@ class _Source:
 
 
 def _begin(new: Database, source: str) -> bool:
-    """Mark the target as unfinished. False where it has a queue that is not: that of a copy which was
-    broken off after its end, or another. Raises InvalidArgument for a copy of something else."""
+    """Marks the target as an unfinished copy. Returns False instead if it already holds a complete
+    queue. Raises InvalidArgument if it holds an unfinished copy of another source."""
     with new.transaction():
         new.execute(_CREATE_UNFINISHED)
         begun = new.execute(_SELECT_UNFINISHED)
@@ -229,7 +231,7 @@ def _begin(new: Database, source: str) -> bool:
 
 
 def _fill(old: _Source, new: Database) -> None:
-    """Copy what is not there yet, from the first difference on."""
+    """Copies the missing rows, starting at the first difference."""
     for place, table in enumerate(tables()):
         there = _common(table, old.rows("looking at", table), new.rows(table))
         if not there.equal:
@@ -241,7 +243,7 @@ def _fill(old: _Source, new: Database) -> None:
 
 
 def _compare(old: _Source, new: Database) -> tuple[dict[str, int], str]:
-    """How many rows of each table are the same on both sides, and where the first is that is not."""
+    """Returns the number of matching rows by table, and the first difference, if there is one."""
     counts = {}
     for table in tables():
         there = _common(table, old.rows("comparing", table), new.rows(table))
@@ -263,8 +265,8 @@ def _common(table: CopiedTable, old: Rows, new: Rows) -> _Common:
 
 
 def _cut(new: Database, behind: Sequence[CopiedTable], last: Row) -> None:
-    """The source has changed since these rows were copied: forget all from the first difference
-    on, what refers to others first."""
+    """Deletes the target's rows from the first difference on, because the source has changed since
+    they were copied. Later tables go first, since they refer to earlier ones."""
     table, *later = behind
     for each in reversed(later):
         new.execute(f"DELETE FROM {each.name}")
@@ -285,7 +287,7 @@ def _chunks(rows: Iterable[Row]) -> Iterator[list[Row]]:
 
 
 def _insert(new: Database, table: CopiedTable, rows: Sequence[Row]) -> None:
-    """Raises InvalidArgument naming the row that cannot be stored."""
+    """Inserts the rows. If one cannot be stored, bisects to name it in an InvalidArgument."""
     try:
         new.insert(table, rows)
     except InvalidArgument as error:

@@ -1,4 +1,4 @@
-"""The earliest time at which work of a kind can fall due, as far as is known."""
+"""Tracks the earliest time at which each kind of maintenance work can become due."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ NEVER: Final = MAX_MS
 
 
 class Deadlines:
-    """Known once a pass has looked; from then on lowered by every committed `Due`.
+    """The next deadline of each kind of work.
 
-    While a pass looks, and after one that failed, the answer is `UNKNOWN`. What commits
-    in the meantime is not lost: the pass either sees its rows or is told of it.
+    A maintenance pass reads it from the database, and each committed `Due` effect can then lower
+    it. It is `UNKNOWN` while a pass runs, and after a pass has failed. A concurrent commit is not
+    missed: either the pass sees its rows, or `note` records it.
     """
 
     def __init__(self) -> None:
@@ -27,14 +28,14 @@ class Deadlines:
         self._noted: dict[str, int] = {}
 
     def earliest(self, kind: str) -> int:
-        """Epoch ms; `UNKNOWN` where the database must be asked, `NEVER` where there is
-        none."""
+        """Returns epoch milliseconds, `UNKNOWN` if a query is needed, or `NEVER` if there is no
+        work."""
         return self._known.get(kind, UNKNOWN)
 
     def note(self, kind: str, at: int) -> None:
-        """Work of `kind` falls due at `at`. Called only after the commit."""
+        """Records that work of `kind` becomes due at `at`. Call it only after the commit."""
         if at >= self._noted.get(kind, NEVER):
-            return  # a pass that forgets what was noted looks afterwards, and sees this work
+            return  # safe without the lock: a pass that resets `_noted` queries afterwards
         with self._lock:
             if at < self._noted.get(kind, NEVER):
                 self._noted[kind] = at
@@ -46,13 +47,14 @@ class Deadlines:
             self.on_sooner()
 
     def doubt(self, now: int) -> None:
-        """A commit may have happened whose effects were never told: every pass is to look again."""
+        """Makes every pass due now, because there may have been a commit whose effects were
+        lost."""
         for kind in self._known.copy():
             self.note(kind, now)
 
     @contextmanager
     def looking(self, kind: str) -> Iterator[None]:
-        """A pass that looks for the earliest work of `kind` and notes it."""
+        """Wraps a pass that queries the earliest work of `kind` and reports it through `note`."""
         with self._lock:
             self._known.pop(kind, None)
             self._noted.pop(kind, None)

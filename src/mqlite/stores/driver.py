@@ -1,4 +1,7 @@
-"""Executes the steps of an operation: the part that is the same for every database."""
+"""Executes the steps of an operation: the part that is the same for every database.
+
+An operation is a generator. It yields steps, such as SQL statements, and is sent their results.
+"""
 
 from __future__ import annotations
 
@@ -52,20 +55,21 @@ T = TypeVar("T")
 
 
 def know_nothing(kind: str) -> int:
-    """The earliest work, for a connection that must look into the database."""
+    """The default for `earliest`: no deadline is known, so the operation must query the
+    database."""
     return UNKNOWN
 
 
 @cache
 def _returning(sql: Sql) -> Sql:
-    """The statement with one result row for each row that it changes."""
+    """Returns a variant of the statement that yields one row for each row that it changes."""
     postgres = sql.postgres and f"{sql.postgres} RETURNING 1"
     return replace(sql, text=f"{sql.text} RETURNING 1", postgres=postgres)
 
 
 class Driver(ABC):
-    """Runs operations on one connection. It opens and ends no transaction: whoever calls it owns
-    one, and publishes the `effects` after the commit."""
+    """Runs operations on one connection. The caller opens and ends the transaction, and publishes
+    the `effects` after the commit."""
 
     combines = False
 
@@ -78,9 +82,9 @@ class Driver(ABC):
     ) -> None:
         self.effects: list[Effect] = [] if effects is None else effects
         self.repeatable = False
-        """Whether the operation has said that it may be run again."""
+        """Whether the operation has declared that it is safe to run again."""
         self.has_space: Callable[[int], bool] = lambda size: True
-        """Answers `HasSpace`; a store that keeps a disk reserve replaces it."""
+        """Handles the `HasSpace` step. A store that keeps a disk reserve replaces it."""
         self.unlocked = False
         self.in_caller = False
         self.expects_follow_ups: Callable[[], bool] = bool
@@ -121,11 +125,11 @@ class Driver(ABC):
         }
 
     def run(self, operation: Operation[T]) -> T:
-        """The operation's result. Raises what it raises, and the driver's errors."""
+        """Returns the operation's result. Raises its errors, and those of the database driver."""
         return self._drive(operation.start())
 
     def take_effects(self) -> list[Effect]:
-        """The effects gathered so far, which are forgotten here."""
+        """Returns the effects collected so far, and clears the list."""
         taken = self.effects.copy()
         self.effects.clear()
         return taken

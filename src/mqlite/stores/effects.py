@@ -1,7 +1,7 @@
-"""What a transaction has to tell once it is committed, and how it is told.
+"""Publishes the effects of a committed transaction: wake-ups, deadlines and message events.
 
-Effects of the writer's own transactions are published by whoever committed them. Those
-of a transaction on another connection travel in the database, as text.
+The thread that commits one of the store's own transactions publishes its effects directly. A
+transaction on an application's connection stores them in the database, as JSON.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ _decoder: Final = msgspec.json.Decoder(list[Effect])
 
 
 def encode(effects: Sequence[Effect]) -> str:
-    """The effects as a row of `mqlite_effects` carries them."""
+    """Serializes effects for a row of `mqlite_effects`."""
     return msgspec.json.encode(effects).decode()
 
 
 def decode(text: str | bytes) -> list[Effect]:
-    """The effects `encode` wrote. Raises ValueError for anything else."""
+    """Parses the output of `encode`. Raises ValueError for any other text."""
     try:
         return _decoder.decode(text)
     except RecursionError:
@@ -35,22 +35,25 @@ def decode(text: str | bytes) -> list[Effect]:
 
 
 class Publisher:
-    """Publishes committed effects. What a listener does wrong is logged: the transaction
-    is committed, and its caller must hear so. Interrupted, `publish` is to be called again with
-    the same effects: some are told twice, which does no harm, but none is counted twice."""
+    """Publishes committed effects.
+
+    A listener's exception is only logged, because the transaction has committed and its caller must
+    see success. If `publish` is interrupted, call it again with the same effects: a repeated
+    wake-up is harmless, and no event is counted twice.
+    """
 
     def __init__(
         self, waiters: Waiters, deadlines: Deadlines, meter: EffectMeter, logger: logging.Logger
     ) -> None:
         self.listeners: list[Callable[[Sequence[Event]], None]] = []
         self.mirror: Callable[[Event], None] | None = None
-        """Counts an event for other processes."""
+        """Also counts each event in shared memory, for other processes."""
         self._waiters = waiters
         self._deadlines = deadlines
         self._meter = meter
         self._logger = logger
         self._counted = 0
-        """How many events of the transaction are counted."""
+        """How many events of the current transaction have been counted."""
 
     def publish(self, effects: Sequence[Effect]) -> None:
         events: list[Event] = []

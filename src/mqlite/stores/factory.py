@@ -27,9 +27,11 @@ def open_store(
     logger: logging.Logger | None = None,
     share: bool = False,
 ) -> Store:
-    """The store for a database, which is a path, `file:` URI, `:memory:`, or a URL of PostgreSQL or of
-    libSQL, with its schema up to date. With a `clock` no background thread runs. Raises InvalidArgument,
-    DatabaseLocked, SchemaMismatch, and Unavailable."""
+    """Opens the store for a database, and brings its schema up to date.
+
+    `database` is a path, a `file:` URI, `:memory:`, or a PostgreSQL or libSQL URL. With a `clock`,
+    no background thread runs. Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable.
+    """
     if on_libsql(database):
         from mqlite.stores.libsql.store import LibsqlStore
 
@@ -60,7 +62,7 @@ def packages_of_postgres() -> Iterator[None]:
 
 
 def examine(database: str) -> list[str]:
-    """What is wrong with a database that others may have open; changes nothing. Raises
+    """Returns the problems found in a database, which may be in use. Changes nothing. Raises
     InvalidArgument, SchemaMismatch, Unavailable."""
     if on_server(database):
         with closing(open_store(database)) as store:
@@ -72,7 +74,7 @@ def examine(database: str) -> list[str]:
 
 
 def copy(source: str, target: str, tell: Tell) -> Copied:
-    """`copying.copy` between databases of any backends."""
+    """Runs `copying.copy`, choosing the backend for each side."""
     from mqlite.stores import copying
 
     return copying.copy(source, target, tell, _kind)
@@ -93,9 +95,11 @@ def _kind(database: str) -> Kind:
 
 
 def join(connection: Any, clock: Clock, schema: str) -> JoinedTransaction | AsyncJoinedTransaction:
-    """The transaction that the caller has open on the database of a queue, which need not be
-    open in this process; `schema` is where it is on PostgreSQL. Raises InvalidArgument, DatabaseLocked,
-    SchemaMismatch, Unavailable."""
+    """Joins the caller's open transaction on a queue's database.
+
+    The queue need not be open in this process. `schema` applies only to PostgreSQL. Raises
+    InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable.
+    """
     if on_postgres(connection):
         from mqlite.stores.postgres import joined as postgres_joined
 

@@ -1,7 +1,10 @@
 """Futures (*tickets*) by which threads and tasks wait for a store's thread to run their operation.
 
-Each waiter watches its own deadline: a thread in `SyncTicket.wait`, the tasks of an event loop by
-one timer of their `WaitingTasks`. So a wait ends even while the store's thread is stuck.
+The waiting side enforces its own deadline: a thread in `SyncTicket.wait`, and the tasks of an event
+loop with one shared timer in `WaitingTasks`. So a wait ends even if the store's thread is stuck.
+
+A signal handler can raise almost anywhere in a waiting thread. `runtime/interrupts.py` explains the
+idioms, such as `map(lock.acquire, ...)`, that keep locks consistent despite that.
 """
 
 from __future__ import annotations
@@ -19,20 +22,20 @@ from mqlite.runtime.interrupts import taken
 from mqlite.runtime.lazy_imports import asyncio
 
 _LOOK_S: Final = 0.05
-"""How often waiting tasks are looked at for those whose time is over."""
+"""How often waiting tasks are checked for expired deadlines."""
 MAX_PENDING: Final = 16_384
 MAX_PENDING_BYTES: Final = 64 * 1024 * 1024
 _SEND_SHARE: Final = 0.75
-"""What sends may fill. The rest is kept for settles and renewals: refused, they would
-turn work that is done into work that is done twice."""
+"""The share of the backlog that sends may fill. The rest is kept for settlements and renewals,
+because refusing those would make finished work run again."""
 
 
 class Waiter(Protocol):
-    """Who waits on an event loop for an answer, and is told on its thread: a future, or whoever
-    needs no task for that."""
+    """Receives an outcome on an event loop's thread. It is a future, or an object that acts like
+    one."""
 
     def done(self) -> bool:
-        """Whether nobody waits any more."""
+        """Whether the caller has stopped waiting."""
 
     def set_result(self, answer: Any, /) -> None: ...
 
@@ -40,12 +43,15 @@ class Waiter(Protocol):
 
 
 Drop = Callable[["Ticket"], bool]
-"""Takes a ticket out of the backlog; False where it has already started."""
+"""Removes a ticket from the backlog. Returns False if it has already started."""
 
 
 class Turn:
-    """The writer connection in the hands of one holder, as `held` says. That changes together
-    with the lock, with no call in between, so it is given back once, by whoever."""
+    """One holder's handle on a lock, which may be passed between threads.
+
+    `held` changes together with the lock, with no call in between. So the lock is released exactly
+    once, even after an interrupt.
+    """
 
     __slots__ = ("held", "lock")
 
@@ -54,25 +60,28 @@ class Turn:
         self.lock = lock
 
     def take_at_once(self) -> bool:
-        """Whether it was free."""
+        """Acquires the lock if it is free. Returns whether it did."""
         (self.held,) = map(self.lock.acquire, (False,))
         return self.held
 
     def take_within(self, seconds: float) -> bool:
-        """Whether it came free in time."""
+        """Waits up to `seconds` for the lock. Returns whether it was acquired."""
         (self.held,) = map(self.lock.acquire, (True,), (seconds,))
         return self.held
 
     def take_back(self) -> None:
-        """For the thread that has handed it over to somebody who is gone."""
+        """Releases a lock that was handed to a caller who has stopped waiting."""
         if self.held:
             self.held = False
             self.lock.release()
 
 
 class TransactionTurn(Turn):
-    """`give_back` ends it for good, after `undo`. It is one function in C: as the first call of a `finally` it
-    is made whatever else interrupts."""
+    """A transaction's handle on a lock. `give_back` calls `undo` and releases the lock.
+
+    `give_back` is a generator's `close`, which is a C function. So no interrupt can prevent it when
+    it is the first call in a `finally`.
+    """
 
     __slots__ = ("give_back",)
 
@@ -96,9 +105,11 @@ class TransactionTurn(Turn):
 
 
 class Ticket:
-    """A caller in the backlog: with an operation for the writer thread to run, or without
-    one, wanting the `turn` for itself. `deadline` is on the monotonic clock. `abandoned` is
-    called, on any thread, with a committed result that nobody waits for any longer."""
+    """A request in the backlog: an `operation` to run, or else a `turn` that needs the writer lock.
+
+    `deadline` is on the monotonic clock. If the caller stops waiting, `abandoned` receives the
+    committed result, on any thread.
+    """
 
     __slots__ = (
         "abandoned",
@@ -131,25 +142,26 @@ class Ticket:
         self._prepare()
 
     def _prepare(self) -> None:
-        """What the one who waits needs beside."""
+        """A hook for subclasses to initialize their own fields."""
 
     @property
     def wanted(self) -> bool:
-        """Whether it is still of use to run the operation."""
+        """Whether the operation should still run."""
         return True
 
     def finish(self, loops: dict[asyncio.AbstractEventLoop, list[AsyncTicket]]) -> None:
-        """The outcome is known. Nobody waits for a plain ticket's."""
+        """Delivers the outcome, or adds the ticket to `loops` for delivery on its event loop. No
+        caller waits for a base ticket."""
 
     def forsaken(self) -> None:
-        """The caller is gone: pass a committed result to `abandoned`. Idempotent."""
+        """Passes a committed result to `abandoned`, because the caller is gone. Idempotent."""
         abandoned, self.abandoned = self.abandoned, None
         if abandoned is not None and self.error is None:
             abandoned(self.result)
 
 
 class SyncTicket(Ticket):
-    """A waiting thread. An exception may come out of a signal handler wherever it is."""
+    """The ticket of a waiting thread, which a signal handler may interrupt at any point."""
 
     __slots__ = ("_done", "_left")
 
@@ -170,8 +182,8 @@ class SyncTicket(Ticket):
     def wait(
         self, join: Callable[[Ticket], None], drop: Drop, late: Callable[[], Exception]
     ) -> Any:
-        """Join the backlog and wait for the result. Raises the operation's error, and `late()` at the
-        deadline."""
+        """Joins the backlog and waits for the result. Raises the operation's error, or `late()` if
+        the operation has not started by the deadline."""
         error: BaseException | None
         try:
             join(self)
@@ -186,8 +198,8 @@ class SyncTicket(Ticket):
             if error is None:
                 return self.result
         except BaseException:
-            # Said before anything else: this may be interrupted, too, and then the writer's
-            # thread finds it.
+            # Set this first. If the cleanup below is interrupted too, the store's thread sees the
+            # flag and handles the result.
             self._left = True
             if not drop(self) and self.started:
                 with self._done:
@@ -197,7 +209,7 @@ class SyncTicket(Ticket):
 
 
 class AsyncTicket(Ticket):
-    """Somebody who waits on the running event loop: by default a task, by a future."""
+    """The ticket of a caller on the running event loop. `waiter` defaults to a new future."""
 
     __slots__ = ("loop", "waiter", "watched")
 
@@ -213,7 +225,7 @@ class AsyncTicket(Ticket):
         self.loop = asyncio.get_running_loop()
         self.waiter: Any = waiter or self.loop.create_future()
         self.watched: dict[AsyncTicket, None] = {}
-        """The tickets of its `WaitingTasks`, from which it removes itself when it is settled."""
+        """The collection in `WaitingTasks` from which `settle` removes this ticket."""
 
     @property
     def wanted(self) -> bool:
@@ -227,7 +239,7 @@ class AsyncTicket(Ticket):
             tickets.append(self)
 
     def settle(self) -> None:
-        """Tell who waits; on the loop's thread."""
+        """Delivers the outcome to the waiter. Must run on the loop's thread."""
         self.watched.pop(self, None)
         if self.waiter.done():
             self.forsaken()
@@ -238,20 +250,20 @@ class AsyncTicket(Ticket):
 
 
 def hand_out(tickets: Iterable[Ticket]) -> None:
-    """Tell every caller its outcome, waking each event loop once."""
+    """Delivers each ticket's outcome to its caller, waking each event loop only once."""
     loops: dict[asyncio.AbstractEventLoop, list[AsyncTicket]] = {}
     for ticket in tickets:
         ticket.finish(loops)
     for loop, waiting in loops.items():
         try:
             loop.call_soon_threadsafe(_settle, waiting)
-        except RuntimeError:  # the loop is closed, and its tasks with it
+        except RuntimeError:  # the loop is closed, so its tasks are gone
             for forsaken in waiting:
                 forsaken.forsaken()
 
 
 def too_late() -> Unavailable:
-    """What a caller is told at its deadline."""
+    """Returns the error for a ticket that did not start before its deadline."""
     return Unavailable("timed out waiting for the writer lock", reason="overloaded", retry_after=1)
 
 
@@ -261,18 +273,18 @@ def _settle(tickets: list[AsyncTicket]) -> None:
 
 
 class WaitingTasks:
-    """The waiting tasks of one event loop; used on its thread only."""
+    """Enforces the deadlines of one event loop's tickets. Used only on that loop's thread."""
 
     def __init__(self, drop: Drop, late: Callable[[], Exception]) -> None:
         self._drop = drop
         self._late = late
         self._waiting: dict[AsyncTicket, None] = {}
-        self._ticking = False  # the timer's handle would keep an ended loop alive
+        self._ticking = False  # not the timer's handle, which would keep a closed loop alive
         self.round: list[AsyncTicket] = []
-        """Those that have come in the present round of the loop."""
+        """The tickets that arrived in the current iteration of the loop."""
 
     def watch(self, ticket: AsyncTicket) -> None:
-        """See to its deadline, at which it is told `late()`, until it is settled."""
+        """Fails the ticket with `late()` if it has not started by its deadline."""
         self._waiting[ticket] = None
         ticket.watched = self._waiting
         if not self._ticking:
@@ -280,7 +292,7 @@ class WaitingTasks:
             self._ticking = True
 
     async def wait(self, ticket: AsyncTicket) -> Any:
-        """The result of a task's ticket. Raises the operation's error, and `late()` at the
+        """Waits for the ticket's result. Raises the operation's error, or `late()` at the
         deadline."""
         self.watch(ticket)
         future: asyncio.Future[Any] = ticket.waiter
@@ -290,7 +302,7 @@ class WaitingTasks:
             self._waiting.pop(ticket, None)
             self._drop(ticket)
             if not future.cancelled() and future.exception() is None:
-                # It was given its result, and cancelled before it could take it.
+                # The task was canceled after its result was set, but before it could resume.
                 ticket.forsaken()
             raise
 
@@ -308,7 +320,7 @@ class WaitingTasks:
 
 
 class LoopsTasks:
-    """The waiting tasks of every event loop."""
+    """Keeps one `WaitingTasks` for each event loop."""
 
     def __init__(self, drop: Drop, late: Callable[[], Exception]) -> None:
         self._drop = drop
@@ -323,7 +335,7 @@ class LoopsTasks:
         return await self.of(ticket.loop).wait(ticket)
 
     def of(self, loop: asyncio.AbstractEventLoop) -> WaitingTasks:
-        """Those of one loop."""
+        """Returns the `WaitingTasks` of this loop, creating it on first use."""
         tasks = self._loops.get(loop)
         if tasks is None:
             with self._adding:
@@ -332,7 +344,7 @@ class LoopsTasks:
 
 
 class Admission:
-    """How much may wait."""
+    """Limits the number and the total size of waiting operations."""
 
     def __init__(self, max_pending: int = MAX_PENDING, max_bytes: int = MAX_PENDING_BYTES) -> None:
         self._limits = {
@@ -341,10 +353,10 @@ class Admission:
         }
 
     def check(self, ticket: Ticket, waiting: int, size: int) -> None:
-        """Raises Unavailable where so many tickets that wait, of this size together, leave no room
-        for another."""
+        """Raises Unavailable if the ticket does not fit behind `waiting` tickets of `size`
+        bytes."""
         most, most_bytes = self._limits[ticket.settles]
-        # Whatever its size, an operation may wait alone: it could never be admitted.
+        # An empty backlog accepts any size, or an oversized operation could never run.
         if waiting >= most or (waiting and size + ticket.size > most_bytes):
             raise Unavailable(
                 f"{waiting} operations ({size} bytes) are already waiting for the database",
@@ -354,28 +366,28 @@ class Admission:
 
 
 class Backlog:
-    """Who waits for the writer, first come first served. Thread-safe."""
+    """The FIFO queue of tickets that wait for the writer thread. Thread-safe."""
 
     def __init__(self, max_pending: int = MAX_PENDING, max_bytes: int = MAX_PENDING_BYTES) -> None:
         self._admission = Admission(max_pending, max_bytes)
         self.waits = 0
-        """How many have waited, and come to their turn."""
+        """The number of tickets that have waited and then started."""
         self.waited_s = 0.0
-        """For how long, all of them together."""
+        """Their total waiting time."""
         self._tickets: OrderedDict[Ticket, float] = OrderedDict()
         self.waiting = self._tickets.keys()
-        """A live view, which is tested for emptiness without a call."""
+        """A live view of the tickets, which can be tested for emptiness without a call."""
         self._bytes = 0
         self._closed = False
         self._ended = False
         self._idle = False
         self._lock = threading.Lock()
         self._bell = threading.Lock()
-        """Taken, but for the moment in which it wakes the idle writer."""
+        """Used as a semaphore: releasing it wakes the idle writer thread."""
         self._bell.acquire()
 
     def join(self, ticket: Ticket) -> None:
-        """Raises Closed, and Unavailable where the backlog is full."""
+        """Appends the ticket. Raises Closed, or Unavailable if the backlog is full."""
         with self._lock:
             if self._closed:
                 raise Closed
@@ -383,15 +395,15 @@ class Backlog:
             self._append(ticket)
 
     def follow_up(self, ticket: Ticket) -> None:
-        """Join with work that admitted work left behind: no bound, also while closing.
-        Raises Closed once the backlog has ended."""
+        """Appends a follow-up to accepted work, ignoring the limits and `close`. Raises Closed once
+        the backlog has been drained."""
         with self._lock:
             if self._ended:
                 raise Closed
             self._append(ticket)
 
     def drop(self, ticket: Ticket) -> bool:
-        """Leave the backlog; False where the ticket has already started."""
+        """Removes the ticket. Returns False if it has already started."""
         with self._lock:
             if ticket not in self._tickets:
                 return False
@@ -400,7 +412,7 @@ class Backlog:
             return True
 
     def wait(self) -> bool:
-        """Until somebody waits; False when nobody ever will. For the writer's thread."""
+        """Blocks the writer thread until there is a ticket. Returns False once closed and empty."""
         while True:
             with self._lock:
                 if self._tickets:
@@ -412,12 +424,13 @@ class Backlog:
             self._bell.acquire()
 
     def first(self) -> Ticket | None:
-        """The next ticket, which stays in the backlog."""
+        """Returns the next ticket without removing it."""
         with self._lock:
             return next(iter(self._tickets), None)
 
     def take(self, room: int, only: Ticket | None = None) -> Ticket | None:
-        """The next operation, if it weighs no more than `room` bytes, and is the `only` one wanted."""
+        """Removes and returns the next ticket if it has an operation of at most `room` bytes. If
+        `only` is given, no other ticket is taken."""
         with self._lock:
             ticket = next(iter(self._tickets), None)
             if ticket is None or ticket.operation is None or ticket.size > room:
@@ -428,7 +441,7 @@ class Backlog:
             return ticket
 
     def take_handover(self) -> Ticket | None:
-        """The next in the backlog, if it wants the writer for itself."""
+        """Removes and returns the next ticket if it requests the writer lock itself."""
         with self._lock:
             ticket = next(iter(self._tickets), None)
             if ticket is None or ticket.operation is not None:
@@ -437,7 +450,7 @@ class Backlog:
             return ticket
 
     def close(self) -> None:
-        """Let nobody join; who is in the backlog stays."""
+        """Refuses new tickets. Those already queued remain."""
         with self._lock:
             self._closed = True
             if self._idle:
@@ -446,7 +459,7 @@ class Backlog:
 
     def _append(self, ticket: Ticket) -> None:
         now = monotonic()
-        # From here on there is no call that could be interrupted, until the writer is woken.
+        # No interruptible call may come between adding the ticket and waking the writer thread.
         self._tickets[ticket] = now
         self._bytes += ticket.size
         if self._idle:

@@ -1,4 +1,7 @@
-"""Runs the maintenance passes: when work falls due, and at their cadence in any case."""
+"""Schedules the maintenance passes, such as expiring leases or deleting old rows.
+
+A pass runs when its work becomes due, and also at a fixed interval as a fallback.
+"""
 
 from __future__ import annotations
 
@@ -21,21 +24,22 @@ from mqlite.stores.plan_driver import Stop, drive
 PassRunner = Callable[[Operation[Any]], Any]
 
 _MIN_GAP_S: Final = 0.005
-"""Between two runs of a pass: one that leaves due work behind must not spin."""
+"""The minimum pause between two runs of a pass, so that one that leaves due work does not spin."""
 _EARLY: Final = 0.95
-"""A pass may run after this part of its period, so that those of one period share a wake-up."""
+"""A pass may run after this fraction of its period, so that passes of equal period share a
+wake-up."""
 _CALLER_S: Final = 1.0
 _LONG_S: Final = 0.05
 _RETRY_MS: Final = 1000
 _DEFERRED_MS: Final = 100
 _DEFERRED_CADENCE: Final = 5
 _URGENT_MS: Final = 1000
-"""A pass that runs this often, like the checkpoint, cannot wait for the end of a long one."""
+"""A pass that runs at least this often, like the checkpoint, may interrupt a long pass."""
 
 
 class Maintenance:
-    """The passes of one store, in their order. A failing pass is reported, and
-    tried again at its cadence, or within a second if its work can fall due."""
+    """Runs the passes of one store in order. A failed pass is reported and retried at its next
+    interval, or within a second if its work has deadlines."""
 
     def __init__(
         self,
@@ -53,21 +57,22 @@ class Maintenance:
         self._stop = Stop(InterruptibleEvent())
         self._alone = threading.RLock()
         self._thread: threading.Thread | None = None
-        # What is due is unknown until a pass has looked: those look at once.
+        # A deadline is unknown until its pass has run, so passes with deadlines run immediately.
         self._ran = {each.name: float("-inf") if each.due else monotonic() for each in passes}
         self._asked: set[str] = set()
         self.periodic = True
-        """If not, a pass runs only when its work is known to be due."""
+        """If false, a pass runs only when its work is known to be due."""
         self.defers: Callable[[], bool] = lambda: False
-        """Whether another process goes first. Passes then run late, and mostly find nothing to do."""
+        """Returns whether another process has priority. Passes are then delayed, so that the other
+        process usually does the work."""
         meter.declare([each.name for each in passes])
 
     def enable(self) -> None:
-        """Report that the passes run without being asked for."""
+        """Marks the passes as enabled in the metrics."""
         self._meter.enable([each.name for each in self._passes])
 
     def start(self) -> None:
-        """Run the passes in a thread of their own from here on."""
+        """Starts the thread that runs the passes."""
         import_deferred()
         self.enable()
         self._deadlines.on_sooner = self._stop.event.set
@@ -75,13 +80,13 @@ class Maintenance:
         self._thread.start()
 
     def run_all(self) -> None:
-        """Every pass once, in order."""
+        """Runs every pass once, in order."""
         for each in self._passes:
             self._run(each)
 
     def run_due(self, run: PassRunner | None = None) -> None:
-        """The passes whose work may have fallen due, for a caller in a process without the thread.
-        What takes longer than a moment is left for the next call."""
+        """Runs the passes that may be due, on a caller's thread in a process without the
+        maintenance thread. Work that takes more than a second is left for the next call."""
         until = monotonic() + _CALLER_S
 
         def run_in_time(operation: Operation[Any]) -> Any:
@@ -94,12 +99,12 @@ class Maintenance:
                 self._run(each, run=run_in_time)
 
     def ask(self, name: str) -> None:
-        """Run the pass of this name soon. Any thread may ask."""
+        """Schedules the named pass to run soon. Thread-safe."""
         self._asked.add(name)
         self._stop.event.set()
 
     def stop(self) -> None:
-        """Let what runs finish its operation, and start nothing more."""
+        """Stops the thread after its current operation, and waits for it."""
         self._stop.request()
         if self._thread is not None:
             self._thread.join()
@@ -116,7 +121,7 @@ class Maintenance:
                 self._clock.wait(min(self._clock.now() + wait_ms, NEVER), self._stop.event)
 
     def _wait_ms(self, each: Pass) -> int:
-        """How long from now until the pass is to run."""
+        """Returns the time until the pass should next run."""
         since = monotonic() - self._ran[each.name]
         defers = self.defers()
         every_ms = each.every_ms * (

@@ -9,23 +9,23 @@ from mqlite.engine.catalog import Queue, Topic
 
 
 class Names(Protocol):
-    """What a runner knows of names and ids without looking into the database."""
+    """A cache of queues and topics, which saves a runner from querying the database."""
 
     def known(self, name: str, /) -> Queue | Topic | None:
-        """What `name` stands for; None where the database must be asked."""
+        """Returns the queue or topic with this name, or None if it is not cached."""
 
     def known_queue(self, id_: int) -> Queue | None:
-        """The live queue with this id; None where the database must be asked."""
+        """Returns the live queue with this id, or None if it is not cached."""
 
     def remember(self, found: Queue | Topic) -> None:
-        """The database answered with this."""
+        """Caches a queue or topic that was read from the database."""
 
     def changed(self, name: str) -> None:
-        """The entity of this name is no longer what it was."""
+        """Invalidates the entry for this name."""
 
 
 class NoNames:
-    """Remembers nothing: for connections that see another state than the writer's."""
+    """Caches nothing. For connections whose view of the database may differ from the writer's."""
 
     def known(self, name: str) -> None:
         return None
@@ -41,12 +41,11 @@ class NoNames:
 
 
 class NameCache:
-    """Remembers what was found, never that something was not found: names come from
+    """Caches the queues and topics that were found. Misses are not cached, because names come from
     callers, and a flood of unknown ones must not fill the memory.
 
-    Only the holder of the writer changes it, inside the transaction, so that the rest of
-    the transaction sees its own changes. `version` moves with every change: a rollback that
-    finds it moved forgets everything.
+    The cache is updated inside the writing transaction, which therefore sees its own changes. Each
+    change increments `version`, so that a rollback can detect it and clear the cache.
     """
 
     def __init__(self) -> None:
@@ -70,7 +69,7 @@ class NameCache:
             self._by_id.pop(gone.id, None)
 
     def clear(self) -> None:
-        """Forget everything: a transaction that changed names was rolled back."""
+        """Empties the cache, for example after a transaction that changed names was rolled back."""
         self.version += 1
         self._by_name.clear()
         self._by_id.clear()

@@ -1,4 +1,4 @@
-"""Executes a plan: its operations one by one, and its pauses."""
+"""Executes a *plan*: a generator that yields operations, pauses and blocking functions."""
 
 from __future__ import annotations
 
@@ -16,14 +16,15 @@ E = TypeVar("E", "threading.Event", "asyncio.Event")
 
 
 class Stop(Generic[E]):
-    """A wish that a plan ends early. The event only pokes: a clock sets it too."""
+    """A request to end a plan early. Only `requested` is reliable: the event merely wakes the plan,
+    and a clock may set it too."""
 
     def __init__(self, event: E) -> None:
         self.requested = False
         self.event: E = event
 
     def request(self) -> None:
-        """With an asyncio event, on its loop's thread."""
+        """Requests the stop. With an asyncio event, call this on the loop's thread."""
         self.requested = True
         self.event.set()
 
@@ -31,9 +32,11 @@ class Stop(Generic[E]):
 def drive(
     plan: Plan[T], run: Callable[[Operation[Any]], Any], clock: Clock, stop: Stop[threading.Event]
 ) -> T:
-    """The plan's result. An operation's error is raised inside the plan. Once `stop` is
-    requested nothing starts any more: `Canceled` is raised inside the plan, which may
-    answer with what it has done; otherwise it is raised here."""
+    """Runs the plan and returns its result. An operation's error is thrown into the plan.
+
+    Once `stop` is requested, no further step starts, and `Canceled` is thrown into the plan. The
+    plan may catch it and return a partial result; otherwise it propagates.
+    """
     course = _Course(plan)
     while (step := course.next(stop)) is not None:
         if isinstance(step, Pause):
@@ -54,7 +57,7 @@ async def drive_async(
     clock: Clock,
     stop: Stop[asyncio.Event],
 ) -> T:
-    """`drive` for a task."""
+    """Like `drive`, for a task."""
     course = _Course(plan)
     while (step := course.next(stop)) is not None:
         if isinstance(step, Pause):
@@ -73,7 +76,7 @@ async def drive_async(
 
 
 class _Course(Generic[T]):
-    """How far a plan has come."""
+    """A running plan, with the result or error of its last step."""
 
     result: T
 
@@ -83,7 +86,7 @@ class _Course(Generic[T]):
         self._plan = plan
 
     def next(self, stop: Stop[Any]) -> Operation[Any] | Pause | Work | None:
-        """The next step to take; None at the end, with `result` set."""
+        """Returns the next step, or None with `result` set when the plan has ended."""
         try:
             while True:
                 step = self._advance()

@@ -34,12 +34,15 @@ T = TypeVar("T")
 
 
 class MustBeAlone(Exception):
-    """The operation changes what names stand for, on which others rely meanwhile. It must lock them
-    before it reads any, or two such operations wait for each other."""
+    """The operation changes queues or topics that concurrent operations rely on.
+
+    It must restart and lock them exclusively before it reads any, or two such operations would
+    deadlock.
+    """
 
 
 class Unacknowledged(OutcomeUnknown):
-    """The answer to a commit was lost, and the operation is safe to retry."""
+    """The response to a commit was lost, and the operation is safe to retry."""
 
 
 class RemoteStore(Store):
@@ -60,18 +63,19 @@ class RemoteStore(Store):
         self.names = names
         self._publishing = threading.Lock()
         self._deferred = False
-        """Whether the background threads are yet to start: see `forks.in_master`."""
+        """Whether the background threads have yet to start: see `forks.in_master`."""
         self._tasks = LoopsTasks(lambda ticket: self._line_of(ticket).drop(ticket), too_late)
         self._maintenance = self._maintained_by(())
 
     def _line_of(self, ticket: Ticket) -> Line:
-        """Where it waits."""
+        """Returns the thread pool that runs this ticket."""
         return self._line
 
     def admit(self) -> None:
         super().admit()
         if self._deferred and not forks.in_master():
-            undisturbed(self._start_deferred)  # without a master, the loader becomes a worker
+            # without a master, the process that loaded the app becomes a worker
+            undisturbed(self._start_deferred)
 
     def run(
         self,
@@ -149,7 +153,7 @@ class RemoteStore(Store):
             with self._publishing:  # several threads commit
                 try:
                     self._publisher.publish(effects)
-                except BaseException:  # from a signal handler: finish what was begun
+                except BaseException:  # raised by a signal handler, so finish publishing first
                     self._publisher.publish(effects)
                     raise
 
@@ -188,7 +192,7 @@ class RemoteStore(Store):
 
     @abstractmethod
     def _warnings(self) -> list[str]:
-        """Problems that an operator should know about."""
+        """Returns problems that an operator should know about."""
 
 
 def patiently(
@@ -197,9 +201,12 @@ def patiently(
     retried: Callable[[], None],
     pause_after: Callable[[Exception], float | None],
 ) -> T:
-    """Call `work`, and retry until the deadline (monotonic seconds) after each error for which
-    `pause_after` returns a pause. If an attempt may have committed and the later ones fail, raises
-    Unacknowledged: their error would claim that nothing was written."""
+    """Calls `work`, and retries it until the deadline (monotonic seconds) after each error for
+    which `pause_after` returns a pause.
+
+    If one attempt may have committed and the later ones fail, this raises Unacknowledged, because
+    their error would wrongly imply that nothing was written.
+    """
     doubt: Unacknowledged | None = None
     while True:
         try:

@@ -1,7 +1,8 @@
 """Runs the main thread's server transactions in another thread, out of reach of signal handlers.
 
-Drivers and pools are written in Python. Interrupted, they lose a connection, or the token without
-which the server's locks cannot be released. So the main thread only waits, and another one works.
+Drivers and pools are written in Python. If interrupted, they can lose a connection, or the token
+that is needed to release the server's locks. So the main thread only waits, and another thread does
+the work.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class ShieldedTransaction(HeldTransaction):
     def __init__(self, store: object) -> None:
         self.store = store
         self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-        """None is the last."""
+        """The calls for the transaction's thread. None ends that thread."""
         self._begun = self._given_back = self._interrupted = False
         self._ended = InterruptibleEvent()
         ending = self._ending()
@@ -46,7 +47,7 @@ class ShieldedTransaction(HeldTransaction):
         self.give_back = ending.close
 
     def begin(self, begin: Callable[[], BackendTransaction]) -> None:
-        """Open it for the calling context. Raises what `begin` does."""
+        """Opens the transaction for the calling context. Raises the errors of `begin`."""
 
         def open_inner() -> None:
             self._inner, self._begun = begin(), True
@@ -80,7 +81,7 @@ class ShieldedTransaction(HeldTransaction):
     def rollback(self) -> None:
         was_open = self.open
         self.give_back()
-        if was_open and not sys.is_finalizing():  # when no other thread runs any more
+        if was_open and not sys.is_finalizing():  # other threads do not run during finalization
             self._ended.wait(UNDOING_S if self._interrupted else WAIT_S)
 
     def _call(self, work: Callable[[], T]) -> T:
@@ -113,6 +114,6 @@ class ShieldedTransaction(HeldTransaction):
             self._ended.set()
 
     def _hurry(self) -> None:
-        """A statement that nobody waits for must not hold up the rollback."""
+        """Cancels the interrupted statement, so that it does not delay the rollback."""
         while not self._ended.wait(_CANCEL_AFTER_S):
             self._inner.cancel()

@@ -37,11 +37,11 @@ _SYNCHRONOUS: Final = ("OFF", "NORMAL", "FULL", "EXTRA")
 WAIT_S: Final = 5.0
 """The default timeout for locks and connections."""
 CLOSE_S: Final = 30.0
-"""How long closing waits for admitted work."""
+"""How long `close` waits for work that was already accepted."""
 
 
 def parse_synchronous(text: str) -> str:
-    """The accepted spelling. Raises InvalidArgument."""
+    """Returns the setting in its canonical spelling. Raises InvalidArgument."""
     value = text.strip().upper()
     if value not in _SYNCHRONOUS:
         raise InvalidArgument(f"synchronous is {text!r}: use one of {', '.join(_SYNCHRONOUS)}")
@@ -49,7 +49,7 @@ def parse_synchronous(text: str) -> str:
 
 
 class Contended(Unavailable):
-    """Somebody holds what one of several needs who share an operation: let each run alone."""
+    """A batched operation needs a lock that is held. Its members should be retried separately."""
 
     def __init__(self) -> None:
         super().__init__("another transaction holds a required lock", reason="database_locked")
@@ -64,14 +64,15 @@ class Store(ABC):
 
     schema_version: Final = SCHEMA_VERSION
     visitable: ClassVar[bool] = False
-    """Whether a process that opens it with `visit` runs no maintenance, so that it need not write."""
+    """Whether a process that opens the store with `visit` skips maintenance, and so need not
+    write."""
     leaves_leases = False
-    """Whether closing must leave this process's leases to run out, on a store that would end them."""
+    """Whether `close` must let this process's leases expire normally, instead of ending them."""
     merges: ClassVar[bool] = False
-    """Whether it combines concurrent operations into one: see `Operation.merge`."""
+    """Whether the store combines concurrent operations into one: see `Operation.merge`."""
     names: Names
     migrated: Sequence[Migration]
-    """The migrations that opening has applied."""
+    """The migrations that were applied when the store was opened."""
     _maintenance: Maintenance
 
     def __init__(
@@ -118,11 +119,13 @@ class Store(ABC):
 
     @property
     def postpones_expiry(self) -> bool:
-        """Whether one transaction can keep all renewals out, so that `postpone_expiry` is needed."""
+        """Whether one transaction can block all lease renewals, so that `postpone_expiry` is
+        needed."""
         return False
 
     def postpone_expiry(self, until: int) -> int:
-        """Reclaim no lease of a worker before then, in any process; returns until when that holds."""
+        """Keeps all processes from reclaiming workers' leases before `until`. Returns the time
+        until which expiry is now postponed."""
         return 0
 
     def check_present(self) -> None:  # noqa: B027 - only a file can go missing unnoticed
@@ -145,23 +148,28 @@ class Store(ABC):
         timeout: float = WAIT_S,  # noqa: ASYNC109 - of the wait for its start, not of the call
         abandoned: Callable[[T], object] | None = None,
     ) -> T:
-        """`run` without blocking the event loop. Canceled before it starts, the operation writes
-        nothing; canceled later, its committed result goes to `abandoned`, on any thread."""
+        """Like `run`, without blocking the event loop. If the task is canceled before the operation
+        starts, nothing is written. If it is canceled later, `abandoned` gets the committed result,
+        on any thread."""
 
     @abstractmethod
     def submit(self, operation: Operation[Any], waiter: Waiter, *, alone: bool = False) -> None:
-        """`run_async` without a task: `waiter` gets the result, or Contended as a result, on the running
-        event loop. `alone` means that the caller expects no other request in this iteration of the
-        loop; the result may then arrive before this returns."""
+        """Like `run_async`, without a task: `waiter` gets the outcome on the running event loop.
+
+        Contended is delivered as a result, not as an exception. `alone` means that the caller
+        expects no other request in this iteration of the loop; the result may then arrive before
+        this returns.
+        """
 
     async def seek_async(self, operation: Operation[T]) -> T:
-        """`run_async` for a read of a row or two, which should not wait behind writes or scans."""
+        """Like `run_async`, for a read of a few rows that should not wait behind writes or
+        scans."""
         return await self.run_async(operation)
 
     @abstractmethod
     def post(self, operation: Operation[Any]) -> None:
-        """Run a follow-up of admitted work, also while closing, and discard its result. Does nothing
-        once the store is closed."""
+        """Run a follow-up to accepted work, even while closing, and discard its result. Does
+        nothing once the store is closed."""
 
     @abstractmethod
     def begin(self) -> HeldTransaction:
@@ -169,7 +177,7 @@ class Store(ABC):
 
     @abstractmethod
     async def begin_async(self) -> HeldAsyncTransaction:
-        """`begin` in a task."""
+        """Like `begin`, for a task."""
 
     @abstractmethod
     def join(self, connection: Any) -> JoinedTransaction | AsyncJoinedTransaction:
@@ -188,7 +196,7 @@ class Store(ABC):
 
     @abstractmethod
     def _run_admitted(self, operation: Operation[T]) -> T:
-        """Run an operation of a maintenance pass, also while closing."""
+        """Run an operation of a maintenance pass, even while closing."""
 
     @abstractmethod
     def start(self, *, broker: bool = False) -> None:
@@ -196,7 +204,8 @@ class Store(ABC):
         maintenance. A `broker` takes precedence in maintenance."""
 
     def leave_maintenance(self) -> None:  # noqa: B027
-        """Another process is sure to run the periodic maintenance, so this one may skip it."""
+        """Lets this process skip periodic maintenance, because another process is sure to run
+        it."""
 
     @abstractmethod
     def catch_up(self) -> None:
@@ -220,7 +229,8 @@ class Store(ABC):
         self.run(doctor.repair())
 
     def status(self, queues: int = 0, subscriptions: int = 0) -> StoreStatus:
-        """The store's status, with the caller's counts. `ping_ms` is -1 if the database is down."""
+        """Return the store's status with the given counts. `ping_ms` is -1 if the database is
+        down."""
         self.admit()
         probe = self.probe()
         return StoreStatus(
@@ -236,7 +246,7 @@ class Store(ABC):
 
     @abstractmethod
     def _status_fields(self, probe: Probe) -> dict[str, Any]:
-        """The fields of `StoreStatus` that depend on the backend."""
+        """Return the fields of `StoreStatus` that depend on the backend."""
 
     @abstractmethod
     def probe(self) -> Probe:
@@ -244,13 +254,14 @@ class Store(ABC):
 
     @abstractmethod
     def pool(self) -> Pool:
-        """Connection counts, and the waits for a connection that writes."""
+        """Return the connection counts, and statistics on waits for a writing connection."""
 
     def close(self, timeout: float = CLOSE_S) -> None:
-        """Refuse new work, wake waiting calls, finish admitted work and release the database.
+        """Refuse new work, wake waiting calls, finish accepted work and release the database.
 
-        Raises InTransaction if the calling context has a transaction open or, on SQLite, another one
-        stays open for `timeout` seconds. Nothing is released then, and `close` can be called again.
+        Raises InTransaction if the calling context has a transaction open. On SQLite it also does
+        so if another transaction stays open for `timeout` seconds. Nothing is released then, and
+        `close` can be called again.
         """
         if forks.pid != self._pid:
             raise WrongProcess
@@ -267,7 +278,7 @@ class Store(ABC):
 
     @abstractmethod
     def _drain(self, timeout: float) -> None:
-        """Wait for admitted work."""
+        """Wait for the work that was already accepted."""
 
     @abstractmethod
     def _release(self) -> None:
@@ -275,16 +286,16 @@ class Store(ABC):
 
 
 class Location(Protocol):
-    """Where a database is; as text, without credentials."""
+    """The address of a database. Its `str` contains no credentials."""
 
     @property
     def backend(self) -> str:
-        """The kind of database, in the words of the contract."""
+        """The backend's name, as the status response reports it."""
 
 
 class Probe(NamedTuple):
-    """What a look shows. `ping_s` is None where the database did not answer, and so is
-    `free_pages`; the sizes where there are none."""
+    """The result of a health check. `ping_s` and `free_pages` are None if the database did not
+    respond. A size is None if it is unknown or does not apply."""
 
     ping_s: float | None
     free_pages: int | None
@@ -293,16 +304,18 @@ class Probe(NamedTuple):
     in_place: bool
     """Whether the database is where it was opened."""
     sends_refused: bool
-    """Whether the room that is left is kept for consumers."""
+    """Whether the remaining disk space is reserved for consumers."""
 
 
 class JoinedTransaction(Protocol):
-    """A transaction that is the caller's to end, on a connection of the caller's."""
+    """A transaction on the caller's own connection, which the caller commits or rolls back."""
 
     def run(self, operation: Operation[T]) -> T:
-        """The operation's result; true only if and when the caller commits. Raises what it raises,
-        InvalidArgument where there is no transaction to join, TransactionClosed,
-        TransactionNotWritable, TransactionConflict, Unavailable."""
+        """Run the operation, which takes effect only if the caller commits.
+
+        Raises the operation's errors, InvalidArgument if there is no transaction to join,
+        TransactionClosed, TransactionNotWritable, TransactionConflict and Unavailable.
+        """
 
 
 class AsyncJoinedTransaction(ABC):

@@ -1,4 +1,4 @@
-"""The queue and the thread pool that run operations on a database server.
+"""The thread pool that runs operations on a database server. Each caller waits on a `Ticket`.
 
 Each operation has its own transaction, but concurrent operations of one kind are merged
 (`Operation.merge`) to share round trips and a commit. If a merged operation fails or would wait for
@@ -23,19 +23,23 @@ from mqlite.stores.futures import Admission, Ticket, hand_out
 from mqlite.stores.store import Contended
 
 MERGED: Final = 128
-"""The most operations that are merged into one."""
+"""The maximum number of operations that are merged into one."""
 MERGED_BYTES: Final = 1024 * 1024
 _MERGED_AT_ONCE: Final = 2
-"""Batches of one kind in flight: one commits while the next is built. More would make each
-smaller."""
+"""Batches of one kind in flight: one commits while the next is built. With more, each batch would
+be smaller."""
 
 RunOperation = Callable[[Operation[Any], float, bool], Any]
-"""Runs an operation until a deadline (monotonic seconds). Raises Contended where it would have to
-wait long for what somebody holds, unless it is to be patient."""
+"""Runs an operation with a deadline (monotonic seconds). Unless the third argument is true, it
+raises Contended instead of waiting long for a lock."""
 
 
 class _Lane:
-    """Tickets of which so many can be under way at once, up to `together` as one operation."""
+    """A queue of tickets with its own concurrency limit.
+
+    `free` is how many more batches may start, and `together` is the size limit of a batch. If
+    `patient` is set, its operations may wait for locks until their deadline.
+    """
 
     def __init__(
         self, free: int, *, key: Hashable = None, together: int = 1, patient: bool = False
@@ -46,15 +50,17 @@ class _Lane:
         self.patient = patient
         self.waiting: OrderedDict[Ticket, None] = OrderedDict()
         self.latest = 0
-        """How many were taken together the last time."""
+        """The size of the previous batch."""
         self.announced = False
-        """Whether a worker is going to look at it."""
+        """Whether the lane is in the pool's queue of ready lanes."""
 
 
 class Line:
-    """Runs the operations of tickets, at most `connections` at once, and `settling` more where they
-    settle: work that is done must not wait behind sends. `pause` answers for how many seconds it is worth
-    to wait for others who are alike."""
+    """Runs the operations of tickets on up to `connections` threads.
+
+    Settlements may use `settling` additional threads, so that finished work does not wait behind
+    sends. `pause` returns how many seconds a small batch should wait for more operations.
+    """
 
     def __init__(
         self,
@@ -72,12 +78,12 @@ class Line:
         self._places: dict[Ticket, _Lane] = {}
         self._bytes = 0
         self._singles = {each: _Lane(self._workers) for each in (False, True)}
-        # Whoever waits for a lock has a connection for as long.
+        # An operation that waits for a lock occupies a connection, so limit those to half.
         waiting = max(connections // 2, 1)
         self._patient = {each: _Lane(waiting, patient=True) for each in (False, True)}
         self._merging: dict[Hashable, _Lane] = {}
         self._ready: dict[bool, deque[_Lane]] = {False: deque(), True: deque()}
-        """Lanes in which something can begin; those of settlements apart."""
+        """The lanes that can start a batch, keyed by whether they hold settlements."""
         self._under_way = {False: 0, True: 0}
         self._bell: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._idle = 0
@@ -89,7 +95,7 @@ class Line:
         return len(self._places)
 
     def join(self, ticket: Ticket) -> None:
-        """Raises Closed, and Unavailable where too many wait."""
+        """Queues the ticket. Raises Closed, or Unavailable if too many are waiting."""
         with self._lock:
             if self._closed:
                 raise Closed
@@ -97,15 +103,15 @@ class Line:
             self._append(ticket, self._lane_of(ticket))
 
     def follow_up(self, ticket: Ticket) -> None:
-        """Join with work that admitted work left behind: no bound, also while closing. Raises Closed
-        once everything is done."""
+        """Queues a follow-up to accepted work, ignoring the limits and `finish`. Raises Closed once
+        the pool has been drained."""
         with self._lock:
             if self._closed and not self.busy:
                 raise Closed
             self._append(ticket, self._singles[ticket.settles])
 
     def drop(self, ticket: Ticket) -> bool:
-        """Leave; False where the ticket has already started."""
+        """Removes the ticket. Returns False if it has already started."""
         with self._lock:
             lane = self._places.pop(ticket, None)
             if lane is None:
@@ -115,7 +121,8 @@ class Line:
             return True
 
     def finish(self, timeout: float) -> bool:
-        """Let nobody join, and wait until all is done; whether it is."""
+        """Refuses new tickets and waits for the queued ones. Returns whether they finished in
+        time."""
         with self._lock:
             self._closed = True
             self._dismiss()
@@ -126,7 +133,7 @@ class Line:
 
     @property
     def busy(self) -> bool:
-        """Whether anything is under way, or waits."""
+        """Whether any operation is running or waiting."""
         return bool(self._places) or any(self._under_way.values())
 
     def _dismiss(self) -> None:
@@ -145,8 +152,8 @@ class Line:
         return lane
 
     def _append(self, ticket: Ticket, lane: _Lane) -> None:
-        """Interrupted at any point it leaves a ticket that is dropped, or a bell that rings for
-        nothing."""
+        """Adds the ticket to the lane. An interrupt is harmless here: the caller then drops the
+        ticket, and at worst a thread is woken needlessly."""
         self._places[ticket] = lane
         self._bytes += ticket.size
         lane.waiting[ticket] = None
@@ -198,7 +205,7 @@ class Line:
                         self._dismiss()
 
     def _take(self) -> tuple[_Lane, list[Ticket]] | None:
-        """What is next, and where it waited."""
+        """Returns the next batch and its lane, if any can start. Settlements go first."""
         for settles in (True, False):
             ready = self._ready[settles]
             while ready and (settles or self._under_way[False] < self._connections):
@@ -217,13 +224,13 @@ class Line:
         return None
 
     def _forget(self, lane: _Lane) -> None:
-        """Drop the lane of a merge key once nothing of it is in flight."""
+        """Drops the lane of a merge key once it has no batch in flight."""
         if lane.key is not None and lane.free == _MERGED_AT_ONCE:
             self._merging.pop(lane.key, None)
 
     def _wait_for_more(self, lane: _Lane, tickets: list[Ticket]) -> None:
-        """Wait briefly if this batch is smaller than the last: callers that were answered together
-        tend to come back together, a moment apart."""
+        """Waits briefly if this batch is smaller than the previous one. Callers that got their
+        results together tend to send their next requests at almost the same time."""
         if len(tickets) < lane.latest and (pause := self._pause()) > 0:
             time.sleep(pause)
             with self._lock:
@@ -245,8 +252,8 @@ class Line:
         return taken
 
     def _serve(self, lane: _Lane, tickets: list[Ticket]) -> list[tuple[Ticket, _Lane]]:
-        """Run the tickets and answer their callers. Returns those that must run again, each with
-        its new lane."""
+        """Runs the tickets and delivers their outcomes. Returns those that must run again, each
+        with its new lane."""
         apart: Sequence[Ticket] = ()
         if len(tickets) == 1:
             [ticket] = tickets
@@ -267,7 +274,7 @@ class Line:
             ticket.result = self._run(operation, ticket.deadline, patient)
         except Contended as error:
             if operation.several:
-                ticket.result = error  # to be raised, but no failure: each of them is run alone
+                ticket.result = error  # not a failure: the caller retries the members separately
             elif ticket.wanted:
                 raise
             else:
@@ -276,7 +283,7 @@ class Line:
             ticket.error = error
 
     def _run_merged(self, tickets: Sequence[Ticket]) -> bool:
-        """Run the tickets as one operation. False if that failed, and each has to run alone."""
+        """Runs the tickets as one operation. Returns False if they must be retried separately."""
         merges = [ticket.operation.merge for ticket in tickets if ticket.operation]
         merge = merges[0]
         assert merge is not None

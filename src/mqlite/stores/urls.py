@@ -1,4 +1,4 @@
-"""Tells the URL of a database server from the name of a file, and normalizes it."""
+"""Distinguishes the URL of a database server from a file name, and normalizes it."""
 
 from __future__ import annotations
 
@@ -24,10 +24,11 @@ _DRIVER_OPTIONS: Final = frozenset(
 )
 """Parameters of SQLAlchemy, asyncpg and psycopg, which concern only the application's connections."""
 _PARTS: Final = re.compile(r"((?:[^/@]*@)?[^?]*)\??(.*)", re.DOTALL)
-"""What comes before the query, and the query. A password may contain a question mark."""
+"""Splits a URL into the part before the query, and the query. A password may contain a question
+mark."""
 
 base_directory: Final = ContextVar("mqlite_directory", default="")
-"""What a relative database name refers to; empty for the current directory."""
+"""The directory for relative database names. Empty means the current directory."""
 
 
 class _SqlalchemyUrl(Protocol):
@@ -46,8 +47,8 @@ UrlObject = _SqlalchemyUrl | _PydanticUrl | _Secret
 
 
 def url_text(location: Any) -> Any:
-    """The text, with its password, of a SQLAlchemy `URL` or of pydantic's URLs and secrets. Any
-    other value is returned unchanged."""
+    """Returns the text of a SQLAlchemy `URL` or a pydantic URL or secret, including the password.
+    Any other value is returned unchanged."""
     if hasattr(type(location), "get_secret_value"):
         location = location.get_secret_value()
     if hasattr(type(location), "unicode_string"):
@@ -75,8 +76,8 @@ def _scheme(database: str | os.PathLike[str]) -> re.Match[str] | None:
 
 
 def normalized(database: str) -> str:
-    """A server's URL as its store reads it: without whitespace, quotes or what only SQLAlchemy reads.
-    The name of a file is unchanged. Raises InvalidArgument, which repeats nothing of the URL."""
+    """Returns a server's URL without whitespace, quotes and SQLAlchemy's own options. A file name
+    is returned unchanged. Raises InvalidArgument, whose message never quotes the URL."""
     scheme = _scheme(database)
     if scheme is None:
         return database
@@ -91,7 +92,7 @@ def normalized(database: str) -> str:
 
 
 def _for_libpq(rest: str, driver: str) -> str:
-    """What follows the scheme of a PostgreSQL URL that may have been written for SQLAlchemy."""
+    """Converts the part of a PostgreSQL URL after the scheme from SQLAlchemy's form to libpq's."""
     parts = _PARTS.fullmatch(rest)
     assert parts is not None
     place = parts[1].replace(" ", "%20") if driver else parts[1]
@@ -113,7 +114,7 @@ def _for_libpq(rest: str, driver: str) -> str:
 
 
 def current_directory() -> str:
-    """For `relative_to`. Empty if the directory has been deleted."""
+    """Returns the current directory for `relative_to`, or "" if it has been deleted."""
     try:
         return os.getcwd()
     except OSError:

@@ -1,9 +1,9 @@
-"""Receivers that wait for messages, in order of waiting.
+"""Keeps the receivers that wait for messages, in FIFO order for each queue.
 
-A receiver takes its place *before* it claims: what becomes ready between an empty claim
-and the wait finds it there. A woken receiver that finds nothing waits on in the same
-place; one that leaves with a wake-up it did not use passes it on. Where nobody is left to wake,
-whoever waits in other processes is told.
+A receiver registers (gets a `Place`) before it claims, so a message that arrives between an empty
+claim and the wait still wakes it. A woken receiver that finds nothing keeps its position. One that
+leaves with an unused wake-up passes it on. If this process has no receiver left to wake, other
+processes are notified.
 """
 
 from __future__ import annotations
@@ -25,45 +25,47 @@ _POLL_MS: Final = 50
 
 
 class Waiters:
-    """Who waits on which queue. Safe to share between threads and event loops."""
+    """The waiting receivers of each queue. Safe to share between threads and event loops."""
 
     def __init__(self, clock: Clock) -> None:
         self.closed = False
         self.elsewhere: Callable[[int], None] | None = None
-        """Told of a queue with more messages than receivers that could be woken here."""
+        """Called with a queue's id when it has more new messages than this process has
+        receivers."""
         self.on_wait: Callable[[int], None] | None = None
-        """Told of a queue each time a receiver begins to wait on it."""
+        """Called with a queue's id each time a receiver begins to wait on it."""
         self.poll: Callable[[], None] | None = None
-        """Set where no thread may listen for other processes: who waits calls this every 50 ms."""
+        """Set if no thread can listen for other processes. A waiting thread then calls it every 50
+        ms."""
         self._clock = clock
         self._lock = threading.Lock()
         self._tickets = count()
         self._sleeping: dict[int, list[_Place]] = {}
         self._watching: dict[int, set[_Place]] = {}
-        """Those who claim nothing: each is woken every time, and uses up no wake-up."""
+        """Waiters that claim nothing. Every event wakes all of them, without using up a wake-up."""
 
     def join(self, queue_id: int) -> Place:
-        """A place for a thread at the end of the queue's line. Raises Closed."""
+        """Registers a thread as the queue's last waiter. Raises Closed."""
         place = Place(self, self._clock, queue_id)
         self.enter(place)
         return place
 
     def join_async(self, queue_id: int) -> AsyncPlace:
-        """A place for a task of the running event loop. Raises Closed."""
+        """Registers a task of the running event loop as the queue's last waiter. Raises Closed."""
         place = AsyncPlace(self, self._clock, queue_id)
         self.enter(place)
         return place
 
     def waiting(self, queue_id: int) -> int:
-        """How many receivers of the queue have not been woken."""
+        """Returns how many receivers of the queue have not been woken."""
         return len(self._sleeping.get(queue_id, ())) + len(self._watching.get(queue_id, ()))
 
     def queues(self) -> list[int]:
-        """Where anybody waits."""
+        """Returns the ids of the queues and signals that have waiters."""
         return [*{*self._sleeping.copy(), *self._watching.copy()}]
 
     def ready(self, queue_id: int, messages: int) -> None:
-        """Wake as many as there are messages, first come first served."""
+        """Wakes one receiver for each message, the longest-waiting first."""
         woken = 0
         if queue_id in self._sleeping or queue_id in self._watching:
             with self._lock:
@@ -72,30 +74,29 @@ class Waiters:
             self.elsewhere(queue_id)
 
     def look(self, queue_id: int) -> None:
-        """Wake one, who may find a message: another process says so."""
+        """Wakes one receiver, because another process may have added a message."""
         with self._lock:
             self._wake(queue_id, 1)
 
     def wake_all(self, queue_id: int) -> None:
-        """Wake everybody who waits on the queue: it is deleted, or paused. Or on the channel of a
-        `Signal`."""
+        """Wakes all waiters of a deleted or paused queue, or of the channel of a `Signal`."""
         with self._lock:
             self._wake(queue_id, None)
 
     def wake(self) -> None:
-        """Wake everybody, to look again."""
+        """Wakes all waiters, so that they check again."""
         with self._lock:
             for queue_id in self.queues():
                 self._wake(queue_id, None)
 
     def close(self) -> None:
-        """Wake everybody; nobody can wait from here on."""
+        """Wakes all waiters, and refuses new ones."""
         with self._lock:
             self.closed = True
         self.wake()
 
     def enter(self, place: _Place) -> None:
-        """Put a new place at the end of its line. Raises Closed."""
+        """Adds a new waiter behind the others of its queue. Raises Closed."""
         with self._lock:
             if self.closed:
                 raise Closed
@@ -103,7 +104,7 @@ class Waiters:
             self._insert(place)
 
     def watch(self, place: _Place, channels: Collection[int]) -> None:
-        """Wake a new place at every event of these queues and signals, until it leaves. Raises Closed."""
+        """Adds a waiter that is woken by every event of these queues and signals. Raises Closed."""
         with self._lock:
             if self.closed:
                 raise Closed
@@ -114,7 +115,7 @@ class Waiters:
                     self.on_wait(channel)
 
     def again(self, place: _Place) -> None:
-        """Back to sleep, in the place it had."""
+        """Returns a woken waiter to its original position."""
         with self._lock:
             if place.channels:
                 place.woken = self.closed
@@ -124,8 +125,11 @@ class Waiters:
                 place.woken, place.was_woken = False, True
 
     def leave(self, place: _Place, *, failed: bool = False) -> None:
-        """A wake-up that was not used is passed on. So is the last one of a receiver that has
-        `failed` or was cancelled: its claim may not have run. Nothing where it has left."""
+        """Removes the waiter, and passes on a wake-up that it did not use. Idempotent.
+
+        If the receiver `failed` or was canceled, its last wake-up is passed on too, because its
+        claim may not have run.
+        """
         with self._lock:
             for channel in place.channels:
                 watching = self._watching.get(channel, set())
@@ -150,7 +154,8 @@ class Waiters:
             self.on_wait(place.queue_id)
 
     def _remove(self, place: _Place) -> None:
-        """From the line, if it is there. An interrupted sender can leave it there, woken."""
+        """Removes the waiter from its list. Even a woken one may be there, if `_wake` was
+        interrupted."""
         line = self._sleeping.get(place.queue_id, [])
         at = bisect_left(line, place.ticket, key=_ticket)
         if line[at : at + 1] == [place]:
@@ -159,7 +164,8 @@ class Waiters:
                 del self._sleeping[place.queue_id]
 
     def _wake(self, queue_id: int, number: int | None) -> int:
-        """The first so many of the queue, or all; answers how many."""
+        """Wakes the first `number` receivers of the queue, or all for None. Returns how many it
+        woke."""
         line = self._sleeping.get(queue_id, [])
         loops: dict[asyncio.AbstractEventLoop, list[_Place]] = {}
         for place in (*line[:number], *self._watching.get(queue_id, ())):
@@ -169,9 +175,9 @@ class Waiters:
             else:
                 loops.setdefault(place.loop, []).append(place)
         for loop, sleepers in loops.items():
-            with suppress(RuntimeError):  # a closed loop has nobody left to wake
+            with suppress(RuntimeError):  # a closed loop has no tasks left to wake
                 loop.call_soon_threadsafe(_set_all, sleepers)
-        # Only now: interrupted before, a second call finds them here and wakes them again.
+        # Remove them last, so that after an interrupt a second call wakes them again.
         before = len(line)
         if line:
             del line[:number]
@@ -181,7 +187,7 @@ class Waiters:
 
 
 class _Place:
-    """One receiver's place. `woken` is the fact, under the lock; the event only pokes."""
+    """One receiver's registration. `woken` is the real state; the event only ends the sleep."""
 
     event: threading.Event | asyncio.Event
     loop: asyncio.AbstractEventLoop | None
@@ -206,7 +212,8 @@ class _Place:
         self._waiters.leave(self, failed=kind is not None)
 
     def _resume(self) -> None:
-        """What comes next is a claim: what becomes ready during it must count as new."""
+        """Re-registers the waiter before its next claim, so that a message that arrives during that
+        claim wakes it again."""
         self.event.clear()
         self._waiters.again(self)
         if self._waiters.closed:
@@ -214,7 +221,7 @@ class _Place:
 
 
 class Place(_Place):
-    """A thread's place; leave it by the context manager."""
+    """A thread's registration. Use it as a context manager, which removes it."""
 
     event: threading.Event
     loop = None
@@ -235,7 +242,7 @@ class Place(_Place):
 
 
 class AsyncPlace(_Place):
-    """A task's place; leave it by the context manager."""
+    """A task's registration. Use it as a context manager, which removes it."""
 
     event: asyncio.Event
 

@@ -1,1 +1,1 @@
-"""The store on a remote libSQL database, as of Turso or one's own server."""
+"""The store on a remote libSQL database, hosted by Turso or on the user's own server."""

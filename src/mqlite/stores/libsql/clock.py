@@ -17,8 +17,8 @@ _JUMP_S: Final = 0.5
 
 
 class LibsqlClock(SystemClock):
-    """This machine's wall time, corrected by its last measured difference from the server's. It does
-    not count on monotonically, because that clock can stand still while a serverless host sleeps."""
+    """This machine's wall time, corrected by its last measured difference from the server's. The
+    monotonic clock is not used, because it can stand still while a serverless host sleeps."""
 
     def __init__(self) -> None:
         self._ahead_ms = 0
@@ -35,8 +35,8 @@ class LibsqlClock(SystemClock):
     def measure(
         self, server: Server, deadline: float, queries: Sequence[Query] = ()
     ) -> list[QueryResult]:
-        """Read the server's time, and return the results of `queries`, which share the round trip.
-        Raises what `Stream.ask` raises."""
+        """Reads the server's time, and returns the results of `queries`, which share the round
+        trip. Raises the same errors as `Stream.ask`."""
         origin = time.time() - time.monotonic()
         before = super().now()
         clock, *results = Stream(server).ask([_SELECT_TIME, *queries], deadline, last=True)

@@ -1,4 +1,4 @@
-"""A remote libSQL database as a side of a copy."""
+"""A remote libSQL database as the source or target of `mqlite copy`."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ if TYPE_CHECKING:
 
 _PATIENCE_S: Final = 30.0
 _PARAMETERS: Final = 30_000
-"""In one statement."""
+"""The most parameters in one statement."""
 _FETCH_ROWS: Final = 2_000
 _FETCH_BYTES: Final = 4 * 1024 * 1024
-"""A server answers 10 MB at most, in which blobs take a third more."""
+"""A response is limited to 10 MB, and base64 makes blobs a third larger."""
 
 
 class LibsqlSide(SqliteSide):
-    """A `Database` on a server of which nobody can say who else uses it."""
+    """A `Database` on a libSQL server, which cannot be locked against other clients."""
 
     def __init__(self, location: LibsqlLocation, server: Server) -> None:
         self.name = str(location)
@@ -96,7 +96,7 @@ class LibsqlSide(SqliteSide):
 
 @contextmanager
 def source(database: str) -> Iterator[LibsqlSide]:
-    """A queue that no program should have open."""
+    """Opens a queue as the source. Raises DatabaseLocked if a worker is running on it."""
     with _connected(database) as (location, server):
         side = LibsqlSide(location, server)
         deadline = monotonic() + _PATIENCE_S
@@ -113,7 +113,7 @@ def source(database: str) -> Iterator[LibsqlSide]:
 
 @contextmanager
 def target(database: str) -> Iterator[LibsqlSide]:
-    """A database, with its tables made where there are none."""
+    """Opens a database as the target, creating its tables if needed."""
     with _connected(database) as (location, server):
         deadline = monotonic() + _PATIENCE_S
         migrate = partial(schema.migrate, server, location, SystemClock().now(), deadline)

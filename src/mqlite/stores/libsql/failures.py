@@ -1,5 +1,7 @@
-"""What can go wrong on the way to a libSQL server and there: what may be tried again, and what a caller
-is told. What statements say are errors of sqlite3, as with a file."""
+"""Decides which libSQL errors are retried, and translates the others into mqlite's errors.
+
+A failed statement raises an error of `sqlite3`, as it would on a file. sqld is the libSQL server.
+"""
 
 from __future__ import annotations
 
@@ -23,23 +25,23 @@ _CODES: Final = {
     "BLOCKED": sqlite3.SQLITE_READONLY,
     "RESPONSE_TOO_LARGE": sqlite3.SQLITE_TOOBIG,
 }
-"""The server's own, by what a file would say."""
+"""Maps the server's own error codes to the closest ones of SQLite."""
 _BROKER: Final = "if it is a broker, use mqlite.connect or MQLITE_ENDPOINT"
 _DENIED: Final = (401, 403)
 _BUSY: Final = ("database is locked", "database table is locked", "database is busy")
 
 
 class Unreachable(ServerFailure):
-    """The server was not reached: nothing was done."""
+    """The request did not reach the server, so nothing was executed."""
 
 
 class Unheard(ServerFailure):
-    """A request was handed over, and its answer was lost."""
+    """The request was sent, but its response was lost."""
 
 
 class Refused(ServerFailure):
-    """The server, or what stands before it, has not looked at the statements. `kept`: it was to have a
-    transaction open."""
+    """The server or a proxy rejected the request without running its statements. `kept` is whether
+    the request continued an open transaction."""
 
     def __init__(self, status: int, message: str, *, kept: bool) -> None:
         super().__init__(message)
@@ -48,16 +50,16 @@ class Refused(ServerFailure):
 
 
 class NoDatabase(Refused):
-    """The server does not have the database. sqld also says so while it shuts down, and a proxy may
-    while the server behind it restarts."""
+    """The server does not have the database. sqld also reports this while it shuts down, and a
+    proxy may do so while the server behind it restarts."""
 
 
 LOST: Final = (Unreachable, Unheard, Refused)
-"""After these the server has nothing open for us, or soon will not have."""
+"""After these errors, our transaction on the server has ended or will soon time out."""
 
 
 def statement_error(code: str, message: str) -> sqlite3.Error:
-    """The error that sqlite3 would raise."""
+    """Returns the error that `sqlite3` would raise for this failure."""
     number = _CODES.get(code, sqlite3.SQLITE_ERROR)
     if code.startswith("SQLITE_"):
         number = getattr(sqlite3, code, number)
@@ -72,7 +74,8 @@ def statement_error(code: str, message: str) -> sqlite3.Error:
 
 
 def pause_after(error: Exception) -> float | None:
-    """How many seconds to wait before the whole operation is run again, which does no harm."""
+    """Returns the seconds to wait before retrying the operation, or None if it must not be
+    retried."""
     if isinstance(error, Unheard | Unacknowledged) or (
         isinstance(error, sqlite3.Error) and is_busy(error)
     ):
@@ -87,8 +90,11 @@ def pause_after(error: Exception) -> float | None:
 def open_patiently(
     work: Callable[[], T], deadline: float, retried: Callable[[], None] = lambda: None
 ) -> T:
-    """`patiently` for the first requests, when a missing database can mean a wrong address. Raises
-    InvalidArgument for that: immediately, unless the response is sqld's."""
+    """Like `patiently`, for the first requests, when a missing database may mean a wrong address.
+
+    That raises InvalidArgument. It is retried first only if the response came from sqld, which may
+    be restarting.
+    """
 
     def pause(error: Exception) -> float | None:
         foreign = isinstance(error, NoDatabase) and "Namespace" not in str(error)
@@ -97,7 +103,8 @@ def open_patiently(
     try:
         return patiently(work, deadline, retried, pause)
     except NoDatabase as error:
-        if error.status != 404 or "`default`" in str(error):  # every running sqld has that one
+        # a running sqld always has this database
+        if error.status != 404 or "`default`" in str(error):
             raise
         raise InvalidArgument(f"there is no libSQL database at this address; {_BROKER}") from error
 
@@ -112,8 +119,8 @@ def row_too_large(error: BaseException) -> bool:
 
 
 def reraise(error: BaseException, *, callers_sql: bool = False) -> NoReturn:
-    """Raise what a caller is told: the error itself where it is not the database's. Only the
-    caller's own SQL raises errors of sqlite3."""
+    """Raises the error in translated form, or unchanged if it is not a database failure. Errors of
+    `sqlite3` pass through only for the caller's own SQL."""
     found = translated(error)
     if found is None and isinstance(error, sqlite3.Error) and not callers_sql:
         found = Unavailable(f"the database server refuses a statement ({error})", reason="storage")
@@ -123,7 +130,7 @@ def reraise(error: BaseException, *, callers_sql: bool = False) -> NoReturn:
 
 
 def translated(error: BaseException) -> MqliteError | None:
-    """What a caller is told of a failure of the database; None for any other."""
+    """Returns mqlite's error for a database failure, or None for any other error."""
     if isinstance(error, sqlite3.Error):
         if row_too_large(error):
             return MessageTooLarge(f"the row is too large for the libSQL server ({error})")
@@ -153,7 +160,7 @@ def translated(error: BaseException) -> MqliteError | None:
 
 
 def unknown(error: Unheard, *, repeatable: bool) -> OutcomeUnknown:
-    """What may have been carried out."""
+    """Returns the error for a commit whose response was lost."""
     return (Unacknowledged if repeatable else OutcomeUnknown)(
         "the database's response was lost during the commit: the operation may have been "
         f"carried out ({error})"

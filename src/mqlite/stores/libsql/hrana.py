@@ -1,7 +1,7 @@
-"""Hrana over HTTP: batches of statements for a libSQL server, one round trip each.
+"""A client for Hrana, libSQL's HTTP protocol. Each batch of statements takes one round trip.
 
-What has to stay together over several round trips goes over one stream. The server names it by a baton,
-which is good for the next request only.
+A transaction that spans several round trips uses one *stream*. The server identifies the stream by
+a *baton*, a token that is valid only for the next request.
 """
 
 from __future__ import annotations
@@ -44,10 +44,10 @@ from mqlite.types.integers import MAX_INT64
 
 PATH: Final = "/v2/pipeline"
 ANSWER_S: Final = 10.0
-"""A server ends a transaction that another one waits for after 5 s."""
+"""The response timeout. It exceeds the 5 s after which a server ends a blocking transaction."""
 _CONNECT_S: Final = 5.0
 _PAUSE_S: Final = 0.04
-"""Before the first repetition of a request that was not heard; the next waits are longer."""
+"""The pause before the first retry of a request that did not reach the server. It then doubles."""
 _CLOSE: Final = {"type": "close"}
 _REASON_CHARS: Final = 500
 _EXPIRED: Final = "STREAM_EXPIRED"
@@ -57,12 +57,12 @@ _ELSEWHERE: Final = "; it redirects to another host, to which the token is not s
 
 
 class Query(NamedTuple):
-    """A statement, with its parameters by place or by name."""
+    """A statement with positional or named parameters."""
 
     sql: str
     params: Sequence[Any] | Mapping[str, Any] = ()
     rows: bool = True
-    """Whether anybody wants them."""
+    """Whether the server should return the result rows."""
     raises: type[Exception] | None = None
     """Raised instead of the statement's own error."""
 
@@ -78,7 +78,7 @@ class _Column(msgspec.Struct):
 
 
 class QueryResult(msgspec.Struct):
-    """What came of a statement."""
+    """The result of a statement."""
 
     encoded: list[list[_Value]] = msgspec.field(name="rows", default_factory=list)
     cols: list[_Column] = []
@@ -93,7 +93,7 @@ class _Error(msgspec.Struct):
     message: str = ""
     code: str | None = None
     error: str = ""
-    """In place of `message`, in an error of the server's HTTP layer."""
+    """Used instead of `message` in errors from the server's HTTP layer."""
 
 
 class _Batch(msgspec.Struct):
@@ -122,17 +122,17 @@ _errors: Final = msgspec.json.Decoder(_Error)
 
 
 class Server:
-    """Carries requests to a libSQL server, over kept-alive connections. Any thread may use it."""
+    """Sends requests to a libSQL server over keep-alive connections. Thread-safe."""
 
     def __init__(self, location: LibsqlLocation) -> None:
         self.location = location
         self.round_trips = 0
-        """How many requests were answered."""
+        """The number of responses received."""
         self.latest_s = 0.0
-        """How long the last one took."""
+        """The duration of the last round trip."""
         self.in_use = 0
         self.on_retry: Callable[[], None] = lambda: None
-        """Called when a request is sent again, which cannot have reached the server."""
+        """Called before a request that did not reach the server is sent again."""
         headers = {
             "Content-Type": "application/json",
             "Accept-Encoding": "identity",
@@ -145,8 +145,11 @@ class Server:
         self._lock = threading.Lock()
 
     def post(self, base: str, body: bytes, deadline: float) -> Response:
-        """The server's answer. What cannot have reached it is sent again until the deadline (monotonic
-        seconds). Raises Unreachable where it never did, and Unheard where no answer came."""
+        """Sends a request and returns the response.
+
+        A request that cannot have reached the server is retried until the deadline (monotonic
+        seconds), and then raises Unreachable. Raises Unheard if it was sent, but no response came.
+        """
         pause = _PAUSE_S
         while True:
             started = monotonic()
@@ -165,7 +168,7 @@ class Server:
 
     @property
     def idle(self) -> int:
-        """How many connections wait to be used again."""
+        """The number of idle connections."""
         return sum(map(len, [*self._idle.values()]))
 
     def _attempt(self, base: str, body: bytes) -> AttemptResult:
@@ -211,8 +214,8 @@ class Server:
 
 
 class Stream:
-    """Statements of one connection of the server's, in turn. Those of a batch run up to the first that
-    fails."""
+    """A sequence of batches that the server runs on one database connection. A batch stops at its
+    first failing statement."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
@@ -220,14 +223,16 @@ class Stream:
         self._declined = False
         self._baton: str | None = None
         self.open = False
-        """Whether something has begun on it that is not at its end."""
+        """Whether the stream has started and has not been closed."""
 
     def ask(
         self, asked: Sequence[Query], deadline: float, *, undo: str = "", last: bool = False
     ) -> list[QueryResult]:
-        """What comes of the statements; where one fails, `undo` is run. After the `last` the stream is
-        at its end. Raises the error of the one that failed, as sqlite3 has them, and what `Server.post`
-        raises, Refused where the server took none of it."""
+        """Runs the statements as one batch, and returns their results.
+
+        If one fails, the server runs `undo`, and this raises the error as `sqlite3` would. `last`
+        closes the stream afterwards. Also raises Refused, and the errors of `Server.post`.
+        """
         steps: list[dict[str, Any]] = [{"stmt": _statement(each)} for each in asked]
         for number, step in enumerate(steps[1:]):
             step["condition"] = {"type": "ok", "step": number}
@@ -249,7 +254,8 @@ class Stream:
         return answers
 
     def close(self) -> None:
-        """What is open on it is rolled back, at the latest when the server finds it idle."""
+        """Closes the stream, which rolls back any open transaction. If this request is lost, the
+        server rolls back after its idle timeout."""
         if self._baton is not None:
             self._send([], monotonic(), last=True)
 
@@ -265,7 +271,7 @@ class Stream:
             )
         except UnicodeEncodeError:
             raise InvalidArgument("a text with a lone surrogate cannot be stored") from None
-        self._baton = None  # whatever comes of it, it is used
+        self._baton = None  # a baton is valid for one request, whatever its outcome
         answer = self._server.post(self._base, body, deadline)
         if answer.status != 200:
             refusal = _refusal(answer, kept=baton is not None, hint=_ELSEWHERE * self._declined)
@@ -288,8 +294,8 @@ class Stream:
 
 
 def _refusal(answer: Response, *, kept: bool, hint: str) -> Exception:
-    """What an answer other than 200 says. Behind what is no word of the server itself a request may be
-    under way."""
+    """Returns the error for a status other than 200. A 5xx status may come from a proxy after the
+    server received the request, so its outcome counts as unknown."""
     try:
         error = _errors.decode(answer.body)
     except (msgspec.DecodeError, RecursionError):
@@ -306,7 +312,7 @@ def _refusal(answer: Response, *, kept: bool, hint: str) -> Exception:
 
 
 def _plain_text(body: bytes) -> str:
-    """sqld explains a protocol error in one line of text. A proxy's page is left out."""
+    """Returns sqld's one-line explanation of a protocol error, or "" for a proxy's error page."""
     text = body[:_REASON_CHARS].decode(errors="replace").strip()
     return text if text.isprintable() and not text.startswith(("<", "{", "[")) else ""
 
@@ -343,7 +349,8 @@ def _encode(value: Any) -> dict[str, Any]:
     if value is None:
         return {"type": "null"}
     if isinstance(value, str):
-        return {"type": "text", "value": str.__str__(value)}  # msgspec encodes no subclass
+        # msgspec does not encode subclasses of str
+        return {"type": "text", "value": str.__str__(value)}
     if isinstance(value, int):
         if not -MAX_INT64 - 1 <= value <= MAX_INT64:
             raise InvalidArgument("an integer beyond 64 bits cannot be stored")
@@ -367,7 +374,7 @@ def _decode(value: _Value) -> Any:
     if value.type == "blob":
         return b64decode(value.base64 + "=" * (-len(value.base64) % 4))
     if value.type == "float":
-        if value.value is None:  # sqld returns this for both signs
+        if value.value is None:  # sqld returns null for both infinities
             raise InvalidArgument(
                 "libSQL's protocol cannot return an infinite number: cast it to TEXT"
             )

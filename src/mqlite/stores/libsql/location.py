@@ -1,5 +1,4 @@
-"""Where a remote libSQL database is. The credential comes from the environment, and goes nowhere but
-into the header of requests."""
+"""Parses libSQL URLs. The token comes from the environment, and is used only in request headers."""
 
 from __future__ import annotations
 
@@ -17,7 +16,7 @@ TOKEN: Final = "MQLITE_DB_AUTH_TOKEN"
 
 @dataclass(frozen=True)
 class LibsqlLocation:
-    """A database by its URL: `base` is where requests go to."""
+    """A database on a libSQL server. `base` is the HTTP URL that requests go to."""
 
     scheme: str
     host: str
@@ -25,7 +24,7 @@ class LibsqlLocation:
     token: str = field(repr=False)
 
     def __str__(self) -> str:
-        """With the name of the database masked, as every status shows it."""
+        """Returns the URL with the database's name masked, as the status shows it."""
         _, dot, domain = self.host.partition(".")
         return f"{self.scheme}://***{dot}{domain}"
 
@@ -34,17 +33,20 @@ class LibsqlLocation:
 
     @property
     def backend(self) -> str:
-        """The kind of database, in the words of the contract."""
+        """The backend's name, as the status response reports it."""
         return "remote libSQL/Turso"
 
     @property
     def exposed(self) -> bool:
-        """Whether the credential travels for everybody to read."""
+        """Whether the token is sent unencrypted to another machine."""
         return bool(self.token) and self.base.startswith("http:") and not _is_here(self.host)
 
     def onward(self, url: str) -> str | None:
-        """The base of an address at which the server wants to be asked next; None where the token must
-        not go: to another host, unless it is one below this, and from encrypted to readable."""
+        """Returns the base URL for a redirect by the server, or None if the token must not go
+        there.
+
+        The target must be the same host or a subdomain, and must not downgrade HTTPS to HTTP.
+        """
         try:
             other = parse_location(url)
         except InvalidArgument:
@@ -55,8 +57,8 @@ class LibsqlLocation:
 
 
 def parse_location(url: str) -> LibsqlLocation:
-    """The database that a URL means, with the token of MQLITE_DB_AUTH_TOKEN. Raises InvalidArgument,
-    which repeats nothing of the URL: it may hold a credential."""
+    """Parses the URL, and reads the token from MQLITE_DB_AUTH_TOKEN. Raises InvalidArgument, whose
+    message never quotes the URL, since that may hold a credential."""
     try:
         parts = urlsplit(url)
         host, _ = parts.hostname or "", parts.port

@@ -19,7 +19,8 @@ SELECT_VERSIONS: Final = Query(f"SELECT {CATALOG_VERSION}, {_MIGRATION}")
 _CHECK_VERSIONS: Final = f"""
     SELECT json(CASE WHEN {CATALOG_VERSION} = ? AND {_MIGRATION} = ? THEN '0' ELSE 'outdated' END)
 """
-"""Fails on malformed JSON if a version differs, which keeps the rest of its batch from running."""
+"""If a version differs, this fails on purpose with malformed JSON, which stops the rest of its
+batch."""
 
 
 class OutdatedNames(Exception):
@@ -27,14 +28,15 @@ class OutdatedNames(Exception):
 
 
 class NamesAtVersion(NameCache):
-    """The names at one version of the catalog; None stands for no version, and stays empty."""
+    """The cached queues and topics of one catalog version. With None as the version, it stays
+    empty."""
 
     def __init__(self, catalog: str | None) -> None:
         super().__init__()
         self.catalog = catalog
 
     def successor(self) -> NamesAtVersion:
-        """A copy under a new version, for a transaction that changes names."""
+        """Returns a copy under a new version, for a transaction that changes queues or topics."""
         copy = NamesAtVersion(os.urandom(7).hex())
         for found in self._by_name.copy().values():
             copy.remember(found)
@@ -42,13 +44,13 @@ class NamesAtVersion(NameCache):
 
 
 class LibsqlNames:
-    """The cache of the version that this process has seen last."""
+    """Holds the cache of the latest version that this process has seen."""
 
     def __init__(self) -> None:
         self.latest = NamesAtVersion(None)
 
     def at(self, catalog: str, migration: int) -> NamesAtVersion:
-        """The cache for the result of `SELECT_VERSIONS`. Raises SchemaMismatch."""
+        """Returns the cache for the result of `SELECT_VERSIONS`. Raises SchemaMismatch."""
         if migration > migrations()[-1].version:
             raise SchemaMismatch(
                 "a newer version of mqlite has migrated the database: upgrade this process"
@@ -68,7 +70,7 @@ class LibsqlNames:
         return self.latest.known_queue(id_)
 
     def remember(self, found: Queue | Topic) -> None:
-        """Only a transaction knows to which version a name belongs."""
+        """Does nothing, because only a transaction knows which version an entry belongs to."""
 
     def changed(self, name: str) -> None:
         self.latest.changed(name)
@@ -105,7 +107,7 @@ class TransactionNames:
         self._cache.changed(name)
 
     def undone(self) -> None:
-        """A part of the transaction was rolled back, perhaps with changes of names."""
+        """Discards cached changes after a rollback to a savepoint, which may have undone them."""
         if self._changed:
             self._cache.clear()
 
@@ -115,8 +117,9 @@ class TransactionNames:
         return self._used and not self._checked
 
     def check(self, *, begins: bool, commits: bool) -> list[Query]:
-        """What has to precede the next statements. Pass the row of its result to `checked`."""
-        if begins and not self._reads:  # a settlement may go on in a second transaction
+        """Returns the query, if any, that must precede the next statements to read or verify the
+        version. Pass its result row to `checked`."""
+        if begins and not self._reads:  # a settlement may continue in a second transaction
             self._checked = False
         if self.unchecked:
             versions = (self._cache.catalog, migrations()[-1].version)
@@ -124,7 +127,7 @@ class TransactionNames:
         return [] if self._checked or self._reads or commits else [SELECT_VERSIONS]
 
     def checked(self, row: Row) -> None:
-        """Raises SchemaMismatch."""
+        """Records the result of the query from `check`. Raises SchemaMismatch."""
         if not self._used:
             self._cache = self._shared.at(*row)
         self._checked = True

@@ -1,4 +1,4 @@
-"""Drives an operation's steps over a stream of a libSQL server, in as few round trips as they allow."""
+"""Drives an operation's steps on a libSQL server, in as few round trips as possible."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from mqlite.stores.libsql.text_lists import with_plain_lists
 T = TypeVar("T")
 
 _ROWS: Final = 500
-"""In one INSERT: a statement takes 32,766 parameters."""
+"""The most rows in one INSERT, since a statement takes at most 32,766 parameters."""
 _BEGIN: Final = Query("BEGIN IMMEDIATE", rows=False)
 _READ: Final = Query("BEGIN", rows=False)
 _COMMIT: Final = Query("COMMIT", rows=False)
@@ -59,22 +59,25 @@ _OWN: Final = {
     sql: sql.text.replace(_JOINED, _CHOSEN)
     for sql in (renew.RENEW_BATCH, lease_expiry.RELEASE_SEVERAL)
 }
-"""Turso would look through all messages for each lease."""
+"""Rewritten statements. With the originals, Turso would scan all messages for each lease."""
 _BUDGETED: Final = frozenset({receive.CLAIM, receive.MEASURE, receive.TAKE})
-"""Their last parameters are how many messages, and how many bytes, may be answered."""
+"""The claim statements, whose last two parameters limit the number and total size of the
+messages."""
 _ROW_BYTES: Final = 4_990_000
-"""sqld limits a row to 5,000,000 bytes. The rest is for its numbers, and the record's header."""
+"""sqld limits a row to 5,000,000 bytes. The margin is for integer columns and the record's
+header."""
 _FIRST_PAGE: Final = 512
-"""Rows in one response, when a query has first turned out to have too many."""
+"""The page size in rows after a query's response first turns out to be too large."""
 _TEXT_BYTES: Final = 1024 * 1024
-"""Of a row, as JSON. Those of a message and of its payload fit into one answer, with the body."""
+"""The limit for a row's text as JSON, so that a message and its payload fit into one response."""
 
 
 class LibsqlRunner(Driver):
-    """Runs one operation, or all of a caller's transaction.
+    """Runs one operation, or a caller's whole transaction.
 
-    Steps whose answer nobody needs go with the next that has one. The transaction begins in the
-    same batch as the first, and is committed in that of the last. What only reads needs none.
+    Statements whose results are not needed are buffered, and sent with the next one whose result
+    is. BEGIN is sent with the first batch, and COMMIT with the last. A read-only operation keeps no
+    transaction open between requests.
     """
 
     def __init__(
@@ -90,15 +93,16 @@ class LibsqlRunner(Driver):
         cached: bool = True,
         most: int = 0,
     ) -> None:
-        """`most` is given after a response or a row was too large. The operation then claims no
-        more messages than that, and reads no more rows at a time. Without `cached` it reads names
-        from the database, and cannot raise OutdatedNames."""
+        """`most` limits the messages claimed and the rows read at a time. It is set for a retry
+        after a response or row was too large. Unless `cached` is set, queues and topics are read
+        from the database, and OutdatedNames cannot occur."""
         self.claims = False
-        """Whether it has tried to claim several messages."""
+        """Whether the operation has tried to claim several messages."""
         self._most = most
         self._taken = 0
         self.most_rows = 0
-        """The most rows that a statement has asked for, of those that can ask for fewer."""
+        """The largest row limit that a statement has used, among those that can use a smaller
+        one."""
         self._reads = operation is not None and operation.reads
         self.names = TransactionNames(names, reads=self._reads, cached=cached)
         super().__init__(clock, self.names, earliest)
@@ -116,8 +120,8 @@ class LibsqlRunner(Driver):
         self._send([_BEGIN], [])
 
     def run_and_commit(self, operation: Operation[T]) -> T:
-        """Raises OutdatedNames also where the operation has ended without a statement, as a claim
-        from a paused queue does."""
+        """Runs and commits the operation. The cached names are checked even if it ran no statement,
+        such as a claim from a paused queue. Raises OutdatedNames if they have changed."""
         try:
             result = self.run(operation)
         except MqliteError:
@@ -131,7 +135,8 @@ class LibsqlRunner(Driver):
             self._send([], [], last=True)
 
     def has_ended(self) -> bool:
-        """Whether nothing is open any more after an error: some roll back more than their statement."""
+        """Whether the transaction has ended, since some errors roll back more than their statement.
+        The test is a BEGIN, which fails inside a transaction."""
         try:
             self._stream.ask([_READ], self._deadline)
         except sqlite3.Error:
@@ -141,50 +146,53 @@ class LibsqlRunner(Driver):
         return True
 
     def until(self, deadline: float) -> None:
-        """For so long what cannot reach the server is sent again from here on."""
+        """Sets the deadline for retrying requests that do not reach the server."""
         self._deadline = deadline
 
     def finish(self) -> None:
-        """Commit what is not committed yet. Raises OutcomeUnknown where the answer is lost."""
+        """Commits any remaining work. Raises OutcomeUnknown if the response is lost."""
         if self._waiting or self._stream.open:
             self._ask([], commit=True)
         self._check_names()
         if late := signals.recording(self.effects[self._recorded_effects :]):
-            # They followed the last statement. Without them, callers wait until their poll ends.
+            # These signals came after the commit. If they are lost, waiters only wake at their
+            # timeout.
             with suppress(sqlite3.Error, *LOST):
                 self._stream.ask(late, self._deadline, last=True)
         self.names.committed()
 
     def abort(self) -> None:
-        """Roll back what is open. Where the server does not hear it, it does so by itself."""
+        """Rolls back. If the request does not arrive, the server rolls back after its idle
+        timeout."""
         self._waiting.clear()
         self.effects.clear()
         with suppress(*LOST):
             self._stream.close()
 
     def ask(self, asked: Sequence[Query]) -> list[QueryResult]:
-        """Run statements inside the transaction, and what waits before them."""
+        """Runs statements inside the transaction, after the buffered ones."""
         waiting = self._waiting
         try:
             return self._ask(asked)
-        except (InvalidArgument, TypeError, ValueError):  # of the caller's values: nothing was sent
+        except (InvalidArgument, TypeError, ValueError):  # invalid values, so nothing was sent
             self._waiting = waiting
             raise
 
     def later(self, asked: Query) -> None:
-        """Run a statement that cannot fail with the next."""
+        """Buffers a statement that cannot fail, to be sent with the next request."""
         self._waiting.append(asked)
 
     def settle(self, asked: Query) -> None:
-        """Like `later`, but if statements are waiting, send all now, so that their errors are
-        raised here."""
+        """Like `later`, but if statements are already buffered, sends them all now, so that their
+        errors are raised here."""
         if self._waiting:
             self._ask([asked])
         else:
             self.later(asked)
 
     def undo(self, begun: Query, *undoing: Query) -> None:
-        """Forget what waits since `begun`; where that was run already, undo it with the next."""
+        """Drops the buffered statements from `begun` on. If `begun` was already sent, buffers the
+        `undoing` statements instead."""
         if begun in self._waiting:
             del self._waiting[self._waiting.index(begun) :]
         else:
@@ -229,7 +237,7 @@ class LibsqlRunner(Driver):
         return answers
 
     def _query(self, step: Statement) -> Query:
-        """A statement, which asks for no more than the server answers at once."""
+        """Converts a step into a query whose response fits within the server's size limit."""
         if step.sql in _BUDGETED:
             *which, number, size = step.params
             if self._most:
@@ -246,12 +254,12 @@ class LibsqlRunner(Driver):
             return self._in_pages(query)
         [answer] = self._ask([query])
         rows = answer.rows()
-        if step.sql is receive.TAKE:  # the record of a receive attempt holds all that is taken
+        if step.sql is receive.TAKE:  # the receive attempt records all taken messages in one row
             self._taken += len(rows)
         return rows
 
     def _in_pages(self, query: Query) -> list[Row]:
-        """The rows of a statement, `most` at a time. The transaction keeps the pages consistent."""
+        """Fetches a statement's rows in pages. The transaction keeps the pages consistent."""
         rows: list[Row] = []
         if query.sql == receive.LOCK.text:
             *lease, listed = query.params
@@ -300,8 +308,8 @@ def _is_divisible(sql: Sql) -> bool:
 
 
 def _check_size(row: Sequence[Any]) -> None:
-    """Raises MessageTooLarge for what the server refuses, or would take and never return: it would stand
-    at the head of its queue for ever."""
+    """Raises MessageTooLarge for a row that the server would refuse, or could store but never
+    return. Such a message would block the head of its queue forever."""
     texts = [each for each in row if isinstance(each, str)]
     size = sum(map(utf8_bytes, texts)) + sum(len(each) for each in row if isinstance(each, bytes))
     if size > _ROW_BYTES or len(msgspec.json.encode(texts)) > _TEXT_BYTES:
@@ -323,7 +331,7 @@ def _inserts(step: Insert) -> list[Query]:
 
 
 def _keys(answers: Sequence[QueryResult]) -> list[int]:
-    """The rows of an INSERT have ascending keys; they are answered in any order."""
+    """Returns the new keys in row order. Keys ascend, but RETURNING may list them in any order."""
     return sorted(key for answer in answers for (key,) in answer.rows())
 
 

@@ -1,4 +1,4 @@
-"""Our tables in a remote database."""
+"""Checks and migrates the schema of a remote libSQL database."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from mqlite.types.activity import DEAD_AFTER_MS
 _SELECT_TABLES: Final = Query("SELECT name FROM sqlite_master WHERE type = 'table'")
 _WORKERS_MIGRATION: Final = 11
 _SHARING_MIGRATION: Final = 13
-"""A version without it assumes that no other process uses the database."""
+"""A version without this migration assumes that no other process uses the database."""
 _SELECT_HEARTBEATS: Final = f"""
     SELECT worker_id, seen_at FROM mqlite_workers
      WHERE stopped = 0 AND abs(seen_at - {SERVER_TIME}) < ?
@@ -44,8 +44,11 @@ def migrate(
     *,
     unfinished: bool = False,
 ) -> tuple[Migration, ...]:
-    """Apply what is missing, all of it in one transaction; answers which. An `unfinished` copy may be
-    opened to end it. Raises SchemaMismatch, DatabaseLocked, and what `Stream.ask` raises."""
+    """Applies the missing migrations in one transaction, and returns them.
+
+    `unfinished` accepts an unfinished copy, so that it can be resumed. Raises SchemaMismatch,
+    DatabaseLocked, and the errors of `Stream.ask`.
+    """
 
     def missing() -> tuple[Migration, ...]:
         return not_applied(check(server, location, deadline, unfinished=unfinished), location)
@@ -75,8 +78,8 @@ def migrate(
 def check(
     server: Server, location: LibsqlLocation, deadline: float, *, unfinished: bool = False
 ) -> list[Row]:
-    """The ledger of a database, which is empty for one without a queue. Raises SchemaMismatch for one
-    that must not be opened."""
+    """Returns the rows of the applied migrations, or none if the database has no queue. Raises
+    SchemaMismatch if it must not be opened."""
     [found] = Stream(server).ask([_SELECT_TABLES], deadline, last=True)
     tables = {name for (name,) in found.rows()}
     if UNFINISHED in tables and not unfinished:
@@ -90,7 +93,8 @@ def check(
 
 
 def heartbeats(server: Server, applied: int, deadline: float) -> set[Row]:
-    """The latest heartbeat of each worker that may be alive, in a database with that many migrations."""
+    """Returns the latest heartbeat of each worker that may be alive. `applied` is the number of
+    migrations that the database has."""
     if applied < _WORKERS_MIGRATION:
         return set()
     [found] = Stream(server).ask([Query(_SELECT_HEARTBEATS, (DEAD_AFTER_MS,))], deadline, last=True)
@@ -98,7 +102,8 @@ def heartbeats(server: Server, applied: int, deadline: float) -> set[Row]:
 
 
 def _worker_is_running(server: Server, applied: int, deadline: float) -> bool:
-    """Waits for a new heartbeat, because a broker that was just stopped leaves recent ones behind."""
+    """Whether a worker is alive. This waits for a new heartbeat, because a broker that was just
+    stopped leaves recent ones behind."""
     first = latest = heartbeats(server, applied, deadline)
     end = monotonic() + HEARTBEAT_WAIT_S
     while latest and latest <= first and monotonic() < end:
@@ -111,7 +116,7 @@ def _steps(todo: tuple[Migration, ...], now: int) -> Iterator[Query]:
     yield Query("BEGIN IMMEDIATE", rows=False)
     yield from _statements(migration_ledger.BOOKS)
     for each in todo:
-        # The ledger comes first: its key keeps a script from running twice.
+        # Record the migration first, so that the primary key keeps its script from running twice.
         row = (each.version, each.name, each.checksum, now)
         yield Query(migration_ledger.INSERT_APPLIED, row, rows=False)
         yield from _statements(each.script)

@@ -1,7 +1,8 @@
 """Passes signals, such as the end of a job, to other processes.
 
-One row of `mqlite_meta` holds the number of all signals so far, followed by the channels of the latest,
-newest first. A transaction updates it with its commit. So a poll reads one row, however many callers wait.
+One row of `mqlite_meta` holds the total number of signals, followed by the channels of the latest
+ones, newest first. A transaction updates it with its commit. So a poll reads one row, however many
+callers wait.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _SELECT_NEW: Final = f"""
 
 
 def recording(effects: Sequence[Effect]) -> list[Query]:
-    """The statement that records the signals among these effects, if there are any."""
+    """Returns the statement that records the signals among these effects, if there are any."""
     channels = [*{each.channel for each in effects if isinstance(each, Signal)}]
     if not channels:
         return []
@@ -38,7 +39,7 @@ def recording(effects: Sequence[Effect]) -> list[Query]:
 
 
 class SignalReader:
-    """How far a process has read."""
+    """Reads the signals that are new to this process."""
 
     def __init__(self) -> None:
         self._count = 0
@@ -47,7 +48,8 @@ class SignalReader:
         return Query(_SELECT_NEW, (self._count,))
 
     def read(self, rows: Sequence[Row]) -> set[int] | None:
-        """The channels that were signaled since the last call; None if some are no longer known."""
+        """Returns the channels signaled since the last call, or None if there were too many to
+        keep."""
         count, text = rows[0] if rows else (0, "")
         new, self._count = count - self._count, count
         if not 0 <= new <= KEPT:

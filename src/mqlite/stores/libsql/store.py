@@ -44,7 +44,7 @@ T = TypeVar("T")
 
 _WRITERS: Final = 4
 _SETTLING: Final = 2
-"""So many more writers only settle: work that is done must not wait behind sends."""
+"""Extra writer threads for settlements, so that finished work does not wait behind sends."""
 _READERS: Final = 4
 _SHARE: Final = 0.1
 """The fraction of a round trip that a batch waits for more operations."""
@@ -73,9 +73,12 @@ class LibsqlStore(RemoteStore):
         synchronous: str = "NORMAL",
         logger: logging.Logger | None = None,
     ) -> None:
-        """Open a `libsql://`, `https://` or `http://` URL and bring its schema up to date; how durable
-        a commit is the server decides. With a `clock` no background thread runs: see `maintain`.
-        Raises InvalidArgument, SchemaMismatch, Unavailable."""
+        """Opens a `libsql://`, `https://` or `http://` URL and brings its schema up to date.
+
+        `synchronous` has no effect, because the server decides how durable a commit is. With a
+        `clock` no background thread runs: see `maintain`. Raises InvalidArgument, SchemaMismatch,
+        Unavailable.
+        """
         parse_synchronous(synchronous)
         self._server_clock = LibsqlClock()
         super().__init__(parse_location(database), LibsqlNames(), clock, self._server_clock, logger)
@@ -122,7 +125,7 @@ class LibsqlStore(RemoteStore):
         return self._reading if reads else self._line
 
     def _run(self, operation: Operation[T], deadline: float, patient: bool) -> T:
-        """The operation in a transaction of its own; again where it cannot have been carried out."""
+        """Runs the operation in its own transaction, and retries it when that is safe."""
 
         def run() -> T:
             self._set_clock(deadline)
@@ -158,10 +161,10 @@ class LibsqlStore(RemoteStore):
                 self.names.forget()
                 return self._run_once(operation, deadline, cached=False, most=most)
             if isinstance(error, OutcomeUnknown) and (operation.size or operation.settles):
-                # Messages may have arrived or come back, for now or for later.
+                # The commit may have made messages ready or scheduled them, so check everything.
                 self.deadlines.doubt(self.clock.now())
                 self.waiters.wake()
-            # Fewer messages make a row smaller only if it is the record of a receive attempt.
+            # Fewer messages help with an oversized row only if it records a receive attempt.
             divisible = runner.most_rows > 1 and (runner.claims or not row_too_large(error))
             if too_much(error) and divisible:
                 return self._run_once(
@@ -173,7 +176,7 @@ class LibsqlStore(RemoteStore):
         return result if recheck is None else recheck(self.clock.now())
 
     def _mark(self) -> str:
-        """What marks the leases that are taken on this store."""
+        """Returns the mark in this store's lease tokens, by which `close` finds its leases."""
         self._has_claimed = True
         return self._holder
 
@@ -247,7 +250,7 @@ class LibsqlStore(RemoteStore):
             self._end_leases()
 
     def _end_leases(self) -> None:
-        """End the leases of this store's own receivers. If that fails, they run out."""
+        """End the leases of this store's own receivers. If that fails, they expire normally."""
         recover = lease_expiry.recover(self._holder)
         with suppress(MqliteError):
             while self._run(recover, monotonic() + _CLOSE_S, False) >= lease_expiry.CHUNK:

@@ -16,13 +16,13 @@ _LIST: Final = re.compile(r"json_each\(\?\)(?!\s+AS\b)")
 _MISREAD: Final = re.compile(r'\\|"[-+.\deE ]+"')
 _ESCAPED: Final = re.compile(r'[\x00-\x1f"\\%]')
 _PART_CHARS: Final = 1_000_000
-"""A character takes up to four bytes."""
+"""The most characters in one parameter. A character takes up to four bytes."""
 _NESTED: Final = 12
-"""The most calls of `replace` inside each other: the stack of SQLite's parser is small."""
+"""The most nested calls of `replace`, because the stack of SQLite's parser is small."""
 
 
 def with_plain_lists(sql: str, params: Sequence[Any]) -> tuple[str, Sequence[Any]]:
-    """An equivalent statement, with its parameters."""
+    """Returns an equivalent statement and parameters, with the problematic lists rewritten."""
     if "json_each(?)" not in sql:
         return sql, params
     rewritten = False
@@ -43,7 +43,7 @@ def with_plain_lists(sql: str, params: Sequence[Any]) -> tuple[str, Sequence[Any
 
 
 def _table_of_texts(texts: Sequence[str]) -> tuple[str, list[str]]:
-    """A query that returns the texts as `value`, and its parameters."""
+    """Returns a query that yields the texts as `value`, and its parameters."""
     codes: set[int] = set()
 
     def escape(found: re.Match[str]) -> str:

@@ -26,7 +26,7 @@ _RELEASE: Final = Query("RELEASE mqlite_member", rows=False)
 
 
 class LibsqlCursor:
-    """What came of a caller's statement, to be read as from a cursor of sqlite3."""
+    """The result of a caller's statement, with the interface of a `sqlite3` cursor."""
 
     def __init__(self, answer: QueryResult) -> None:
         self.description = [(each.name, *[None] * 6) for each in answer.cols] or None
@@ -38,16 +38,17 @@ class LibsqlCursor:
         return self._rows
 
     def fetchone(self) -> Row | None:
-        """The next row; None after the last."""
+        """Returns the next row, or None after the last."""
         return next(self._rows, None)
 
     def fetchall(self) -> list[Row]:
-        """The rows that are left."""
+        """Returns the remaining rows."""
         return list(self._rows)
 
 
 class LibsqlTransaction(BackendTransaction):
-    """Blocks all other writers. The server ends it if it stays idle; a statement cannot be canceled."""
+    """A caller's transaction, which blocks all other writers. The server ends it if it stays idle.
+    Its statements cannot be canceled."""
 
     store: LibsqlStore
 
@@ -115,7 +116,8 @@ class LibsqlTransaction(BackendTransaction):
         self._runner.abort()
 
     def _refuse(self, error: BaseException, *, callers_sql: bool = False) -> NoReturn:
-        """Raise the error. If it ended the transaction, roll back: the next statement would autocommit."""
+        """Raises the translated error. If that error ended the transaction on the server, this
+        closes it here too, because the next statement would otherwise autocommit."""
         if isinstance(error, LOST) or (
             isinstance(error, sqlite3.Error) and self._runner.has_ended()
         ):

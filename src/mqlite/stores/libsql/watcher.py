@@ -33,10 +33,11 @@ from mqlite.stores.waiters import Waiters
 _SHORTEST_S: Final = 0.05
 _LONGEST_S: Final = 0.5
 _BACKOFF: Final = 0.25
-"""While a caller waits, the pause between polls is this fraction of the time without news."""
+"""While a caller waits, the pause between polls is this fraction of the time since the last
+activity."""
 _DEADLINES_S: Final = 1.0
 _SENDER_S: Final = 10.0
-"""Between the polls of a process that has only sent so far."""
+"""The poll interval of a process that has only sent so far."""
 _STOP_S: Final = 1.0
 
 _READY: Final = "state = 'active' AND head = 1"
@@ -52,7 +53,8 @@ SELECT_READY: Final = f"""
             SELECT t.paused FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
              WHERE s.queue_id = q.id), 0) = 0
 """
-"""The CASE saves a row for each queue while all of them are empty."""
+"""Selects the awaited queues that have a message. The CASE avoids reading a row for each queue
+while all of them are empty."""
 SELECT_DEADLINES: Final = Query(f"SELECT {due_times.COLUMNS}")
 
 
@@ -89,7 +91,8 @@ class Watcher:
         self._thread.start()
 
     def attend(self) -> None:
-        """This process does more than send, so it depends on timely maintenance."""
+        """Polls deadlines more often, because this process does more than send and needs timely
+        maintenance."""
         if self._period_s != _DEADLINES_S:
             self._period_s = _DEADLINES_S
             self._poke.set()
@@ -101,7 +104,8 @@ class Watcher:
             self._thread.join(_STOP_S)
 
     def _on_wait(self, channel: int) -> None:
-        """A long poll that is merely renewed is no news."""
+        """Wakes the polling thread. Only a new channel resets the backoff, not a renewed long
+        poll."""
         if channel not in self._awaited:
             self._news = monotonic()
         self._poke.set()
@@ -117,7 +121,8 @@ class Watcher:
                 else:
                     self._try_poll()
         finally:
-            self._server.close()  # the store may have closed the others during a slow poll
+            # the store may have closed during a slow poll, which left a connection open
+            self._server.close()
 
     def _next_poll(self) -> float:
         if self._failing:

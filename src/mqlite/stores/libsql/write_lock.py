@@ -13,22 +13,25 @@ from mqlite.stores.futures import Turn
 
 
 class Gate:
-    """A caller's transaction keeps this process's other writers out. They wait here, because the server
-    ends a transaction that another writer waits for. Whoever holds `lock` keeps others from coming in.
-    Raises Unavailable at the deadline (monotonic seconds)."""
+    """Lets operations write concurrently, but gives a caller's transaction exclusive access.
+
+    Other writers of this process wait here, because the server ends a transaction that another
+    writer is waiting for. Holding `lock` keeps new writers out. The methods raise Unavailable at
+    their deadline (monotonic seconds).
+    """
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
         self.waits = 0
-        """How often somebody had to wait, and came in."""
+        """The number of operations that had to wait, and then got access."""
         self.waited_s = 0.0
-        """For how long, all of them together."""
+        """Their total waiting time."""
         self._inside = 0
         self._left = threading.Condition()
 
     @contextmanager
     def shared(self, deadline: float) -> Iterator[None]:
-        """For the block others may be inside, too."""
+        """Holds shared access for the block."""
         self._take(deadline)
         with self._left:
             self._inside += 1
@@ -41,7 +44,8 @@ class Gate:
                 self._left.notify_all()
 
     def take(self, turn: Turn, deadline: float) -> None:
-        """Be alone until the turn, one with the lock, is given back. Interrupted, it may be held."""
+        """Takes exclusive access until `turn`, a handle on `lock`, is released. If this raises, the
+        lock may still be held, so the caller must always release the handle."""
         (turn.held,) = map(self.lock.acquire, (True,), (max(0.0, deadline - monotonic()),))
         if not turn.held:
             raise _locked()

@@ -14,7 +14,7 @@ _MESSAGE: Final = f"{send.PLACED}, {columns.SENT}".split(", ")
 _MORE: Final = ["catalogue", "job_id", "job_subject", "job_retain_ms", "job_call_id", "queue_name"]
 _TEXT: Final = {"state", "properties", "job_id", "job_subject", "queue_name", *MESSAGE_TEXTS}
 _BRIEF_WAIT: Final = "set_config('lock_timeout', '50', true) = '50ms'"
-"""An open transaction may have written a job of the same id."""
+"""Limits the wait for another open transaction that has inserted a job with the same id."""
 
 
 def parameters(step: Append, catalogue: int, queue_name: str) -> tuple[Any, ...]:
@@ -24,8 +24,11 @@ def parameters(step: Append, catalogue: int, queue_name: str) -> tuple[Any, ...]
 
 @cache
 def text(same: str, *, apart: bool) -> str:
-    """The statement for an `Append` outside a line. It returns the sequence number; or no row, with
-    nothing written, if the query `same` finds none or the job's id is taken."""
+    """Returns the statement for an `Append` outside any FIFO group.
+
+    The statement returns the new sequence number. It writes and returns nothing if the job's id is
+    taken, or if `same`, the query that checks the catalog's version, finds no row.
+    """
     given = {
         name: f"${number}::{'bytea' if name == 'body' else 'text' if name in _TEXT else 'bigint'}"
         for number, name in enumerate(_MORE + _MESSAGE, 1)

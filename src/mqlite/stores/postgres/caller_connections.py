@@ -1,5 +1,8 @@
-"""The connections callers hand over: the driver's own inside, and cursors on it that are ours, so that
-the caller's settings neither disturb us nor are disturbed by us."""
+"""Adapts the connections that callers pass in.
+
+We create our own cursors on the driver's connection, so that our adapters and row factories and the
+caller's do not affect each other.
+"""
 
 from __future__ import annotations
 
@@ -35,10 +38,13 @@ _SUPPORTED: Final = (
 
 
 class PostgresCaller(NamedTuple):
-    """A caller's connection. `check` raises InvalidArgument where it has no transaction, and
-    TransactionClosed where the one that it was handed over in has ended. `setting` returns a
-    setting that the server reports to its clients. `two_phase` tells whether the transaction is known
-    to end with PREPARE TRANSACTION."""
+    """A caller's connection.
+
+    - `check` raises InvalidArgument if there is no transaction, or TransactionClosed if the joined
+      one has ended.
+    - `setting` returns a setting that the server reports to its clients.
+    - `two_phase` returns whether the transaction is known to end with PREPARE TRANSACTION.
+    """
 
     cursor: Callable[[], Any]
     check: Callable[[], None]
@@ -53,7 +59,8 @@ def recognise(connection: Any) -> PostgresCaller:
     found = unwrap(connection, wait)
     if "asyncpg" in packages_of(found.driver):
         if found.transaction is not None and not found.driver.is_in_transaction():
-            wait(found.wrapper.exec_driver_sql("SELECT 1"))  # it begins with its first statement
+            # SQLAlchemy sends BEGIN only with the first statement
+            wait(found.wrapper.exec_driver_sql("SELECT 1"))
         return _on_asyncpg(found)
     if not isinstance(found.driver, psycopg.Connection | psycopg.AsyncConnection):
         raise unsupported(found.driver, _SUPPORTED)
@@ -94,7 +101,7 @@ def _on_psycopg(found: Unwrapped) -> PostgresCaller:
     def two_phase() -> bool:
         if found.transaction is not None:
             return hasattr(found.transaction, "xid")
-        return bool(getattr(connection, "_tpc", None))  # psycopg has no public way to ask
+        return bool(getattr(connection, "_tpc", None))  # psycopg has no public API for this
 
     return PostgresCaller(
         cursor, check, lambda name: connection.info.parameter_status(name) or "", two_phase
@@ -108,8 +115,8 @@ class _Cursor(RawCursor[Row]):
         try:
             return super().execute(*args, **kwargs)
         except BaseException:
-            # psycopg tidies up after Ctrl-C, and leaves the connection busy after any other
-            # exception out of a signal handler.
+            # psycopg cleans up after Ctrl-C, but leaves the connection busy after any other
+            # exception from a signal handler.
             if self._pgconn.transaction_status == TransactionStatus.ACTIVE:
                 self.connection.cancel_safe()
                 while self._pgconn.get_result() is not None:
@@ -122,7 +129,7 @@ class _AsyncCursor(AsyncRawCursor[Row]):
 
 
 class _Awaited:
-    """An async cursor for sync code."""
+    """Wraps an async cursor for sync code, which waits through `wait_for`."""
 
     def __init__(self, cursor: _AsyncCursor) -> None:
         self._cursor = cursor
@@ -145,8 +152,11 @@ _PLACE: Final = re.compile(r"\$(\d+)")
 
 
 class _AsyncpgCursor:
-    """asyncpg wants each value as the type that the server expects, psycopg, whose way our statements
-    are written in, leaves that to the server. So here values stand in the text."""
+    """A cursor over asyncpg that inlines parameters as literals.
+
+    Our statements are written for psycopg, which lets the server convert values. asyncpg would
+    require each value to have exactly the type that the server expects.
+    """
 
     def __init__(self, connection: Any) -> None:
         self.rownumber = 0
@@ -167,7 +177,7 @@ class _AsyncpgCursor:
         import asyncpg
 
         try:
-            # Without a name, it takes no place among the statements that the caller has prepared.
+            # An unnamed statement stays out of the caller's cache of prepared statements.
             statement = await self._connection.prepare(text, name="", record_class=asyncpg.Record)
             rows = await statement.fetch()
         except asyncpg.PostgresError as error:

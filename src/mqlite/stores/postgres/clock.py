@@ -1,4 +1,4 @@
-"""The time of the database: machines whose clocks differ share the same leases."""
+"""The server's time, so that machines whose clocks differ can share leases."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ _SELECT_TIME: Final = "SELECT (extract(epoch FROM clock_timestamp()) * 100000000
 
 
 class DatabaseClock(SystemClock):
-    """The server's time, counted on by this machine's steady clock. Until it has been asked, it is
-    this machine's."""
+    """The server's time, extrapolated with this machine's monotonic clock. Until the first
+    measurement it is this machine's time."""
 
     def __init__(self) -> None:
         self._ahead = time.time_ns() - time.monotonic_ns()
@@ -25,7 +25,7 @@ class DatabaseClock(SystemClock):
         return (time.monotonic_ns() + self._ahead) // 1_000_000
 
     def ask(self, connection: Connection) -> None:
-        """Set it by the server behind a connection on which every statement commits by itself."""
+        """Measures the server's time over an autocommit connection, and adjusts the clock."""
         answers = []
         for _ in range(_QUESTIONS):
             asked = time.monotonic_ns()
@@ -35,7 +35,7 @@ class DatabaseClock(SystemClock):
             if self._set and most - took <= self._ahead <= most:
                 return
         self._set = True
-        took, most = min(answers)  # the quickest answer is wrong by the least
-        # A busy process gets slow answers, which must not replace a better estimate that fits them.
+        took, most = min(answers)  # the fastest round trip has the smallest error
+        # A busy process measures slow round trips. Keep an earlier estimate that agrees with them.
         if not most - took <= self._ahead <= most:
             self._ahead = most - took // 2

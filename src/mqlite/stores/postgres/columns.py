@@ -1,5 +1,8 @@
-"""Many rows in one statement: each column goes as one array, or as one value where all rows have the
-same. Array literals are made here, since psycopg takes four times as long for them."""
+"""Sends many rows in one statement.
+
+Each column becomes one array parameter, or a single value if it is the same in all rows. Array
+literals are built here, because psycopg takes four times as long for them.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +16,18 @@ _PLAIN_ROW: Final = re.compile(r"\bVALUES \((\?(?:, \?)*)\)")
 
 
 class Columns(NamedTuple):
-    """The values of some rows. `shape` is what the statement's text depends on: of each column its
-    type, which is none where all are NULL, and whether it is an array."""
+    """The parameters for some rows.
+
+    `shape` determines the statement's text. For each column it has the SQL type ("" if all values
+    are NULL), and whether the column is sent as an array.
+    """
 
     shape: tuple[tuple[str, bool], ...]
     parameters: list[Any]
 
     @classmethod
     def of(cls, rows: Sequence[Sequence[Any]]) -> Columns:
-        """At least one row."""
+        """Converts rows to columns. There must be at least one row."""
         shape: list[tuple[str, bool]] = []
         parameters: list[Any] = []
         if len(rows) == 1:
@@ -49,8 +55,8 @@ def _shape_of(*types: type) -> tuple[tuple[str, bool], ...]:
 
 
 def _kind(column: Sequence[Any]) -> type:
-    """The type of a column that is not all NULL. Its values may be of subclasses, as members of
-    enumerations are."""
+    """Returns the base type of a column that is not all NULL. Values may be subclasses, such as
+    enums."""
     value = next(value for value in column if value is not None)
     return next(kind for kind in _TYPES if isinstance(value, kind))
 
@@ -66,7 +72,7 @@ def _literal(write: Callable[[Any], str]) -> Callable[[Iterable[Any]], str]:
 def _text(value: str) -> str:
     if "\\" in value or '"' in value:
         value = value.replace("\\", "\\\\").replace('"', '\\"')
-    return '"' + value + '"'  # formatted, an enumeration's value would be its name
+    return '"' + value + '"'  # an f-string would give an enum member's name, not its value
 
 
 _LITERALS: Final = {
@@ -77,7 +83,7 @@ _LITERALS: Final = {
 
 
 def array(column: Sequence[Any]) -> str:
-    """The values as a literal. One of them, at least, is not None."""
+    """Returns the values as an array literal. At least one value must not be None."""
     return _LITERALS[_kind(column)](column)
 
 
@@ -91,9 +97,13 @@ def insert(
     *,
     single: bool = False,
 ) -> str:
-    """`into` (up to and with VALUES) the rows that `values` makes of each. `source` is one more table,
-    of one row or none. The parameters come after so many others, and are followed by the number of
-    rows where no column is an array, unless it is a `single` one."""
+    """Returns an INSERT ... SELECT for rows of this `shape`.
+
+    `into` is the statement up to and including VALUES, and `values` is the template of one row.
+    `source` is an optional subquery: if it returns no row, nothing is inserted. `before` is the
+    number of parameters that precede the columns. If no column is an array, a last parameter gives
+    the number of rows, unless `single` is set.
+    """
     pieces = values.strip().removeprefix("(").removesuffix(")").split("?")
     chosen, arrays, number = [pieces[0]], [], before
     for index, ((kind, is_array), piece) in enumerate(zip(shape, pieces[1:], strict=True)):
@@ -104,7 +114,7 @@ def insert(
         else:
             chosen += [f"${number}::{kind}" if kind else "NULL", piece]
     into = into.rstrip().removesuffix("VALUES")
-    if single:  # with a row count as a parameter the server would plan every execution anew
+    if single:  # with the row count as a parameter, the server would replan every execution
         return f"{into} SELECT {''.join(chosen)} {source and f'FROM {source}'}"
     if arrays:
         names, given = zip(*arrays, strict=True)
@@ -116,8 +126,10 @@ def insert(
 
 @cache
 def for_each(sql: str, shape: tuple[tuple[str, bool], ...]) -> str:
-    """A SELECT with numbered parameters, for each of several rows of them, of which at least two
-    differ. Each result row begins with the number of its parameters, counted from 1."""
+    """Rewrites a SELECT with numbered parameters to run once for each of several parameter sets.
+
+    At least two of the sets must differ. Each result row starts with the number of its set, from 1.
+    """
     values, arrays, number = [], [], 0
     for index, (kind, is_array) in enumerate(shape):
         number += bool(kind)
@@ -126,7 +138,7 @@ def for_each(sql: str, shape: tuple[tuple[str, bool], ...]) -> str:
         values.append(f"v.c{index}" if is_array else f"${number}::{kind}" if kind else "NULL")
     names, given = zip(*arrays, strict=True)
     select = re.sub(r"\$(\d+)", lambda found: values[int(found[1]) - 1], sql)
-    # OFFSET keeps the planner from making a join of it, which would lose the order of its rows.
+    # OFFSET keeps the planner from flattening the subquery into a join, which would lose its order.
     return f"""
         SELECT v.n, found.* FROM unnest({", ".join(given)}) WITH ORDINALITY AS v ({", ".join(names)}, n),
                LATERAL ({select} OFFSET 0) AS found"""
@@ -134,8 +146,8 @@ def for_each(sql: str, shape: tuple[tuple[str, bool], ...]) -> str:
 
 @cache
 def parted(sql: str) -> tuple[str, str, str] | None:
-    """An INSERT of one row as what comes up to VALUES, its values, and what comes after; None for
-    any other statement."""
+    """Splits a single-row INSERT into the text before VALUES, the placeholders, and the rest.
+    Returns None for any other statement."""
     found = _PLAIN_ROW.search(sql)
     if found is None:
         return None

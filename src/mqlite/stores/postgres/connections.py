@@ -1,7 +1,7 @@
-"""Where a PostgreSQL database is, and connections to it.
+"""Parses PostgreSQL URLs, and opens connections.
 
-Nothing here relies on a session: no start-up options, no settings that outlive a transaction. So all
-of it works through a pooler that gives every transaction another session.
+Nothing here relies on a session: there are no start-up options, and no settings that outlive a
+transaction. So it all works through a pooler that gives every transaction a different session.
 """
 
 from __future__ import annotations
@@ -41,16 +41,16 @@ _KEEPALIVES: Final = {
     "keepalives_count": 3,
     "tcp_user_timeout": 60_000,
 }
-"""A machine that vanishes says nothing; the system would wait for it for two hours, and for a
-quarter of one where it was sent something: then it sends no keepalives."""
+"""These detect a server that has vanished. By default the system would wait for two hours, or for
+15 minutes if data is unacknowledged, in which case it sends no keepalives."""
 
 Connection = psycopg.Connection[Row]
 
 
 @dataclass(frozen=True)
 class PostgresLocation:
-    """A database on a server. `parameters` are libpq's, credentials among them; nobody shows them.
-    `prepares` is whether statements may be prepared."""
+    """A database on a server. `parameters` are libpq's; they include credentials, and must never be
+    shown. `prepares` is whether statements may be prepared."""
 
     parameters: dict[str, Any] = field(repr=False)
     schema: str
@@ -79,18 +79,18 @@ class PostgresLocation:
 
     @property
     def program(self) -> str:
-        """How the server's names of our connections begin, unless the URL says otherwise."""
+        """The prefix of our connections' `application_name`, unless the URL sets its own."""
         return f"mqlite {self.schema} "
 
     @property
     def backend(self) -> str:
-        """The kind of database, in the words of the contract."""
+        """The backend's name, as the status response reports it."""
         return "postgresql"
 
 
 def parse_location(url: str) -> PostgresLocation:
-    """The database that a URL means. Beside libpq's parameters it may have `schema` (`public`) and
-    `connections` (8). Raises InvalidArgument, which repeats nothing that may be a password."""
+    """Parses a URL with libpq's parameters, plus `schema` (default `public`) and `connections`
+    (default 8). Raises InvalidArgument, whose message never quotes a possible password."""
     found = _URL.fullmatch(url)
     credentials, place, query = found.groups() if found else ("", "@", "")
     pairs = [pair for pair in query.split("&") if pair]
@@ -103,7 +103,7 @@ def parse_location(url: str) -> PostgresLocation:
             "the database URL is not valid: it takes libpq's parameters, schema and connections"
             + _unknown_parameter(query)
         ) from None
-    except UnicodeError:  # whose repr has the password
+    except UnicodeError:  # its repr contains the password
         raise InvalidArgument(
             "the database URL is not valid: it is UTF-8, and % is written %25"
         ) from None
@@ -120,7 +120,8 @@ def parse_location(url: str) -> PostgresLocation:
 
 
 def _unknown_parameter(query: str) -> str:
-    """Names the first one, unless it may be part of a password that was not escaped."""
+    """Returns an error suffix that names the first unknown parameter, unless that may be part of an
+    unescaped password."""
     known = {*_OWN, "ssl", *(each.keyword.decode() for each in Conninfo.get_defaults())}
     for name in [] if "@" in query else re.findall(r"(?:^|&)([^=&]*)=", query):
         if "password" in name:
@@ -131,13 +132,14 @@ def _unknown_parameter(query: str) -> str:
 
 
 def check_schema(name: str) -> None:
-    """Raises InvalidArgument for what is no name of a schema: it stands in statements."""
+    """Raises InvalidArgument unless the name is a plain identifier, since it is interpolated into
+    SQL."""
     if not _SCHEMA.fullmatch(name):
         raise InvalidArgument("schema must be a name of lower-case letters, digits and _")
 
 
 class _Flag(Dumper):
-    """Flags are numbers, as on SQLite."""
+    """Sends booleans as integers, as SQLite stores them."""
 
     oid = Int8Dumper.oid
 
@@ -146,7 +148,7 @@ class _Flag(Dumper):
 
 
 class _Whole(Loader):
-    """Sums of numbers are whole numbers."""
+    """Loads `numeric` as `int`, because PostgreSQL returns that type for a sum of integers."""
 
     def load(self, data: Any) -> int:
         return int(bytes(data))
@@ -154,7 +156,8 @@ class _Whole(Loader):
 
 def _adapters() -> AdaptersMap:
     adapters = AdaptersMap(psycopg.adapters)
-    adapters.register_dumper(int, Int8Dumper)  # else each size of number is prepared anew
+    # or a statement is prepared again for each integer width
+    adapters.register_dumper(int, Int8Dumper)
     adapters.register_dumper(bool, _Flag)
     adapters.register_loader("numeric", _Whole)
     return adapters
@@ -164,7 +167,7 @@ ADAPTERS: Final = _adapters()
 
 
 class _Unflushed(WatchedConnection):
-    """Its commits do not wait for the server's disk."""
+    """A connection whose commits do not wait for the server's disk."""
 
     def commit(self) -> None:
         if self.info.transaction_status == TransactionStatus.INTRANS:
@@ -177,8 +180,8 @@ class _Unflushed(WatchedConnection):
 def connect(
     location: PostgresLocation, timeout: float | None = None, *, flushed: bool = True
 ) -> Connection:
-    """A new connection, on which every statement commits by itself, within so many seconds where
-    the URL does not say how many. Raises the driver's OperationalError."""
+    """Opens an autocommit connection. `timeout` applies unless the URL or the environment sets one.
+    Raises the driver's OperationalError."""
     connection = _open(location, timeout, flushed=flushed)
     connection.connect_again = partial(_open_beside, location)
     return connection
@@ -187,7 +190,7 @@ def connect(
 def _open_beside(
     location: PostgresLocation, silent: WatchedConnection, timeout: float
 ) -> WatchedConnection:
-    """Another connection to the same server, also if the URL names several."""
+    """Opens another connection to the same server as `silent`, even if the URL names several."""
     info = silent.info
     same = {"host": info.host, "hostaddr": info.hostaddr, "port": info.port}
     quick = {"connect_timeout": ceil(timeout), "target_session_attrs": "any"}
@@ -198,12 +201,12 @@ def _open_beside(
 def _open(location: PostgresLocation, timeout: float | None, *, flushed: bool) -> WatchedConnection:
     parameters: dict[str, Any] = {
         **_KEEPALIVES,
-        # Of several hosts, or a name that moves, only what can write is of use.
+        # If the URL has several hosts, or its name moves in a failover, only the primary is useful.
         "target_session_attrs": os.environ.get("PGTARGETSESSIONATTRS", "read-write"),
         "fallback_application_name": f"{location.program}{os.getpid()}@{gethostname()}",
     }
     if timeout is not None and "PGCONNECT_TIMEOUT" not in os.environ:
-        parameters["connect_timeout"] = max(1, ceil(timeout))  # 0 would be for ever
+        parameters["connect_timeout"] = max(1, ceil(timeout))  # 0 would mean no timeout
     if forks.patched("select"):
         _wait_cooperatively()
     parameters.update(location.parameters, client_encoding="UTF8")
@@ -222,15 +225,21 @@ def _open(location: PostgresLocation, timeout: float | None, *, flushed: bool) -
 
 @cache
 def _wait_cooperatively() -> None:
-    """psycopg chooses how to wait when it is imported. If that was before gevent patched, it waits in
-    C and blocks all greenlets, also one that holds the lock it waits for. So it must choose again."""
+    """Makes psycopg choose its wait function again.
+
+    It chooses on import. If that was before gevent patched, it waits in C and blocks all greenlets,
+    including one that holds the lock that it is waiting for.
+    """
     reload(psycopg.waiting)
 
 
 def may_prepare(connection: Connection) -> bool:
-    """Whether a statement that is prepared on the connection is known to it later. A pooler may give
-    each transaction another of the server's sessions; the newer ones prepare it there as well, under
-    a name of their own."""
+    """Whether prepared statements work on this connection.
+
+    A pooler may give each transaction a different session. Newer poolers handle that by preparing
+    the statement in each session under their own name. So if our name reaches the server unchanged,
+    the pooler lacks this support.
+    """
     if is_direct(connection):
         return True
     name = f"mqlite_{secrets.token_hex(8)}"

@@ -1,4 +1,4 @@
-"""A schema in a PostgreSQL database as a side of a copy."""
+"""A PostgreSQL schema as the source or target of `mqlite copy`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ _TYPES: Final = {"INTEGER": "int8", "TEXT": "text", "BLOB": "bytea", "REAL": "fl
 _FETCH_ROWS: Final = 2_000
 _FETCH_BYTES: Final = 16 * 1024 * 1024
 _PATIENCE_S: Final = 2.0
-"""A connection that was closed is on the server's list a little longer."""
+"""How long to wait for other connections to go. The server lists a closed one for a little
+longer."""
 _BREAK_S: Final = 0.05
 _LOCK_S: Final = 10
 _SELECT_OTHERS: Final = """
@@ -46,7 +47,7 @@ _SEQUENCE: Final = "pg_get_serial_sequence($1, $2)::regclass"
 
 
 class PostgresSide:
-    """A `Database` on a connection that nobody else uses."""
+    """A `Database` on a connection that only the copy uses."""
 
     def __init__(self, location: PostgresLocation, connection: Connection) -> None:
         self.name = str(location)
@@ -78,7 +79,7 @@ class PostgresSide:
                 for row in rows:
                     copy.write_row(row)
         except psycopg.IntegrityError as error:
-            # The rest of what it says has the row.
+            # Use only the primary message, because the details quote the row.
             raise InvalidArgument(
                 f"PostgreSQL cannot store this: {error.diag.message_primary}"
             ) from None
@@ -86,7 +87,7 @@ class PostgresSide:
             reraise(error)
 
     def table_names(self) -> list[str]:
-        """Those of other schemas are qualified, and other queues are left out."""
+        """Returns all tables except those of other queues. Names in other schemas are qualified."""
         return [name for (name,) in self._connection.execute(_SELECT_TABLES, (self._schema,))]
 
     def last_number(self, table: CopiedTable) -> int:
@@ -107,7 +108,7 @@ class PostgresSide:
 
 @contextmanager
 def source(database: str) -> Iterator[PostgresSide]:
-    """A queue that no program has open. Its tables are locked against whoever writes all the same."""
+    """Opens a queue that no program has open, and locks its tables against any remaining writer."""
     with _alone(database) as (location, connection):
         tables = schema.tables(connection, location)
         if not tables:
@@ -115,7 +116,7 @@ def source(database: str) -> Iterator[PostgresSide]:
         if UNFINISHED in tables:
             raise unfinished_copy(location)
         connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
-        # The server's own vacuum gives way after a second.
+        # The timeout is long enough for autovacuum, which yields its locks after a second.
         connection.execute(f"SET LOCAL lock_timeout = '{_LOCK_S}s'")
         locked = qualified(location.schema, ", ".join(tables))
         connection.execute(f"LOCK TABLE {locked} IN EXCLUSIVE MODE")
@@ -124,19 +125,20 @@ def source(database: str) -> Iterator[PostgresSide]:
 
 @contextmanager
 def target(database: str) -> Iterator[PostgresSide]:
-    """A schema, which is made where there is none."""
+    """Opens a schema as the target, creating it if needed."""
     with _alone(database) as (location, connection):
         schema.migrate(connection, location, SystemClock().now(), unfinished=True)
         yield PostgresSide(location, connection)
-        # The tables may be another role's, and the copy is complete whatever statement_timeout says.
+        # The copy is complete even if the vacuum times out, or another role owns the tables.
         with suppress(psycopg.errors.InsufficientPrivilege, psycopg.errors.QueryCanceled):
-            schema.vacuum(location, full=False)  # until then the server plans as for empty tables
+            # without statistics, the server plans for empty tables
+            schema.vacuum(location, full=False)
 
 
 @contextmanager
 def _alone(database: str) -> Iterator[tuple[PostgresLocation, Connection]]:
-    """A connection, when no other program has one to the same queue. Raises DatabaseLocked."""
-    location = replace(parse_location(database), prepares=False)  # a pooler may be between
+    """Connects once no other program has the same queue open. Raises DatabaseLocked."""
+    location = replace(parse_location(database), prepares=False)  # the URL may lead to a pooler
     try:
         with connect(location) as connection:
             until = time.monotonic() + _PATIENCE_S

@@ -14,7 +14,7 @@ from mqlite.stores.postgres.schema import tables
 from mqlite.stores.store import WAIT_S
 
 _LAST_MIGRATION: Final = 12
-"""That of version 0.2.0."""
+"""The last migration of version 0.2.0."""
 _SELECT_APPLIED: Final = "SELECT version, applied_at FROM public.mqlite_ledger"
 _SELECT_MESSAGE: Final = "SELECT 1 FROM public.mqlite_messages LIMIT 1"
 
@@ -22,8 +22,11 @@ _log: Final = logging.getLogger("mqlite")
 
 
 def with_schema(url: str, schema: str) -> str:
-    """The URL of the schema. If that has no tables, but an earlier version has created them in
-    `public`, the URL is returned unchanged. Raises InvalidArgument, Unavailable."""
+    """Returns the URL with the `schema` parameter added.
+
+    If that schema has no tables, but an earlier version created them in `public`, the URL is
+    returned unchanged. Raises InvalidArgument, Unavailable.
+    """
     check_schema(schema)
     public = parse_location(url)
     wanted = f"{url}{'&' if _has_query(url) else '?'}schema={schema}"
@@ -53,13 +56,14 @@ def with_schema(url: str, schema: str) -> str:
 
 
 def _has_query(url: str) -> bool:
-    """A password may contain a question mark."""
+    """Whether the URL has a query. A question mark in the password does not count."""
     rest = url.partition("://")[2]
     credentials, at, place = rest.partition("@")
     return "?" in (place if at and "/" not in credentials else rest)
 
 
 def _is_earlier(connection: Connection) -> bool:
-    """A new schema gets all its migrations at one time, so a later one shows who created it."""
+    """Whether version 0.2.0 or earlier created the tables. A new schema gets all its migrations
+    with one timestamp, so the next migration is then missing or has a later one."""
     applied = {row[0]: row[1] for row in connection.execute(_SELECT_APPLIED)}
     return bool(applied.get(_LAST_MIGRATION + 1) != applied.get(1))

@@ -1,4 +1,4 @@
-"""PostgreSQL's errors: what may be tried again, and what a caller is told."""
+"""Decides which PostgreSQL errors are retried, and translates the others into mqlite's errors."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 _SOON_S: Final = 0.007
 _LATER_S: Final = 0.2
-"""Until a server that could not be reached is asked again."""
+"""The pause before retrying a server that could not be reached."""
 
 IN_THE_WAY: Final = (
     errors.DeadlockDetected,
@@ -37,8 +37,8 @@ _IDLE_TOO_LONG: Final = ("57P05", "25P03")
 _ENDED: Final = ("57P01", "57P02", "57P03", "25P04", *_IDLE_TOO_LONG)
 """The server has closed the connection, or is about to."""
 
-# A refused connection has no code, only a text, which a server may say in its own language: then the
-# reason is the general one.
+# A refused connection has no SQLSTATE, only a message. If the server localizes it, nothing here
+# matches, and the error gets the generic reason.
 _FULL: Final = (
     "too many clients",
     "too many connections",
@@ -66,22 +66,25 @@ _REASONS: Final = {
     "57014": ("overloaded", "the database server has canceled the statement"),
     "25P03": ("storage", "idle_in_transaction_session_timeout has rolled the transaction back"),
     "25P04": ("storage", "transaction_timeout has rolled the transaction back"),
-    "42P10": _REFUSED,  # by a publication with a row filter or column list
+    "42P10": _REFUSED,  # caused by a publication with a row filter or column list
     "42939": ("storage", "the database server refuses the name"),
     "53": ("overloaded", "the database server is short of resources"),
     "55P03": ("database_locked", "another transaction holds a required lock"),
     "40": ("database_locked", "another transaction holds a required lock"),
 }
-"""By the error's code, or by its class: the first two characters."""
+"""Keyed by SQLSTATE, or by its class, which is the first two characters."""
 
 
 class FenceBusy(errors.LockNotAvailable):
-    """An operation that must run alone gave up waiting, so that other writers can go on."""
+    """An operation gave up waiting for the exclusive lock of `fence.py`, to let other writers
+    continue."""
 
 
 def patiently(work: Callable[[], T], deadline: float, retried: Callable[[], None]) -> T:
-    """See `remote.patiently`: again where others were in the way or the server was not there. A
-    driver's error that `work` raises says that nothing was written. Raises what a caller is told."""
+    """Retries `work` after lock conflicts and connection failures: see `remote.patiently`.
+
+    `work` must raise a driver's error only if nothing was written. The last error is translated.
+    """
     try:
         return remote.patiently(work, deadline, retried, _pause_before_another)
     except psycopg.Error as error:
@@ -96,7 +99,7 @@ def while_fenced(work: Callable[[], T], deadline: float) -> T:
 
 
 def _pause_before_another(error: Exception) -> float | None:
-    """None where only somebody else can help."""
+    """Returns the pause before a retry, or None if the error is permanent."""
     if isinstance(error, remote.Unacknowledged):
         return _SOON_S
     if not isinstance(error, psycopg.Error):
@@ -114,15 +117,18 @@ def _pause_before_another(error: Exception) -> float | None:
 
 
 def overtaken(error: BaseException) -> bool:
-    """Whether somebody has committed what an operation was about to insert, such as a job of its id.
-    Run again, also in the same transaction, the operation finds that."""
+    """Whether another transaction committed the same key first, such as a job with the same id. A
+    retry of the operation, even in the same transaction, finds that row."""
     return isinstance(error, errors.UniqueViolation)
 
 
 @contextmanager
 def committing(connection: Connection, *, repeatable: bool) -> Iterator[None]:
-    """Around the call that commits. Raises the driver's errors where nothing was written, and
-    OutcomeUnknown where that is not known: Unacknowledged where all of it may be done again."""
+    """Wraps the call that commits, and classifies its errors.
+
+    If nothing was written, the driver's error propagates. If the outcome is unknown, this raises
+    Unacknowledged for a `repeatable` operation, and OutcomeUnknown for any other.
+    """
     try:
         yield
     except psycopg.Error as error:
@@ -135,8 +141,10 @@ def committing(connection: Connection, *, repeatable: bool) -> Iterator[None]:
 
 
 def reraise(error: BaseException) -> NoReturn:
-    """Raise what a caller is told: the error itself where it is not the database's, or a fault of
-    ours. What the driver says may hold the host and the role, never the password."""
+    """Raises the error in translated form, or unchanged if it is not a database failure.
+
+    The driver's message may contain the host and the role, but never the password.
+    """
     found = _translated(error) if isinstance(error, psycopg.Error) else None
     if found is None:
         raise error

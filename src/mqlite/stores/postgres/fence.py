@@ -19,7 +19,8 @@ SHARED_CONDITION: Final = "NOT EXISTS (SELECT FROM mqlite_catalogue WHERE false 
 
 IS_GUARDED: Final = "to_regproc('mqlite_guard') IS NOT NULL"
 SHARED_IN_ANY_SCHEMA: Final = f"SELECT FROM mqlite_catalogue WHERE NOT {IS_GUARDED} FOR KEY SHARE"
-"""`SHARED` for an outbox, which cannot upgrade a schema. Without `GUARD` it also locks the row."""
+"""`SHARED` for a joined transaction, which cannot upgrade the schema. If the schema lacks `GUARD`,
+this also locks the catalogue's row, as the previous release expects."""
 GUARD: Final = """
 CREATE FUNCTION mqlite_guard() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -34,5 +35,8 @@ CREATE CONSTRAINT TRIGGER guard AFTER UPDATE ON mqlite_queues INITIALLY DEFERRED
           OR (OLD.ordering_mode = 'strict_fifo') <> (NEW.ordering_mode = 'strict_fifo'))
     EXECUTE FUNCTION mqlite_guard();
 """
-"""The previous release locks the catalogue's row instead. That implies ROW SHARE on the table, so
-its writers are fenced. But its deletions would not wait for our writers, so this refuses them."""
+"""A trigger that refuses deletions and reorderings by the previous release.
+
+That release locks the catalogue's row instead of the table. The row lock implies ROW SHARE on the
+table, so its writers are fenced, but its deletions would not wait for our writers.
+"""

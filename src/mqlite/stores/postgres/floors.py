@@ -1,11 +1,13 @@
 """Keeps claims fast while an old snapshot stops the server from removing finished messages.
 
-Their entries then stay at the front of the ready index, and every claim would visit them all. After
-a slow claim a probe counts them. If they are many, claims start at a *floor* for each priority: the
-first ready message that the probe saw, or the last one claimed here.
+Their dead entries then stay at the front of the index of ready messages, and every claim would
+visit them all. After a slow claim, a probe counts them. If there are many, claims start at a
+*floor* for each priority: the first ready message that the probe saw, or the last one that this
+process claimed.
 
-A message can become ready below a floor, by a retry or a late commit. The next probe finds it, and
-probes repeat as long as there are floors. Groups keep their order because only heads are ready.
+A message can become ready below a floor, through a retry or a late commit. The next probe finds it,
+and probes repeat as long as there are floors. FIFO groups keep their order, because only the first
+message of a group is ever ready.
 """
 
 from __future__ import annotations
@@ -57,7 +59,8 @@ PROBE: Final = f"""
             SELECT next.* FROM firsts, LATERAL ({_FIRST.format("AND priority < firsts.priority")}) AS next)
         SELECT ARRAY[priority, sort_at, seq] FROM firsts LIMIT {_PRIORITIES}), {_VISITED}
 """
-"""The first ready message of each priority, between two readings of a counter of index entries."""
+"""Selects the first ready message of each priority. The counter of visited index entries is read
+before and after, which shows how many dead entries the scan passed."""
 _SCAN: Final = re.compile(
     r"FROM \S+\.mqlite_messages(?: AS this)?\s+WHERE\s+(queue_id = \$\d AND state = 'active' AND head = 1"
     r".*?)ORDER BY priority DESC, sort_at, seq\s+(LIMIT (?:nullif\(.*?\)|[$\d]+(?: \+ 1)?))"
@@ -67,12 +70,12 @@ _SCAN: Final = re.compile(
 _LOWEST: Final = (-MAX_INT64, 0)
 
 Position = tuple[int, int]
-"""A message's place within its priority: `sort_at` and `seq`."""
+"""A message's position within its priority: `sort_at` and `seq`."""
 
 
 @cache
 def from_floors(sql: str, parameters: int, schema: str) -> str:
-    """The statement with its scans confined to `Floors.spans`, which follow its own parameters."""
+    """Rewrites the statement to scan only `Floors.spans`, which are appended to its parameters."""
     spans = ", ".join(f"${parameters + number}::bigint[]" for number in range(1, 5))
     return _SCAN.sub(
         rf"""FROM unnest({spans}) AS span (high, low, first_at, first_seq), LATERAL (
@@ -84,13 +87,15 @@ def from_floors(sql: str, parameters: int, schema: str) -> str:
 
 
 class Floors:
-    """Where claims on one queue start. Threads share it without a lock: a race costs a probe."""
+    """Where claims on one queue start. Threads share it without a lock: a race only costs a
+    probe."""
 
     def __init__(self) -> None:
         self.spans: Sequence[str] = ()
         """Ranges of priorities with their floors, as four arrays; empty while scans are cheap."""
         self.expected = 0
-        """Messages that this process has made ready since the last probe, less those claimed."""
+        """The number of messages made ready by this process since the last probe, minus those
+        claimed."""
         self._claimed: dict[int, Position] = {}
         self._slow = False
         self._probed_at = float("-inf")
@@ -111,7 +116,7 @@ class Floors:
         self._slow, self.expected = False, 0
         [(before, firsts, after)] = ask()
         if after - before >= _MANY and not self.spans:
-            # A scan marks the entries that no snapshot needs, and the next one passes them quickly.
+            # The first scan marks entries that no snapshot needs, so measure again without them.
             started = monotonic()
             [(before, firsts, after)] = ask()
         floors = self._claimed.copy()
@@ -122,7 +127,7 @@ class Floors:
         self._probe_s = self._probed_at - started
 
     def note(self, claimed: Sequence[Row], seconds: float) -> None:
-        """A claim returned these rows after this time."""
+        """Records a claim's rows and its duration."""
         self._slow = seconds >= SLOW_S
         if claimed:
             last = claimed[-1]
@@ -138,7 +143,7 @@ class QueueFloors(dict[int, Floors]):
         return self.setdefault(queue_id, Floors())
 
     def tell(self, effects: Sequence[Effect]) -> None:
-        """Take note of committed effects."""
+        """Updates the counts of expected messages from committed effects."""
         for effect in effects:
             if type(effect) is Ready and (floors := self.get(effect.queue_id)):
                 floors.expected += effect.number
@@ -150,7 +155,7 @@ class QueueFloors(dict[int, Floors]):
 
 
 def _spans(floors: dict[int, Position]) -> list[str]:
-    """Priorities without a floor are scanned from their start."""
+    """Returns the four arrays of `Floors.spans`. Priorities without a floor are scanned in full."""
     spans: list[tuple[Any, ...]] = []
     high = MAX_INT64
     for priority in sorted(floors, reverse=True):

@@ -1,7 +1,7 @@
-"""`mqlite_send`, a function in the database: for triggers, and for programs in any language.
+"""Builds `mqlite_send`, a database function for triggers and for programs in any language.
 
-It does what `engine/messages/send.py` does for one message, with the engine's own statements where they fit, and
-refuses what only Python can do.
+It does what `engine/messages/send.py` does for one message, and reuses the engine's statements
+where possible. It refuses sends that need Python, such as those to a topic with filters.
 """
 
 from __future__ import annotations
@@ -61,18 +61,19 @@ _STORED_AS: Final = {
         for name in ("message_id", "correlation_id", "reply_to", "content_type", "subject")
     },
 }
-"""The columns of a message that are not simply the argument of their name. Where that is NULL, as a
-column of the caller's may be, it is as if left out."""
+"""The expressions for columns that are not simply the argument of the same name. A NULL argument,
+which a trigger may pass from a nullable column, counts as omitted."""
 
 
 def _with(sql: Sql, *values: str) -> str:
-    """A statement with these expressions as its parameters."""
+    """Returns the statement with these expressions in place of its parameters."""
     text = statements.text(sql)
     return re.sub(r"\$(\d+)(::text\[\])?", lambda found: values[int(found[1]) - 1], text)
 
 
 def _lock(kind: LockKind, text: str) -> str:
-    """The locks that an application's transaction takes on the queue's id and this expression."""
+    """Returns SQL that locks the key `text` in the target queue, as an application's transaction
+    does."""
     name = f"target.id || E'\\n' || {text}"
     names = f"ARRAY[{name}]", "ARRAY[]::text[]", f"ARRAY['{locks.row_name(kind, '')}' || {name}]"
     rows, advisory = (
@@ -207,18 +208,18 @@ _SELECT_SOURCES: Final = """
 
 
 def _source(schema: str, text: str) -> str:
-    # The channel goes in last: it begins with mqlite_, and would be qualified like a table.
+    # Insert the channel last: it begins with mqlite_, and would be qualified like a table.
     return qualified(schema, text).replace("CHANNEL", common_channel(schema))
 
 
 def installed(connection: Connection, schema: str) -> bool:
-    """Whether the functions are there, as this version has them."""
+    """Whether the functions exist and match this version's source."""
     found = {source for (source,) in connection.execute(_SELECT_SOURCES, (schema,)).fetchall()}
     return found == {_source(schema, text) for _, text in _KINDS.values()}
 
 
 def install(connection: Connection, schema: str) -> None:
-    """Make the functions, or make them anew."""
+    """Creates or replaces the functions."""
     options = ", ".join(f"{name} {kind}" for name, kind in _OPTIONS.items())
     for kind, (language, text) in _KINDS.items():
         connection.execute(

@@ -12,8 +12,10 @@ T = TypeVar("T")
 
 
 def wait_for(awaitable: Awaitable[T]) -> T:
-    """What it comes to; meanwhile the event loop goes on. Only within a function that
-    `run_awaiting` runs, or SQLAlchemy's `run_sync`, which does the same."""
+    """Awaits from sync code and returns the result, without blocking the event loop.
+
+    This works only inside `run_awaiting`, or SQLAlchemy's `run_sync`, which does the same.
+    """
     loop = getcurrent().parent
     assert loop is not None
     answer: T = loop.switch(awaitable)
@@ -21,8 +23,8 @@ def wait_for(awaitable: Awaitable[T]) -> T:
 
 
 async def run_awaiting(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """What a sync function answers that waits by `wait_for`. A task that is cancelled raises there,
-    so that the function can clean up."""
+    """Runs a sync function that may call `wait_for`, and returns its result. If the task is
+    canceled, `wait_for` raises, so that the function can clean up."""
     here = getcurrent()
     running: Any = greenlet(function, here)
     running.gr_context = here.gr_context

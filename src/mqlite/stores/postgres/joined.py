@@ -1,7 +1,7 @@
-"""Operations on a connection the caller already has, inside the caller's transaction.
+"""Runs operations inside a transaction on the caller's own connection.
 
-Each runs in a savepoint, so that one that fails leaves the transaction usable. Receivers are woken by
-a notification that the server sends with the commit, and forgets with a rollback.
+Each runs in a savepoint, so that a failure leaves the transaction usable. Receivers are woken by a
+notification, which the server sends on commit and discards on rollback.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ _SET_ENCODING: Final = "SELECT FROM set_config('client_encoding', $1, true)"
 
 
 class Tables(NamedTuple):
-    """What tells a queue's tables from all others."""
+    """Identifies one queue's tables, to check that a connection leads to the right database."""
 
     database: str
     table: int
@@ -63,13 +63,13 @@ class Tables(NamedTuple):
 
 
 def find_tables(connection: Connection, schema: str) -> Tables:
-    """Where the tables are that the connection finds in this schema."""
+    """Returns the identity of the queue's tables in this schema."""
     [(_, _, _, _, *found)] = connection.execute(qualified(schema, SELECT_TABLES)).fetchall()
     return Tables(*found)
 
 
 class JoinedRunner(PostgresRunner):
-    """One whose transaction the caller has begun, and will end."""
+    """A runner inside a transaction that the caller begins and ends."""
 
     @property
     def in_transaction(self) -> bool:
@@ -88,8 +88,8 @@ class PostgresJoined:
         announce: Callable[[], None] = lambda: None,
         on_follow_up: Callable[[], None] = lambda: None,
     ) -> None:
-        """`tables` is which ones they have to be, if that is known. `announce` is called before every
-        operation; it raises where the queue takes no work."""
+        """If `tables` is given, the connection must lead to those tables. `announce` is called
+        before every operation, and raises if the queue accepts no work."""
         self._connection = connection
         self._clock = clock
         self._schema = schema
@@ -99,13 +99,13 @@ class PostgresJoined:
 
     @cached_property
     def caller(self) -> PostgresCaller:
-        """Raises InvalidArgument where the connection cannot be joined."""
+        """The adapted connection. Raises InvalidArgument if it cannot be joined."""
         return recognise(self._connection)
 
     def run(self, operation: Operation[T], *, again: bool = False) -> T:
         self._announce()
         self.caller.check()
-        caller: Any = self.caller  # it has what a runner needs of a connection
+        caller: Any = self.caller  # it has the only method that this runner needs, `cursor`
         try:
             stored_as, encoding = map(self.caller.setting, ("server_encoding", "client_encoding"))
         except psycopg.Error as closed:
@@ -113,7 +113,7 @@ class PostgresJoined:
         runner = JoinedRunner(caller, self._clock, SharedNames(), self._schema, encoding=stored_as)
         try:
             runner.execute("SAVEPOINT joined_by_mqlite")
-            if encoding != "UTF8":  # a rollback to the savepoint restores it, too
+            if encoding != "UTF8":  # a rollback to the savepoint also restores the encoding
                 runner.execute(_SET_ENCODING, ("UTF8",))
             self._check_tables(runner, writes=not operation.reads)
             result = runner.run(operation)
@@ -168,7 +168,7 @@ class PostgresJoined:
             runner.execute(NOTIFY, notifications(common_channel(self._schema), ready))
 
     def _reraise(self, error: BaseException) -> NoReturn:
-        """Raise what the error means to somebody whose transaction is joined."""
+        """Raises the error, translated for the owner of a joined transaction."""
         if isinstance(error, errors.UndefinedTable | errors.InvalidSchemaName):
             raise SchemaMismatch(
                 f"the schema {self._schema!r} of this database holds no queue; give mqlite.outbox"
@@ -189,7 +189,7 @@ class PostgresJoined:
 
 
 class AsyncPostgresJoined(AsyncJoinedTransaction):
-    """A `PostgresJoined` whose connection is awaited."""
+    """A `PostgresJoined` for an async connection."""
 
     def __init__(self, joined: PostgresJoined) -> None:
         self._joined = joined
@@ -199,8 +199,11 @@ class AsyncPostgresJoined(AsyncJoinedTransaction):
 
 
 def _undo(runner: PostgresRunner) -> None:
-    """Back to before the operation. Whoever was interrupted does not know whether the savepoint is
-    there; to name one that is not would be the end of the transaction, but for another savepoint."""
+    """Rolls back to the operation's savepoint.
+
+    After an interrupt that savepoint may not exist, and naming a missing one would abort the
+    caller's transaction. So a second savepoint guards the attempt.
+    """
     with suppress(psycopg.Error):
         runner.execute("SAVEPOINT undone_by_mqlite")
     try:
@@ -220,7 +223,7 @@ def join(
     announce: Callable[[], None] = lambda: None,
     on_follow_up: Callable[[], None] = lambda: None,
 ) -> PostgresJoined | AsyncPostgresJoined:
-    """The caller's transaction in the database of a queue. Raises InvalidArgument."""
+    """Joins the caller's transaction in a queue's database. Raises InvalidArgument."""
     check_schema(schema)
     joined = PostgresJoined(connection, clock, schema, tables, announce, on_follow_up)
     if is_async(connection):

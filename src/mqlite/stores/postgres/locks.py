@@ -27,7 +27,7 @@ def _bucket(name: str) -> str:
 
 
 def try_engine_lock(name: str) -> str:
-    """SQL: take the engine lock of this expression, or be false."""
+    """Returns an SQL condition that tries to take the engine lock for the expression `name`."""
     return f"""(pg_try_advisory_xact_lock_shared({_CLASS}, {_bucket(name)})
         AND pg_try_advisory_xact_lock({_CLASS}, {_BUCKETS} + {_bucket(name)}))"""
 
@@ -45,17 +45,18 @@ LOCK_ROWS: Final = """
     SELECT DISTINCT hashtextextended(name, 0) FROM unnest($3::text[]) AS name ORDER BY 1
         ON CONFLICT (hash) DO UPDATE SET hash = excluded.hash WHERE false
 """
-"""An existing row is locked, and not rewritten."""
+"""An existing row is locked without being rewritten."""
 LOCK_BOTH: Final = f"""
     WITH locked AS ({LOCK_ROWS} RETURNING 1) {LOCK_ADVISORY} WHERE (SELECT count(*) FROM locked) >= 0
 """
-"""The condition takes the row locks first: no engine lock may be held while waiting for them."""
+"""The WHERE clause forces the row locks to come first, because a transaction must not wait for them
+while it holds an engine lock."""
 TRY_ENGINE: Final = f"SELECT 1 FROM unnest($1::text[]) AS name WHERE NOT {try_engine_lock('name')}"
-"""Returns no row if it got all of them."""
+"""Tries to take the engine locks. Returns no row if it got all of them."""
 
 
 class KeyLocks(NamedTuple):
-    """The names of locks of each kind."""
+    """A set of locks: the key names for each kind of lock."""
 
     previous_version: frozenset[str] = frozenset()
     engine: frozenset[str] = frozenset()
@@ -67,7 +68,7 @@ class KeyLocks(NamedTuple):
         if kind in ("engine", "named"):
             return cls(given, given)
         rows = frozenset(row_name(kind, name) for name in given)
-        if kind == "unique":  # its index keeps version 0.2 out
+        if kind == "unique":  # the unique index already excludes version 0.2
             return cls(rows=rows)
         return cls(given, given if kind == "group_send" and not in_caller else frozenset(), rows)
 
@@ -78,7 +79,8 @@ class KeyLocks(NamedTuple):
         return KeyLocks(*(own - held for own, held in zip(self, other, strict=True)))
 
     def statement(self) -> tuple[str, Sequence[Any]]:
-        """What takes them, in an order that all transactions keep."""
+        """Returns the SQL and parameters that take these locks, in an order common to all
+        transactions."""
         names = [[*each] for each in self]
         return (LOCK_BOTH, names) if self.rows else (LOCK_ADVISORY, names[:2])
 
@@ -87,5 +89,6 @@ NO_LOCKS: Final = KeyLocks()
 
 
 def row_name(kind: LockKind, name: str) -> str:
-    """A group and a dedup id of the same text are different keys."""
+    """Prefixes the kind, so that a FIFO group and a dedup id with the same text get different
+    locks."""
     return f"{kind} {name}"

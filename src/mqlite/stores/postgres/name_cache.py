@@ -1,4 +1,8 @@
-"""The names that the connections of a store share, by version of the catalogue."""
+"""The cache of queues and topics that a store's connections share.
+
+The *catalogue* version is a counter in the database, which every change of a queue or topic
+increments.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ from mqlite.stores.name_cache import NameCache
 
 
 class KnownNames(NameCache):
-    """What is known of names, as they were at one version of the database's."""
+    """The cached queues and topics of one catalogue version."""
 
     def __init__(self, catalogue: int) -> None:
         super().__init__()
@@ -15,17 +19,18 @@ class KnownNames(NameCache):
 
 
 class SharedNames:
-    """What all connections of a store know of names.
+    """The name cache of all connections of a store.
 
-    Each version has a cache of its own: who began before a change may still read, and remember,
-    what was true then.
+    Each version has its own cache, because a transaction that began before a change may still read
+    and cache the old state.
     """
 
     def __init__(self) -> None:
         self.latest = KnownNames(-1)
 
     def at(self, catalogue: int) -> KnownNames:
-        """What is known at this version, which is the latest unless a later one was seen."""
+        """Returns the cache for this version. It becomes `latest`, unless a later version was
+        seen."""
         known = self.latest
         if known.catalogue != catalogue:
             known = KnownNames(catalogue)
@@ -34,7 +39,7 @@ class SharedNames:
         return known
 
     def forget(self) -> None:
-        """Another server may have taken over, and have counted its versions differently."""
+        """Resets the cache. After a failover, the new server's version numbers may differ."""
         self.latest = KnownNames(-1)
 
     def known(self, name: str) -> Queue | Topic | None:

@@ -1,4 +1,4 @@
-"""The connections that transactions share."""
+"""The pool of PostgreSQL connections."""
 
 from __future__ import annotations
 
@@ -21,18 +21,21 @@ from mqlite.stores.postgres.connections import Connection
 T = TypeVar("T")
 
 _IDLE_S: Final = 10.0
-"""A connection that nobody has needed for so long is closed."""
+"""A connection that has been idle for this long is closed."""
 
 
 class ConnectionPool:
-    """Up to `size` connections for transactions. Whoever needs one that is not there makes it, and
-    is told why that fails. What the server has closed meanwhile is not given out."""
+    """A pool of up to `size` connections.
+
+    A caller that finds no idle connection opens one itself, and so sees any connection error.
+    Connections that the server has closed are discarded.
+    """
 
     def __init__(self, connect: Callable[[float], Connection], size: int) -> None:
         self.size = size
         self.waits = 0
         self.waited_s = 0.0
-        """How often, and how long, somebody has waited because all were in use."""
+        """How often, and for how long in total, callers have waited because all were in use."""
         self._connect = connect
         self._closed = False
         self._counting = threading.Lock()
@@ -43,7 +46,7 @@ class ConnectionPool:
 
     @property
     def idle(self) -> int:
-        """How many connections nobody uses."""
+        """The number of idle connections."""
         return len(self._idle)
 
     @property
@@ -51,8 +54,8 @@ class ConnectionPool:
         return self.size - self._permits.qsize()
 
     def getconn(self, timeout: float) -> Connection:
-        """A connection for the caller alone, until `putconn`. Raises Unavailable where none comes
-        free in time, and the driver's OperationalError."""
+        """Checks out a connection until `putconn`. Raises Unavailable if none becomes free in time,
+        and the driver's OperationalError."""
         deadline = monotonic() + timeout
         taken: list[tuple[float, Connection]] = []
         permit: list[None] = []
@@ -65,8 +68,8 @@ class ConnectionPool:
             raise
 
     def run(self, work: Callable[[Connection], T], timeout: float) -> T:
-        """Call `work` with a connection. A signal handler may raise at any point: the connection is
-        then closed, which ends its transaction. Raises as `getconn`."""
+        """Calls `work` with a connection. If a signal handler raises at any point, the connection
+        is closed, which ends its transaction. Raises the same errors as `getconn`."""
         deadline = monotonic() + timeout
         taken: list[tuple[float, Connection]] = []
         permit: list[None] = []
@@ -77,7 +80,8 @@ class ConnectionPool:
             try:
                 result = work(connection)
             except (MqliteError, psycopg.Error) as error:
-                if not isinstance(error, ReadOnlySqlTransaction):  # it leads to a former primary
+                # that server is no longer the primary
+                if not isinstance(error, ReadOnlySqlTransaction):
                     keep = self._keeper(connection)
                 raise
             keep = self._keeper(connection)
@@ -93,7 +97,7 @@ class ConnectionPool:
                     self._permits.put(None)
 
     def _enter(self, permit: list[None], timeout: float) -> None:
-        """Move a permit to the list, by one call into C, so that an interrupt cannot lose it."""
+        """Moves a permit into the list in one C call, so that an interrupt cannot lose it."""
         try:
             return permit.extend(map(self._permits.get, (False,)))
         except queue.Empty:
@@ -112,23 +116,27 @@ class ConnectionPool:
                 self.waited_s += monotonic() - asked
 
     def _take(self, taken: list[tuple[float, Connection]], deadline: float) -> Connection:
-        """An idle connection or a new one, which is also the last in `taken`."""
+        """Returns an idle or new connection. It is also appended to `taken`, for cleanup after an
+        interrupt."""
         while self._idle:
             try:
                 taken.extend(map(deque.pop, (self._idle,)))
-            except IndexError:  # somebody else was quicker
+            except IndexError:  # another thread took the last one
                 break
             if _alive(taken[-1][1]):
                 return taken[-1][1]
         connection = self._connect(deadline - monotonic())
         taken.append((0, connection))
-        connection.add_notify_handler(_ignore)  # else psycopg keeps what a pooler passes on
+        # or psycopg would accumulate notifications that a pooler passes on
+        connection.add_notify_handler(_ignore)
         return connection
 
     def _keeper(self, connection: Connection) -> Callable[[], None] | None:
-        """Roll back what is open. Returns the C call that makes the connection idle, if it is usable."""
+        """Rolls back any open transaction. Returns a C-level callable that puts the connection back
+        into the pool, or None if the connection is unusable."""
         now = monotonic()
-        # Where one has gone silent the others probably have, and each would take as long to show it.
+        # If one connection has stopped responding, the idle ones probably have too. Close them all,
+        # since each would take just as long to fail.
         oldest = now if getattr(connection, "went_silent", False) else now - _IDLE_S
         with suppress(IndexError):
             while self._idle and self._idle[0][0] < oldest:
@@ -136,20 +144,20 @@ class ConnectionPool:
         if connection.pgconn.transaction_status != TransactionStatus.IDLE:
             with suppress(psycopg.Error):
                 connection.rollback()
-        # Lost, or interrupted: then a command is still in progress.
+        # A connection that is still not idle is broken, or was interrupted during a command.
         if connection.pgconn.transaction_status != TransactionStatus.IDLE or self._closed:
             return None
         return partial(self._idle.append, (now, connection))
 
     def putconn(self, connection: Connection) -> None:
-        """Give it back; what is open on it is rolled back."""
+        """Returns the connection to the pool, rolling back any open transaction."""
         try:
             (self._keeper(connection) or connection.close)()
         finally:
             self._permits.put(None)
 
     def close(self) -> None:
-        """Close what nobody uses, and the others when they come back."""
+        """Closes the idle connections now, and the others when they are returned."""
         self._closed = True
         with suppress(IndexError):
             while True:
@@ -161,10 +169,10 @@ def _ignore(heard: psycopg.Notify) -> None:
 
 
 def _alive(connection: Connection) -> bool:
-    """Whether the server has not closed it, as far as can be known without asking."""
+    """Whether the connection is still open, as far as that can be seen without a round trip."""
     try:
-        connection.pgconn.consume_input()  # the server's last words
-        connection.pgconn.consume_input()  # their end
+        connection.pgconn.consume_input()  # reads the server's final error message, if any
+        connection.pgconn.consume_input()  # reads the end of the stream, and raises
     except psycopg.Error:
         connection.close()
         return False

@@ -1,4 +1,8 @@
-"""Drives an operation's steps over one connection to PostgreSQL."""
+"""Drives an operation's steps over one connection to PostgreSQL.
+
+"Names" are the cached queues and topics. They are valid for one version of the *catalogue*, a
+counter that every change to them increments. The *fence* is the table lock of `fence.py`.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +58,8 @@ SAME: Final = (
     f"{SELECT_VERSION} WHERE version = $1 AND {fence.SHARED_CONDITION}"
     f" AND {settings.READ_COMMITTED}"
 )
-"""At a higher isolation level the version would be the one from before the wait for the fence."""
+"""Takes the shared fence, and returns a row if the catalogue's version is `$1`. It needs READ
+COMMITTED: a higher level would read the version from before the wait for the fence."""
 NEXT_VERSION: Final = "UPDATE mqlite_catalogue SET version = version + 1 RETURNING version"
 WAIT: Final = "SELECT set_config('lock_timeout', $1, true)"
 WAIT_BY_INDEX: Final = f"{WAIT}, " + ", ".join(
@@ -67,34 +72,34 @@ WAIT_BY_INDEX: Final = f"{WAIT}, " + ", ".join(
         "max_parallel_workers_per_gather",
     )
 )
-"""For jobs: a plan that was made for a small table is kept while one request adds thousands of rows.
-And nothing here is worth compiling, or more processes, however costly it looks."""
+"""Forces index scans for statements on jobs, because a plan made for a small table would be kept
+while one request adds thousands of rows. JIT and parallel workers never pay off here."""
 _OUT_OF_ORDER_MS: Final = 150
-"""A wait that may close a circle ends long before the server would look for a deadlock."""
+"""The timeout for a lock that may deadlock. It ends long before the server's deadlock check."""
 
 
 class Text(NamedTuple):
-    """A statement as PostgreSQL gets it."""
+    """A statement translated for PostgreSQL, with its locking needs."""
 
     sql: str
     lock: LockKey | None
     alone: bool
     waits: bool
-    """Whether it may wait for somebody who holds a row."""
+    """Whether the statement may wait for a row lock."""
     of_jobs: bool
 
 
 class Outdated(Exception):
-    """Names have changed since the operation was told what they stand for; nothing was written."""
+    """The operation relied on cached names that have since changed. Nothing was written."""
 
 
 class NeedsTransaction(Exception):
-    """The operation cannot be one statement after all; nothing was written."""
+    """The operation cannot run as a single statement. Nothing was written."""
 
 
 class LockedLate(Exception):
-    """Somebody holds a lock that the operation came to need after it had taken others. To wait for it
-    might be a deadlock: the operation has to begin again, and with all these."""
+    """The operation holds locks and needs another one that is taken. Waiting could deadlock, so it
+    must restart and take all of `locks` first."""
 
     def __init__(self, locks: KeyLocks) -> None:
         super().__init__()
@@ -102,12 +107,12 @@ class LockedLate(Exception):
 
 
 class PostgresRunner(Driver):
-    """Runs operations on a connection, which commits by itself what is outside a transaction.
+    """Runs operations on an autocommit connection.
 
-    One begins with the first statement, and its caller ends it. An operation whose only statement is
-    its last needs none: a single round trip, in which the server also checks that names still
-    stand for what the operation believes. Such a statement has the session's default isolation
-    level; once that proves to be higher than READ COMMITTED, every operation gets a transaction.
+    The first statement opens a transaction, which the caller ends. An operation with only one
+    statement needs none, and takes a single round trip that also validates the cached names. Such a
+    statement runs at the session's default isolation level. If that turns out to be higher than
+    READ COMMITTED, every later operation gets a transaction.
     """
 
     combines = True
@@ -125,9 +130,9 @@ class PostgresRunner(Driver):
         queue_floors: floors.QueueFloors | None = None,
     ) -> None:
         self.worked_s = 0.0
-        """For how long operations have run on the connection since its plans were discarded."""
+        """The time spent in operations since the connection's query plans were last discarded."""
         self.publish: Callable[[Sequence[Effect]], object] = lambda effects: None
-        """Gets the effects of a statement that has committed by itself, if a transaction follows."""
+        """Publishes the effects of an autocommitted statement, if a transaction follows it."""
         self._connection = connection
         self._cursor = connection.cursor()
         self._shared = shared
@@ -151,10 +156,12 @@ class PostgresRunner(Driver):
         unlocked: bool = False,
         naming: bool = False,
     ) -> None:
-        """Reset for a new transaction: that of one `operation`, or without one a caller's. `alone`
-        takes the fence exclusively, `wait_s` is the lock timeout (0: none), and `locks` are
-        the keys to lock first. `unlocked` answers the step of that name. `naming` makes other changes
-        of names wait from the start."""
+        """Resets the runner for one `operation`, or for a caller's transaction if there is none.
+
+        `alone` takes the fence exclusively. `wait_s` is the lock timeout, or 0 for none. `locks`
+        are taken first. `unlocked` lets the operation try a single statement. `naming` locks the
+        catalogue's version from the start, so that other changes of names must wait.
+        """
         self._naming = naming
         self.unlocked = unlocked and self._autocommits
         self.effects.clear()
@@ -173,8 +180,8 @@ class PostgresRunner(Driver):
         self._catalogue = 0
 
     def run(self, operation: Operation[T]) -> T:
-        """See `Driver.run`. What was decided by names alone is not believed before the server was asked
-        whether they still stand for the same: another process may have changed them."""
+        """See `Driver.run`. If the outcome rests on cached names alone, this first checks with the
+        server that no other process has changed them."""
         try:
             result = super().run(operation)
         except MqliteError:
@@ -188,20 +195,20 @@ class PostgresRunner(Driver):
             self._look_at_names()
 
     def forget_names(self) -> None:
-        """A savepoint was rolled back, and with it what was changed in it."""
+        """Discards the transaction's changes of names, after a rollback to a savepoint."""
         if self._changes:
             self._names = NameCache()
 
     def finish(self) -> None:
-        """Before the commit: let others know that names have changed. Raises Outdated where somebody
-        else has changed any since the operation began, such as a name that it found free."""
+        """Increments the catalogue's version before the commit, if names were changed. Raises
+        Outdated if another transaction has changed any meanwhile, and may have taken a new name."""
         if self._changes:
             [(self._catalogue,)] = self.execute(NEXT_VERSION)
             if self._single and self._catalogue != self._known.catalogue + 1:
                 raise Outdated
 
     def committed(self) -> None:
-        """After the commit: nobody here is to believe what is not true any more."""
+        """Invalidates the shared name cache after a commit that changed names."""
         if self._catalogue:
             self._shared.at(self._catalogue)
 
@@ -215,8 +222,8 @@ class PostgresRunner(Driver):
         return self._connection.pgconn.transaction_status != TransactionStatus.IDLE
 
     def open(self) -> None:
-        """Begin the transaction. Nobody deletes what names stand for until it ends."""
-        if self._has_committed:  # those effects hold, whatever becomes of this transaction
+        """Begins the transaction. The fence keeps queues from being deleted until it ends."""
+        if self._has_committed:  # these effects are committed, even if this transaction fails
             self._has_committed = False
             self.publish(self.take_effects())
         try:
@@ -238,7 +245,8 @@ class PostgresRunner(Driver):
             self._take(self._locks)
 
     def _opening(self) -> str:
-        """The statements that begin a transaction; the last reads the catalogue's version."""
+        """Returns the statements that begin a transaction. The last reads the catalogue's
+        version."""
         steps = ["BEGIN ISOLATION LEVEL READ COMMITTED"]
         if self._alone:
             briefly = min(self._wait_ms, fence.EXCLUSIVE_WAIT_MS)
@@ -251,7 +259,7 @@ class PostgresRunner(Driver):
         return "; ".join([*steps, qualified(self._schema, version)])
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
-        """A statement of the store's own."""
+        """Runs one of the store's own statements, which needs no translation."""
         return self._fetch(qualified(self._schema, sql), parameters)
 
     def _lock(self, key: LockKey, rows: Sequence[Sequence[Any]]) -> None:
@@ -266,7 +274,7 @@ class PostgresRunner(Driver):
             self._take(wanted)
         elif not self._try_lock(wanted):
             raise LockedLate(self._locks.plus(wanted))
-        if self._single:  # what a caller rolls back to a savepoint has lost them
+        if self._single:  # a caller's transaction may lose locks by rolling back to a savepoint
             self._locks = self._locks.plus(wanted)
 
     def _take(self, wanted: KeyLocks) -> None:
@@ -298,11 +306,11 @@ class PostgresRunner(Driver):
         self._heard = True
         cursor = self._cursor
         cursor.execute(sql, parameters)
-        # `description` would build an object for each column.
+        # Test `rownumber`, because `description` would build an object for each column.
         return cursor.fetchall() if cursor.rownumber is not None else []
 
     def _commit(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
-        """The only statement of its transaction."""
+        """Runs a statement outside a transaction, so that it autocommits."""
         try:
             with committing(self._connection, repeatable=self.repeatable):
                 return self._ask(sql, parameters)
@@ -312,7 +320,7 @@ class PostgresRunner(Driver):
 
     def _resolve(self, step: Any) -> Queue | Topic | None:
         if not isinstance(step.name, str):
-            return None  # as on SQLite; here a number cannot even be compared with a name
+            return None  # as on SQLite; PostgreSQL would fail to compare a number with a name
         found = super()._resolve(step)
         self._relied = True
         return found
@@ -325,7 +333,7 @@ class PostgresRunner(Driver):
     def _changed(self, step: Changed) -> None:
         if not self._changes:
             self._changes = True
-            self._names = NameCache()  # nobody else may know of it before the commit
+            self._names = NameCache()  # a private cache, since the change is not committed yet
         super()._changed(step)
 
     def _statement(self, step: Statement) -> list[Row]:
@@ -343,7 +351,7 @@ class PostgresRunner(Driver):
             raise
 
     def _statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
-        """One plain SELECT with several sets of parameters is a single statement here."""
+        """Runs the statements. Repetitions of one plain SELECT are combined into a single query."""
         sql = step[0].sql if step else None
         if sql is None or sql.lock != "no_lock" or any(each.sql is not sql for each in step):
             return super()._statements(step)
@@ -358,7 +366,8 @@ class PostgresRunner(Driver):
         return found
 
     def _rows_of(self, step: Statement, sql: str, ask: _Ask) -> list[Row]:
-        """Run a statement of the engine by `ask`; a claim starts at its queue's floors."""
+        """Runs an engine statement through `ask`. A claim skips dead index entries: see
+        `floors.py`."""
         parameters = self._encodable(step.sql, step.params)
         if step.sql not in floors.QUEUE_PARAMETER:
             return ask(sql, parameters)
@@ -384,9 +393,12 @@ class PostgresRunner(Driver):
         return settings.encodable(self._encoding, sql, parameters)
 
     def _prepare_for(self, text: Text) -> None:
-        """Set the lock timeout for a statement. Rows of jobs have no global lock order, so an
-        operation waits in full only for its first message and for a key. For other rows it waits
-        briefly and is then retried, which breaks deadlocks early."""
+        """Sets the lock timeout for a statement.
+
+        Rows of jobs have no global lock order. So an operation uses its full timeout only for its
+        first message and for a key. For other rows it waits briefly and is retried, which breaks
+        deadlocks early.
+        """
         first = text.of_jobs and self._single and not (self._reads or self._among_jobs)
         self._among_jobs |= first
         ms = self._timeout_ms
@@ -418,7 +430,7 @@ class PostgresRunner(Driver):
         if text.waits or isinstance(last, Many):
             return super()._last(step)
         rows = self._rows_of(last, text.sql, self._commit)
-        # Perhaps it has found nothing because the queue is not what it was.
+        # An empty result may mean that the cached queue is outdated, so `run` must check.
         self._doubtful = not rows or (self._doubtful and last.sql.lock != "write")
         self._has_committed |= bool(rows) and last.sql.lock == "write"
         return rows
@@ -435,7 +447,7 @@ class PostgresRunner(Driver):
         raise NeedsTransaction
 
     def _look_at_names(self) -> None:
-        """Raises Outdated where they have changed."""
+        """Reads the catalogue's version. Raises Outdated if it has changed."""
         [(catalogue, self._autocommits)] = self._ask(qualified(self._schema, SELECT_STATE), ())
         if catalogue != self._known.catalogue:
             self._shared.latest = KnownNames(catalogue)
@@ -480,7 +492,8 @@ class PostgresRunner(Driver):
     def _insert_rows(
         self, step: Insert, rows: Sequence[Sequence[Any]], *, alone: bool = False
     ) -> list[int]:
-        """The keys; none where the operation is `alone`, and what it believes of names is outdated."""
+        """Inserts the rows and returns their keys. With `alone` the INSERT autocommits, and returns
+        no keys if the cached names are outdated."""
         shape, parameters = Columns.of(rows)
         same = self._same if alone else ""
         sql = insert_of(self._schema, step.into.text, step.values, shape, same, len(rows) == 1)
@@ -495,13 +508,13 @@ def _held_open(what: str) -> Unavailable:
 
 @cache
 def qualified(schema: str, sql: str) -> str:
-    """The statement with its tables in the schema: no setting of the session is relied on."""
+    """Qualifies the statement's tables with the schema, so that `search_path` does not matter."""
     return _TABLE.sub(rf'"{schema}".\1', sql)
 
 
 @cache
 def text_of(schema: str, sql: Sql, single: bool = False) -> Text:
-    """A statement of the engine as PostgreSQL gets it; see `statements.text`."""
+    """Translates an engine statement for PostgreSQL: see `statements.text`."""
     text = qualified(schema, statements.text(sql, single=single))
     return Text(
         text,
@@ -521,8 +534,8 @@ def insert_of(
     same: str,
     single: bool,
 ) -> str:
-    """An INSERT that answers the keys of its rows; none where `same`, which is asked first, answers
-    nothing."""
+    """Returns an INSERT that yields its rows' keys. It inserts nothing if the query `same` finds no
+    row."""
     source = f"({same} LIMIT 1) AS same" if same else ""
     text = columns.insert(into, values, shape, source, bool(same), single=single)
     return qualified(schema, f"{text} RETURNING {key_column(into)}")

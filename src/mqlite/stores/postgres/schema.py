@@ -1,4 +1,4 @@
-"""The schema in a PostgreSQL database: the engine's migrations, translated, and vacuuming."""
+"""Applies the engine's migrations to a PostgreSQL schema, and vacuums its tables."""
 
 from __future__ import annotations
 
@@ -33,14 +33,15 @@ CREATE TABLE IF NOT EXISTS mqlite_catalogue (version bigint NOT NULL);
 INSERT INTO mqlite_catalogue SELECT 1 WHERE NOT EXISTS (SELECT 1 FROM mqlite_catalogue);
 """
 _PATIENT: Final = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0"
-"""A migration may take long, or wait for another process that runs it."""
+"""No timeouts: a migration may take long, or wait for another process that is running it."""
 _UPGRADE: Final = f"""
 SET LOCAL lock_timeout = {fence.EXCLUSIVE_WAIT_MS};
 ALTER TABLE mqlite_catalogue REPLICA IDENTITY FULL;
 {fence.GUARD}
 """
-"""What only PostgreSQL needs. It is not in the ledger, so the previous release can still open the
-schema. Without a replica identity, a table in a publication cannot be updated."""
+"""Changes that only PostgreSQL needs. They are not recorded as a migration, so the previous release
+can still open the schema. Without a replica identity, a table in a publication cannot be
+updated."""
 _REFUSE_STANDBY: Final = """
 CREATE FUNCTION mqlite_refuse_standby() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -50,7 +51,8 @@ END $$;
 CREATE TRIGGER standby AFTER UPDATE OF lock_token ON mqlite_messages FOR EACH ROW
     WHEN (NEW.standby = 1 AND NEW.state = 'locked') EXECUTE FUNCTION mqlite_refuse_standby();
 """
-"""Version 0.2 would claim a standby like any active message, and exceed its limit."""
+"""Stops version 0.2 from claiming a *standby*, the active message of a job that still waits for its
+concurrency limit. That version would run the job and exceed the limit."""
 _KEEP_CANCELED_STEPS: Final = f"""
 CREATE FUNCTION mqlite_keep_step() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -70,8 +72,8 @@ CREATE TRIGGER keep_step AFTER UPDATE OF forget_at ON mqlite_jobs FOR EACH ROW
           AND strpos(current_query(), 'former_key') = 0)
     EXECUTE FUNCTION mqlite_keep_step();
 """
-"""Version 0.2 would delete the steps that a failure cancels, and no retry could restore them. Its
-statement is the one that does not know the column `former_key`."""
+"""Keeps the workflow steps that version 0.2 cancels after a failure. It would delete them, and no
+retry could restore them. Its statement is recognized by not mentioning `former_key`."""
 _CHECK_LEASE: Final = """
 CREATE FUNCTION mqlite_check_lease() RETURNS trigger LANGUAGE plpgsql AS $$
 DECLARE
@@ -98,8 +100,8 @@ CREATE CONSTRAINT TRIGGER lease AFTER INSERT OR UPDATE ON mqlite_checkpoints
     WHEN (NEW.kind <> 'signal' AND current_setting('mqlite.lease', true) <> '')
     EXECUTE FUNCTION mqlite_check_lease();
 """
-"""Fences a checkpoint in an application's transaction when that commits, so that the open transaction
-need not lock the message. The lease may also have ended because the same transaction settled the job."""
+"""Checks the job's lease when an application's transaction commits a checkpoint, so that the open
+transaction need not lock the message. It also passes if the same transaction settled the job."""
 _SERVE_PARKED_JOBS: Final = """
 CREATE FUNCTION mqlite_follow_up_waits() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -136,8 +138,9 @@ END $$;
 CREATE TRIGGER debounce AFTER UPDATE OF body ON mqlite_messages FOR EACH ROW
     WHEN (NEW.job_id <> '') EXECUTE FUNCTION mqlite_refuse_debounce();
 """
-"""Version 0.2 knows no steps. It would end a child without waking its parent, cancel a parent without
-its children, delete a job without its checkpoints, and give a parked job new arguments."""
+"""Compensates for version 0.2, which has no durable steps. It would end a child without waking its
+parent, cancel a parent without its children, delete a job without its checkpoints, and give a
+parked job new arguments."""
 _AFTER_MIGRATION: Final = {
     "follow_ups": _REFUSE_STANDBY,
     "job_repair": _KEEP_CANCELED_STEPS,
@@ -159,7 +162,7 @@ _SELECT_TABLES: Final = """
      WHERE schemaname = $1 AND starts_with(tablename, 'mqlite_') ORDER BY 1
 """
 _MANY: Final = 10_000
-"""Fewer dead rows nobody notices."""
+"""Fewer dead rows than this have no noticeable cost."""
 
 _SELECT_OLDEST: Final = """
     SELECT who, extract(epoch FROM clock_timestamp() - began)::bigint, n_dead_tup
@@ -179,15 +182,18 @@ _SELECT_OLDEST: Final = """
        AND greatest(last_vacuum, last_autovacuum) > coalesce(began, '-infinity')
      ORDER BY missed DESC LIMIT 1
 """
-"""What a vacuum has left behind since the transaction began is there because of it."""
+"""Finds the oldest transaction that is holding back vacuum. It is to blame if a vacuum has run
+since it began, and has left many dead rows."""
 
 
 def migrate(
     connection: Connection, location: PostgresLocation, now: int, *, unfinished: bool = False
 ) -> tuple[Migration, ...]:
-    """Apply what is missing, all of it in one transaction; answers which. Where nothing is, the role
-    need not be allowed to change anything. An `unfinished` copy may be opened to end it. Raises
-    SchemaMismatch, and the driver's errors."""
+    """Applies the missing migrations in one transaction, and returns them.
+
+    If none is missing, the role needs no privilege to change the schema. `unfinished` accepts an
+    unfinished copy, so that it can be resumed. Raises SchemaMismatch, and the driver's errors.
+    """
     if not unfinished and UNFINISHED in tables(connection, location):
         raise unfinished_copy(location)
     usable = False
@@ -204,7 +210,7 @@ def migrate(
             raise failures.FenceBusy("an open transaction delays the schema's upgrade") from error
         except InsufficientPrivilege as error:
             if usable:
-                return ()  # only the functions differ, as those of another version may
+                return ()  # only the functions differ, and another version's are still usable
             raise SchemaMismatch(
                 f"the schema of {location} is not up to date, and this role may not change it: run"
                 f" `mqlite migrate` as its owner ({str(error).splitlines()[0]})"
@@ -214,7 +220,7 @@ def migrate(
 
 
 def _guarded(connection: Connection, location: PostgresLocation) -> bool:
-    """Whether the schema has had `_UPGRADE`."""
+    """Whether `_UPGRADE` has been applied."""
     [(found,)] = connection.execute(_SELECT_GUARD, (location.schema,)).fetchall()
     return bool(found)
 
@@ -231,7 +237,7 @@ def _apply(connection: Connection, location: PostgresLocation, now: int) -> tupl
         connection.execute(f'CREATE SCHEMA "{location.schema}"')
     connection.execute(f'SET LOCAL search_path TO "{location.schema}"')
     connection.execute(_BOOKS)
-    missing = _missing(connection, location)  # somebody else may have been quicker
+    missing = _missing(connection, location)  # another process may have migrated meanwhile
     if missing:  # running writers lock the tables in any order, and would deadlock with this
         connection.execute(f"SET LOCAL lock_timeout = {fence.EXCLUSIVE_WAIT_MS}; {fence.EXCLUSIVE}")
     for migration in missing:
@@ -247,13 +253,13 @@ def _apply(connection: Connection, location: PostgresLocation, now: int) -> tupl
 
 
 def tables(connection: Connection, location: PostgresLocation) -> list[str]:
-    """The names of our tables that are there."""
+    """Returns the names of mqlite's tables in the schema."""
     return [name for (name,) in connection.execute(_SELECT_TABLES, (location.schema,)).fetchall()]
 
 
 def vacuum(location: PostgresLocation, *, full: bool) -> None:
-    """What the server does by itself from time to time; `full` locks everybody out. Raises
-    InsufficientPrivilege, which the server only warns of."""
+    """Vacuums and analyzes the tables. `full` blocks all access to them. Raises
+    InsufficientPrivilege if the server skips a table, for which it only sends a warning."""
     refusals: list[str] = []
 
     def hear(notice: Diagnostic) -> None:
@@ -269,8 +275,8 @@ def vacuum(location: PostgresLocation, *, full: bool) -> None:
 
 
 def vacuum_warnings(connection: Connection, location: PostgresLocation) -> list[str]:
-    """Names the oldest open transaction if it keeps vacuum from removing many dead rows, which
-    every claim has to pass over. Without the role `pg_read_all_stats` only our own are seen."""
+    """Returns a warning if an old transaction keeps vacuum from removing many dead rows, which slow
+    every claim. Without `pg_read_all_stats`, only our own role's transactions are visible."""
     found = connection.execute(qualified(location.schema, _SELECT_OLDEST), (_MANY,)).fetchall()
     return [
         f"{who}{_opened(seconds)} keeps the server from removing {rows} rows of messages that are"

@@ -1,4 +1,5 @@
-"""Server settings that change the meaning of values. Each is adapted to, or refused by name."""
+"""Handles server settings that change the meaning of values, by adapting to them or refusing
+them."""
 
 from __future__ import annotations
 
@@ -16,12 +17,12 @@ from mqlite.stores.postgres import statements
 READ_COMMITTED: Final = """
     current_setting('transaction_isolation') IN ('read committed', 'read uncommitted')
 """.strip()
-"""Whether each statement gets a new snapshot. PostgreSQL treats the two levels alike."""
+"""SQL: whether each statement gets a new snapshot. PostgreSQL treats these two levels alike."""
 UNSUPPORTED: Final = """
     CASE WHEN NOT current_setting('array_nulls')::boolean THEN 'array_nulls = off'
          WHEN current_setting('extra_float_digits')::int < 0 THEN 'a negative extra_float_digits' END
 """
-"""A setting under which values would silently change, or NULL."""
+"""SQL: the description of a setting under which values would silently change, or NULL."""
 _JSON_PARAMETER: Final = re.compile(r"\$(\d+)::text::jsonb")
 
 
@@ -35,7 +36,7 @@ def check_supported(unsupported: str | None) -> None:
 
 
 def encodable(encoding: str, sql: Sql, parameters: Sequence[Any]) -> Sequence[Any]:
-    """The parameters of an engine statement for a database whose encoding is not UTF8."""
+    """Adapts the parameters of an engine statement for a database whose encoding is not UTF8."""
     if encoding == "SQL_ASCII":  # stores any bytes, but cannot resolve \u escapes in JSON
         places = _json_places(sql)
         return [

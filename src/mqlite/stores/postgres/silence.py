@@ -1,7 +1,8 @@
-"""Ends a call on a connection that has gone silent, as behind a proxy whose server has vanished.
+"""Fails a call on a connection that has stopped responding, such as one to a proxy whose server is
+gone.
 
-A timeout alone would cut off a long statement. So a call that has heard nothing for a while asks the
-server, on a new connection, whether it is still working on the statement.
+A plain timeout would also cut off long statements. So after a period without a response, the call
+opens a new connection, and checks whether the server is still running its statement.
 """
 
 from __future__ import annotations
@@ -19,10 +20,10 @@ from mqlite.engine.steps import Row
 T = TypeVar("T")
 
 SILENT_S = 10.0
-"""After so long without a response, a call asks the server. Half of it is the timeout for that."""
+"""The time without a response before the server is checked. The check's timeout is half of this."""
 _MOST_UNREACHABLE: Final = 2
 _MOST_UNANSWERED: Final = 60
-"""A server that is full or refuses the login cannot be asked, but is there."""
+"""A high limit, because a server that is full or refuses the login is still alive."""
 
 _WORKS: Final = """
     (state IS NULL OR state = 'disabled' OR (
@@ -34,7 +35,7 @@ _RECENTLY: Final = "clock_timestamp() - make_interval(secs => $1)"
 _SELECT_SESSION: Final = f"""
     SELECT {_WORKS} OR state_change > {_RECENTLY} FROM pg_stat_activity WHERE {_OURS} AND pid = $2
 """
-"""The response to a statement that has just ended may be on its way."""
+"""A session that has only just become idle counts as working: its response may be in transit."""
 _SELECT_ANY_SESSION: Final = f"""
     SELECT true FROM pg_stat_activity
      WHERE {_OURS} AND {_WORKS} AND coalesce(query_start < {_RECENTLY}, true) LIMIT 1
@@ -54,8 +55,10 @@ class _Finding(Enum):
 
 
 class WatchedConnection(psycopg.Connection[Row]):
-    """Raises OperationalError from a call that the server is not working on, and is closed then.
-    Without `connect_again` it is the one that asks, and has a plain timeout."""
+    """A connection that closes itself and raises OperationalError if the server has lost its call.
+
+    The connection that performs the check has no `connect_again`, and simply times out.
+    """
 
     connect_again: Callable[[WatchedConnection, float], WatchedConnection] | None = None
     went_silent = False
@@ -64,7 +67,8 @@ class WatchedConnection(psycopg.Connection[Row]):
         return super().wait(self._watched(gen), *args, **kwargs)
 
     def _watched(self, gen: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
-        """The driver resumes this several times a second, with what the socket is ready for."""
+        """Wraps psycopg's I/O generator. The driver resumes it several times a second with the
+        socket's readiness, which is empty if nothing has happened."""
         silence: _Silence | None = None
         try:
             awaited = next(gen)
@@ -82,7 +86,7 @@ class WatchedConnection(psycopg.Connection[Row]):
 
 
 class _Silence:
-    """One period without a response."""
+    """Tracks one period without a response."""
 
     def __init__(self, connection: WatchedConnection) -> None:
         self._connection = connection
@@ -92,7 +96,8 @@ class _Silence:
         self._verdict: _Finding | None = None
 
     def check(self) -> None:
-        """A verdict takes effect at the next call, so that a response that came meanwhile is read."""
+        """Checks the server when that is due. A negative verdict takes effect only at the next
+        call, so that a response that arrived during the check is still read."""
         if self._verdict is not None:
             self._give_up(self._verdict)
         if monotonic() < self._ask_at:

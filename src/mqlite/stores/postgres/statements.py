@@ -20,8 +20,11 @@ _ROW_LOCKS: Final[dict[LockMode, str]] = {
 
 
 def text(sql: Sql, *, single: bool = False) -> str:
-    """The statement with its row locks; the runner takes the other kinds. In the transaction of a
-    `single` operation the commit of a lease does not wait for the disk."""
+    """Returns the translated statement with its row locks; the runner takes the other locks.
+
+    `single` means that the transaction holds only one operation. If the statement takes a lease,
+    the commit then does not wait for the disk.
+    """
     # Stored functions embed these texts, and must not change with the indentation of the source.
     found = translation.statement(sql.postgres or sql.text).rstrip(" ")
     if sql.lines:
@@ -32,6 +35,6 @@ def text(sql: Sql, *, single: bool = False) -> str:
 
 
 def briefly(sql: str) -> str:
-    """The statement, which does not wait long for what others hold."""
+    """Adds a lock timeout of 50 ms to the statement."""
     brief = "(SELECT set_config('lock_timeout', '50', true)) = '50ms'"
     return sql.replace("WHERE", f"WHERE {brief} AND", 1)

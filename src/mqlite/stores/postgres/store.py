@@ -58,24 +58,29 @@ T = TypeVar("T")
 
 _SELECT_SIZE: Final = "SELECT pg_database_size(current_database())"
 _SETTLING: Final = 2
-"""Connections that only settlements use: work that is done must not wait behind sends."""
+"""Extra connections for settlements, so that finished work does not wait behind sends."""
 REPLAN_S: Final = 1.0
-"""A connection plans its statements anew after this much work. The server keeps a plan for a nearly
-empty table until the next ANALYZE, however it has grown. Counting work rather than time, the slowest
-plans go soonest, and an idle connection pays nothing."""
+"""A connection discards its query plans after this much time in operations.
+
+The server keeps a plan for a nearly empty table until the next ANALYZE, however much the table
+grows. Counting work instead of elapsed time drops the slowest plans first, and costs an idle
+connection nothing.
+"""
 _DUE_PASS_MS: Final = 300_000
-"""The period of a pass whose work falls due, which the poll of `Wakeups` finds within a second."""
+"""The period of a maintenance pass with deadlines. It is long, because `Wakeups` polls for due
+work."""
 _OTHER_PASS_MS: Final = 60_000
 _NO_WAIT_S: Final = 0.25
 """The lock timeout of an operation with `no_wait`: enough for one of our own transactions to end."""
 _COMMIT_WITHIN_S: Final = 10.0
-"""For so long after a joined transaction has recorded a follow-up, claims run follow-ups first."""
+"""How long claims run follow-ups first, after a joined transaction has recorded one."""
 _CALLER_S: Final = 1.0
-"""How long closing waits for a caller's own send: a signal handler may be closing in its midst."""
+"""How long `close` waits for a send on the main thread. A signal handler may be calling `close` in
+the middle of that send, which then cannot finish."""
 _MOST_OVERTAKEN: Final = 2
 _PATIENCE_S: Final = 0.05
-"""For so long an operation waits for what somebody holds before it joins those who wait longer, who
-have half of the connections."""
+"""How long an operation first waits for a lock. It then moves to the thread pool's queue for long
+waits, which may use only half of the connections."""
 
 
 class PostgresStore(RemoteStore):
@@ -111,7 +116,7 @@ class PostgresStore(RemoteStore):
         self._runners: dict[Connection, PostgresRunner] = {}
         self._floors = QueueFloors()
         self._caller = threading.Lock()
-        """Held by the one caller who runs an operation on its own thread."""
+        """Held by the one caller that is running an operation on its own thread."""
         self._caller_exposed = False
         self._follow_ups_until = float("-inf")
         self._line = Line(self._run, self.location.connections, _SETTLING)
@@ -143,12 +148,14 @@ class PostgresStore(RemoteStore):
         return connection
 
     def _borrow(self, work: Callable[[Connection], object]) -> None:
-        """For a notification or a poll, which must not wait behind callers' transactions."""
+        """Runs a notification or poll on a pooled connection, without waiting behind
+        transactions."""
         pool = self.pool_of_work
         (pool if pool.in_use < pool.size else self._pool_of_settling).run(work, 1)
 
     def start(self, *, broker: bool = False) -> None:
-        self._wakeups.polls = True  # a claim does not check that its queue's settings are current
+        # needed because a claim does not check that its queue's settings are current
+        self._wakeups.polls = True
         super().start()
 
     def leave_maintenance(self) -> None:
@@ -157,8 +164,9 @@ class PostgresStore(RemoteStore):
     def _run_in_turn(
         self, operation: Operation[T], deadline: float, abandoned: Callable[[T], object] | None
     ) -> T:
-        """An operation that finds the store idle saves two thread switches by running here. Where a
-        signal handler or gevent may interrupt it, only a send does: that leaves nothing to undo."""
+        """Runs the operation on the caller's thread if the store is idle, which saves two thread
+        switches. If a signal handler or gevent can interrupt that thread, only sends do this,
+        because an interrupted send leaves nothing to undo."""
         exposed = threading.current_thread() is threading.main_thread() or forks.patched()
         sends = operation.optimistic and operation.size
         if (sends or not (exposed or operation.merge)) and not self._line.busy:
@@ -174,8 +182,8 @@ class PostgresStore(RemoteStore):
         return super()._run_in_turn(operation, deadline, abandoned)
 
     def _run(self, operation: Operation[T], deadline: float, patient: bool) -> T:
-        """The operation in a transaction of its own, again where others were in the way. Raises
-        Contended where it has waited long for what they hold, and is not `patient`."""
+        """Runs the operation in its own transaction, retrying after conflicts. Unless `patient` is
+        set, it raises Contended after a short wait for a lock."""
 
         def run_on(connection: Connection) -> T:
             started = monotonic()
@@ -205,7 +213,8 @@ class PostgresStore(RemoteStore):
         locks, overtaken = NO_LOCKS, 0
         unlocked = operation.optimistic and operation.size > 0
         while True:
-            # Short changes of names would otherwise restart a long one indefinitely.
+            # After two restarts, lock the catalogue. Otherwise short changes of queues could
+            # restart a long one indefinitely.
             naming = overtaken >= _MOST_OVERTAKEN
             runner.begin(
                 operation, alone=alone, wait_s=wait_s, locks=locks, unlocked=unlocked, naming=naming
@@ -230,7 +239,7 @@ class PostgresStore(RemoteStore):
         return result if recheck is None else recheck(self.clock.now())
 
     def runner(self, connection: Connection) -> PostgresRunner:
-        """Who drives operations on this connection."""
+        """Returns the runner for this connection, creating it on first use."""
         found = self._runners.get(connection)
         if found is None:
             for other in self._runners.copy():
@@ -252,7 +261,7 @@ class PostgresStore(RemoteStore):
         return found
 
     def tell(self, effects: Sequence[Effect]) -> None:
-        """Tell what is committed, here and to the others."""
+        """Publishes committed effects in this process, and notifies the others."""
         if self._floors:
             self._floors.tell(effects)
         super().tell(effects)
@@ -332,6 +341,6 @@ class PostgresStore(RemoteStore):
             self._caller.release()
 
     def _release(self) -> None:
-        self._wakeups.stop()  # after the last commit, whose notification it still sends
+        self._wakeups.stop()  # after the last commit, so that its notification is still sent
         self.pool_of_work.close()
         self._pool_of_settling.close()

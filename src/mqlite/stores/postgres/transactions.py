@@ -28,7 +28,8 @@ T = TypeVar("T")
 
 
 class PostgresTransaction(BackendTransaction):
-    """Other writers continue, and wait only for the rows that it has locked."""
+    """A caller's transaction. Other writers continue, and wait only for the rows that it has
+    locked."""
 
     store: PostgresStore
 
@@ -107,8 +108,8 @@ class PostgresTransaction(BackendTransaction):
             self.store.tell(effects)
 
     def _follow_up(self) -> None:
-        """Run them now, so that the caller sees all results of its transaction. After an error a
-        maintenance pass runs them."""
+        """Runs the work that the transaction postponed until after its commit, so that the caller
+        sees all of its results. If this fails, a maintenance pass does the work."""
         with suppress(MqliteError):
             while self.store.run(follow_up_runner.run_due(waits=True)) >= follow_up_runner.CHUNK:
                 pass

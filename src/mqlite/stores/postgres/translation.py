@@ -1,7 +1,7 @@
-"""The engine's SQL, which is SQLite's, in the words of PostgreSQL.
+"""Translates the engine's SQL from SQLite's dialect to PostgreSQL's.
 
-Most of it means the same in both. What differs in form is changed here by rules; what others who
-work at the same time make different has a text of its own (`Sql.postgres`).
+Most of it is the same in both, and the rules here rewrite the differences in syntax. A statement
+that must differ because of concurrent writers has its own text (`Sql.postgres`).
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ _TYPES: Final = (
     (r"\bREAL\b", "double precision"),
     (r"\)\s*STRICT(, WITHOUT ROWID)?;", ");"),
 )
-# An entry of an index holds 2,700 bytes. A group_id may be longer: lines are found by a hash. So may a
-# message_id, which is found by its beginning.
+# An index entry holds at most 2,700 bytes, and two columns can be longer. So `line` (the FIFO
+# group) is indexed by its hash, and `message_id` by a prefix.
 _INDEXES: Final = (
     (r"\(message_id, queue_id\)", "(left(message_id, 100), queue_id)"),
     (r"\(queue_id, line, seq\)", "(queue_id, hashtextextended(line, 0), seq)"),
@@ -45,7 +45,7 @@ SCHEMA_RULES: Final[Sequence[Rewrite]] = (
 
 
 def schema(script: str) -> str:
-    """A migration's script."""
+    """Translates a migration script."""
     return _applied(SCHEMA_RULES, script)
 
 
@@ -72,18 +72,18 @@ _MESSAGE_OF_JOB: Final = (
     r"LEFT JOIN mqlite_messages AS m ON m\.seq = j\.seq(?! AND)",
     "LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true",
 )
-"""Neither leaves a join to the planner. Under an old snapshot the table has few live rows among many
-dead ones, and reading its whole index looks as cheap as one lookup."""
+"""This rule and `_LEASES` force lookups by key instead of a join. Under an old snapshot the table
+has few live rows among many dead ones, so the planner thinks a full index scan is just as cheap."""
 _WHOLE_CHARACTERS: Final = r"""CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(\1) > \2
     THEN regexp_replace(\g<0>, E'[\\\\xc0-\\\\xff][\\\\x80-\\\\xbf]*$', '') ELSE \g<0> END"""
-"""A SQL_ASCII database counts bytes, and would cut a character in two."""
+"""Trims a partial character after `substr`, because a SQL_ASCII database counts bytes."""
 _FORMS: Final = (
     (r"\bsubstr\((\w+\.(?:error|subject|dead_letter_description)), 1, (\d+)\)", _WHOLE_CHARACTERS),
     (r"json_extract\(\?, '\$\.\"' \|\| seq \|\| '\"'\)", "((SELECT ?::text::jsonb) ->> seq::text)"),
     (r"\bCAST\((\(\(SELECT .*? seq::text\)) AS BLOB\)", r"convert_to(\1, 'UTF8')"),
     _MESSAGE_OF_JOB,
     (_NUMBERS, r"\1 = ANY (ARRAY(SELECT jsonb_array_elements_text(?::text::jsonb)::bigint))"),
-    (  # these are UUIDs, and asked to be as long
+    (  # these ids are UUIDs, so the indexed prefix is the whole value
         r"\bmessage_id IN \(SELECT value FROM json_each\(\?\)\)",
         "left(message_id, 100) = ANY (ARRAY(SELECT jsonb_array_elements_text(?::text::jsonb)))",
     ),
@@ -102,7 +102,8 @@ _FORMS: Final = (
 
 
 def _state_without_index(match: re.Match[str]) -> str:
-    """Or the server may read all that are locked, dead or limited: few, when it last counted."""
+    """Hides the state from the planner in a lookup by key. With stale statistics it might otherwise
+    scan all rows in that state, believing that they are few."""
     return f"AND {match[1]} || '' = '" if _BY_KEY.search(match.string) else match[0]
 
 
@@ -114,17 +115,18 @@ STATEMENT_RULES: Final[Sequence[Rewrite]] = (
     (_SAME_LINE, r"(hashtextextended(\1, 0) = hashtextextended(\2, 0) AND \1 = \2)"),
     (_SAME_ID, r"(left(\1, 100) = left(\2, 100) AND \1 = \2)"),
 )
-"""In order. A test fails if one matches nothing, and `tests/plans/postgres.sql` has the results."""
+"""Applied in order. A test fails if a rule matches nothing; `tests/plans/postgres.sql` has the
+results."""
 
 
 @cache
 def statement(sql: str) -> str:
-    """A statement of the engine, its parameters numbered."""
+    """Translates a statement of the engine, and numbers its parameters."""
     return _applied(STATEMENT_RULES, sql)
 
 
 def numbered(sql: str) -> str:
-    """With `$1`, `$2` for each `?`; those that carry their numbers keep them."""
+    """Replaces each `?` with `$1`, `$2` and so on. A numbered `?N` keeps its number."""
     if "?1" in sql:
         return re.sub(r"\?(\d+)", r"$\1", sql)
     parts = sql.split("?")

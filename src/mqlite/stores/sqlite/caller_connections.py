@@ -46,12 +46,13 @@ class Caller:
         self.library = found.orm or "sqlite3"
         self.check = found.check
         self.file = Path()
-        """Its main database, once that has been checked."""
+        """The path of its main database, set once that has been checked."""
         self._wrapper = found.wrapper
 
     @property
     def commits_by_itself(self) -> bool:
-        """Whether it is in autocommit mode, so that a transaction begun now would never be ended."""
+        """Whether the connection is in autocommit mode, so that the caller would never end a
+        transaction that we begin."""
         if self.library == "Django":
             return bool(self._wrapper.get_autocommit())
         return (
@@ -75,8 +76,8 @@ def recognise(connection: Any) -> Caller:
 
 
 def _keep_savepoints(connection: Any) -> None:
-    """Without an explicit BEGIN the outermost `begin_nested` is SQLite's whole transaction,
-    which its RELEASE would commit before the caller does."""
+    """Keeps SQLAlchemy's savepoints from committing. Without an explicit BEGIN, the outermost
+    `begin_nested` is SQLite's whole transaction, and its RELEASE would commit too early."""
     from sqlalchemy import event
 
     if not event.contains(connection, "release_savepoint", _double):
@@ -84,21 +85,20 @@ def _keep_savepoints(connection: Any) -> None:
 
 
 def _double(connection: Any, name: str, context: Any) -> None:
-    # The RELEASE that follows ends this one, and leaves the first for the COMMIT.
+    # SQLAlchemy's RELEASE ends this duplicate, so the original stays open until the COMMIT.
     connection.exec_driver_sql(f'SAVEPOINT "{name}"')
 
 
 def check_async(connection: Any) -> None:
-    """Raises InvalidArgument where a connection whose methods are awaited is of no library that is
-    known here, naming what it is."""
+    """Raises InvalidArgument unless an async connection belongs to SQLAlchemy or aiosqlite."""
     alchemy = hasattr(connection, "get_bind") or hasattr(connection, "run_sync")
     if not alchemy and "aiosqlite" not in packages_of(connection):
         raise unsupported(connection, _SUPPORTED)
 
 
 async def recognise_async(connection: Any) -> tuple[Any, Caller]:
-    """The aiosqlite connection that is, or is inside of, one whose methods are awaited; and what
-    `recognise` says of it. Raises InvalidArgument."""
+    """Like `recognise`, for an async connection. Also returns the underlying aiosqlite
+    connection."""
     if "aiosqlite" in packages_of(connection):
         return connection, Caller(Unwrapped(unproxied(connection._conn)))
     if hasattr(connection, "get_bind"):
@@ -108,15 +108,16 @@ async def recognise_async(connection: Any) -> tuple[Any, Caller]:
 
 
 def post(driver: Any, work: Callable[[sqlite3.Connection], T]) -> asyncio.Future[T]:
-    """Have an aiosqlite connection's own thread do this, after all that was asked of it before. There is
-    no public way; SQLAlchemy takes the same."""
+    """Queues `work` on an aiosqlite connection's own thread, behind its earlier calls. aiosqlite
+    has no public API for this; SQLAlchemy uses the same private queue."""
     answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
     driver._tx.put_nowait((answer, partial(work, unproxied(driver._conn))))
     return answer
 
 
 def main_file(connection: sqlite3.Connection) -> Path:
-    """The file of the connection's main database. Raises InvalidArgument where it has none."""
+    """Returns the path of the connection's main database. Raises InvalidArgument if it is in
+    memory."""
     look = sqlite3.Cursor(connection).execute
     rows = with_text(connection, bytes, lambda: look(_DATABASES).fetchall())
     file = next((file for _, name, file in rows if name == b"main"), b"")
@@ -128,8 +129,7 @@ def main_file(connection: sqlite3.Connection) -> Path:
 def with_text(
     connection: sqlite3.Connection, factory: type[str] | type[bytes], work: Callable[[], T]
 ) -> T:
-    """What `work` answers, with text as `factory` makes it, whatever the caller's connection makes
-    of it."""
+    """Calls `work` with the connection's `text_factory` temporarily set to `factory`."""
     theirs = connection.text_factory
     try:
         connection.text_factory = factory
@@ -139,8 +139,10 @@ def with_text(
 
 
 def same_file(caller: Caller, path: Path) -> None:
-    """Raises InvalidArgument unless the connection's main database is the file at `path`, with
-    the same log: by another name of the file it would have one of its own."""
+    """Raises InvalidArgument unless the connection's main database is the file at `path`.
+
+    The write-ahead logs must match too, because each name of a file gets a log of its own.
+    """
     main = main_file(caller.connection)
     try:
         same = main.samefile(path) and Path(f"{main}-wal").samefile(f"{path}-wal")
@@ -156,8 +158,11 @@ def same_file(caller: Caller, path: Path) -> None:
 
 
 class Known:
-    """What is known of a connection of a caller's, or an engine: whether it was prepared. `lock` is
-    held by whoever works on it. `cursors` are its `BufferedCursor`s that may have unread rows."""
+    """Our state for an application's connection or engine.
+
+    `prepared` is whether it was configured. `lock` is held while an operation uses it. `cursors`
+    are its `BufferedCursor`s that may have unread rows.
+    """
 
     __slots__ = ("__weakref__", "cursors", "lock", "prepared")
 
@@ -175,12 +180,12 @@ _knowing: Final = threading.Lock()
 
 
 def remember(connection: sqlite3.Connection) -> Known:
-    """What is known of this connection."""
+    """Returns our state for this connection, creating it on first use."""
     with _knowing:
         known = _known.get(id(connection))
         if known is None:
-            # Connections cannot be referenced weakly and ids are used again; what is
-            # registered with one lives exactly as long as it is open.
+            # Connections do not support weak references, and their ids are reused. A registered SQL
+            # function lives exactly as long as the connection is open, so the state poses as one.
             known = Known()
             sqlite3.Connection.create_function(connection, "mqlite_known", 0, known)
             _known[id(connection)] = known
@@ -188,13 +193,13 @@ def remember(connection: sqlite3.Connection) -> Known:
 
 
 def remember_engine(engine: Any) -> None:
-    """It prepares its connections, though it may have none yet."""
+    """Records that an engine is configured, even if it has no connection yet."""
     with _knowing:
         engine.mqlite_known = _known[id(engine)] = Known()
         engine.mqlite_known.prepared = True
 
 
 def any_prepared() -> bool:
-    """Whether this process has a connection open that was prepared, or an engine."""
+    """Whether this process has a configured engine or an open, configured connection."""
     with _knowing:
         return any(known.prepared for known in _known.values())

@@ -38,7 +38,8 @@ def remove(database: Path, suffix: str) -> bool:
 
 
 def open_descriptor(path: Path, flags: int, mode: int = 0o600) -> int:
-    """`os.open`, never in the place of a closed standard stream, whose output the file would get."""
+    """Like `os.open`, but never returns the descriptor of a closed standard stream. Otherwise
+    output to that stream would be written into the file."""
     while (descriptor := os.open(os.devnull, os.O_RDONLY)) <= _STANDARD_ERROR:
         pass
     os.close(descriptor)
@@ -46,22 +47,23 @@ def open_descriptor(path: Path, flags: int, mode: int = 0o600) -> int:
 
 
 def copy_permissions(database: Path, file: Path | int) -> None:
-    """Give a file the mode, group and access list of the database, and under root its user, as far
-    as this process may."""
+    """Gives a file the database's mode, group and access list, as far as this process may. Under
+    root it also copies the owner."""
     if sys.platform == "win32":
         return
     with suppress(OSError):
         wanted = database.stat()
         found = os.fstat(file) if isinstance(file, int) else file.lstat()
         if found.st_nlink > 1 or stat.S_ISLNK(found.st_mode):
-            return  # it may be anybody's file
+            return  # a link may lead to an unrelated file
         mode = wanted.st_mode & 0o666
         user = wanted.st_uid if os.geteuid() == 0 else found.st_uid
         if (found.st_uid, found.st_gid) != (user, wanted.st_gid):
             try:
                 os.chown(file, user, wanted.st_gid, follow_symlinks=isinstance(file, int))
             except PermissionError:
-                mode &= 0o606 | (mode & 0o006) << 3  # another group gets what everybody has
+                # the group differs, so it gets only the rights of "others"
+                mode &= 0o606 | (mode & 0o006) << 3
                 os.chmod(file, mode)
                 return
         if stat.S_IMODE(found.st_mode) != mode:
@@ -83,7 +85,8 @@ class Companion:
                 raise
             self.descriptor = open_descriptor(self.path, os.O_RDWR | os.O_CREAT | _FLAGS)
         _open.add(self)
-        # Locks on Windows keep others from reading. Earlier versions lock the first byte of `.lock`.
+        # On Windows a locked byte cannot be read, so lock one far beyond the contents. `.lock`
+        # keeps the first byte, which earlier versions use.
         self._byte = 0 if suffix == ".lock" else 2**31
         if create:
             copy_permissions(database, self.descriptor)
@@ -95,12 +98,12 @@ class Companion:
         self.close()
 
     def read(self, size: int = -1) -> bytes:
-        """The first `size` bytes, or all."""
+        """Returns the first `size` bytes, or the whole file."""
         os.lseek(self.descriptor, 0, os.SEEK_SET)
         return os.read(self.descriptor, self.size if size < 0 else size)
 
     def write(self, data: bytes, offset: int = 0) -> None:
-        """Raises OSError, also on a full disk."""
+        """Writes all of `data`. Raises OSError, for example on a full disk."""
         os.lseek(self.descriptor, offset, os.SEEK_SET)
         while data:
             data = data[os.write(self.descriptor, data) :]
@@ -121,8 +124,10 @@ class Companion:
             return False
 
     def try_lock(self, *, shared: bool = False) -> bool:
-        """Take the lock, or change its kind, which is not atomic. After False no lock is held.
-        Raises OSError where the file system has no locks."""
+        """Takes the lock without waiting, or converts it, which is not atomic.
+
+        If this returns False, no lock is held. Raises OSError if the file system has no locks.
+        """
         if sys.platform == "win32":
             self.unlock()
             return _windows_call("LockFileEx", self, 1 if shared else 3)
@@ -164,7 +169,7 @@ if sys.platform == "win32":
         )
 
     def _windows_call(function: str, file: Companion, *flags: int) -> bool:
-        """Lock or unlock one byte. Flags: 1 fails at once, 2 is exclusive."""
+        """Locks or unlocks one byte. Flag 1 means non-blocking, and flag 2 exclusive."""
         where = _Overlapped(offset=(wintypes.DWORD * 2)(file._byte, 0))
         handle = wintypes.HANDLE(msvcrt.get_osfhandle(file.descriptor))
         call = getattr(ctypes.windll.kernel32, function)

@@ -1,4 +1,4 @@
-"""Connections to a location, set up alike and read back."""
+"""Opens and configures the store's own SQLite connections."""
 
 from __future__ import annotations
 
@@ -16,14 +16,13 @@ from mqlite.stores.sqlite.location import SqliteLocation
 T = TypeVar("T")
 
 SLICE_S: Final = 0.05
-"""How long SQLite itself waits for a lock; whoever waits longer tries again, and can give
-up in between."""
+"""SQLite's own busy timeout. A longer wait is a series of retries, which can stop in between."""
 LOG_LIMIT_BYTES: Final = 8 * 1024 * 1024
-"""What a write that resets the log leaves of its file. More than it mostly takes between two
-checkpoints: to cut a file and to extend it is work for the file system, for which writers wait."""
+"""The size to which SQLite truncates the write-ahead log on a reset. It exceeds the log's usual
+size, because writers would wait for the file system to shrink and extend the file."""
 
 KEPT_BYTES: Final = 64 * 1024 * 1024
-"""Free room in a file that is worth a word, where it is not given back to the disk."""
+"""The amount of free space in a file without auto-vacuum at which the status shows a warning."""
 
 LOG_RESET_WARNING: Final = (
     f"another connection writes to this file, and SQLite {sqlite3.sqlite_version} has "
@@ -50,7 +49,7 @@ _SHOWN: Final = (
 
 
 def open_writer(location: SqliteLocation, synchronous: str) -> sqlite3.Connection:
-    """A connection that may write. Raises Unavailable."""
+    """Opens the writer connection, creating the file if needed. Raises Unavailable."""
     if location.path is None:
         connection = _connect(":memory:", uri=False)
         _set(connection, foreign_keys="ON", temp_store="MEMORY")
@@ -83,25 +82,26 @@ def _prepare(connection: sqlite3.Connection, location: SqliteLocation, synchrono
         temp_store="MEMORY",
         wal_autocheckpoint=0,
         journal_size_limit=LOG_LIMIT_BYTES,
-        # Debian's SQLite overwrites what is deleted: to complete a message would write all of
-        # its body again, and on a full disk find no room. This does so where it costs nothing.
+        # Debian's SQLite overwrites deleted data. Completing a message would then write its whole
+        # body again, and fail on a full disk. FAST overwrites only where that costs no extra I/O.
         secure_delete="FAST",
     )
 
 
 def end_waiting(connection: sqlite3.Connection) -> None:
-    """From here on the writer waits by trying again itself: SQLite's own handler backs off."""
+    """Turns off SQLite's busy handler, which backs off too far. The writer then retries by
+    itself."""
     _set(connection, busy_timeout=0)
 
 
 def skip_checks(connection: sqlite3.Connection, skip: bool) -> None:
-    """Turns all CHECK constraints off or on. For `state IN (...)` SQLite builds a temporary table at
-    every write, an eighth of a send. The engine validates these columns itself."""
+    """Turns all CHECK constraints off or on. For `state IN (...)` SQLite builds a temporary table
+    at every write, which costs an eighth of a send. The engine validates these columns itself."""
     _set(connection, ignore_check_constraints=int(skip))
 
 
 def open_reader(location: SqliteLocation) -> sqlite3.Connection:
-    """A connection to an open file that cannot write."""
+    """Opens a read-only connection to a file that is already open."""
     connection = _connect(location.uri(mode="ro"))
     # A reader waits only while SQLite recovers the log after a writer was killed.
     _set(connection, busy_timeout=int(_OPEN_S * 1000), temp_store="MEMORY")
@@ -109,15 +109,15 @@ def open_reader(location: SqliteLocation) -> sqlite3.Connection:
 
 
 def open_second(location: SqliteLocation) -> sqlite3.Connection:
-    """A second writing connection to an open file, for checkpoints."""
+    """Opens a second writing connection, for checkpoints."""
     connection = _connect(location.uri(mode="rw"))
     _set(connection, busy_timeout=_SLICE_MS, wal_autocheckpoint=0, checkpoint_fullfsync=1)
     return connection
 
 
 def patiently(call: Callable[[], T], seconds: float | None = None) -> T:
-    """What `call` answers; another connection may hold it up for some seconds. For opening
-    only: it cannot be cancelled. Raises sqlite3.Error."""
+    """Retries `call` for some seconds while the database is busy. The wait cannot be canceled, so
+    requests do not use this. Raises sqlite3.Error."""
     until = monotonic() + (seconds or _OPEN_S)
     while True:
         try:
@@ -128,7 +128,7 @@ def patiently(call: Callable[[], T], seconds: float | None = None) -> T:
 
 
 def settings(connection: sqlite3.Connection) -> dict[str, str | int]:
-    """The settings in force, read back."""
+    """Returns the connection's current settings."""
     found = {}
     for name in _SHOWN:
         row = pragma(connection, name)
@@ -144,7 +144,7 @@ def has_log_reset_bug(version: tuple[int, int, int]) -> bool:
 
 
 def pragma(connection: sqlite3.Connection, name: str) -> Any:
-    """The value of a setting."""
+    """Returns the value of a pragma."""
     row = connection.execute(f"PRAGMA {name}").fetchone()
     return row[0] if row else None
 

@@ -1,4 +1,8 @@
-"""Detects the commits of other connections, and collects their effects."""
+"""Detects the commits of other connections, and collects the effects that they have stored.
+
+A transaction on an application's connection writes its effects, such as wake-ups, to the table
+`mqlite_effects`. A process that has the queue open then publishes them.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from mqlite.stores.sqlite.connection import LOG_RESET_WARNING, has_log_reset_bug
 from mqlite.stores.sqlite.name_cache import SELECT_VERSION, FileNames
 
 PREPARED: Final = "prepared "
-"""Stands before the effects of a transaction on a connection that leaves checkpoints to us."""
+"""Prefixes the stored effects if their connection leaves checkpoints to mqlite."""
 CHUNK: Final = 1000
 
 _PREPARED: Final = PREPARED.encode()
@@ -23,25 +27,25 @@ _VERSION: Final = "PRAGMA data_version"
 _SELECT: Final = Sql.no_lock(
     f"SELECT id, CAST(effects AS BLOB) FROM mqlite_effects ORDER BY id LIMIT {CHUNK}"
 )
-"""As bytes: text that is no UTF-8 could not be read."""
+"""Selects bytes, because the driver cannot return text that is not valid UTF-8."""
 _DELETE: Final = Sql.write("DELETE FROM mqlite_effects WHERE id <= ?")
 _RECENT_S: Final = 1.0
 
 
 class ForeignCommits:
     """Watches the writer connection's `data_version`, which changes when another connection has
-    committed. Used by the holder of the writer's turn."""
+    committed. Callers must hold the writer lock."""
 
     def __init__(
         self, connection: sqlite3.Connection, names: FileNames, logger: logging.Logger
     ) -> None:
         self.seen = 0
-        """How often a commit was noticed. The first look counts as one."""
+        """How many times a commit was detected. The first check counts as one."""
         self.doubted = 0
-        """The value of `seen` when the known deadlines were last put in doubt."""
+        """The value of `seen` when the cached deadlines were last invalidated."""
         self.endangered = False
-        """Whether a connection has committed that is not known to leave checkpoints to us,
-        on a SQLite where that matters."""
+        """Whether SQLite's WAL-reset bug is a risk: this version has it, and a connection that may
+        run its own checkpoints has committed."""
         self._execute = connection.cursor().execute
         self._names = names
         self._logger = logger
@@ -55,7 +59,7 @@ class ForeignCommits:
         return monotonic() < self._seen_at + _RECENT_S
 
     def refresh(self) -> bool:
-        """Look for commits, and empty the cache of names if it is stale; False if it was."""
+        """Checks for commits. If the name cache is stale, clears it and returns False."""
         [(version,)] = self._execute(_VERSION).fetchall()
         names = self._names
         if version == self._version and not names.doubtful:
@@ -69,8 +73,11 @@ class ForeignCommits:
         return current
 
     def collect(self, *, suspicious: bool) -> Operation[int]:
-        """Take over a chunk of the effects that callers' transactions have stored; answers how many
-        rows that were. `suspicious`: a commit was seen that no other mqlite process can have made."""
+        """Returns an operation that takes over a chunk of stored effects, and returns its row
+        count.
+
+        `suspicious` means that a commit was seen that no other mqlite process can have made.
+        """
 
         def steps() -> Steps[int]:
             rows = yield Statement(_SELECT)

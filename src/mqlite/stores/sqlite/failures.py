@@ -1,4 +1,4 @@
-"""SQLite's error codes as the errors a caller understands."""
+"""Translates SQLite's error codes into mqlite's errors."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _REASONS: Final = {
         "disk_full",
         "the disk is full, or the database has reached its size limit",
     ),
-    # What SQLite makes of a quota, and of a limit of the size of files.
+    # SQLite reports an exceeded quota or file size limit with this code.
     sqlite3.SQLITE_IOERR_WRITE: (
         "disk_full",
         "a write failed: a disk quota or size limit was reached, or the disk is failing",
@@ -40,33 +40,32 @@ _HELP: Final = {
 
 
 class FileLost(sqlite3.OperationalError):
-    """What SQLite answers where it notices that the file was moved; with a write-ahead log it
-    never looks."""
+    """The database file was moved or deleted. SQLite has this error code, but never checks for the
+    condition in WAL mode, so we raise it ourselves."""
 
     sqlite_errorcode = sqlite3.SQLITE_READONLY_DBMOVED
     sqlite_errorname = "SQLITE_READONLY_DBMOVED"
 
 
 def _code(error: sqlite3.Error) -> int:
-    """The extended result code where it means something of its own, else the primary one,
-    which it carries in its low byte."""
+    """Returns the extended result code if `_REASONS` lists it, otherwise the primary code."""
     code: int = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
     return code if code in _REASONS else code & 0xFF
 
 
 def is_busy(error: sqlite3.Error) -> bool:
-    """Whether trying again later is all that is needed."""
+    """Whether the error is a lock conflict, so that a later retry may succeed."""
     return _code(error) in _BUSY
 
 
 def is_full(error: sqlite3.Error) -> bool:
-    """Whether there was no room to write."""
+    """Whether the error means that the disk is full."""
     return _REASONS.get(_code(error), ("",))[0] == "disk_full"
 
 
 def unavailable(error: BaseException, file: str = "the database file") -> Unavailable | None:
-    """`Unavailable` where `error` says that the database could not take the operation and
-    nothing was written, else None. `file` is what it is called."""
+    """Returns an `Unavailable` if `error` is a database failure that wrote nothing, otherwise None.
+    `file` names the database in the message."""
     if not isinstance(error, sqlite3.Error) or (code := _code(error)) not in _REASONS:
         return None
     reason, text = _REASONS[code]
@@ -78,7 +77,7 @@ def unavailable(error: BaseException, file: str = "the database file") -> Unavai
 
 
 def refuse(error: sqlite3.Error, file: str = "the database file") -> None:
-    """Raises Unavailable where `error` says that the database could not take the operation;
-    otherwise the caller raises the error itself, which must not become its own cause."""
+    """Raises Unavailable if `error` is a database failure. Otherwise it returns and the caller
+    re-raises, so that the error does not become its own cause."""
     if (translated := unavailable(error, file)) is not None:
         raise translated from error

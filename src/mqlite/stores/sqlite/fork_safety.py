@@ -1,9 +1,11 @@
 """Keeps open databases safe across a fork.
 
-SQLite remembers which locks its process has on a file. A forked child inherits that belief, but not the
-locks: what it opens there later would write without them, and others could reset the log under it. So
-nobody uses our connections while the process is forked, and the child closes its copies, with which
-SQLite forgets the file. Where a transaction is open meanwhile, the child can never use the file.
+SQLite records which locks its process holds on a file. A forked child inherits that record, but not
+the locks. Its new connections would then write without locks, and other processes could reset the
+write-ahead log under them.
+
+So our connections are paused during a fork, and the child closes its copies, which clears SQLite's
+record. If a transaction is open at the fork, the child can never use the file.
 """
 
 from __future__ import annotations
@@ -33,11 +35,12 @@ _opening: Final[set[threading.Event]] = set()
 _all: Final[WeakSet[ForkGuard]] = WeakSet()
 _unusable: Final[set[Path]] = set()
 _left: Final[list[ForkGuard]] = []
-"""Kept for ever: what SQLite does when it closes them is not for a child to do."""
+"""Connections that were in use at the fork. They are never freed, because closing them would roll
+back the parent's transaction."""
 
 
 class ForkGuard:
-    """Connections that this process has to a file, each of which is used under one of the locks."""
+    """This process's connections to one file, and the locks under which they are used."""
 
     def __init__(
         self,
@@ -46,7 +49,8 @@ class ForkGuard:
         locks: Sequence[threading.Lock],
         sleeping: Callable[[], bool],
     ) -> None:
-        """`sleeping` says that the holder of the last lock only waits for another process."""
+        """`sleeping` returns whether the holder of the last lock is only waiting for another
+        process."""
         self._sleeping = sleeping
         self.file = file
         self.connections = connections
@@ -55,12 +59,12 @@ class ForkGuard:
         _all.add(self)
 
     def forget(self) -> None:
-        """They are closed."""
+        """Unregisters the guard, because its connections are being closed."""
         _all.discard(self)
 
     @property
     def quiet(self) -> bool:
-        """In a child: whether nobody was using them at the fork."""
+        """In a forked child: whether the connections were idle at the fork."""
         locks = self._locks[:-1] if self._sleeping() else self._locks
         return all(lock in self._taken or not lock.locked() for lock in locks)
 
@@ -68,7 +72,8 @@ class ForkGuard:
         until = monotonic() + _WAIT_S
         for lock in self._locks:
             if not taken(lock, max(until - monotonic(), 0)):
-                # A fork follows without another thread running, unless a later hook lets one.
+                # Wait briefly for the holder to sleep or finish. No other thread runs between this
+                # and the fork, unless a later hook releases the GIL.
                 while not self._sleeping() and lock.locked() and monotonic() < until + _ATTEMPT_S:
                     time.sleep(0)
                 return
@@ -80,7 +85,7 @@ class ForkGuard:
 
 
 def check_usable(file: Path | None) -> None:
-    """Raises WrongProcess where this process can never open the file."""
+    """Raises WrongProcess if a fork during a transaction has made the file unusable here."""
     if file in _unusable:
         raise WrongProcess(
             f"this process was forked while a transaction was open on {file}, and cannot use the "
@@ -90,7 +95,7 @@ def check_usable(file: Path | None) -> None:
 
 @contextmanager
 def no_fork() -> Iterator[None]:
-    """A fork in another thread waits for the end of the block, in which connections have no guard."""
+    """Delays forks in other threads during the block, whose connections have no `ForkGuard`."""
     done = threading.Event()
     with _forking:
         _opening.add(done)
@@ -113,7 +118,7 @@ def _before() -> None:
 def _in_parent() -> None:
     for guard in list(_all):
         guard.go_on()
-    with suppress(RuntimeError):  # the wait for it was interrupted
+    with suppress(RuntimeError):  # `_before` was interrupted before it got the lock
         _forking.release()
 
 
@@ -131,8 +136,8 @@ def _in_child() -> None:
 
 
 def _close_inherited(guard: ForkGuard) -> None:
-    """The parent may be gone by now. SQLite must not take these for the last connections, and delete
-    a write-ahead log of which they know nothing."""
+    """Closes the child's copies of the connections. The parent may have exited, so SQLite must not
+    treat them as the last ones and delete a write-ahead log that has changed since."""
     with ExitStack() as marks:
         mark_in_use(guard.file, marks)
         for connection in guard.connections:

@@ -1,8 +1,8 @@
-"""A lock on a file itself, by whatever name it was opened.
+"""Locks a file itself, whichever name it was opened by.
 
-Locks beside a path do not meet where one file has two: a hard link, or a file that is mounted
-by itself. Linux and macOS have locks that belong to an open file, and meet in every name, mount and
-container. Ours lies beyond the bytes that SQLite locks, and does not mix with its own.
+A lock file next to the database is not enough if the database has two paths, through a hard link or
+a bind mount. Linux and macOS have open file description locks, which conflict across all names,
+mounts and containers. Our lock is on bytes beyond SQLite's, so the two do not interfere.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ with suppress(ImportError):  # on Windows
     import fcntl
 
 Identity = tuple[int, int]
-"""The device of a file, and its number there."""
+"""A file's device and inode numbers."""
 
 _OPEN_FILES: Final = "/dev/fd" if sys.platform == "darwin" else "/proc/self/fd"
 _LINUX_FLOCK: Final = struct.Struct("hhqqi0q")
@@ -34,29 +34,31 @@ _DARWIN_FLOCK: Final = struct.Struct("qqihh")
 _DARWIN_COMMANDS: Final = {"F_OFD_SETLK": 90, "F_OFD_GETLK": 92}
 """From `sys/fcntl.h`; Python's `fcntl` lacks them if it was built with an older SDK."""
 _BYTE: Final = 0x40000000 + 512
-"""The first after those that SQLite locks."""
+"""The first byte after those that SQLite locks."""
 _NAMES: Final = _BYTE + 1
-"""From here on there is a byte for each name by which the file may be open."""
+"""The start of a range with one byte for each name under which the file may be open."""
 _IN_USE: Final = {"": 0x40000000 + 2, "-shm": 128}
-"""Bytes of a database and of its log's index that SQLite has locked while it uses them."""
+"""The bytes that SQLite locks in a database and its `-shm` file while it uses them."""
 
 _guard = threading.Lock()
 _used: Final[set[int]] = set()
 _kept: Final[set[int]] = set()
-"""The descriptors that carry a lock, and those that wait to be used again or closed. To close
-any descriptor of a file drops every lock that this process has on it by `fcntl`, also those of
-SQLite for a connection of the application. So one is closed only when the process has no other
-of the same file."""
+"""`_used` has the descriptors that hold a lock, and `_kept` those that wait to be reused or closed.
+
+Closing any descriptor of a file drops all of the process's POSIX locks on it, including SQLite's
+locks for the application's connections. So a descriptor is closed only when the process has no
+other one for that file.
+"""
 
 
 def identity(file: Path | int) -> Identity:
-    """Of the file at a path, or of an open one. Raises OSError."""
+    """Returns the identity of a path or descriptor. Raises OSError."""
     found = os.stat(file)
     return found.st_dev, found.st_ino
 
 
 def same(one: Path, other: Path) -> bool:
-    """Whether both paths lead to one file that is there."""
+    """Whether both paths lead to the same existing file."""
     try:
         return identity(one) == identity(other)
     except OSError as error:
@@ -65,14 +67,15 @@ def same(one: Path, other: Path) -> bool:
 
 
 class InodeLock:
-    """Held from the beginning. The system releases it when the process ends."""
+    """A lock on one byte, acquired on construction. The system releases it when the process
+    ends."""
 
     _byte: int
     _descriptor: int
 
     def __init__(self, path: Path, byte: int = _BYTE, kind: str = "F_WRLCK") -> None:
-        """Lock the file at `path`. Raises BlockingIOError
-        where somebody has it, NotImplementedError where there is no such lock, and OSError."""
+        """Locks the file at `path`. Raises BlockingIOError if it is already locked,
+        NotImplementedError if the system has no such locks, and OSError."""
         if sys.platform not in ("linux", "darwin"):
             raise NotImplementedError
         self._byte = byte
@@ -86,7 +89,7 @@ class InodeLock:
             raise
 
     def read(self, size: int, offset: int) -> bytes:
-        """What the file holds there. Nobody else may open it to look: see `_kept`."""
+        """Reads from the file. Opening and closing it separately would drop locks: see `_kept`."""
         if sys.platform == "win32":
             raise NotImplementedError
         return os.pread(self._descriptor, size, offset)
@@ -110,8 +113,10 @@ class InodeLock:
 
 
 def lock_by_name(database: Path, *, shared: bool) -> InodeLock:
-    """Lock a database, `shared` with those who opened it by the same name. Raises as `InodeLock`."""
-    if sys.platform == "darwin":  # unverified there, and a false conflict would refuse every open
+    """Locks a database. Only processes that opened it by the same name can share the lock. Raises
+    the same errors as `InodeLock`."""
+    # untested on macOS, where a false conflict would refuse every open
+    if sys.platform == "darwin":
         raise NotImplementedError
     name = _NAMES + 1 + crc32(repr((identity(database.parent), database.name)).encode())
     lock = InodeLock(database, _BYTE, "F_RDLCK" if shared else "F_WRLCK")
@@ -134,7 +139,7 @@ def mark_in_use(database: Path, undo: ExitStack) -> InodeLock | None:
     locks, which must happen before the last connection closes. Returns the lock on the `-shm` file
     if this process holds it.
     """
-    if sys.platform == "win32":  # its locks belong to a handle
+    if sys.platform == "win32":  # Windows locks belong to a handle, and are not lost
         return None
     locks = {database.with_name(database.name + suffix): byte for suffix, byte in _IN_USE.items()}
     with suppress(OSError):
@@ -153,7 +158,8 @@ def _lock(descriptor: int, kind: str, start: int, length: int = 1) -> None:
 
 
 def _is_locked(descriptor: int, start: int, length: int) -> bool:
-    """Whether any of these bytes is locked through another open file; a `length` of 0 has no end."""
+    """Whether another open file has locked any of these bytes. A `length` of 0 means "to the
+    end"."""
     return _control(descriptor, "F_OFD_GETLK", "F_WRLCK", start, length)
 
 
@@ -195,7 +201,7 @@ def _close_kept() -> None:
             if int(name) not in _kept:
                 with suppress(OSError):  # closed meanwhile
                     others.add(identity(int(name)))
-    except OSError:  # without /proc nobody knows
+    except OSError:  # without /proc, it is not known whether closing is safe
         return
     for descriptor in [each for each in _kept if identity(each) not in others]:
         _kept.remove(descriptor)
@@ -203,8 +209,8 @@ def _close_kept() -> None:
 
 
 def _leave_to_parent() -> None:
-    """In a forked child: the locks are on the open files, which it shares with its parent, and
-    would outlive their owner in it. It has no locks of SQLite's yet that could drop."""
+    """Closes the inherited descriptors in a forked child, which would otherwise keep the parent's
+    locks alive after its exit. This is safe, because the child has no SQLite locks yet."""
     global _guard
     _guard = threading.Lock()
     for descriptor in _used | _kept:

@@ -1,4 +1,4 @@
-"""What a user gives for a database, and which file it means."""
+"""Resolves a user's database name, which may be a path or a URI, to a SQLite file."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from mqlite.errors import InvalidArgument
 from mqlite.runtime.text_input import QUOTES, is_placeholder, unwrapped
 from mqlite.stores.urls import base_directory, relative_to
 
-# Two characters at least: one is a drive letter.
+# At least two characters, because a single one is a drive letter.
 _SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):")
 _DRIVE: Final = re.compile(r"/[A-Za-z]:")
 _MEMORY: Final = (":memory:", "file::memory:", "sqlite://", "sqlite:///:memory:")
@@ -26,14 +26,15 @@ _ACCEPTED: Final = (
     "use a path, 'file:./mq.db', ':memory:', 'postgresql://HOST/DATABASE' or 'libsql://HOST'"
 )
 _SERVER: Final = re.compile(r"://|\b(dbname|password)=")
-"""In the address of a server that is not written as we take it. It may hold a password."""
+"""Matches a server address in an unsupported form. Errors must not quote it: it may hold a
+password."""
 _CHANGES_MEANING: Final[tuple[str, ...]] = ("immutable", "vfs", "nolock")
 
 
 @dataclass(frozen=True)
 class SqliteLocation:
-    """A database: a file by its canonical path (absolute, symlinks resolved), or, with no
-    path, memory that nobody else sees. `shown` is the path as the user gave it."""
+    """A SQLite database. `path` is absolute with symlinks resolved, or None for a private database
+    in memory. `shown` is the path as the user gave it."""
 
     path: Path | None
     shown: str = ":memory:"
@@ -43,25 +44,25 @@ class SqliteLocation:
 
     @property
     def backend(self) -> str:
-        """The kind of database, in the words of the contract."""
+        """The backend's name, as the status response reports it."""
         return "memory" if self.path is None else "local file"
 
     def uri(self, **options: str | int) -> str:
-        """The file as SQLite takes it with `uri=True`."""
+        """Returns the URI for `sqlite3.connect(..., uri=True)`."""
         assert self.path is not None
         query = "&".join(f"{name}={value}" for name, value in options.items())
-        # Not `as_uri`: it makes a host of a Windows share, which SQLite rejects, and on newer Pythons
-        # it imports all of `urllib.request`.
+        # `Path.as_uri` turns a Windows share into a host, which SQLite rejects. On newer Pythons it
+        # also imports all of `urllib.request`.
         return f"file:{quote(os.fsencode(self.path), safe='')}?{query}"
 
 
 def log_of(path: Path) -> Path:
-    """Where SQLite keeps the write-ahead log of a database that it opened by this path."""
+    """Returns the path of a database's write-ahead log."""
     return path.with_name(path.name + "-wal")
 
 
 def bytes_on_disk(path: Path) -> int:
-    """The size of a database file with its log and the log's index."""
+    """Returns the total size of a database file, its write-ahead log and the log's index."""
     total = 0
     for suffix in ("", "-wal", "-shm"):
         with suppress(FileNotFoundError):
@@ -70,11 +71,12 @@ def bytes_on_disk(path: Path) -> int:
 
 
 def parse_location(database: str | os.PathLike[str]) -> SqliteLocation:
-    """The database meant by a path, `file:` URI, SQLAlchemy URL or `:memory:`. Raises
-    InvalidArgument for everything else; a URL is never taken for a file name.
+    """Parses a path, `file:` URI, SQLAlchemy URL or `:memory:`. Raises InvalidArgument for anything
+    else; a URL is never mistaken for a file name.
 
     Whitespace and quotes around the name are dropped and `~` is expanded, unless a file already has
-    exactly that name."""
+    exactly that name.
+    """
     if not isinstance(database, str | os.PathLike):
         raise InvalidArgument(
             f"the database must be text or a path, got {type(database).__name__}: {_ACCEPTED}"
@@ -99,11 +101,12 @@ def parse_location(database: str | os.PathLike[str]) -> SqliteLocation:
 
 
 def anchored(database: str | os.PathLike[str], directory: str) -> str | os.PathLike[str]:
-    """The absolute path of a file that was named while `directory` was current; a database in memory
-    is returned unchanged. Raises InvalidArgument.
+    """Resolves a database name relative to `directory`, and returns the absolute path. A database
+    in memory is returned unchanged. Raises InvalidArgument.
 
     Version 0.2.0 resolved the name at its first use. So if the file exists only relative to the
-    current directory, it may hold waiting jobs, and is used."""
+    current directory, it may hold waiting jobs, and is used.
+    """
     with relative_to(directory):
         meant = parse_location(database).path
     if meant is None:
@@ -117,7 +120,8 @@ def anchored(database: str | os.PathLike[str], directory: str) -> str | os.PathL
 
 
 def _parse(text: str, is_text: bool, file: Callable[[str], SqliteLocation]) -> SqliteLocation:
-    """`is_text`: it was not given as a path object, so it may be a URL."""
+    """Parses one spelling of the name. `is_text` is false for a path object, which is never a
+    URL."""
     if not text or "\0" in text:
         raise InvalidArgument(f"{text!r} names no database: {_ACCEPTED}")
     if is_text:

@@ -1,7 +1,7 @@
 """Holds POSIX locks in a helper process, on systems without open file description locks.
 
-A process loses its POSIX locks on a file when it closes any descriptor of that file. Those of the
-helper last until it is released, or until this process dies.
+A process loses its POSIX locks on a file when it closes any descriptor of that file. The helper's
+locks last until `release` is called or this process dies.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ from typing import Final
 
 from mqlite.runtime import forks
 
-# It forks so that it is not a child of the application, which may wait for all of those. It ignores
-# the signals that a service manager sends to every process, since the application is still draining.
+# The helper forks so that it is not a child of the application, which may wait for all its
+# children. It ignores the signals that a service manager sends to every process, because the
+# application still needs the locks while it shuts down.
 _PROGRAM: Final = """
 import _signal, fcntl, os, sys
 if os.fork():
@@ -63,10 +64,11 @@ class LockKeeper:
             raise OSError("the helper process could not lock the database")
 
     def release(self) -> None:
-        """Return once the locks are gone."""
+        """Stops the helper, and waits until its locks are released."""
         if self in _running:
             with suppress(OSError):
-                self._input.write(b"!")  # no end of file arrives while a fork has the pipe
+                # closing is not enough: a forked child may hold the pipe open
+                self._input.write(b"!")
                 self._output.read(1)
             self._close()
 

@@ -8,14 +8,15 @@ from typing import Final
 _SLOW_S: Final = 0.002
 _SLOW_IN_A_ROW: Final = 3
 _REST: Final = 200
-"""After a stall, event loops stay off the database for this many times its length."""
+"""After a stall, event loops avoid the database for this multiple of the stall's duration."""
 
 
 class Stalls:
-    """Whether event loops had better leave the database to other threads. What they run
-    themselves can take long for reasons that nobody can see beforehand: pages that come from a
-    slow disk, a thread that keeps the interpreter busy. One slow operation tells little, the
-    system may have had other things to do; several in a row do."""
+    """Decides whether event loops should leave database work to other threads.
+
+    An operation can be slow for unpredictable reasons, such as a slow disk or a thread that holds
+    the GIL. One slow operation may be chance, so only several in a row count.
+    """
 
     def __init__(self) -> None:
         self._slow = 0
@@ -26,7 +27,7 @@ class Stalls:
         return self._slow >= _SLOW_IN_A_ROW and monotonic() < self._until
 
     def took(self, seconds: float) -> None:
-        """An event loop was held up for so long."""
+        """Records that an operation blocked an event loop for `seconds`."""
         if seconds < _SLOW_S:
             self._slow = 0
         else:

@@ -10,7 +10,7 @@ from mqlite.stores.name_cache import NameCache
 from mqlite.stores.sqlite.processes.board import CATALOG, Board
 
 CATALOG_VERSION: Final = "coalesce((SELECT value FROM mqlite_meta WHERE key = 'catalog'), '')"
-"""SQL: a random text that every transaction replaces which changes a queue or a topic."""
+"""SQL for the catalog's version: a random text that changes whenever a queue or topic changes."""
 SELECT_VERSION: Final = f"SELECT {CATALOG_VERSION}"
 SET_VERSION: Final = Sql.write("""
     INSERT INTO mqlite_meta (key, value) VALUES ('catalog', ?)
@@ -19,15 +19,16 @@ SET_VERSION: Final = Sql.write("""
 
 
 class FileNames(NameCache):
-    """Every write checks `catalog` against the database. Callers that ask outside a transaction rely
-    on the board's hint."""
+    """The name cache of a SQLite file. Every write checks `catalog` against the database. Lookups
+    outside a transaction rely on a version hint in shared memory (the `Board`)."""
 
     def __init__(self, board: Board) -> None:
         super().__init__()
         self.catalog: str | None = None
-        """The version that the cache was read under; None if that is not known."""
+        """The catalog version that the cached entries belong to, or None if that is unknown."""
         self.stocked: set[int] = set()
-        """Queues for which this process has made messages ready since its last claim there."""
+        """The queues in which this process has made messages ready since it last claimed from
+        them."""
         self._board = board
         self._hint = 0
         self.known = self._known
@@ -40,11 +41,11 @@ class FileNames(NameCache):
         return self.catalog is None or self._board.numbers[CATALOG] != self._hint
 
     def doubt(self) -> None:
-        """To be called before the version is read for `confirm`."""
+        """Records the current hint. Call it before reading the version for `confirm`."""
         self._hint = self._board.numbers[CATALOG]
 
     def confirm(self, catalog: str) -> bool:
-        """Take the database's version; False if that has emptied the cache."""
+        """Adopts the database's version. If that differs, clears the cache and returns False."""
         if catalog == self.catalog:
             return True
         self.clear()
@@ -52,7 +53,7 @@ class FileNames(NameCache):
         return False
 
     def announce(self) -> None:
-        """A change is committed."""
+        """Updates the hint for other processes, after a change was committed."""
         self._board.numbers[CATALOG] = int(self.catalog or "1", 16)
 
     def clear(self) -> None:

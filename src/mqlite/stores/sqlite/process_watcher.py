@@ -1,4 +1,8 @@
-"""Watches the other processes of a file: their commits, wake-ups and deaths."""
+"""Watches the other processes of a file: their commits, wake-ups and deaths.
+
+A send inside an application's own transaction (an *outbox* send) can only announce that a commit is
+coming. The watcher then polls more often, until it sees that commit.
+"""
 
 from __future__ import annotations
 
@@ -26,23 +30,23 @@ from mqlite.stores.waiters import Waiters
 SOON_S: Final = 0.0005
 NEAR_S: Final = 0.005
 FAR_S: Final = 0.05
-"""Between two looks while no outbox has announced a commit."""
+"""The normal pause between polls, while no commit has been announced."""
 _RESTING: Final = 8
-"""That pause is so many times longer once no more than a heartbeat has been written for `_QUIET_S`."""
+"""The pause grows by this factor once only heartbeats have been written for `_QUIET_S`."""
 _QUIET_S: Final = 1.0
 EXPECTED_S: Final = 1.0
-"""For so long after its announcement an outbox's commit is looked for more often."""
+"""How long polls stay frequent after a commit was announced."""
 _AWAITED_S: Final = 30.0
-"""An announced commit keeps the thread from resting for so long. A rollback is not announced."""
+"""How long an announced commit prevents slow polling. A limit is needed, since it may roll back."""
 FALLBACK_S: Final = 1.0
-"""So often everybody who waits looks for itself, if others have committed: a wake-up may be lost."""
+"""How often waiters are woken after other processes' commits, in case a wake-up was lost."""
 _HOLDERS_S: Final = 0.2
 _TURN_S: Final = 0.5
-"""For the writer's turn. While somebody keeps it the files may go."""
+"""The timeout for the writer lock. It is short, so that the files are still checked regularly."""
 
 
 class Watch:
-    """`check_files` tells whether the database is in its place."""
+    """Polls for other processes' work. `check_files` returns whether the database is in place."""
 
     def __init__(
         self,
@@ -75,8 +79,8 @@ class Watch:
         self._thread: threading.Thread | None = None
 
     def look(self, wait_s: float = WAIT_S, *, thorough: bool = True) -> None:
-        """Catch up with the other processes. Unless `thorough`, what is costly is done only now and
-        then. Raises Unavailable."""
+        """Catches up with the other processes. Unless `thorough` is set, the expensive checks run
+        only at intervals. Raises Unavailable."""
         if not self._check_files():
             return
         now = monotonic()
@@ -96,8 +100,9 @@ class Watch:
                 self.recover(mark, deadline)
 
     def recover(self, mark: str, deadline: float) -> None:
-        """Reclaim the leases of an ended process, or without a `mark` of all processes. On a full
-        disk they are left to expire, because the queue must open for anything to be deleted."""
+        """Reclaims the leases of the dead process with this `mark`, or of all processes if it is
+        empty. On a full disk they are left to expire, so that the queue can still be opened and
+        drained."""
         try:
             while self._run(lease_expiry.recover(mark), deadline) >= lease_expiry.CHUNK:
                 pass
@@ -111,7 +116,8 @@ class Watch:
         while (rows := self._committer.run_alone(collect, deadline)) >= foreign_commits.CHUNK:
             pass
         if rows:
-            self._expected_at = monotonic()  # more may follow, from a program that cannot say so
+            # more may follow, from a program that cannot announce them
+            self._expected_at = monotonic()
             self._awaited_until = float("-inf")
 
     def _run(self, operation: Operation[int], deadline: float) -> int:
@@ -131,10 +137,10 @@ class Watch:
         if channel >= Signal.FIRST:
             self._waiters.wake_all(channel)
         else:
-            self._waiters.look(channel)  # who finds more messages wakes the next
+            self._waiters.look(channel)  # a receiver that finds more messages wakes the next
 
     def start(self) -> None:
-        """Listen for wake-ups and look again and again, in a thread of its own."""
+        """Starts the thread that listens for wake-ups and polls."""
         self._membership.listen()
         self._waiters.on_wait = self._listener.arm
         for channel in self._waiters.queues():
@@ -167,7 +173,7 @@ class Watch:
                 self._logger.exception("could not check for other processes' commits")
 
     def _rest_if_quiet(self, now: float) -> None:
-        """While this thread rests, an operation checks the files itself."""
+        """Slows the polling while the file is quiet. Operations then check the files themselves."""
         before, self._written = self._written, self._committer.written
         if self._written - before > self._resting or not self._listener.hears:
             self._written_at = now
@@ -181,7 +187,8 @@ class Watch:
             return
         for channel in self._waiters.queues():
             if wakeups.bucket_of(channel) in rung:
-                # Several receiving processes are all woken, and should read before they take the lock.
+                # The only waiting process can claim directly. If several are woken, each should
+                # read before it takes the write lock.
                 if channel < Signal.FIRST and self._listener.waits_alone(channel):
                     self._committer.expect_messages(channel)
                 self._wake(channel)
@@ -193,8 +200,8 @@ class Watch:
             self._awaited_until = self._expected_at + _AWAITED_S
 
     def _pause(self) -> float:
-        """An eighth of the time since an outbox announced a commit: its receiver then waits little
-        longer than the transaction took."""
+        """Returns the pause between polls. After an announcement it is an eighth of the time since
+        then, so that the added latency stays small compared with the transaction's duration."""
         since = monotonic() - self._expected_at
         if since < EXPECTED_S:
             return max(SOON_S, min(since / 8, NEAR_S))

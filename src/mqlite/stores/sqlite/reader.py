@@ -1,4 +1,4 @@
-"""Runs operations that only read, beside the writer."""
+"""Runs read-only operations on their own connection, concurrently with the writer."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ T = TypeVar("T")
 MAX_PENDING: Final = 1_024
 _AT_ONCE_S: Final = 0.001
 SNAPSHOT_S: Final = 1.0
-"""A snapshot keeps the log from being reset; no reader holds one for longer."""
+"""How long a reader keeps one snapshot. A snapshot prevents a reset of the write-ahead log."""
 
 
 class _PagedRunner(SqliteRunner):
-    """Reads on in a new snapshot when the present one has become old."""
+    """Starts a new snapshot between statements when the current one is older than `SNAPSHOT_S`."""
 
     def __init__(self, cursor: sqlite3.Cursor, clock: Clock) -> None:
         super().__init__(cursor, clock, NoNames())
@@ -49,7 +49,7 @@ class _PagedRunner(SqliteRunner):
 
 
 class Reader:
-    """One read-only connection, one operation at a time."""
+    """Runs one operation at a time on a read-only connection."""
 
     def __init__(
         self,
@@ -63,19 +63,19 @@ class Reader:
         self._runner = _PagedRunner(connection.cursor(), clock)
         self._runner.postponed = postponed
         self.lock = threading.Lock()
-        """Held by whoever reads."""
+        """Held while the connection is in use."""
         self._finished = False
         self._stalls = Stalls()
         self._executor = LastingExecutor(1, thread_name_prefix="mqlite-reader")
         self._room = threading.BoundedSemaphore(MAX_PENDING)
 
     def run(self, operation: Operation[T], deadline: float) -> T:
-        """The operation's result. Raises what it raises, and Unavailable where its turn
-        does not come before `deadline` (monotonic)."""
+        """Returns the operation's result. Raises its errors, or Unavailable if the connection is
+        not free before `deadline` (monotonic)."""
         return self.look(lambda _: self._read(operation), deadline)
 
     async def run_async(self, operation: Operation[T], deadline: float) -> T:
-        """`run` for a task, on the reader's own thread."""
+        """Like `run`, for a task. The operation runs on the reader's own thread."""
         if not self._room.acquire(blocking=False):
             raise _overloaded()
         try:
@@ -87,8 +87,8 @@ class Reader:
         return await asyncio.wrap_future(reading)
 
     async def seek(self, operation: Operation[T], deadline: float) -> T:
-        """`run_async` for what takes less time than a change of threads: on the loop's own where nobody
-        else reads."""
+        """Like `run_async`, for a read that is cheaper than a thread switch. It runs directly on
+        the event loop if the connection is free."""
         if not (self.busy or self._stalls.expected):
             began = monotonic()
             with suppress(Unavailable):
@@ -98,7 +98,7 @@ class Reader:
         return await self.run_async(operation, deadline)
 
     def look(self, question: Callable[[sqlite3.Connection], T], deadline: float) -> T:
-        """What `question` answers of the connection. Raises Unavailable."""
+        """Calls `question` with the connection, and returns its result. Raises Unavailable."""
         left = deadline - monotonic()
         if left <= 0 or not taken(self.lock, left):
             raise _overloaded()
@@ -114,7 +114,7 @@ class Reader:
             self.lock.release()
 
     def between(self, work: Callable[[], T], patience_s: float) -> T:
-        """What `work` answers, done while nobody reads; or beside who reads for longer than that."""
+        """Calls `work` between two reads. If a read outlasts `patience_s`, calls it anyway."""
         held = taken(self.lock, patience_s)
         try:
             return work()
@@ -124,11 +124,11 @@ class Reader:
 
     @property
     def busy(self) -> bool:
-        """Whether somebody reads."""
+        """Whether the connection is in use."""
         return self.lock.locked()
 
     def finish(self) -> None:
-        """Wait for what was admitted; nothing reads from here on."""
+        """Waits for the accepted reads, and refuses further ones."""
         self._executor.shutdown()
         with self.lock:
             self._finished = True
@@ -138,7 +138,7 @@ class Reader:
             self._runner.begin()
             return self._runner.run(operation)
         finally:
-            # In one call, which no other interrupts: a snapshot would keep the log from being reset.
+            # One C call, which an interrupt cannot skip. A leftover snapshot would pin the log.
             self.connection.rollback()
 
 

@@ -27,9 +27,12 @@ from mqlite.stores.name_cache import Names
 from mqlite.stores.sqlite.name_cache import SET_VERSION, FileNames
 
 MAX_ROWS: Final = STATEMENT_ROWS
-"""Rows in one INSERT. Each statement gives up the interpreter's lock, and beside a busy
-thread waits for it; one for 32 rows also costs a third less than 32. Sends gathered over
-HTTP are at most 64: one statement, no savepoint (3 % of the broker's rate)."""
+"""The most rows in one INSERT.
+
+Each statement releases the GIL, and must wait for it again if another thread is busy. One INSERT of
+32 rows is also a third cheaper than 32 single ones. A batch of HTTP sends has at most 64 rows, so
+it needs one statement and no savepoint, which would cost 3% of the broker's throughput.
+"""
 _NUMBERS_ARE_NAMES: Final = (3, 12) <= sys.version_info < (3, 12, 4)
 """These Pythons, Ubuntu 24.04's among them, take `?1` for a named parameter and warn when its value
 comes in a sequence (CPython gh-117995)."""
@@ -47,11 +50,12 @@ class SqliteRunner(Driver):
         effects: list[Effect] | None = None,
     ) -> None:
         self.before_write: Callable[[], None] | None = None
-        """Called once, before the first write that may not be the operation's only one."""
+        """Called once before the operation's first write, for example to open a savepoint. It is
+        skipped if that write is a single, final statement, which is atomic by itself."""
         self.wrote_only_once = False
-        """Whether the operation has written without that call."""
+        """Whether the operation has written without calling `before_write`."""
         self.execute = cursor.execute
-        """On its one cursor. An interrupted statement there is over with the next."""
+        """Executes SQL on the runner's only cursor, which also resets an interrupted statement."""
         self._execute: Callable[[str, Sequence[Any]], sqlite3.Cursor] = (
             partial(_execute_by_name, cursor) if _NUMBERS_ARE_NAMES else cursor.execute
         )
@@ -114,7 +118,7 @@ class SqliteRunner(Driver):
             rows = step.rows[at : at + MAX_ROWS]
             sql = _insert_sql(step.into.text, step.values, len(rows))
             self._execute(sql, [*chain.from_iterable(rows)])
-            # One statement takes the next keys in a row: nobody else writes.
+            # The keys are consecutive, because no other connection can write during the statement.
             last = self._cursor.lastrowid or 0
             keys.extend(range(last - len(rows) + 1, last + 1))
         return keys
@@ -127,7 +131,7 @@ def _execute_by_name(cursor: sqlite3.Cursor, sql: str, params: Sequence[Any]) ->
 
 
 def _is_one_write(step: Statement | Many | Insert) -> bool:
-    """Whether a failure leaves nothing of it behind."""
+    """Whether the step is a single SQL statement, so that a failure leaves nothing behind."""
     return isinstance(step, Statement) or len(step.rows) <= (
         MAX_ROWS if isinstance(step, Insert) else 1
     )

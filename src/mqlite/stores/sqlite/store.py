@@ -1,4 +1,4 @@
-"""The store an embedded queue stands on: a SQLite file, or memory."""
+"""The store on a SQLite file or in memory."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ from mqlite.stores.transactions.lifecycle import HeldAsyncTransaction
 T = TypeVar("T")
 
 _CATCH_UP_S: Final = 0.05
-"""How often a process without threads looks for others' work, and how long it waits for the lock."""
+"""How often a process without threads checks for other processes' work, and its lock timeout."""
 _CHECKPOINT: Final = "checkpoint"
 _CHECKPOINT_EVERY_MS: Final = 1_000
 _TRANSACTIONS_EVERY_MS: Final = 1_000
@@ -84,10 +84,9 @@ class SqliteStore(Store):
     ) -> None:
         """Open a path, `file:` URI or `:memory:` and bring its schema up to date.
 
-        No thread runs before `start`, and with a `clock` none in the background: see `maintain`.
-        Without `share` no other process can have the file open. At most `max_pending`
-        operations, weighing `max_pending_bytes`, wait for the writer. Raises
-        InvalidArgument, DatabaseLocked, SchemaMismatch, and Unavailable.
+        No thread runs before `start`. With a `clock`, maintenance runs only in `maintain`. Without
+        `share`, no other process can open the file. The `max_pending` arguments limit the writer's
+        backlog. Raises InvalidArgument, DatabaseLocked, SchemaMismatch, and Unavailable.
         """
         super().__init__(parse_location(database), clock, SystemClock(), logger)
         synchronous = parse_synchronous(synchronous)
@@ -173,13 +172,13 @@ class SqliteStore(Store):
         self._committer.on_retry = self._meter.retried
         self._backlog = backlog
         self._writer = Writer(self._committer, backlog, self._logger, quick=quick)
-        undo.callback(backlog.close)  # which ends the writer's thread
+        undo.callback(backlog.close)  # this also ends the writer thread
         self._transactions = Transactions(
             self, self._committer, self._connection, self._writer, self._meter, self._logger
         )
 
     def _open_file(self, undo: ExitStack, path: Path) -> None:
-        for suffix in ("-wal", "-shm"):  # SQLite gives them the group only under root
+        for suffix in ("-wal", "-shm"):  # SQLite copies the database's group only under root
             copy_permissions(path, companion_of(path, suffix))
         self._membership.enter()
         connections.skip_checks(self._connection, True)
@@ -227,7 +226,7 @@ class SqliteStore(Store):
         if operation.reads:
             with Measured(self._meter, operation):
                 return (self._reader or self._writer).run(operation, deadline)
-        started = perf_counter()  # `Measured` would be a twentieth of a send
+        started = perf_counter()  # `Measured` would add 5% to a send
         try:
             result = self._writer.run(operation, deadline, abandoned)
         except BaseException as error:
@@ -352,7 +351,7 @@ class SqliteStore(Store):
         self._maintenance.run_due(self._run_for_caller)
 
     def _run_for_caller(self, operation: Operation[T]) -> T:
-        """Maintenance before a request. It does not wait for a busy file, which is no failure."""
+        """Runs maintenance before a request. If the file is busy, the pass is canceled."""
         operation.optimistic = True
         try:
             return self._writer.run(operation, monotonic() + _CATCH_UP_S)
@@ -366,7 +365,7 @@ class SqliteStore(Store):
         super().maintain()
 
     def look(self) -> None:
-        """Notice now what other connections have committed. Raises Unavailable."""
+        """Checks immediately for other connections' commits. Raises Unavailable."""
         self.admit()
         self._watch.look()
 
@@ -402,8 +401,8 @@ class SqliteStore(Store):
             refuse(error)
 
     def vacuum(self, *, full: bool = False) -> None:
-        """Give free pages back to the disk; `full` rewrites the whole file, which nobody
-        can write meanwhile. Nothing in memory. Raises Unavailable."""
+        """Returns free pages to the disk. `full` rewrites the whole file, and blocks all writers.
+        Does nothing for a database in memory. Raises Unavailable."""
         self.admit()
         if self._house is None:
             return
@@ -442,7 +441,7 @@ class SqliteStore(Store):
         return super()._maintained_by((*passes, *own))
 
     def _run_admitted(self, operation: Operation[T]) -> T:
-        """Takes the write lock only if the operation finds work."""
+        """Runs a maintenance operation, taking the write lock only if it finds work."""
         operation.optimistic = True
         with Measured(self._meter, operation):
             return self._writer.run(operation, monotonic() + WAIT_S)

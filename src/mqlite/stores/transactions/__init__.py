@@ -1,1 +1,1 @@
-"""What all backends share for the transactions that callers hold open."""
+"""The code that all backends share for transactions that callers hold open."""

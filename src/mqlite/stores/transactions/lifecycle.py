@@ -26,7 +26,7 @@ ENDED: Final = "this transaction has been committed or rolled back"
 
 _held: ContextVar[tuple[HeldTransaction, ...]] = ContextVar("mqlite_transactions", default=())
 held_here: Final = _held.get
-"""The transactions of the calling context, on any store; some may have ended."""
+"""Returns the calling context's transactions, on any store. Some may have ended."""
 
 
 def refuse_inside(store: object) -> None:
@@ -48,13 +48,13 @@ def check_process(process: int) -> None:
 
 
 class HeldTransaction(ABC):
-    """An open transaction. After its end everything but `rollback` and `give_back` raises
+    """An open transaction. Once it has ended, all methods except `rollback` and `give_back` raise
     TransactionClosed."""
 
     store: object
     give_back: Callable[[], None]
-    """Releases its lock or connection, whatever has happened. On the main thread it must be a single
-    C call, so that no signal handler can prevent it as the first call of a `finally`."""
+    """Releases the transaction's lock or connection unconditionally. On the main thread it must be
+    a single C call, so that no signal handler can prevent it as the first call of a `finally`."""
 
     @property
     @abstractmethod
@@ -67,7 +67,8 @@ class HeldTransaction(ABC):
 
     @abstractmethod
     def run(self, operation: Operation[T]) -> T:
-        """Run an operation in a savepoint, so that it fails alone. Raises its errors, and Unavailable."""
+        """Run an operation in a savepoint, so that its failure undoes nothing else. Raises the
+        operation's errors, and Unavailable."""
 
     @abstractmethod
     def execute(self, sql: str, parameters: Parameters = ()) -> Any:
@@ -80,7 +81,7 @@ class HeldTransaction(ABC):
 
     @abstractmethod
     def commit(self) -> None:
-        """Commit, then publish the effects. Raises Unavailable after a rollback."""
+        """Commit, then publish the effects. On failure, rolls back and raises Unavailable."""
 
     @abstractmethod
     def rollback(self) -> None:
@@ -88,7 +89,8 @@ class HeldTransaction(ABC):
 
 
 class BackendTransaction(HeldTransaction):
-    """The order of checks, commit, rollback, metrics and effects. Backends supply the steps."""
+    """Fixes the order of checks, commit, rollback, metrics and effects. Backends implement the
+    steps."""
 
     def __init__(self, store: object, meter: StorageMeter) -> None:
         self.store = store
@@ -138,7 +140,8 @@ class BackendTransaction(HeldTransaction):
         """Ask the database to stop the running statement, if it can. Any thread may call this."""
 
     def _ended_by(self) -> str | None:
-        """What has ended the transaction in the database, if anything. Called before each use."""
+        """Returns what has ended the transaction in the database, if anything. Called before each
+        use."""
         return None
 
     def _commit_failed(self, error: BaseException) -> None:
@@ -173,8 +176,8 @@ class HeldAsyncTransaction:
 
     @classmethod
     async def begun(cls, executor: Executor, begin: Callable[[], HeldTransaction]) -> Self:
-        """The transaction that `begin` opens, on the executor's thread. Canceled, it is
-        rolled back as soon as it is open."""
+        """Calls `begin` on the executor's thread. If the task is canceled, the transaction is
+        rolled back as soon as it has opened."""
         opening = executor.submit(begin)
         try:
             return cls(await asyncio.shield(asyncio.wrap_future(opening)), executor)
@@ -190,7 +193,7 @@ class HeldAsyncTransaction:
         return await asyncio.shield(asyncio.wrap_future(running))
 
     async def commit(self) -> None:
-        """See `HeldTransaction.commit`. Canceled, it may still commit."""
+        """See `HeldTransaction.commit`. It may commit even if the task is canceled."""
         await self.call(self.transaction.commit)
 
     async def rollback(self) -> None:

@@ -53,21 +53,22 @@ def unwrap(connection: Any, wait: Callable[[Any], Any] = lambda result: result) 
 
 
 def driver_of(connection: Any) -> Any:
-    """The driver's connection inside a sync SQLAlchemy `Connection`."""
+    """Returns the driver's connection inside a sync SQLAlchemy `Connection`."""
     pooled = connection.connection.dbapi_connection
     return unproxied(getattr(pooled, "driver_connection", pooled))
 
 
 def unproxied(connection: Any) -> Any:
-    """The object inside any proxies, such as those of OpenTelemetry and Datadog. A proxy passes
-    `isinstance`, but the C code of `sqlite3` refuses it, and its statements would be traced."""
+    """Returns the object inside any proxies, such as those of OpenTelemetry and Datadog. A proxy
+    passes `isinstance`, but the C code of `sqlite3` refuses it, and its statements would be
+    traced."""
     while connection.__class__ is not type(connection) and hasattr(connection, "__wrapped__"):
         connection = connection.__wrapped__
     return connection
 
 
 def packages_of(connection: object) -> set[str]:
-    """The top-level packages of the connection's class and its base classes."""
+    """Returns the top-level packages of the connection's class and its base classes."""
     return {kind.__module__.partition(".")[0] for kind in type(unproxied(connection)).__mro__}
 
 
@@ -76,7 +77,8 @@ def is_async(connection: object) -> bool:
     kind = type(unproxied(connection))
     return (
         hasattr(kind, "__aenter__")
-        or kind.__module__.startswith("sqlalchemy.ext.asyncio")  # `async_scoped_session` has none
+        # `async_scoped_session` has no `__aenter__`
+        or kind.__module__.startswith("sqlalchemy.ext.asyncio")
         or "asyncpg" in packages_of(connection)
     )
 

@@ -1,4 +1,7 @@
-"""Checks the caller's own SQL in an open transaction, and makes effects follow its savepoints."""
+"""Checks the caller's own SQL in an open transaction, and makes effects follow its savepoints.
+
+Effects are the wake-ups and events that an operation publishes after the commit.
+"""
 
 from __future__ import annotations
 
@@ -32,16 +35,16 @@ _Told = Due | Ready | Gone | HeldBack | Signal | Event | Unrouted
 
 
 class Savepoints:
-    """Keeps what operations have to tell in the database, from the first savepoint on: so a
-    rollback to one takes it along."""
+    """Stores effects in the database once the caller uses savepoints, so that a rollback to a
+    savepoint discards them too."""
 
     def __init__(self) -> None:
         self.seen = False
         self._rows: set[int] = set()
 
     def see(self, sql: str) -> None:
-        """The caller is about to run this statement. Raises InvalidArgument for one that would end the
-        transaction: what the sends in it have to tell would be lost."""
+        """Inspects a statement before the caller runs it. Raises InvalidArgument if it would end
+        the transaction, because the effects of earlier sends would be lost."""
         words = sql.upper().replace(";", " ").split(maxsplit=3)
         ends = words[:1] in (["BEGIN"], ["COMMIT"], ["END"])
         if ends or (words[:1] == ["ROLLBACK"] and "TO" not in words):
@@ -49,7 +52,8 @@ class Savepoints:
         self.seen = self.seen or "savepoint" in sql.lower()
 
     def guard(self, operation: Operation[T]) -> Operation[T]:
-        """The operation; once there are savepoints, writing down what it has to tell."""
+        """Returns the operation, wrapped to store its effects if the caller has used a
+        savepoint."""
         if not self.seen:
             return operation
         return Operation(operation.name, lambda: self._writing(operation.start()), operation.size)
@@ -64,7 +68,7 @@ class Savepoints:
                 if isinstance(step, _Told):
                     told.append(step)
                 else:
-                    # It is not the last any more.
+                    # Unwrap `Last`, because the INSERT of the effects comes after it.
                     answer = yield (step.step if isinstance(step, Last) else step)
         except StopIteration as stop:
             result: T = stop.value
@@ -74,8 +78,11 @@ class Savepoints:
         return result
 
     def tell(self) -> Operation[None]:
-        """Before the commit: tell what is still true. An id may have been used again after
-        a rollback; what stands there now is what counts."""
+        """Returns an operation that reads the surviving effects back before the commit.
+
+        A rollback may have let another row reuse an id. That is harmless: the current row is the
+        valid one.
+        """
         return Operation("tell", self._telling)
 
     def _telling(self) -> Steps[None]:

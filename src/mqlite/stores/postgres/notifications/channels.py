@@ -1,8 +1,8 @@
-"""Which notification channel carries which word, so that a process hears only what it may wait for.
+"""Assigns wake-ups to NOTIFY channels, so that a process receives only those that it may wait for.
 
-A word is the id of a queue, which asks one of its receivers to claim; or a negative number, which wakes
-all who wait on that queue or `Signal`. Every listener has the schema's common channel. Version 0.2 and
-`mqlite_send` use only that one.
+A payload is a comma-separated list of *words*. A queue's id wakes one of its receivers. A negated
+id wakes all waiters of that queue or `Signal`. Every listener subscribes to the schema's common
+channel, which is the only one that version 0.2 and `mqlite_send` use.
 """
 
 from __future__ import annotations
@@ -16,16 +16,18 @@ from typing import Final
 from mqlite.engine.steps import Signal
 
 FOLLOW_UP: Final = "0"
-"""No queue's id: the word for a commit that has left follow-ups."""
+"""The word for a commit that has left follow-up work. No queue has this id."""
 MAY_NOTIFY: Final = "current_setting('mqlite.notify', true) IS DISTINCT FROM 'off'"
-"""A caller turns it off in a transaction that it will prepare: PostgreSQL refuses that after NOTIFY."""
+"""A caller turns this setting off for two-phase commit, since PREPARE TRANSACTION fails after
+NOTIFY."""
 NOTIFY: Final = (
     f"SELECT pg_notify(key, value) FROM json_each_text($1::text::json) WHERE {MAY_NOTIFY}"
 )
 
 _QUEUE_CHANNELS: Final = 256
 _MOST_WORDS: Final = 500
-"""In one notification, whose payload is limited to 8,000 bytes. The next poll finds the rest."""
+"""The limit for one notification, whose payload holds 8,000 bytes. The next poll covers the
+rest."""
 
 
 def common_channel(schema: str) -> str:
@@ -33,14 +35,15 @@ def common_channel(schema: str) -> str:
 
 
 def channel_for(common: str, id_: int) -> str:
-    """The channel of a queue or a `Signal`."""
+    """Returns the channel of a queue or a `Signal`."""
     if not id_ or id_ >= Signal.FIRST_RARE:
         return common
     return f"{common}_signals" if id_ >= Signal.FIRST else f"{common}_{id_ % _QUEUE_CHANNELS}"
 
 
 def notifications(common: str, words: Iterable[str], *channels: str) -> tuple[str]:
-    """The parameters of `NOTIFY` for these words, and for an empty notification on each of `channels`."""
+    """Returns the parameters of `NOTIFY` for these words. Each of `channels` is notified even if it
+    has no words."""
     by_channel: dict[str, list[str]] = defaultdict(list, {channel: [] for channel in channels})
     for word in sorted(words, key=len):
         by_channel[channel_for(common, abs(int(word)))].append(word)

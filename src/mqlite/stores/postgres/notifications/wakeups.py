@@ -1,6 +1,7 @@
-"""Wakes receivers in other processes: by notifications, and by a poll, since nothing may depend on those.
+"""Wakes receivers in other processes by notifications, and polls in case one is lost.
 
-The same poll finds when timed work is due. So an idle process makes one statement a second.
+The same poll finds out when timed work is due, so an idle process runs one statement a second.
+`channels.py` describes the *words* that a notification carries.
 """
 
 from __future__ import annotations
@@ -37,11 +38,11 @@ from mqlite.stores.waiters import Waiters
 
 _SHORTEST_PAUSE_S: Final = 0.002
 _LONGEST_PAUSE_S: Final = 0.02
-"""After a notification, which is a commit that the server passes to every listener. The pause doubles
-while more follow, so a lone message is announced at once and a stream of them rarely."""
+"""The pause after sending a notification, which costs a commit and reaches every listener. It
+doubles under load, so a single message is announced immediately and a stream of them in batches."""
 _POLL_S: Final = 1.0
 _POLL_DEAF_S: Final = 0.1
-"""Between two polls of the awaited queues, where notifications do not arrive."""
+"""The poll interval for queues with waiters, if notifications do not arrive."""
 _PROBE_S: Final = 1.0
 _AGAIN_S: Final = 1.0
 _CONNECT_S: Final = 10.0
@@ -49,7 +50,7 @@ _CONNECT_S: Final = 10.0
 _STAY_CONNECTED: Final = """
     SELECT set_config(name, '0', false) FROM pg_settings WHERE name = 'idle_session_timeout'
 """
-"""A listener is idle by nature. The setting exists from PostgreSQL 14 on."""
+"""Keeps the server from closing the idle listener. The setting exists since PostgreSQL 14."""
 POLL_QUEUES: Final = """
     SELECT ARRAY(SELECT awaited FROM unnest($1::bigint[]) AS awaited WHERE EXISTS (
                 SELECT 1 FROM mqlite_messages WHERE queue_id = awaited AND state = 'active' AND head = 1)),
@@ -68,11 +69,13 @@ def has_follow_ups(effects: Sequence[Effect]) -> bool:
 
 
 class Wakeups:
-    """One thread notifies, on a connection that it gets from `borrow`. Another polls on such a connection,
-    until a caller first waits; from then on it listens and polls on a connection of its own.
+    """Sends and receives wake-ups, with one thread for each direction.
 
-    A pooler that gives each transaction another session accepts LISTEN, but passes no notifications. So
-    behind a pooler the listener first sends itself one.
+    The sending thread uses pooled connections from `borrow`. The receiving thread polls on those
+    too, until a caller first waits. From then on it listens and polls on its own connection.
+
+    A pooler that gives each transaction a different session accepts LISTEN, but delivers no
+    notifications. So behind a pooler, the listener first tests this by notifying itself.
     """
 
     def __init__(
@@ -89,7 +92,7 @@ class Wakeups:
         self.polls = True
         """Whether to poll while no caller has waited."""
         self.failing: set[str] = set()
-        """Which of the two threads cannot reach the server."""
+        """The threads that currently cannot reach the server."""
         self._connect = connect
         self._borrow = borrow
         self._clock = clock
@@ -126,7 +129,7 @@ class Wakeups:
                 thread.join(_POLL_S)
 
     def tell(self, effects: Sequence[Effect]) -> None:
-        """Notify other processes of those of these committed effects that wake all waiters."""
+        """Notifies other processes of the committed effects that must wake all waiters."""
         for effect in effects:
             if isinstance(effect, HeldBack | Gone):
                 self._say(str(-effect.queue_id))
@@ -146,8 +149,8 @@ class Wakeups:
             self._awaited.set()
 
     def _speak(self) -> None:
-        """Send what has gathered, and what is left at the end: the process may exit right after
-        its last send."""
+        """Sends the pending wake-ups in batches. It sends once more after `stop`, because the
+        process may exit right after its last send."""
         pause, failures = _SHORTEST_PAUSE_S, 0
         while True:
             self._something.clear()
@@ -180,7 +183,7 @@ class Wakeups:
             raise
 
     def _pause_after(self, error: Exception, thread: str) -> bool:
-        """Returns whether to try again."""
+        """Logs the first failure and pauses. Returns whether to retry."""
         if not self.failing:
             cause = str(error).partition("\n")[0]
             self._logger.warning("no connection for wake-ups; retrying: %s", cause)
@@ -201,7 +204,8 @@ class Wakeups:
                     self.failing.discard("listener")
                     self._listen(connection)
             except psycopg.Error as error:
-                if not self._listened:  # else an idle timeout may have ended it, which is routine
+                # a working listener may have hit an idle timeout, which is routine
+                if not self._listened:
                     self._pause_after(error, "listener")
 
     def _listen(self, connection: Connection) -> None:
@@ -226,13 +230,15 @@ class Wakeups:
                 self._stopped.wait(_POLL_DEAF_S)
 
     def _probe(self, connection: Connection) -> bool:
-        """Whether a notification arrives. It is sent on a new connection: a pooled one may be dead."""
+        """Whether a test notification arrives. It uses a new connection, as a pooled one may be
+        dead."""
         with self._connect(_CONNECT_S) as sender:
             sender.execute(NOTIFY, notifications(self._common, (), self._own))
         return self._hear_until(connection, monotonic() + _PROBE_S)
 
     def _hear_until(self, connection: Connection, until: float) -> bool:
-        """Wake the waiters that notifications name. Returns True at one from this process to itself."""
+        """Wakes the waiters that incoming notifications name. Returns True as soon as this process
+        has notified itself, or False at the deadline."""
         while (left := until - monotonic()) > 0 and not self._stopped.is_set():
             heard = [*connection.notifies(timeout=left, stop_after=1)]
             words = {word for each in heard for word in each.payload.split(",")}
@@ -248,7 +254,7 @@ class Wakeups:
         return False
 
     def _go_deaf(self, connection: Connection) -> None:
-        connection.execute("UNLISTEN *")  # or the next client of the session would hear it all
+        connection.execute("UNLISTEN *")  # or the session's next client would get the notifications
         if not self._deaf and not self._stopped.is_set():
             self._logger.warning(
                 "the database's notifications do not arrive, as through a pooler in transaction "
@@ -256,9 +262,11 @@ class Wakeups:
             )
 
     def _poll(self, connection: Connection) -> None:
-        """Make up for lost notifications: wake a receiver of each queue that has a message. Once a second,
-        also wake all who wait for a `Signal` or on a deleted queue, and read the catalog's version and
-        the due times."""
+        """Makes up for lost notifications by waking a receiver of each queue that has a message.
+
+        Once a second it also wakes all waiters of signals and deleted queues, and reads the
+        catalog's version and the due times.
+        """
         waiting = self._waiters.queues()
         everything = monotonic() - self._polled_all >= _POLL_S
         if not (waiting or everything):

@@ -26,8 +26,8 @@ _SIDES: Final = ("-wal", "-journal")
 
 
 class Snapshot(NamedTuple):
-    """A verified snapshot. `orphaned` names tables of the application with rows that refer to
-    rows that are not there; the queue itself has none."""
+    """A verified snapshot. `orphaned` lists the application's tables that violate foreign keys. The
+    queue's own tables never do, or the verification fails."""
 
     path: Path
     size: int
@@ -36,13 +36,12 @@ class Snapshot(NamedTuple):
 
 
 def take(source: SqliteLocation, target: SqliteLocation) -> Snapshot:
-    """Write what is committed in `source` to the new file `target`, and its SHA-256 to a file
-    beside it, in the form of `sha256sum`. Both can be read by their owner only.
+    """Writes the committed contents of `source` to the new file `target`, and its SHA-256 to a file
+    next to it, in the format of `sha256sum`. Only their owner can read the two files.
 
-    Takes no lock, writes nothing to `source` and checkpoints nothing, so another
-    process may own it and work on; its log only grows while the snapshot is read. `target`
-    appears whole and verified, or not at all. Raises InvalidArgument, DatabaseLocked,
-    SchemaMismatch, Unavailable, and OSError.
+    This neither locks nor writes `source`, so other processes can keep using it. Its write-ahead
+    log grows while the snapshot is read. `target` appears complete and verified, or not at all.
+    Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable, and OSError.
     """
     found, made = existing(source), _target(target)
     refuse_other_log(found)
@@ -59,7 +58,7 @@ def take(source: SqliteLocation, target: SqliteLocation) -> Snapshot:
 
 
 def verify(location: SqliteLocation) -> Snapshot:
-    """Look at a snapshot that `take` wrote, and write nothing. Raises InvalidArgument,
+    """Verifies a snapshot that `take` wrote, without changing it. Raises InvalidArgument,
     SchemaMismatch, Unavailable, and OSError."""
     path = existing(location)
     _refuse_sides(path)
@@ -71,8 +70,8 @@ def verify(location: SqliteLocation) -> Snapshot:
 
 
 def _target(location: SqliteLocation) -> Path:
-    """The file to be made. Refuses what would be overwritten, or would be read as a part of
-    another database."""
+    """Returns the path for the snapshot. Refuses a path that exists, or that SQLite would treat as
+    part of another database."""
     path = location.path
     if path is None:
         raise InvalidArgument("a snapshot is a file: give a path")
@@ -81,14 +80,14 @@ def _target(location: SqliteLocation) -> Path:
     if path.name.endswith(("-wal", "-shm", "-journal", "-reserve")):
         raise InvalidArgument(f"{path} is named like a part of another database")
     for taken in (path, _checksum_file(path)):
-        if os.path.lexists(taken):  # a link that leads nowhere is there too
+        if os.path.lexists(taken):  # this also finds a dangling symlink
             raise InvalidArgument(f"{taken} exists: give a new name")
     _refuse_sides(path)
     return path
 
 
 def _refuse_sides(path: Path) -> None:
-    """What SQLite would take for changes to the snapshot must not lie beside it."""
+    """Refuses a path with a log or journal next to it, which SQLite would apply to the snapshot."""
     for suffix in _SIDES:
         side = path.with_name(path.name + suffix)
         if side.exists():
@@ -97,7 +96,7 @@ def _refuse_sides(path: Path) -> None:
 
 @contextmanager
 def _partial(target: Path) -> Iterator[Path]:
-    """An empty file beside the target, gone at the end unless it has become the target."""
+    """Yields an empty temporary file next to the target, and deletes it unless it was renamed."""
     handle, name = tempfile.mkstemp(".partial", f".{target.name}.", target.parent)
     os.close(handle)
     partial = Path(name)
@@ -110,8 +109,8 @@ def _partial(target: Path) -> Iterator[Path]:
 
 
 def _examine(path: Path, shown: str) -> list[str]:
-    """The tables that are not the queue's and have orphaned rows. Raises where the file is
-    damaged, or the queue is. Makes no file beside it."""
+    """Checks a snapshot without creating files next to it, and returns the application's tables
+    that have orphaned rows. Raises if the file or the queue is damaged."""
     with reading(SqliteLocation(path).uri(mode="ro", immutable=1), shown) as connection:
         require_queue(connection, path)
         require_whole(connection, shown)
@@ -145,8 +144,8 @@ def _recorded(path: Path) -> str:
 
 
 def _publish(partial: Path, target: Path, digest: str) -> None:
-    """Give a finished snapshot its name. The checksum goes first and is made by one only: a
-    snapshot with its name always has it, and nobody else can be about to take that name."""
+    """Renames a finished snapshot to `target`. The checksum file is created first, and exclusively.
+    So a snapshot never lacks its checksum, and two backups cannot take the same name."""
     checksum = _checksum_file(target)
     handle = os.open(checksum, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:

@@ -35,7 +35,7 @@ _INSERT_LAST: Final = "INSERT INTO sqlite_sequence (seq, name) VALUES (?, ?)"
 
 
 class SqliteSide:
-    """A `Database` on a connection that nobody else uses."""
+    """A `Database` on a connection that only the copy uses."""
 
     def __init__(self, path: Path, connection: sqlite3.Connection) -> None:
         self.name = str(path)
@@ -59,7 +59,7 @@ class SqliteSide:
             if "decode to UTF-8" not in str(error):
                 refuse(error, self.name)
                 raise
-            # What the driver says has the text itself.
+            # Do not chain the driver's error, because it quotes the text.
             where = f"behind {table.said(row)}" if row else f"in {table.name}"
             raise InvalidArgument(f"{self.name} has text that is not UTF-8 {where}") from None
 
@@ -80,13 +80,13 @@ class SqliteSide:
         return int(found[0][0] or 0) if found else 0
 
     def number_after(self, table: CopiedTable, last: int) -> None:
-        # The table has no key to replace a row by, and Turso deletes nothing from it.
+        # `sqlite_sequence` has no key for an upsert, and Turso ignores deletions from it.
         there = self.execute(_SELECT_LAST, (table.name,))
         self.execute(_UPDATE_LAST if there else _INSERT_LAST, (last, table.name))
 
 
 class _UpstreamSide(SqliteSide):
-    """A file of the Go program."""
+    """A file of the Go program mqlite."""
 
     def table_names(self) -> list[str]:
         found = self.execute(_SELECT_TABLES.format("upstream.sqlite_master"))
@@ -95,7 +95,7 @@ class _UpstreamSide(SqliteSide):
 
 @contextmanager
 def source(database: str) -> Iterator[SqliteSide]:
-    """A queue's file, also one of the Go program."""
+    """Opens a queue's file as the source. It may also be a file of the Go program mqlite."""
     check_library()
     location = parse_location(database)
     path = existing(location)
@@ -105,7 +105,7 @@ def source(database: str) -> Iterator[SqliteSide]:
             upstream_import.attached(location) if foreign else connections.open_second(location)
         )
         connection = held.enter_context(closing(opened))
-        # Applications that join the queue write without owning it.
+        # Take the write lock too, because applications that join the queue do not lock the file.
         connections.patiently(lambda: connection.execute("BEGIN IMMEDIATE"))
         if foreign:
             upstream_import.translate(connection)
@@ -115,7 +115,7 @@ def source(database: str) -> Iterator[SqliteSide]:
 
 @contextmanager
 def target(database: str) -> Iterator[SqliteSide]:
-    """A file, which is made where there is none."""
+    """Opens a file as the target, creating it if needed."""
     check_library()
     location = parse_location(database)
     if location.path is None:
@@ -129,7 +129,7 @@ def target(database: str) -> Iterator[SqliteSide]:
 
 
 def _is_foreign(location: SqliteLocation) -> bool:
-    """Whether the file is of the Go program. Raises SchemaMismatch for what cannot be read."""
+    """Whether the file belongs to the Go program. Raises SchemaMismatch if it cannot be read."""
     try:
         check_file(location)
     except GoFile as found:
@@ -141,7 +141,7 @@ def _is_foreign(location: SqliteLocation) -> bool:
 
 @contextmanager
 def _owned(path: Path) -> Iterator[ExitStack]:
-    """The file is nobody else's. Raises DatabaseLocked, and Unavailable for what SQLite refuses."""
+    """Holds exclusive access to the file. Raises DatabaseLocked, or Unavailable if SQLite fails."""
     with ExitStack() as held:
         access = FileAccess(path, Board(), share=False)
         held.callback(access.release)

@@ -24,8 +24,8 @@ from mqlite.stores.sqlite.write.writer import Writer
 from mqlite.stores.store import Probe
 
 PROBE_WAIT_S: Final = 1.0
-"""For the connection. Who probes has waited before, to count what is there, and a scrape that
-takes 10 seconds is given up."""
+"""The timeout for getting a connection. It is short because a metrics scrape has already waited to
+count messages, and is abandoned after 10 seconds."""
 
 
 def probe(
@@ -36,7 +36,8 @@ def probe(
     house: Housekeeper | None,
     meter: StorageMeter,
 ) -> Probe:
-    """A trivial read, and the sizes. `look` asks a connection."""
+    """Times a trivial read, and collects the file sizes. `look` calls a function with a
+    connection."""
     free_pages: int | None = None
     ping_s: float | None = None
     started = perf_counter()
@@ -53,7 +54,7 @@ def probe(
 
 
 def _size(path: Path | None) -> int | None:
-    """The bytes on disk; None where there is no file, or somebody has taken it away."""
+    """Returns the bytes on disk, or None if the database is in memory or its file is gone."""
     try:
         return bytes_on_disk(path) if path is not None and path.exists() else None
     except OSError:
@@ -63,7 +64,7 @@ def _size(path: Path | None) -> int | None:
 def pool(
     backlog: Backlog, writer: Writer, readers: Sequence[Reader], house: Housekeeper | None
 ) -> Pool:
-    """The connections, and the waits for the one that writes."""
+    """Returns the connection counts, and statistics on waits for the writer connection."""
     number = 1 + len(readers) + (house is not None)
     in_use = writer.busy + sum(reader.busy for reader in readers)
     return Pool(
@@ -86,7 +87,7 @@ def warnings(
     *,
     endangered: bool,
 ) -> list[str]:
-    """Problems that an operator should know about, for the store's status."""
+    """Returns problems that an operator should know about, for the store's status."""
     found = []
     free = (probe.free_pages or 0) * int(pragmas["page_size"])
     if free >= KEPT_BYTES and not pragmas["auto_vacuum"]:

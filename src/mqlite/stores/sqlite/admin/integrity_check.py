@@ -20,7 +20,7 @@ from mqlite.stores.sqlite.runner import SqliteRunner
 
 _BUSY_S: Final = 10.0
 _STEPS: Final = 100_000
-"""SQLite's own steps, some milliseconds of them, between two looks for a signal."""
+"""How many SQLite instructions run between two checks for a signal: a few milliseconds' worth."""
 _LEDGER: Final = "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = 'mqlite_ledger'"
 _SHOWN: Final = 5
 _INTEGRITY: Final = f"PRAGMA integrity_check({_SHOWN})"
@@ -30,7 +30,8 @@ _DANGLING: Final = """
 
 
 def existing(location: SqliteLocation) -> Path:
-    """The file, which is there and can be read. Raises InvalidArgument."""
+    """Returns the database's path. Raises InvalidArgument unless the file exists and is
+    readable."""
     if location.path is None:
         raise InvalidArgument("a queue in memory has no file")
     if not location.path.exists():
@@ -42,7 +43,7 @@ def existing(location: SqliteLocation) -> Path:
 
 @contextmanager
 def reading(uri: str, shown: str) -> Iterator[sqlite3.Connection]:
-    """A connection of one's own. Ctrl-C ends what it runs. Raises Unavailable."""
+    """Opens a separate connection, whose statements Ctrl-C can interrupt. Raises Unavailable."""
     try:
         with closing(
             sqlite3.connect(uri, uri=True, timeout=_BUSY_S, isolation_level=None)
@@ -57,15 +58,15 @@ def reading(uri: str, shown: str) -> Iterator[sqlite3.Connection]:
 
 
 def examine(location: SqliteLocation) -> list[str]:
-    """What does not hold in the file, a line each; empty when it is sound.
+    """Returns the file's problems, one line each.
 
-    Reads all of it and changes nothing; others may work on meanwhile. Raises Unavailable
-    for a damaged file, InvalidArgument, SchemaMismatch.
+    This reads the whole file and changes nothing, so other processes can keep working. Raises
+    Unavailable for a damaged file, InvalidArgument, SchemaMismatch.
     """
     path = existing(location)
     check_file(location)
     with _looking(location) as connection:
-        connection.execute("BEGIN")  # one snapshot for all
+        connection.execute("BEGIN")  # all checks use one snapshot
         require_queue(connection, path)
         require_whole(connection, str(location))
         rules = SqliteRunner(connection.cursor(), SystemClock(), NoNames()).run(doctor.examine())
@@ -79,13 +80,13 @@ def check_whole(location: SqliteLocation) -> None:
 
 
 def require_queue(connection: sqlite3.Connection, path: Path) -> None:
-    """Raises SchemaMismatch where the file has none of our tables."""
+    """Raises SchemaMismatch if the file holds no queue."""
     if not connection.execute(_LEDGER).fetchone():
         raise SchemaMismatch(f"{path} holds no queue")
 
 
 def require_whole(connection: sqlite3.Connection, shown: str) -> None:
-    """Raises Unavailable where SQLite's own check of the pages and indexes finds something."""
+    """Raises Unavailable if SQLite's integrity check finds damaged pages or indexes."""
     found = "; ".join(" ".join(text.split()) for (text,) in connection.execute(_INTEGRITY))
     if found != "ok":
         raise Unavailable(f"{shown} is damaged ({found}){DAMAGED_HELP}", reason="storage")
@@ -93,7 +94,7 @@ def require_whole(connection: sqlite3.Connection, shown: str) -> None:
 
 @contextmanager
 def _looking(location: SqliteLocation) -> Iterator[sqlite3.Connection]:
-    # One that may not write would leave the log and its index behind when it is the last.
+    # Not `mode=ro`: a read-only connection that closes last leaves the -wal and -shm files behind.
     with reading(location.uri(mode="rw"), str(location)) as connection:
         connection.execute("PRAGMA query_only = ON")
         connection.execute("PRAGMA wal_autocheckpoint = 0")
@@ -101,13 +102,13 @@ def _looking(location: SqliteLocation) -> Iterator[sqlite3.Connection]:
 
 
 def _dangling(connection: sqlite3.Connection) -> list[str]:
-    """References to rows that are not there, in the application's tables too."""
+    """Describes the foreign key violations, including those in the application's tables."""
     try:
         rows = connection.execute(_DANGLING).fetchall()
     except sqlite3.OperationalError as error:
         if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
             raise
-        return [f"foreign keys cannot be checked ({error})"]  # as they are declared
+        return [f"foreign keys cannot be checked ({error})"]  # their declaration is invalid
     return [
         f"rows of {table} refer to missing rows of {parent}: {number}"
         for table, parent, number in rows

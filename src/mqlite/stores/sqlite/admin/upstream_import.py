@@ -1,9 +1,13 @@
-"""Reads the files of mqlite v0.3, the Go program, through views in our schema.
+"""Reads the files of mqlite v0.3, the Go program ("upstream"), through views in our schema.
 
-The file is attached to an empty queue in memory, and views in its words stand before the tables of
-that. What its schema does not tell: how often a delivery has failed, which counts from 0; when a
-message became a dead letter; and the time to live of one that was delivered, which is taken from
-when it was sent. What cannot be read is NULL here, which no column takes.
+The file is attached to an empty queue in memory, whose tables are shadowed by temporary views of
+the file. Upstream's schema lacks three things:
+
+- the number of failed deliveries, which starts at 0;
+- the time at which a message became a dead letter;
+- the time to live of a delivered message, which is counted from when it was sent.
+
+An unreadable value becomes NULL, which the target's columns reject.
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ from mqlite.stores.sqlite.location import SqliteLocation
 from mqlite.types.queues import QueueConfig
 
 VERSION: Final = "5"
-"""Of the schema."""
+"""The supported version of upstream's schema."""
 
 _HAS_KEYS: Final = "SELECT 1 FROM upstream.sqlite_master WHERE name = 'access_keys'"
 _LAST_NUMBERS: Final = """
@@ -52,12 +56,15 @@ TABLES: Final = (
     *("queues", "subscriptions", "messages", "dedup", "settlement_receipts", "receive_attempts"),
     *("access_keys", "meta"),
 )
-"""The Go program's own."""
+"""Upstream's own tables."""
 
 
 class _View(NamedTuple):
-    """What the columns of a table are, where they are not called the same; those that upstream has
-    nothing for have their defaults."""
+    """Defines one of our tables over upstream's.
+
+    `source` is the FROM clause, `same` lists the columns that keep their name, and `other` maps
+    columns to expressions. The remaining columns get their defaults.
+    """
 
     source: str
     same: str
@@ -71,7 +78,7 @@ _VIEWS: Final = {
         " updated_at",
         {
             "id": "q.rowid",
-            # Whatever is negative means the same.
+            # All negative values have the same meaning.
             "default_ttl_ms": "max(default_ttl_ms, 0)",
             "dedup_window_ms": "max(dedup_window_ms, 0)",
             "dlq_max_age_ms": "max(dlq_max_age_ms, -1)",
@@ -165,7 +172,8 @@ _VIEWS: Final = {
 
 
 def attached(location: SqliteLocation) -> sqlite3.Connection:
-    """A connection that has the file beside an empty queue; see `translate`."""
+    """Returns a connection to an empty queue with the file attached. Call `translate` on it
+    next."""
     connection = sqlite3.connect(":memory:", uri=True, isolation_level=None)
     migration_ledger.migrate(connection, 0)
     connection.execute("ATTACH ? AS upstream", (location.uri(mode="rw"),))
@@ -173,7 +181,7 @@ def attached(location: SqliteLocation) -> sqlite3.Connection:
 
 
 def translate(connection: sqlite3.Connection) -> None:
-    """Let our tables show what the attached file has, in the open transaction."""
+    """Creates the views that present the attached file as our tables, in the open transaction."""
     for function in (uuid_of_topic, bytes_of, receipt_of):
         count = function.__code__.co_argcount
         connection.create_function(function.__name__, count, function, deterministic=True)
@@ -182,7 +190,7 @@ def translate(connection: sqlite3.Connection) -> None:
     connection.execute(_LAST_NUMBERS)
     has_keys = connection.execute(_HAS_KEYS).fetchone()
     for table, view in _VIEWS.items():
-        if table != "mqlite_keys" or has_keys:  # they came with v0.3.1
+        if table != "mqlite_keys" or has_keys:  # access keys were added in v0.3.1
             connection.execute(_definition(connection, table, view))
 
 
@@ -200,7 +208,7 @@ def _definition(connection: sqlite3.Connection, table: str, view: _View) -> str:
 
 
 def uuid_of_topic(name: str, created_at: int) -> str:
-    """Always the same, so that a copy can go on."""
+    """Returns a deterministic UUID, so that a resumed copy produces the same rows."""
     return str(uuid5(NAMESPACE_URL, f"mqlite:{name}:{created_at}"))
 
 
@@ -212,7 +220,7 @@ def bytes_of(digits: str) -> bytes | None:
 
 
 def _arguments(*parts: str) -> str:
-    """How upstream keeps the arguments of a settlement."""
+    """Returns the digest under which upstream stores a settlement's arguments."""
     return sha256("".join(f"{len(part)}:{part}" for part in parts).encode()).hexdigest()
 
 
@@ -222,7 +230,8 @@ _REQUESTS: Final = {
     ("abandoned", _arguments("0")): ("abandoned", "0"),
     ("dead_lettered", _arguments(APP_REQUESTED, "")): ("dead_lettered", APP_REQUESTED, ""),
 }
-"""The settlements that can be told from what upstream keeps of them: of others it is a digest."""
+"""The settlements whose receipts can be converted. Upstream stores only a digest of the arguments,
+so only default arguments can be recognized."""
 
 
 def receipt_of(queue_id: int, seq: int, token: str, operation: str, arguments: str) -> bytes | None:

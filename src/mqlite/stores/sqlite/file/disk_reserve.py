@@ -1,9 +1,12 @@
 """Reserves disk space, so that consumers can drain a queue on a full disk.
 
-Receives and completions write, too. A file next to the database holds the space, and is released
-when one of them finds the disk full. Sends never get that space, and are refused until the reserve is
-restored. Large results and errors may use half of it, and its last part is only for deletions: see
-`write/space_guard.py`.
+Receives and completions need to write, too. A file next to the database holds the space, and is
+deleted when one of them finds the disk full. Sends never get that space, and are refused until the
+reserve is restored. Large results and errors may use half of it, and its last part is only for
+deletions: see `write/space_guard.py`.
+
+Commits go to the write-ahead log ("the log"). *Growth* is the number of bytes by which the database
+file must grow when the next checkpoint copies the log into it.
 """
 
 from __future__ import annotations
@@ -29,47 +32,48 @@ RESERVE_BYTES: Final = 16 * 1024 * 1024
 
 _SUFFIX: Final = "-reserve"
 _SHARE: Final = 8
-"""Of a small disk only this part is kept."""
+"""The reserve is at most one eighth of the disk."""
 _SPARE_BYTES: Final = 256 * 1024
 """Left free, since allocating a disk's last block fails."""
 _LARGE_BYTES: Final = 1024 * 1024
 _DELETION_BYTES: Final = 512 * 1024
-"""What the file must leave free, so that the log can always take a small deletion."""
+"""The space that the database must leave free, so that a small deletion always fits into the
+log."""
 _LOW_BYTES: Final = 4 * RESERVE_BYTES
 
 
 class Reserve:
-    """The reserve of a database; one in memory needs none.
+    """The disk reserve of a database. A database in memory has none.
 
-    `in_use` says that there is too little room for consumers, and sends are refused. `low`
-    says that the disk is nearly full, so that every commit is measured. `problem` says why no file
-    can keep any, where that is not for want of room.
+    - `in_use`: consumers need the remaining space, so sends are refused.
+    - `low`: the disk is nearly full, so every commit is measured.
+    - `problem`: why the reserve file cannot be created, if the cause is not a full disk.
     """
 
     def __init__(self, database: Path | None, *, alone: bool = True) -> None:
-        """`alone`: no other process has the database open. They all share the file."""
+        """`alone` means that no other process has the database open. All share one reserve file."""
         self.problem = ""
         self._database = database
         self._file = database and companion_of(database, _SUFFIX)
         self.wished_bytes = 0
-        """The room that sends were refused for since the last `keep`."""
+        """The space needed by the largest send that was refused since the last `keep`."""
         self._spent = False
         self._changing = threading.Lock()
-        # What was left there may be just what it takes to open the database; `keep` is due
-        # as soon as that is done.
+        # Opening the database may need the space of a leftover reserve file. The caller must call
+        # `keep` as soon as the database is open.
         self.was_left = alone and self._free_file()
         self._largest = _largest_file()
         self._size = min(RESERVE_BYTES, min(self._disk()[0], self._largest) // _SHARE)
         self.watch(0)
 
     def is_short(self, size: int) -> bool:
-        """Whether the estimate of free room is too small for a send of `size` bytes, so that the
-        disk must be asked again. A send needs its size twice: in the log and in the file."""
+        """Whether the estimated free space is too small for a send of `size` bytes, and must be
+        measured again. A send needs its size twice: in the log and in the file."""
         return not self.in_use and 2 * size > self._room
 
     def admit(self, size: int) -> None:
-        """For a send: raises Unavailable where the room is for consumers."""
-        if self.in_use:  # a commit that restarts the log may have freed a part of it since
+        """Accounts for a send of `size` bytes. Raises Unavailable if it would need the reserve."""
+        if self.in_use:  # a commit that restarted the log may have freed space since
             self.watch(self._growth)
         if not self.in_use and 2 * size <= self._room:
             self._room -= 2 * size
@@ -83,33 +87,32 @@ class Reserve:
             )
 
     def leaves_half(self, growth: int) -> bool:
-        """Whether half of the reserve would be left after the file has grown by so much. The space
-        of the log counts, since it can be given back."""
+        """Whether half of the reserve would remain after this growth. The log's space counts as
+        available, since the log can be truncated."""
         log = 0 if self._database is None else _size_of(log_of(self._database))
         left = min(self._held + self._disk()[1] + log, self._below_largest()) - growth
         return left >= self._size // 2
 
     def watch(self, growth: int) -> None:
-        """The file has to grow by so many bytes before the log can be used from its beginning
-        again: that must be possible, too."""
+        """Records the pending growth, measures the disk, and updates `in_use` and `low`."""
         self._growth = growth
         self._room = -self.lacking_bytes
         self.in_use = self._spent or self._room < 0
         self.low = self.in_use or self._room < _LOW_BYTES
 
     def growth_to(self, size: int) -> int:
-        """By how much the file has to grow to reach `size` bytes."""
+        """Returns how many bytes the file must grow by to reach `size`."""
         return 0 if self._database is None else size - _size_of(self._database)
 
     def allows(self, growth: int, *, deleting: bool) -> bool:
-        """Whether a commit may leave `growth` bytes in the log for the file."""
+        """Whether a commit may leave this much pending growth."""
         held, free = self._held, self._disk()[1]
         kept = 0 if deleting else min(_DELETION_BYTES, self._size // 2)
         # New pages take free space twice: in the log, and then in the file.
         return growth <= min(held + free // 2, held + free - kept, self._below_largest() - kept)
 
     def cover_growth(self) -> None:
-        """Hold the space that the next checkpoint needs, or the log could take it."""
+        """Reserves the space that the next checkpoint needs, before the log can take it."""
         with self._changing:
             wanted = min(self._growth, self._size)
             if self._database is not None and not self.problem and self._held < wanted:
@@ -123,17 +126,18 @@ class Reserve:
 
     @property
     def needs_checkpoint(self) -> bool:
-        """Whether the log has more for the file than the reserve covers."""
+        """Whether the pending growth exceeds what the reserve covers."""
         return self.low and self._growth > self.covered_bytes
 
     @property
     def growable_bytes(self) -> int:
-        """By how much the file can grow before anything is given up."""
+        """How much the file can grow without using the reserve."""
         return min(self._disk()[1], self._below_largest())
 
     @property
     def lacking_bytes(self) -> int:
-        """How much more room there should be, that sends find some, too."""
+        """How much more space is needed before sends are accepted. Negative if there is a
+        surplus."""
         wanted = self._size + max(0, self._growth - self.covered_bytes) + _SPARE_BYTES
         return max(
             wanted - self._held - self._disk()[1],
@@ -142,11 +146,11 @@ class Reserve:
 
     @property
     def covered_bytes(self) -> int:
-        """By how much the file can grow and leave consumers room to work."""
+        """The growth that the reserve can absorb while still leaving consumers enough space."""
         return self._size * 3 // 4
 
     def keep(self) -> None:
-        """Hold all that is to be kept, or what there is."""
+        """Restores the reserve, or as much of it as fits on the disk."""
         self.wished_bytes = 0
         with self._changing:
             held = self._held
@@ -163,14 +167,16 @@ class Reserve:
         self.watch(self._growth)
 
     def give_up(self) -> bool:
-        """Free what is held, for consumers until `keep`; False where that is nothing."""
+        """Releases the reserve for consumers until the next `keep`. Returns False if it was
+        empty."""
         with self._changing:
             freed = self._held > 0 and self._free_file()
             self._spent |= freed
             return freed
 
     def leave(self) -> None:
-        """For the last process. Where the disk is full the file stays, for whoever opens the database next."""
+        """Deletes the reserve file when the last process closes. On a full disk the file is kept,
+        so that the next process has space to open the database."""
         if self._disk()[1] >= self._size:
             self._free_file()
         else:
@@ -181,7 +187,7 @@ class Reserve:
         return 0 if self._file is None else _size_of(self._file)
 
     def _free_file(self) -> bool:
-        """Whether there was one."""
+        """Deletes the reserve file, and returns whether there was one."""
         if self._file is None:
             return False
         try:
@@ -196,7 +202,8 @@ class Reserve:
         return self._largest - _size_of(self._database)
 
     def _disk(self) -> tuple[int, int]:
-        """The size of the disk and what is free of it; endless where nobody knows."""
+        """Returns the disk's total and free bytes, or `sys.maxsize` for both if they are
+        unknown."""
         try:
             total, free = _usage(self._file.parent) if self._file else (0, 0)
         except OSError as error:
@@ -214,7 +221,8 @@ def _size_of(file: Path) -> int:
 
 
 def _usage(folder: Path) -> tuple[int, int]:
-    """The total and the free bytes. `shutil` is slow to import; macOS needs it for large disks."""
+    """Returns the total and free bytes. `shutil` is slow to import, but macOS needs it for large
+    disks."""
     if sys.platform == "linux":
         disk = os.statvfs(folder)
         return disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize
@@ -223,7 +231,7 @@ def _usage(folder: Path) -> tuple[int, int]:
 
 
 def _largest_file() -> int:
-    """How large this process may make a file."""
+    """Returns this process's file size limit."""
     if sys.platform == "win32":
         limit = -1
     else:
@@ -232,7 +240,7 @@ def _largest_file() -> int:
 
 
 def _allocate(database: Path, size: int) -> None:
-    """Make the file so that its room is really taken. Raises OSError."""
+    """Extends the reserve file with real blocks, not a sparse range. Raises OSError."""
     with Companion(database, _SUFFIX) as file:
         if hasattr(os, "posix_fallocate"):
             os.posix_fallocate(file.descriptor, 0, size)

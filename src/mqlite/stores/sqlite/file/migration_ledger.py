@@ -1,4 +1,4 @@
-"""Applies migrations to a file, and records them in its ledger."""
+"""Applies migrations to a file, and records them in its *ledger*, the table `mqlite_ledger`."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ _SELECT_SCHEMA: Final = "SELECT name, sql FROM sqlite_master WHERE name LIKE 'mq
 def upgrade(
     connection: sqlite3.Connection, where: object, clock: Clock, alone: bool, logger: logging.Logger
 ) -> tuple[Migration, ...]:
-    """`migrate` at opening. Raises Unavailable, and DatabaseLocked where there is something to apply
-    and the process is not `alone`."""
+    """Migrates a file that is being opened, and logs an upgrade. Raises Unavailable, or
+    DatabaseLocked if migrations are missing and other processes have the file open."""
     try:
         if not alone and patiently(lambda: _missing(connection)):
             raise DatabaseLocked(
@@ -71,13 +71,13 @@ def _missing(connection: sqlite3.Connection) -> tuple[Migration, ...]:
 
 
 def migrate(connection: sqlite3.Connection, now: int) -> tuple[Migration, ...]:
-    """Apply what is missing, and answer that. All of it is one transaction, so that after a failure
-    the earlier version can still open the file. Raises sqlite3.Error."""
+    """Applies the missing migrations and returns them. They share one transaction, so that after a
+    failure the earlier version can still open the file. Raises sqlite3.Error."""
     missing = _missing(connection)
     if not missing:
         return ()
     try:
-        # executescript commits what is open before it starts; what it opens stays open.
+        # `executescript` commits any open transaction first, so the BEGIN must be in the script.
         scripts = "\n".join(each.script for each in missing)
         connection.executescript(f"BEGIN IMMEDIATE; {BOOKS} {scripts}")
         connection.executemany(
@@ -94,18 +94,19 @@ def migrate(connection: sqlite3.Connection, now: int) -> tuple[Migration, ...]:
 
 
 def schema(connection: sqlite3.Connection) -> dict[str, str]:
-    """Our tables and indexes in a database, by name."""
+    """Returns the SQL definitions of mqlite's tables and indexes, by name."""
     return dict(connection.execute(_SELECT_SCHEMA))
 
 
 def digest_of(found: Mapping[str, str], applied: int) -> str:
-    """Recorded with each upgrade. While it matches, opening need not build the `expected_schema`."""
+    """Returns a digest of the schema, which each upgrade stores. If it still matches, opening can
+    skip the slow comparison with `expected_schema`."""
     return digest(repr((applied, sorted(found.items()))))
 
 
 @cache
 def expected_schema(version: int) -> dict[str, str]:
-    """Our tables and indexes after the first `version` migrations."""
+    """Returns what `schema` should find after the first `version` migrations."""
     connection = sqlite3.Connection(":memory:", isolation_level=None)
     try:
         connection.executescript(BOOKS)

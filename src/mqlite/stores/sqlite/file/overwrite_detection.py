@@ -1,8 +1,9 @@
 """Detects that the files of an open database were truncated or overwritten outside SQLite.
 
-SQLite notices neither, and goes on writing to what is left. But all that it does itself shows in
-the index of the log, whose format it documents (https://www.sqlite.org/walformat.html): how much
-is in the log, and how much of that was copied into the file, which nothing else ever changes.
+SQLite does not notice this, and keeps writing to the damaged files. But its own writes all show in
+the WAL index (the `-shm` file, https://www.sqlite.org/walformat.html): how many frames the
+write-ahead log has, and how many were copied into the database. Only that copying changes the
+database file, so any other change came from outside.
 """
 
 from __future__ import annotations
@@ -16,17 +17,17 @@ from typing import Final, NamedTuple, TypeAlias
 from mqlite.stores.sqlite.inode import InodeLock, identity
 
 _HEADER_BYTES: Final = 100
-"""Of the database: its size, and counters that change with most of what is written."""
+"""The length of the database header, whose size field and counters change with most writes."""
 _COUNTER: Final = slice(24, 28)
-"""Of changes. It only grows: an earlier copy has a smaller one."""
+"""The header's change counter. It only grows, so an older copy of the file has a smaller one."""
 _FORMAT: Final = slice(18, 20)
-"""Tells whether a database has a log. The open one has; a snapshot has not."""
+"""The header's journal mode. An open database is in WAL mode, and a backup is not."""
 
 _INDEX: Final = struct.Struct("=HI12x8s")
-"""From byte 14 of the index: the size of pages, the number of frames in the log, its salts."""
+"""The WAL index from byte 14: the page size, the number of frames in the log, and the salts."""
 _INDEX_BYTES: Final = 132
 _COPY: Final = slice(0, 48), slice(48, 96)
-"""Where they differ the index is being written."""
+"""The two copies of the WAL index's header. They differ while SQLite is updating it."""
 _COPIED: Final = 96
 _ATTEMPTED: Final = 128
 
@@ -40,31 +41,33 @@ _Stage: TypeAlias = tuple[bytes, int, int]
 
 
 class _Log(NamedTuple):
-    """What the index says of the log."""
+    """The state of the write-ahead log, according to the WAL index."""
 
     salts: bytes
-    """Other ones each time that it is used from its beginning again."""
+    """Random values that change whenever the log restarts."""
     frames: int
     copied: int
     attempted: int
-    """How many frames are in the file, and how many will be when a checkpoint ends."""
+    """The frames copied into the database so far, and the frames that the latest checkpoint
+    attempted."""
     page_bytes: int
 
     @property
     def stage(self) -> _Stage:
-        """While it is the same, no checkpoint has begun."""
+        """A value that changes whenever a checkpoint begins or advances."""
         return self.salts, self.copied, self.attempted
 
     def place_of(self, frame: int) -> int:
-        """Where a frame begins; the first is 1."""
+        """Returns the offset of a frame in the log. Frames are numbered from 1."""
         return _LOG_HEADER_BYTES + (frame - 1) * (_FRAME_HEADER_BYTES + self.page_bytes)
 
 
 class Contents:
-    """Of the database and its log. Costs some system calls a look, and takes no lock."""
+    """Checks the contents of the database and its log. A check is a few system calls, with no
+    lock."""
 
     def __init__(self, file: InodeLock, index: InodeLock | None, log: Path) -> None:
-        """`file` and `index` are on the database and the log's index. Raises OSError."""
+        """`file` and `index` give access to the database and the WAL index. Raises OSError."""
         self._file = file
         self._index = index
         self._log_path = log
@@ -72,10 +75,11 @@ class Contents:
         self._header = file.read(_HEADER_BYTES, 0)
         self._log: _Log | None = None
         self._copied: tuple[_Stage, int, bytes] | None = None
-        """The file's size and header at a stage of the log."""
+        """The database's size and header as last seen, with the checkpoint stage at that time."""
 
     def harmed(self) -> str | None:
-        """The suffix of the file that somebody else has written to, or None."""
+        """Returns the suffix of the overwritten file ("" for the database), or None if both are
+        intact."""
         before = self._read_index()
         size, header = self._file.size(), self._file.read(_HEADER_BYTES, 0)
         log_is_whole = before is None or self._log_is_whole(before)
@@ -84,7 +88,7 @@ class Contents:
         if header[_FORMAT] != last[_FORMAT] or header[_COUNTER] < last[_COUNTER]:
             return ""
         if before is None or after is None or before.stage != after.stage:
-            return None  # SQLite is at it: the next look tells
+            return None  # SQLite is changing the files, so leave it to the next check
         self._log = before
         if not log_is_whole:
             return "-wal"
@@ -95,18 +99,21 @@ class Contents:
         return "" if known and known[0] == before.stage and known != self._copied else None
 
     def _log_is_whole(self, log: _Log) -> bool:
-        """Whether the log is as long as it must be, from its beginning to the last frame, and to the
-        one that was the last before: what was written since may have made it long again."""
+        """Whether the log is long enough, and has the right salts in its header and last frame.
+
+        The last frame of the previous check is tested too, because new writes may have extended a
+        truncated log again.
+        """
         if not log.frames:
             return True
         places = {_LOG_SALTS, log.place_of(log.frames) + _FRAME_SALTS}
         if self._log is not None and self._log.salts == log.salts and self._log.frames:
             places.add(log.place_of(self._log.frames) + _FRAME_SALTS)
-        # Where it cannot be opened, that says nothing of what is in it. To close it is safe: SQLite
-        # has no locks on it.
+        # A failure to open the log is no evidence of damage. Closing it is safe, because SQLite
+        # holds no locks on it.
         with suppress(OSError), open(self._log_path, "rb", buffering=0) as file:
             if identity(file.fileno()) != self._log_identity:
-                return True  # it was replaced, which is another fault, as is that it is gone
+                return True  # `Presence` reports a replaced or deleted log
             if os.fstat(file.fileno()).st_size < log.place_of(log.frames + 1):
                 return False
             for place in places:
@@ -116,7 +123,7 @@ class Contents:
         return True
 
     def _read_index(self) -> _Log | None:
-        """None where it cannot be told, as while it is written."""
+        """Reads the WAL index. Returns None if it is unavailable or being updated."""
         if self._index is None:
             return None
         found = self._index.read(_INDEX_BYTES, 0)
@@ -126,5 +133,5 @@ class Contents:
         page_bytes, frames, salts = _INDEX.unpack_from(one, 14)
         (copied,) = struct.unpack_from("=I", found, _COPIED)
         (attempted,) = struct.unpack_from("=I", found, _ATTEMPTED)
-        # 65536 does not fit, and is written as 1.
+        # A page size of 65536 does not fit into the field, and is stored as 1.
         return _Log(salts, frames, copied, attempted, page_bytes if page_bytes > 1 else 65536)

@@ -26,7 +26,7 @@ _OUR_VERSION: Final = "SELECT value FROM mqlite_meta WHERE key = 'schema_version
 
 
 class GoFile(SchemaMismatch):
-    """A file is of the Go program mqlite. `version` is that of its schema."""
+    """The file belongs to the Go program mqlite. `version` is its schema version."""
 
     def __init__(self, path: Path, version: str) -> None:
         super().__init__(
@@ -38,7 +38,7 @@ class GoFile(SchemaMismatch):
 
 
 def check_library() -> None:
-    """Raises SchemaMismatch where this Python's SQLite cannot hold the schema."""
+    """Raises SchemaMismatch if this Python's SQLite lacks a feature that the schema needs."""
     version = sqlite3.sqlite_version
     if sqlite3.sqlite_version_info < MIN_SQLITE:
         needed = ".".join(map(str, MIN_SQLITE))
@@ -57,9 +57,11 @@ def check_library() -> None:
 
 
 def check_file(location: SqliteLocation, *, unfinished: bool = False, in_use: bool = False) -> None:
-    """Raises SchemaMismatch for a file that must not be opened, Unavailable where it
-    cannot be looked at. Writes nothing. An `unfinished` copy may be opened to end it. `in_use`: other
-    processes may be writing to it."""
+    """Raises SchemaMismatch if the file must not be opened, or Unavailable if it cannot be read.
+
+    `unfinished` accepts an unfinished copy, so that it can be resumed. `in_use` means that other
+    processes may be writing to the file.
+    """
     path = location.path
     if path is None or not path.exists() or path.stat().st_size == 0:
         return
@@ -81,9 +83,9 @@ def check_file(location: SqliteLocation, *, unfinished: bool = False, in_use: bo
 
 
 def _reading(location: SqliteLocation, path: Path) -> str:
-    # Reading a file in WAL mode creates the log and its index where they are missing;
-    # without a log the file alone is the whole truth.
-    # What a killed writer left in a journal is undone by whoever reads next, and may write.
+    # Reading a file in WAL mode would create the log and its index. Without a log the file is
+    # complete, so it is opened as immutable. A journal left by a killed writer must be rolled back,
+    # which needs write access.
     for suffix, mode in (("-wal", "ro"), ("-journal", "rw")):
         side = path.with_name(path.name + suffix)
         if side.exists() and side.stat().st_size:
@@ -166,7 +168,7 @@ def _check_version(connection: sqlite3.Connection, path: Path) -> None:
 
 
 def _rows(connection: sqlite3.Connection, sql: str) -> list[Row]:
-    """No rows where the tables are not those the statement means."""
+    """Runs the query. Returns no rows if its tables or columns do not exist."""
     try:
         return connection.execute(sql).fetchall()
     except sqlite3.OperationalError as error:

@@ -1,7 +1,7 @@
 """Detects that an open database was deleted, moved or replaced.
 
-SQLite does not look: it goes on writing to a file that was deleted, moved away or replaced by
-another, and whoever opens the path later finds nothing of it.
+SQLite does not check this. It keeps writing to the old file, and a process that opens the path
+later finds none of those writes.
 """
 
 from __future__ import annotations
@@ -26,14 +26,17 @@ _OVERWRITTEN: Final = "was overwritten or truncated"
 
 
 class Presence:
-    """The files of a database, as they were when this was made. `lost` says what has become of
-    them since; it is empty while all are in their place, and for a database in memory.
-    `overwritten` is the suffix of the file that somebody else has written to, or None."""
+    """Compares a database's files with those that were opened.
+
+    `lost` describes what has happened to them. It is empty while all are in place, and for a
+    database in memory. `overwritten` is the suffix of a file that was written outside SQLite, or
+    None.
+    """
 
     def __init__(
         self, path: Path | None, lock: InodeLock | None = None, index: InodeLock | None = None
     ) -> None:
-        """`lock` is on the file, `index` on that of its log. Raises OSError."""
+        """`lock` and `index` are the locks on the database and its `-shm` file. Raises OSError."""
         self.lost = self._told = ""
         self.overwritten: str | None = None
         self._contents = Contents(lock, index, log_of(path)) if path and lock else None
@@ -45,32 +48,32 @@ class Presence:
                 self._opened[suffix] = file, identity(file)
 
     def look(self) -> None:
-        """Look at the files again."""
+        """Checks the files, and updates `lost` and `overwritten`."""
         with self._looking:
-            # For good: nothing that SQLite remembers of the file holds any more.
+            # An overwrite is permanent, because SQLite's cached state of the file is now invalid.
             if self.overwritten is None and self._contents is not None:
                 self.overwritten = self._contents.harmed()
             fates = ((what, self._fate(suffix)) for suffix, what in _FILES.items())
             self.lost = next((f"{what} {fate}" for what, fate in fates if fate), "")
 
     def has_changed(self) -> bool:
-        """Whether `lost` is another than when this was asked before."""
+        """Whether `lost` has changed since the previous call."""
         with self._looking:
             told, self._told = self._told, self.lost
             return told != self.lost
 
     def check(self) -> None:
-        """Raises FileLost, an `sqlite3.Error`."""
+        """Raises FileLost, an `sqlite3.Error`, if the last check found a problem."""
         if self.lost:
             raise FileLost(self.lost)
 
     @property
     def log_is_ours(self) -> bool:
-        """Whether nobody has begun another log in the place of the one that was opened."""
+        """Whether neither the write-ahead log nor its index has been replaced by another file."""
         return all(self._fate(suffix) != _REPLACED for suffix in _LOG)
 
     def _fate(self, suffix: str) -> str:
-        """What has become of one of the files; empty where it is in its place."""
+        """Describes what has happened to one of the files, or returns "" if it is in place."""
         if suffix == self.overwritten:
             return _OVERWRITTEN
         if suffix not in self._opened:
@@ -80,5 +83,5 @@ class Presence:
             return "" if identity(file) == opened else _REPLACED
         except (FileNotFoundError, NotADirectoryError):
             return _GONE
-        except OSError:  # it says nothing of where the file is
+        except OSError:  # other errors do not show that the file has moved
             return ""

@@ -1,4 +1,9 @@
-"""Keeps the write-ahead log and the file small, by checkpoints and incremental vacuum."""
+"""Keeps the write-ahead log ("the log") and the database file small.
+
+A checkpoint copies the log into the file, so that SQLite can reuse the log from its start.
+Incremental vacuum returns free pages to the disk. The *reserve* is disk space that is set aside for
+consumers (`file/disk_reserve.py`), and the *writer lock* guards this process's writer connection.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +34,8 @@ from mqlite.stores.sqlite.write.gil_contention import is_crowded
 from mqlite.stores.store import WAIT_S
 
 CHECKPOINT_BYTES: Final = 5 * 1024 * 1024
-"""The size of the log from which a checkpoint does not wait for a quiet moment. No more, because all
-writers wait for as long as one takes."""
+"""The log size at which a checkpoint runs even under load. It is small because all writers wait
+during a checkpoint."""
 RECLAIM_PAGES: Final = 256
 
 _CHUNK_PAGES: Final = 512
@@ -40,24 +45,27 @@ _LONG_COPY_BYTES: Final = 8 * CHECKPOINT_BYTES
 """From this size on, most of the log is copied before the write lock is taken. Otherwise an
 application's write could time out behind the checkpoint."""
 _OUTRUN_BYTES: Final = 6 * CHECKPOINT_BYTES
-"""From this size on, even an idle process stops the writers, so that the log can be reset."""
+"""From this size on, even an idle process blocks the writers, so that the log can be reset."""
 _SYNC_FILE_RANGE_WRITE: Final = 2
 _UNDER_WAY_MS: Final = 250
 READERS_S: Final = 0.05
-"""For so long a checkpoint, and with it all writers, waits for each of our own readers. Where one read
-always follows the other, there is hardly a moment without a snapshot, and the log would only grow."""
+"""How long a checkpoint, and so every writer, waits for each of our own readers. Without this wait,
+back-to-back reads would always hold a snapshot, and the log could never be reset."""
 
 # The format of the log: https://sqlite.org/fileformat2.html#walformat. It is safe to open and close
 # that file, unlike the database: SQLite holds no locks on it.
 _HEADER: Final = struct.Struct(">8xI4x8s8x")
-"""The size of a page, and the salt, which changes whenever the log begins anew."""
+"""The page size, and the salt, which changes whenever the log restarts."""
 _FRAME_HEADER: Final = struct.Struct(">8x8s8x")
 """The salt under which the frame was written."""
 
 
 class Housekeeper:
-    """Works on the writer connection of a file, in turns of its own, off every request's
-    path; `second` is the connection that carries the checkpoints out."""
+    """Runs checkpoints and vacuum for one file.
+
+    `connection` is the writer connection, `exclusive` takes its lock, and `second` is the
+    connection that performs the checkpoints.
+    """
 
     def __init__(
         self,
@@ -87,7 +95,7 @@ class Housekeeper:
         self._tried = float("-inf")
 
     def log_bytes(self) -> int:
-        """The size of the log's file."""
+        """Returns the size of the log file."""
         try:
             return os.stat(self._log).st_size
         except OSError as error:
@@ -95,8 +103,12 @@ class Housekeeper:
             return 0
 
     def pressing(self, size: int = 0) -> bool:
-        """Whether the log has this `size`, by default so much that a checkpoint should not wait. Where
-        a foreign snapshot pins it, trying again at once would only hold up the writer."""
+        """Whether the log has reached `size` (default: `CHECKPOINT_BYTES`) and needs a checkpoint
+        now.
+
+        Returns False shortly after an incomplete checkpoint: while another connection's snapshot
+        pins the log, an immediate retry would only delay the writer.
+        """
         if not (self._rested() and has_reached(self._log, size or CHECKPOINT_BYTES)):
             return False
         if abs(_now() - self._board.numbers[CHECKPOINT_AT]) < _UNDER_WAY_MS:
@@ -104,11 +116,11 @@ class Housekeeper:
         return not self._would_delay_others() or has_reached(self._log, _CROWDED_BYTES)
 
     def start_flush(self) -> None:
-        """Have the system begin to write the log to the disk, where it can be asked to. That shortens
-        the next checkpoint, for which a process without threads makes a caller wait."""
+        """Starts writing the log to disk in the background, if the system supports that. This
+        shortens the next checkpoint, which a caller must wait for in a process without threads."""
         if (sync_file_range := _sync_file_range()) is not None:
             with suppress(OSError):
-                (file,) = map(FileIO, (self._log,))  # as in `has_reached`
+                (file,) = map(FileIO, (self._log,))  # interrupt-safe, as in `has_reached`
                 with file:
                     sync_file_range(file.fileno(), 0, 0, _SYNC_FILE_RANGE_WRITE)
 
@@ -119,8 +131,8 @@ class Housekeeper:
         return self._complete or monotonic() - self._tried >= self._retry_s
 
     def checkpoint(self, wait_s: float = WAIT_S, *, lock: bool = True) -> bool:
-        """Copy the log into the file; False where a reader's snapshot or a full disk is in the way.
-        Raises Unavailable."""
+        """Copies the log into the file. Returns False if a reader's snapshot or a full disk
+        prevents that. Raises Unavailable."""
         self._board.numbers[CHECKPOINT_AT] = _now()
         self._committer.flushing = True
         try:
@@ -134,12 +146,12 @@ class Housekeeper:
             self._board.numbers[CHECKPOINT_AT] = 0
 
     def _copy_log(self, wait_s: float = WAIT_S, lock: bool = True) -> bool:
-        """`checkpoint` for the holder of the writer's turn. False, too, where the file cannot grow
-        by as much as it must: to try would take what room is left, for nothing."""
+        """Like `checkpoint`, for a caller that holds the writer lock. It does not even try if the
+        file cannot grow enough, because a failed attempt would use up the remaining space."""
         growth = self._growth_bytes()
         lent = growth > self._reserve.growable_bytes and self._reserve.give_up()
         try:
-            # Mostly a short read of another process is in the way, and gone a moment later.
+            # Retry soon at first: the usual obstacle is a short read in another process.
             self._retry_s = _RETRY_S / 32 if self._complete else min(2 * self._retry_s, _RETRY_S)
             self._tried, self._complete = monotonic(), False
             if growth <= self._reserve.growable_bytes:
@@ -150,11 +162,11 @@ class Housekeeper:
         return self._complete
 
     def _try_to_copy_log(self, wait_s: float) -> bool:
-        # What somebody else has written to the log must not get into the file. And what they write
-        # to the file shows only where nothing else has changed it since the last look.
+        # Check the files first. A log that another program has overwritten must not be copied, and
+        # an overwritten database can be detected only before a checkpoint changes it.
         self._presence.look()
-        # Nobody can write or reset the log while the writer connection holds this:
-        # that is what makes a second connection safe on a SQLite with the WAL-reset bug.
+        # While the writer connection holds the write lock, no other can write or reset the log.
+        # That makes a checkpoint on a second connection safe despite SQLite's WAL-reset bug.
         try:
             if has_reached(self._log, _LONG_COPY_BYTES):
                 checkpoint_without_lock(self._connection, self._second)
@@ -199,36 +211,38 @@ class Housekeeper:
         return True
 
     def make_room(self, size: int) -> bool:
-        """Where the disk is full, for the holder of the writer's turn: have the log copied, so that
-        it can be used from its beginning, and give up the reserve for that. False where it changes
-        nothing, and for sends, which are what has a `size`: they get no reserve."""
+        """Frees space on a full disk by a checkpoint. The caller must hold the writer lock.
+
+        An operation without a `size` may also use the reserve; a send may not. Returns whether a
+        retry may succeed, which is never the case for a send.
+        """
         made = not size and self._reserve.give_up()
         if self._committer.written != self._committer.copied and (not size or self._rested()):
             with suppress(Unavailable):
                 if self._copy_log():
                     made = not size
-                    # At once, or somebody else on the disk takes the room.
+                    # Restore the reserve immediately, before another program takes the space.
                     self._reserve.keep()
         self._reserve.watch(self._growth_bytes())
         self._reserve.cover_growth()
         return made
 
     def shrink_log(self) -> bool:
-        """For the holder of the writer's turn: give the space of a copied log back to the disk.
-        Returns whether that has gained any."""
+        """Truncates a fully copied log. Returns whether that freed any space. The caller must hold
+        the writer lock."""
         if self._growth_bytes() > 0 or not (self.log_bytes() and self.empty_log()):
             return False
         self._reserve.keep()
         return True
 
     def watch_log(self) -> None:
-        """For the holder of the writer's turn, now and then: have sends refused before the log has
-        more for the file than there is room."""
+        """Reports the pending growth of the file to the reserve, which refuses sends before the
+        next checkpoint would run out of space. The caller must hold the writer lock."""
         if self.log_bytes() > self._reserve.covered_bytes:
             self._reserve.watch(self._growth_bytes())
 
     def _growth_bytes(self) -> int:
-        """By how much the file has to grow to take what is in the log."""
+        """Returns how many bytes the file must grow by at the next checkpoint."""
         size = pragma(self._connection, "page_count") * pragma(self._connection, "page_size")
         try:
             return int(size - os.stat(self._file).st_size)
@@ -237,8 +251,8 @@ class Housekeeper:
             return 0
 
     def keep_reserve(self) -> Plan[None]:
-        """A pass: see to the room for consumers, by pages that have become free in the file where
-        that helps. A log that has grown into the reserve gives that space back."""
+        """A maintenance pass that restores the reserve. If the disk is too full for that, it first
+        reclaims the file's free pages and truncates the log."""
         if self._presence.lost:
             return
         lacking = self._reserve.lacking_bytes + self._reserve.wished_bytes
@@ -246,7 +260,7 @@ class Housekeeper:
         try:
             if 0 < lacking <= self._free_bytes() + log_bytes and self.checkpoint():
                 if self._free_bytes():
-                    self._reserve.give_up()  # to give pages back is to write, too
+                    self._reserve.give_up()  # reclaiming pages needs space in the log
                     yield from self.reclaim(lacking + RESERVE_BYTES)
                 if self._reserve.is_depleted:
                     with self._exclusive(monotonic() + WAIT_S):
@@ -260,23 +274,25 @@ class Housekeeper:
             return int(pages * pragma(self._connection, "page_size"))
 
     def checkpoint_if_due(self) -> Plan[None]:
-        """A pass: when the log is large, or nothing has been written since the last look."""
+        """A maintenance pass that checkpoints when the log is large, or when nothing has been
+        written since the previous pass."""
         written = self._committer.written
         quiet = written == self._seen
         own = written - max(self._committer.foreign.seen - 1, 0)
-        idle = own - self._seen_own <= 1  # that may be a heartbeat
+        idle = own - self._seen_own <= 1  # a single commit may be just a heartbeat
         self._seen, self._seen_own = written, own
         checkpoints = self._board.numbers[CHECKPOINTS]
         if not quiet:
             self._checkpoints = checkpoints
-        elif checkpoints != self._checkpoints:  # another process has copied all of it
+        elif checkpoints != self._checkpoints:  # another process has copied the whole log
             self._committer.copied = written
         if written != self._committer.copied:
             if quiet and self._would_delay_others():
-                _flush(self._log)  # as durable, without the lock
+                _flush(self._log)  # as durable as a checkpoint, and needs no lock
                 self._committer.copied = written
             elif quiet or self.pressing():
-                # SQLite fails another connection's statement that needs the lock during a read.
+                # If only other connections write, avoid the write lock: SQLite would fail their
+                # statements that need it in the middle of a read.
                 if idle and written != own:
                     self.checkpoint(lock=False)
                     if not quiet and self._advancing and has_reached(self._log, _OUTRUN_BYTES):
@@ -286,14 +302,14 @@ class Housekeeper:
         yield from ()
 
     def reclaim_if_due(self) -> Plan[None]:
-        """A pass: give free pages back to the disk when there are many."""
+        """A maintenance pass that returns free pages to the disk when there are many."""
         with self._exclusive(monotonic() + WAIT_S):
             free = pragma(self._connection, "freelist_count")
         if free >= RECLAIM_PAGES:
             yield from self.reclaim()
 
     def reclaim(self, enough_bytes: int = sys.maxsize) -> Plan[None]:
-        """Give free pages back to the disk, chunk by chunk, others in between."""
+        """Returns free pages to the disk in chunks, so that other writers can run in between."""
         yield Pause(0)
         self.checkpoint()
         before = -1
@@ -313,7 +329,8 @@ class Housekeeper:
         """Rewrite the whole file. Raises Unavailable."""
         with self._exclusive(monotonic() + WAIT_S):
             try:
-                self._connection.execute("PRAGMA auto_vacuum = INCREMENTAL")  # from here on
+                # takes effect with this VACUUM
+                self._connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
                 self._connection.execute("VACUUM")
             except sqlite3.Error as error:
                 refuse(error)
@@ -321,13 +338,15 @@ class Housekeeper:
         self.checkpoint()
 
     def empty_log(self) -> bool:
-        """For the holder of the writer's turn, when nobody writes any more. What cannot be
-        emptied, because a reader or a full disk is in the way, stays in the log and loses
-        nothing: False, where it makes sense to try again."""
+        """Checkpoints and truncates the log. The caller must hold the writer lock.
+
+        Returns False if a reader or a full disk prevented that. No data is lost then, and the call
+        can be retried.
+        """
         if not self._presence.log_is_ours:
             return True
         if self._presence.overwritten is not None:
-            # It belongs to a file that is no more, or has holes, and would spoil the one that is there.
+            # The log is damaged or belongs to the old contents, so it would corrupt the database.
             with suppress(OSError):
                 os.truncate(self._log, 0)
             return True
@@ -337,8 +356,8 @@ class Housekeeper:
         return False
 
     def leave(self) -> None:
-        """For the last process. What SQLite copies of the log when it closes the file, and cannot finish, is
-        room that is lost to consumers."""
+        """Empties the log before the last process closes the file. Otherwise SQLite would start its
+        own checkpoint, which on a full disk would fail and waste the consumers' space."""
         if self._growth_bytes() > self._reserve.growable_bytes:
             self._reserve.give_up()
         self._presence.look()
@@ -346,8 +365,8 @@ class Housekeeper:
         self._reserve.leave()
 
     def _reclaim_chunk(self) -> tuple[int, int]:
-        """Returns the free pages left, and at most how many bytes it has reclaimed. On a full disk
-        the chunk shrinks until it fits into the log."""
+        """Reclaims one chunk. Returns the number of free pages left, and an upper bound for the
+        bytes reclaimed. On a full disk the chunk shrinks until it fits into the log."""
         pages = _CHUNK_PAGES
         with self._exclusive(monotonic() + WAIT_S):
             while True:
@@ -387,10 +406,10 @@ def _now() -> int:
 
 
 def has_reached(log: Path, size: int) -> bool:
-    """Whether about so many bytes were written to the log since it last began anew. The size of its
-    file does not tell: SQLite writes over what is there."""
+    """Whether about `size` bytes were written to the log since it last restarted. The file's size
+    does not show this, because SQLite overwrites old frames; so this compares a frame's salt."""
     try:
-        (file,) = map(FileIO, (log,))  # no interrupt comes before the `with`: see `taken`
+        (file,) = map(FileIO, (log,))  # with `map`, an interrupt cannot leak the file
         with file:
             page_size, salt = _HEADER.unpack(file.read(_HEADER.size))
             file.seek(size - size % (_FRAME_HEADER.size + page_size), os.SEEK_CUR)
@@ -399,7 +418,7 @@ def has_reached(log: Path, size: int) -> bool:
         return False
     except OSError as error:
         pass_over(error)
-        return not isinstance(error, FileNotFoundError)  # it must not grow unseen
+        return not isinstance(error, FileNotFoundError)  # if in doubt, checkpoint
 
 
 @cache
@@ -417,9 +436,9 @@ def _sync_file_range() -> Callable[[int, int, int, int], int] | None:
 
 
 def _flush(log: Path) -> None:
-    """Have the log on the disk, as a checkpoint must, before anybody waits for that. What has come
-    since, or cannot be flushed this way, is left to the checkpoint."""
+    """Syncs the log before a checkpoint takes the lock, so that writers wait less. The checkpoint
+    itself syncs whatever is left."""
     sync = getattr(os, "fdatasync", os.fsync)
     with suppress(OSError), FileIO(log) as file:
         sync(file.fileno())
-        sync(file.fileno())  # what was written meanwhile, which is far less
+        sync(file.fileno())  # again, for the little that was written meanwhile

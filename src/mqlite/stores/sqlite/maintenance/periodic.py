@@ -22,11 +22,16 @@ _EVERY_S: Final = 0.05
 _SLOWLY_S: Final = 1.0
 _CHECKPOINT_S: Final = 0.5
 _PRODUCER_BYTES: Final = CHECKPOINT_BYTES * 3 // 2
-"""More than for a maintenance thread, which therefore goes first: it holds up no caller."""
+"""The log size at which a caller checkpoints. It is above the maintenance thread's threshold, so
+that a process with that thread does the work first, without delaying any caller."""
 
 
 class FileUpkeep:
-    """`wake` wakes whoever waits in this process."""
+    """Checks that the files are in place, restores the disk reserve and runs checkpoints.
+
+    In a process without background threads, callers do this before their operations. `wake` wakes
+    all waiting receivers of this process.
+    """
 
     def __init__(
         self,
@@ -40,7 +45,7 @@ class FileUpkeep:
         logger: logging.Logger,
     ) -> None:
         self.due_at = float("inf")
-        """When a caller is to `run` this (monotonic); never while threads do the work."""
+        """When (monotonic) a caller should next call `run`. Infinite while threads do the work."""
         self._location = location
         self._presence = presence
         self._membership = membership
@@ -54,12 +59,12 @@ class FileUpkeep:
         self._reserve_at = 0 if reserve.in_use else self._restore_at
 
     def by_callers(self, inline: bool) -> None:
-        """Whether callers do the work, before their operations."""
+        """Sets whether callers do the work before their operations."""
         self._inline = inline and self._house is not None
         self.due_at = 0 if self._inline else float("inf")
 
     def watch_log(self) -> None:
-        """For the holder of the writer's turn, after many writes."""
+        """Checks the size of the write-ahead log after many writes. Requires the writer lock."""
         if self._house is not None:
             self._house.watch_log()
             if self._inline:
@@ -68,7 +73,7 @@ class FileUpkeep:
                     self.due_at = 0
 
     def run(self) -> None:
-        """For a caller. What fails here is tried again, and does not fail the caller's operation."""
+        """Does the work on a caller's thread. A failure is retried later, and is not raised."""
         started = monotonic()
         if self._house is None or not self._inline:
             self.due_at = float("inf")
@@ -82,13 +87,14 @@ class FileUpkeep:
                 return
             if started >= self._reserve_at:
                 self._reserve_at = started + _SLOWLY_S
-                for _ in self._house.keep_reserve():  # it yields only to let others in between
+                for _ in self._house.keep_reserve():  # the plan yields only pauses
                     pass
             if self._house.pressing(_PRODUCER_BYTES):
                 self._house.checkpoint(_CHECKPOINT_S)
 
     def check_files(self) -> bool:
-        """Whether the database is in its place. Replaces companion files that were deleted."""
+        """Returns whether the database is still in place. Also recreates deleted companion
+        files."""
         self._presence.look()
         if self._presence.has_changed():
             self._moved()
@@ -108,8 +114,8 @@ class FileUpkeep:
             self._presence.lost,
         )
         self._wake()
-        # What was acknowledged goes into the file, wherever that is; and a log must not lie
-        # beside another file, to which SQLite would apply it.
+        # Copy acknowledged writes into the database, wherever it is now. The log must also not
+        # remain next to a replacement file, because SQLite would apply it to that file.
         until = monotonic() + WAIT_S
         while self._house is not None and monotonic() < until:
             with self._exclusive(until):

@@ -1,5 +1,5 @@
-"""What processes that have the same file open know of each other.
+"""Coordination between the processes that have the same file open.
 
 The database is the authority. Everything here is a lock or a hint: no process serves another, and
-losing any of it loses no message.
+losing any of this state loses no message.
 """

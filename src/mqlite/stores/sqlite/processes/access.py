@@ -1,7 +1,7 @@
-"""The right to use a database file, shared or exclusive.
+"""Acquires shared or exclusive access to a database file.
 
-Every process locks `<database>.lock`, shared or exclusive. Earlier versions lock it exclusively, so
-they never have the file open at the same time as this one, and nobody migrates it under them.
+Every process locks `<database>.lock`. Earlier versions always lock it exclusively, so they never
+have the file open at the same time as this version, and it is never migrated while they use it.
 """
 
 from __future__ import annotations
@@ -25,20 +25,21 @@ from mqlite.stores.sqlite.processes.board import INODE, STATE, Board
 from mqlite.stores.sqlite.processes.registry import Registry
 
 _LOCK: Final = ".lock"
-"""It stays when it is released: removing it would let two processes lock two files of one name."""
+"""This file is never deleted on release, or two processes could lock different files of one
+name."""
 _NAME: Final = "user.mqlite.name"
-"""An extended attribute: the path by which the file was opened last."""
+"""An extended attribute that records the path by which the file was last opened."""
 _BUSY_S: Final = 1.0
-"""How long a newcomer waits for an exclusive holder, which may be a short command, or being killed."""
+"""How long to wait for an exclusive holder, which may be a short command or a dying process."""
 _RETRY_S: Final = 0.02
 
 
 class FileAccess:
-    """Holds the locks on a database, which is created empty if there is none.
+    """Holds the locks on a database, and creates an empty file if there is none.
 
-    `alone` says that no other process had it open: this one may then migrate it and reclaim all
-    leases, while newcomers wait for `registry.admit_others`. `file` is the lock on the database file
-    itself, None where the system has no such lock.
+    `alone` means that no other process had the file open. This process may then migrate it and
+    reclaim all leases, while others wait for `registry.admit_others`. `file` is the lock on the
+    database file itself, or None if the system has no such lock.
     """
 
     def __init__(self, database: Path, board: Board, *, share: bool) -> None:
@@ -87,7 +88,7 @@ class FileAccess:
                 os.setxattr(database, _NAME, os.fsencode(database))
 
     def _refuse_replaced(self, inode: int, created: bool) -> None:
-        """Another file in the place of an open one would get that one's write-ahead log."""
+        """Refuses a file that has replaced an open one, whose write-ahead log it would inherit."""
         if inode not in (0, self._inode):
             if created:
                 self._database.unlink()
@@ -111,7 +112,7 @@ class FileAccess:
             announcement.write(self._database, share=self._share)
 
     def restore(self, now: int) -> bool:
-        """Replace companion files that somebody has deleted; whether this process has a new slot."""
+        """Recreates deleted companion files. Returns whether this process had to register again."""
         with suppress(OSError, DatabaseLocked):
             if not self._lock.in_place:
                 lost, self._lock = self._lock, _lock_path(self._database, share=self._share)
@@ -121,7 +122,8 @@ class FileAccess:
         return False
 
     def is_last(self) -> bool:
-        """Begin to leave: whether no other process has the file open. Newcomers then wait."""
+        """Starts closing, and returns whether no other process has the file open. If so, processes
+        that open it now wait until this one is done."""
         if self._last is None:
             self._last = False
             with suppress(OSError):
@@ -146,7 +148,8 @@ def _lock_path(database: Path, *, share: bool) -> Companion:
         try:
             lock = Companion(database, _LOCK)
         except PermissionError:
-            # Earlier versions made it for their user only. Without a log nobody has the file open.
+            # Earlier versions created this file for their own user only. It can be replaced if
+            # there is no write-ahead log, because no process has the database open then.
             if late and (log_of(database).exists() or not remove(database, _LOCK)):
                 if log_of(database).exists():
                     raise _closed_to_user(database) from None
@@ -202,7 +205,8 @@ def _closed_to_user(database: Path) -> DatabaseLocked:
 
 
 def _lock_file(database: Path, *, share: bool) -> InodeLock:
-    """SQLite keeps a write-ahead log for each name of a file, and two logs damage it."""
+    """Locks the file against use under another name. SQLite keeps a write-ahead log for each name,
+    and two logs would corrupt the database."""
     try:
         return lock_by_name(database, shared=share)
     except BlockingIOError:
@@ -213,8 +217,8 @@ def _lock_file(database: Path, *, share: bool) -> InodeLock:
 
 
 def _refuse_other_names(database: Path) -> None:
-    """Where the file cannot be locked itself, nobody can tell whether it is open under
-    another name."""
+    """Refuses a file with hard links. Without a lock on the file itself, there is no way to detect
+    that it is open under another name."""
     if database.stat().st_nlink > 1:
         raise DatabaseLocked(
             f"{database} has other names (hard links), by which it could be open too: remove them"
@@ -222,9 +226,11 @@ def _refuse_other_names(database: Path) -> None:
 
 
 def refuse_other_log(database: Path) -> None:
-    """Raises DatabaseLocked where the file was opened by another of its names, and not closed:
-    the latest messages are in the log beside that name. Whatever reads without it misses
-    them, and whatever writes damages the file. Known only where files have attributes."""
+    """Raises DatabaseLocked if the file was opened under another name, and not closed.
+
+    The latest messages are then in the write-ahead log of that name. A reader would miss them, and
+    a writer would corrupt the file. This check needs Linux's extended attributes.
+    """
     if sys.platform != "linux":
         return
     try:

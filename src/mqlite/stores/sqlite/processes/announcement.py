@@ -1,7 +1,8 @@
-"""`<database>.owner`: tells those who cannot join that the file is open.
+"""`<database>.owner`: a file that shows the database to be open, for processes that cannot share
+it.
 
-Earlier versions read it, and give up at once instead of waiting for a process to serve them. And
-processes under another kernel, whose locks and shared memory are not ours, find the file in use.
+Earlier versions read it and fail immediately, instead of waiting for a process to serve them.
+Processes on another kernel, which share neither our locks nor our memory, also check it.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from mqlite.stores.sqlite.companion_files import Companion, companion_of
 SUFFIX: Final = ".owner"
 
 _NEWER: Final = ", with a newer version of mqlite"
-"""Earlier versions print the program, and so tell why they cannot have the file."""
+"""Appended to the program's name, which earlier versions print when they cannot open the file."""
 _CHALLENGE: Final = b"\n"
 _CHALLENGE_S: Final = 3.0
 _POLL_S: Final = 0.05
@@ -44,7 +45,8 @@ class Announcement(msgspec.Struct, frozen=True):
 
 
 def read(database: Path) -> Announcement | None:
-    """The announcement; a process that was killed leaves its own behind."""
+    """Returns the announcement, if any. It may be stale, because a killed process leaves it
+    behind."""
     try:
         return msgspec.json.decode(companion_of(database, SUFFIX).read_bytes(), type=Announcement)
     except msgspec.DecodeError:
@@ -55,7 +57,7 @@ def read(database: Path) -> Announcement | None:
 
 
 def write(database: Path, *, share: bool) -> None:
-    """Announce this process, if the disk has room."""
+    """Announces this process. Errors, such as a full disk, are ignored."""
     now = time.time_ns() // 1_000_000
     program = _program() + _NEWER * share
     text = msgspec.json.encode(
@@ -67,20 +69,22 @@ def write(database: Path, *, share: bool) -> None:
 
 
 def renew(database: Path, *, share: bool) -> None:
-    """Answer a challenge, and replace an announcement that was deleted."""
+    """Rewrites the announcement if it was deleted or challenged (see `refuse_other_kernel`)."""
     path = companion_of(database, SUFFIX)
     with suppress(FileNotFoundError, PermissionError):
-        # Earlier versions challenge by setting the time to 0.
+        # Earlier versions challenge it by setting its modification time to 0.
         if path.read_bytes().endswith(b"}") and path.stat().st_mtime_ns:
             return
     write(database, share=share)
 
 
 def refuse_other_kernel(database: Path, *, in_use: bool) -> None:
-    """Raises DatabaseLocked where the file is open on another machine, or in a virtual one.
+    """Raises DatabaseLocked if the file is open on another machine or virtual machine.
 
-    A power failure leaves the same announcement behind. So unless locks show the file to be `in_use`,
-    this changes the announcement, and waits for a running process to replace it."""
+    A power failure leaves the same kind of announcement behind. So unless locks show that the file
+    is `in_use`, this *challenges* the announcement: it appends a newline, and waits to see whether
+    a running process rewrites it.
+    """
     found = latest = read(database)
     if found is None or not _kernel() or found.kernel in ("", _kernel()):
         return
@@ -100,9 +104,9 @@ def refuse_other_kernel(database: Path, *, in_use: bool) -> None:
 
 
 def _kernel() -> str:
-    """What tells this kernel from others; empty where that is hidden from this process."""
+    """Returns an identifier of the running kernel, or "" if this process cannot read it."""
     if sys.platform != "linux":
-        return sys.platform  # the name of the host will not do: a laptop's changes with its network
+        return sys.platform  # not the host name, which on a laptop changes with the network
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:

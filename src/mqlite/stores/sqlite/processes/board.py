@@ -1,4 +1,7 @@
-"""`<database>-state`: memory that all processes map, for hints that must cost no system call."""
+"""The *board*: shared memory (`<database>-state`) for hints that must cost no system call.
+
+Each process that has the file open has a number, its *slot*: see `registry.py`.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,9 @@ BUCKETS: Final = 128
 
 # Indexes into `Board.numbers`. Times are epoch milliseconds.
 OPENED_AT: Final = 0
-"""When the first of the present processes opened the file."""
+"""When the first of the current processes opened the file."""
 JOINED: Final = 1
-"""1 once a second process has opened it, or where that cannot be known."""
+"""1 once a second process has opened the file, or if that cannot be determined."""
 CATALOG: Final = 2
 """Changes after each commit that changes queues or topics."""
 BROKER_AT: Final = 3
@@ -26,30 +29,32 @@ BROKER_AT: Final = 3
 CHECKPOINT_AT: Final = 4
 """When a process began a checkpoint that it has not finished."""
 CHECKPOINTS: Final = 5
-"""How many complete checkpoints there have been."""
+"""The number of complete checkpoints."""
 WAITING_SINCE: Final = 6
 WAITING_UNTIL: Final = 7
-"""The writer that has waited longest for the lock: see `LockWait`."""
+"""When the longest-waiting writer began to wait, and when its priority expires: see `LockWait`."""
 MAINTAINED_AT: Final = 8
 """When any process was last seen running its maintenance threads."""
 INODE: Final = 9
-"""The number of the database file that the processes have open."""
+"""The inode number of the database file that the processes have open."""
 CLOCK_OFFSET: Final = 14
 """Wall time minus monotonic time, which grows while the machine sleeps."""
 POSTPONED: Final = 15
 """No lease of a worker expires before this: see `embedded.renewals`."""
 ADDRESSES: Final = 16
-"""For each slot, where its process receives wake-ups."""
+"""For each slot, the address at which its process receives wake-ups."""
 HOLDING: Final = ADDRESSES + SLOTS
 """For each slot, 1 if its process may hold leases."""
 
 FLAGS: Final = 8 * (HOLDING + SLOTS)
-"""The offset in `Board.memory` of a byte for each bucket and slot: see `wakeups`."""
+"""The offset in `Board.memory` of the wake-up flags, one byte per bucket and slot: see
+`wakeups`."""
 SIZE: Final = FLAGS + BUCKETS * SLOTS
 
 
 class Board:
-    """The mapping. Until `attach` succeeds it is private memory, as for a database in memory."""
+    """The mapped file. Until `attach` succeeds, and for a database in memory, it is private
+    memory."""
 
     memory: mmap.mmap | bytearray
 
@@ -57,8 +62,9 @@ class Board:
         self.detach()
 
     def attach(self, database: Path) -> bool:
-        """Map the file; False if it is missing, or short because the disk was full."""
-        # Opened anew, since a mapping keeps its open file, and so that file's lock, in forked children.
+        """Maps the file. Returns False if it is missing, or too short because the disk was full."""
+        # Open the file separately, because a mapping keeps its descriptor open in forked children,
+        # and with it any lock on that descriptor.
         with suppress(OSError, ValueError), Companion(database, STATE, create=False) as file:
             if file.size >= SIZE:
                 self._use(mmap.mmap(file.descriptor, SIZE))

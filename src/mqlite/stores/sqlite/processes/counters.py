@@ -1,7 +1,8 @@
-"""Counters that cover all processes of a file.
+"""Metrics counters that cover all processes of a file.
 
-Each process adds to records in the mapped file of its slot, which stay when it ends. A process that
-is asked for metrics reads the other slots, and adds what is new to its own meters.
+Each process increments records in its own memory-mapped *slot* file (see `registry.py`), which
+outlives the process. To report metrics, a process reads the other slot files and adds their
+increases to its own meters.
 """
 
 from __future__ import annotations
@@ -22,12 +23,13 @@ from mqlite.stores.sqlite.companion_files import Companion
 from mqlite.stores.sqlite.processes.registry import slot_suffix, slots
 
 _WIDTH: Final = 32
-"""Numbers in a record. The first is its key: a queue's id, or the negated number, from 1, of a kind
-of storage operation. Record 0 belongs to the registry."""
+"""The number of integers in a record. The first is the key: a queue's id, or `~kind` for a kind of
+storage operation. Record 0 belongs to the registry."""
 _BYTES: Final = 8 * _WIDTH
 _FIRST_RECORDS: Final = 16
 _MOST_RECORDS: Final = 16_384
-"""Then the oldest are reused: a program may create and delete queues for ever."""
+"""Beyond this the oldest records are reused, since a program may keep creating and deleting
+queues."""
 _EVENTS: Final = (*EVENTS, *FILTER_EVENTS)
 _COLUMNS: Final = {event: column for column, event in enumerate(_EVENTS, 1)}
 _NANOSECONDS: Final = 1
@@ -46,10 +48,10 @@ class SharedCounters:
         self._numbers: memoryview = memoryview(b"").cast("q")
         self._next = 1
         self._seen: dict[tuple[int, int], array[int]] = {}
-        """What was merged, by the file's inode and the record's number."""
+        """The values at the last merge, by the file's inode and the record's number."""
 
     def attach(self, slot: int) -> None:
-        """Count in this slot from here on, after what its earlier processes have counted."""
+        """Starts counting in this slot, on top of the counts that earlier processes left in it."""
         with self._lock, suppress(OSError):
             self.detach()
             self._slot = slot
@@ -97,7 +99,7 @@ class SharedCounters:
         if self._next * _WIDTH >= len(self._numbers):
             records = min(max(2 * self._next, _FIRST_RECORDS), _MOST_RECORDS)
             with Companion(self._database, slot_suffix(self._slot), create=False) as file:
-                # Written, not just extended: a mapped page without a block kills on a full disk.
+                # Write real zeros: on a full disk, touching a sparse mapped page kills the process.
                 start = max(file.size, _BYTES)
                 file.write(bytes(max(records * _BYTES - start, 0)), start)
                 self._map(file, records)

@@ -1,4 +1,8 @@
-"""One store's place among the processes of a file."""
+"""A store's interface to the other processes that have its file open.
+
+Each process has a numbered *slot* (`registry.py`). They share hints through the *board*, a
+memory-mapped file (`board.py`).
+"""
 
 from __future__ import annotations
 
@@ -18,21 +22,21 @@ from mqlite.stores.sqlite.processes.counters import SharedCounters
 from mqlite.stores.sqlite.processes.wakeups import Bell, Listener
 
 _SOON_MS: Final = 2_000
-"""Other processes find work that falls due later than this by their own regular look."""
+"""Work that is due later than this is not announced. Other processes find it by polling."""
 _SEEN_MS: Final = 1_000
 _MOST_POSTPONED_MS: Final = 10_000
 _AFTER_SLEEP_MS: Final = 8_000
-"""Workers have so long to renew their leases after the machine has slept."""
+"""The time that workers get to renew their leases after the machine has slept."""
 
 
 class Membership:
-    """Locks, wake-ups and counters together. Without `open`, as for a database in memory, there are
-    no other processes."""
+    """Combines the file locks, wake-ups and shared counters. For a database in memory `open` is
+    never called, and there are no other processes."""
 
     def __init__(self, database: Path | None, clock: Clock, recorder: Recorder) -> None:
         self.board = Board()
         self.broker = False
-        """Whether this process serves the file, and so goes first in maintenance."""
+        """Whether this process is a broker, which has priority in running maintenance."""
         self.access: FileAccess | None = None
         self._database = database = database or Path()
         self.bell = Bell(database, self.board)
@@ -77,7 +81,7 @@ class Membership:
             self.bell.poke(self.listener.slot)
 
     def restore(self) -> None:
-        """Replace companion files that somebody has deleted."""
+        """Recreates companion files that have been deleted."""
         if self.access is not None:
             moved = self.access.restore(self._clock.now())
             if moved:
@@ -86,12 +90,14 @@ class Membership:
                 self.listen()
 
     def postpone_expiry(self, until: int = 0) -> int:
-        """See `Store.postpone_expiry`. A time far ahead was written before the clock was set back."""
+        """See `Store.postpone_expiry`. Expiry is also postponed after the machine has slept. A time
+        far in the future is ignored, because it was written before the clock was set back."""
         numbers = self.board.numbers
         offset = self._sleep.offset
         if slept := self._sleep.has_slept(numbers[board.CLOCK_OFFSET]):
             numbers[board.POSTPONED] = self._clock.now() + _AFTER_SLEEP_MS
-        # Written only after a change here: a container may have another monotonic clock.
+        # Write the offset only when this process sees it change, because a process in a container
+        # may have a different monotonic clock.
         if slept or self._sleep.offset < offset - _SEEN_MS:
             numbers[board.CLOCK_OFFSET] = self._sleep.offset
         if until and not slept:
@@ -100,12 +106,12 @@ class Membership:
         return until if until < self._clock.now() + _MOST_POSTPONED_MS else 0
 
     def hold_leases(self) -> str:
-        """The mark for this process's lease tokens."""
+        """Registers this process as a lease holder, and returns the mark for its lease tokens."""
         return "" if self.access is None else self.access.registry.hold_leases()
 
     def close(self) -> None:
-        """A process that joined others keeps its leases: a command may receive a message next to a
-        running application, and another command complete it."""
+        """Lets the leases outlive this process if it opened the file while others had it open. One
+        CLI command may receive a message, and a later one complete it."""
         if self.access is not None and not self.access.alone:
             self.access.registry.keep_leases()
 
@@ -118,7 +124,7 @@ class Membership:
         return () if self.access is None else self.access.registry.dead_holders(thorough=thorough)
 
     def report_running(self, running: bool = True) -> None:
-        """For a process with maintenance threads, again and again; with False when they stop."""
+        """Records a heartbeat of this process's maintenance threads. Pass False when they stop."""
         now = self._clock.now() * running
         self.board.numbers[board.MAINTAINED_AT] = now
         if self.broker:
@@ -129,12 +135,13 @@ class Membership:
         return abs(self._clock.now() - self.board.numbers[board.MAINTAINED_AT]) < _SEEN_MS
 
     def defers_to_broker(self) -> bool:
-        """Whether another process serves the file, and is not suspended."""
+        """Whether another process is a broker for this file, and is not suspended."""
         seen_at = self.board.numbers[board.BROKER_AT]
         return not self.broker and abs(self._clock.now() - seen_at) < _SEEN_MS
 
     def announce(self, effects: Sequence[Effect]) -> None:
-        """Wake the processes that a commit concerns. `Waiters` does so for ready messages."""
+        """Wakes the processes that these committed effects concern. `Waiters` handles ready
+        messages."""
         for effect in effects:
             if isinstance(effect, Due):
                 if effect.at < self._clock.now() + _SOON_MS and effect.kind in wakeups.DUE:

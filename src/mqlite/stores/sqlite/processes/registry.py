@@ -1,8 +1,8 @@
-"""Which processes have a file open, and which have died.
+"""Tracks which processes have a file open, and which have died.
 
-Each holds a shared lock on `<database>-state`, and the exclusive lock of a slot: a file
-`<database>-p<number>`. A process that takes leases writes its mark into its slot and into its lease
-tokens. A mark in a slot that is not locked therefore proves that its holder has ended.
+Each process holds a shared lock on `<database>-state`, and an exclusive lock on its *slot*, a file
+named `<database>-p<number>`. A process that takes leases writes a random *mark* into its slot and
+into its lease tokens. A mark in an unlocked slot therefore proves that the process has ended.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from mqlite.stores.sqlite.processes.board import STATE, Board
 MARK_BYTES: Final = 8
 
 _OPENING_S: Final = 60.0
-"""How long a newcomer waits for the first process, which may be migrating a large file."""
+"""How long a process waits for the first one, which may be migrating a large file."""
 _UNEXPLAINED_S: Final = 0.5
 _RETRY_S: Final = 0.004
 _NO_MARK: Final = bytes(MARK_BYTES)
@@ -41,7 +41,7 @@ def socket_suffix(slot: int) -> str:
 
 
 def slots(database: Path) -> Iterator[tuple[int, Companion]]:
-    """Each slot's file, open until the next one is asked for."""
+    """Yields each slot's number and file. The file stays open until the next iteration."""
     for slot in count():
         try:
             file = Companion(database, slot_suffix(slot), create=False)
@@ -54,7 +54,10 @@ def slots(database: Path) -> Iterator[tuple[int, Companion]]:
 
 
 class Registry:
-    """This process's entry. Create it, `enter`, prepare the file if `first`, then `admit_others`."""
+    """This process's registration.
+
+    Create it, call `enter`, prepare the database if `first` is set, and then call `admit_others`.
+    """
 
     def __init__(self, database: Path, shared: Board) -> None:
         """Raises DatabaseLocked, OSError."""
@@ -92,7 +95,7 @@ class Registry:
             time.sleep(random.uniform(0.5, 1.5) * min(_RETRY_S + waited / 8, 0.1))
 
     def _remove_unused(self) -> bool:
-        """Delete another user's leftovers, if the missing write-ahead log shows that they are such."""
+        """Deletes another user's state file if it is stale, as a missing write-ahead log shows."""
         unused = not companion_of(self._database, "-wal").exists()
         return unused and remove(self._database, STATE)
 
@@ -102,11 +105,12 @@ class Registry:
             return False
         occupied = any(not file.try_lock(shared=True) for _, file in slots(self._database))
         self.first = self._exclusive and not occupied
-        # Sharing it with nobody who has a slot, two newcomers would both leave the file unprepared.
+        # A shared lock with no occupied slot means that two processes are starting together. Retry,
+        # or each would expect the other to prepare the database.
         return self._exclusive or occupied or waited > _UNEXPLAINED_S
 
     def enter(self, now: int, *, alone: bool) -> None:
-        """Take a slot. A process that is `alone` clears what earlier ones left. Raises OSError."""
+        """Takes a slot. A process that is `alone` first removes stale state. Raises OSError."""
         if alone:
             self._remove_slots()
         if alone or (self._exclusive and self._state.size < board.SIZE):
@@ -139,12 +143,12 @@ class Registry:
         self._exclusive = False
 
     def hold_leases(self) -> str:
-        """The mark for this process's lease tokens."""
+        """Registers this process as a lease holder, and returns the mark for its lease tokens."""
         self.mark = self.mark or os.urandom(MARK_BYTES // 2).hex()
         if self._file is not None:
             if self.slot < board.SLOTS:
                 self.board.numbers[board.HOLDING + self.slot] = 1
-            with suppress(OSError):  # on a full disk: if it dies, its leases run out instead
+            with suppress(OSError):  # on a full disk, a dead process's leases simply expire
                 self._file.write(self.mark.encode())
         return self.mark
 
@@ -154,8 +158,12 @@ class Registry:
             self._forget(self.slot, self._file)
 
     def dead_holders(self, *, thorough: bool) -> Iterator[str]:
-        """The marks of processes that have ended. Each is forgotten when the next is asked for, so
-        the caller must have reclaimed its leases by then. Unless `thorough`, this trusts the hints."""
+        """Yields the marks of processes that have ended.
+
+        The caller must reclaim a mark's leases before it continues, because the mark is then
+        erased. Unless `thorough` is set, only the slots that shared memory lists as lease holders
+        are checked.
+        """
         hints = self.board.numbers[board.HOLDING : board.HOLDING + board.SLOTS]
         if thorough or self.slot >= board.SLOTS or hints[-1]:
             suspects = [slot for slot, file in slots(self._database) if _mark_of(file)]
@@ -169,7 +177,7 @@ class Registry:
                 Companion(self._database, slot_suffix(slot), create=False) as file,
             ):
                 if file.try_lock(shared=True) and (mark := _mark_of(file)):
-                    file.unlock()  # or suspending this process would keep others from the work
+                    file.unlock()  # or a suspension of this process would block recovery by others
                     yield mark
                     if file.try_lock() and _mark_of(file) == mark:
                         self._forget(slot, file)
@@ -181,7 +189,7 @@ class Registry:
             self.board.numbers[board.HOLDING + slot] = 0
 
     def restore(self, now: int) -> bool:
-        """Register again if somebody has deleted the files; whether that was so. Raises
+        """Registers again if the files were deleted, and returns whether it did. Raises
         DatabaseLocked, OSError."""
         if self._file is None or (self._state.in_place and self._file.in_place):
             return False
@@ -199,14 +207,14 @@ class Registry:
         return True
 
     def exclude_others(self) -> bool:
-        """Begin to leave. True if no other process is registered: newcomers then wait for `leave`."""
+        """Returns whether this is the last process. If so, new processes wait until `leave`."""
         self._exclusive = self._exclusive or (self._state.try_lock() and self._state.in_place)
         others = (file for slot, file in slots(self._database) if slot != self.slot)
         self._exclusive = self._exclusive and all(file.try_lock(shared=True) for file in others)
         return self._exclusive
 
     def leave(self, *, last: bool) -> None:
-        """The `last` process deletes the files."""
+        """Unregisters this process. The `last` one also deletes the files."""
         self.board.detach()
         if self._file is not None:
             self._file.close()
@@ -221,7 +229,7 @@ class Registry:
         found = 0
         while companion_of(self._database, slot_suffix(found)).exists():
             found += 1
-        for slot in reversed(range(found)):  # a crash meanwhile must leave no gap
+        for slot in reversed(range(found)):  # highest first, so that a crash leaves no gap
             remove(self._database, socket_suffix(slot))
             remove(self._database, slot_suffix(slot))
 

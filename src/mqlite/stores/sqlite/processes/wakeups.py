@@ -1,9 +1,12 @@
 """Wake-ups between processes.
 
-The board has a flag for each slot and bucket of channels. A process that waits on a channel arms its
-flag. After a commit the writer rings the armed flags, and sends each of those processes an empty
-datagram, without waiting. So a send costs no system call while nobody waits for it, a suspended
-process gets one datagram, and a lost datagram only delays the look at the flags.
+A *channel* is a queue's id or a signal, and channels are hashed into *buckets*. Shared memory (the
+`Board`) has one flag for each bucket and *slot*, which is a process's number.
+
+A process that waits on a channel arms its flag. After a commit, the writer marks the armed flags as
+rung, and sends each of those processes a datagram without blocking. So a send costs no system call
+while no process waits for it, and a suspended process gets only one datagram. A lost datagram only
+delays the next check of the flags.
 """
 
 from __future__ import annotations
@@ -33,15 +36,16 @@ from mqlite.stores.sqlite.processes.board import (
 from mqlite.stores.sqlite.processes.registry import socket_suffix
 
 OUTBOX: Final = 0
-"""The bucket that says: a caller's transaction is about to commit."""
+"""The bucket that announces an application's transaction that is about to commit."""
 DUE: Final = {kind: bucket for bucket, kind in enumerate(DUE_KINDS, 1)}
-"""The buckets that say: work of this kind falls due soon."""
+"""The buckets that announce maintenance work that will soon be due, by kind."""
 
 _FIXED: Final = 1 + len(DUE)
 _IDLE, _ARMED, _RUNG = range(3)
 _FIND_ARMED: Final = bytes([_ARMED])
 _UNIX: Final = -1
-"""As an address: a socket next to the database. Positive ones are UDP ports on `_LOOPBACK`."""
+"""The address that stands for a Unix socket next to the database. Positive addresses are UDP
+ports."""
 _LOOPBACK: Final = "127.0.0.1"
 _MOST_BELLS: Final = 16
 
@@ -51,7 +55,8 @@ def bucket_of(channel: int) -> int:
 
 
 class Bell:
-    """Wakes processes. `own` is a slot that needs no wake-ups from here."""
+    """Sends wake-ups to other processes. `own` is this process's slot, which is normally
+    skipped."""
 
     def __init__(self, database: Path, board: Board) -> None:
         self.own = -1
@@ -80,7 +85,8 @@ class Bell:
                 self._socket(_socket.AF_UNIX).sendto(b"!", path)
             elif 0 < address < 2**16:
                 self._socket(_socket.AF_INET).sendto(b"!", (_LOOPBACK, address))
-        except OSError as error:  # it has ended, or is busy; else it finds the flag by itself
+        # the process has ended or is busy; a live one still finds its flag
+        except OSError as error:
             if not error.args or "too long" not in str(error):
                 pass_over(error)
 
@@ -98,7 +104,8 @@ class Bell:
 
 
 class Listener:
-    """Receives the wake-ups of one slot. Before `listen`, and in too high a slot, there are none."""
+    """Receives the wake-ups for one slot. A process whose slot is `SLOTS` or higher receives
+    none."""
 
     def __init__(self, database: Path, board: Board) -> None:
         self.slot = SLOTS
@@ -113,7 +120,7 @@ class Listener:
 
     @property
     def in_place(self) -> bool:
-        """Whether nobody has deleted its socket."""
+        """Whether the socket file still exists."""
         return self._bound is None or self._bound.exists()
 
     def listen(self, slot: int) -> None:
@@ -139,7 +146,8 @@ class Listener:
         return 0 if sock is None else int(sock.getsockname()[1])
 
     def _bind(self, family: int, address: str | tuple[str, int]) -> _socket.socket | None:
-        import socket  # here, as producers need none; its class waits cooperatively under gevent
+        # imported late, as senders do not need it; unlike `_socket`, it cooperates with gevent
+        import socket
 
         with suppress(OSError):
             sock = socket.socket(family, socket.SOCK_DGRAM)
@@ -151,7 +159,7 @@ class Listener:
         return self._socket
 
     def arm(self, channel: int) -> None:
-        """Have commits that concern this channel ring."""
+        """Requests a wake-up at the next commit that concerns this channel."""
         if self.slot < SLOTS:
             memory, at = self._board.memory, FLAGS + bucket_of(channel) * SLOTS + self.slot
             if memory[at] == _IDLE:
@@ -170,7 +178,7 @@ class Listener:
         )
 
     def wait(self, seconds: float) -> None:
-        """Return at the next datagram, or after so long."""
+        """Waits for the next datagram, for at most `seconds`."""
         if self._socket is None:
             time.sleep(seconds)
             return
@@ -179,7 +187,8 @@ class Listener:
             self._socket.recv(1)
 
     def take_rung(self) -> list[int]:
-        """The buckets that have rung. Those of channels must be armed again."""
+        """Returns and resets the buckets that have rung. A channel's bucket must then be armed
+        again."""
         if self.slot >= SLOTS:
             return []
         memory = self._board.memory
@@ -192,7 +201,7 @@ class Listener:
         return rung
 
     def close(self, *, tidy: bool = False) -> None:
-        """With `tidy`, which needs the slot's lock, also withdraw the address."""
+        """Closes the socket. `tidy` also removes the address, and requires the slot's lock."""
         if self._socket is not None:
             self._socket.close()
             if tidy:
@@ -205,7 +214,7 @@ _bells: Final[dict[Path, tuple[Identity, Bell]]] = {}
 
 
 def announce_outbox(database: Path) -> None:
-    """Tell the processes that have a file open, if any, that a caller's transaction will commit."""
+    """Notifies any processes that have the file open that an application is about to commit."""
     try:
         state = identity(companion_of(database, STATE))
     except OSError as error:

@@ -99,8 +99,11 @@ def buffer_open_reads(connection: sqlite3.Connection, *, except_for: object = No
 
 
 def _spool(cursor: Any) -> Iterator[Any]:
-    """Fetches all rows, into a temporary file if they are large. Yields the interrupt that stopped
-    this or None, and then the rows. The reader gets any error after the rows that preceded it."""
+    """Fetches all rows, into a temporary file if they are large.
+
+    The first item yielded is the interrupt that stopped the fetching, or None. The rows follow. If
+    fetching failed, the error is raised after the rows that preceded it.
+    """
     import pickle
     from tempfile import SpooledTemporaryFile
 

@@ -1,8 +1,8 @@
-"""`mqlite.configure`: sets up callers' connections to share a file with a queue.
+"""`mqlite.configure`: sets up an application's connections to share a file with a queue.
 
-A transaction that has read cannot write any more once somebody else has; one that takes the lock for
-writing as it begins holds up everybody while it only reads. So it begins with its first write, and
-takes the lock then.
+A transaction that has read cannot write once another connection has committed. But a transaction
+that takes the write lock at its start blocks all writers, even while it only reads. So a configured
+connection begins its transaction at the first write, and takes the lock then.
 """
 
 from __future__ import annotations
@@ -54,15 +54,16 @@ def configure_for_app(
 def _prepare(connection: Any) -> None:
     remember(connection).prepared = True
     if getattr(connection, "autocommit", None) is False and not connection.total_changes:
-        connection.autocommit = True  # which ends the transaction that is always open
+        connection.autocommit = True  # ends the transaction that `autocommit=False` keeps open
         connection.autocommit = -1  # sqlite3.LEGACY_TRANSACTION_CONTROL
     if connection.isolation_level is not None:
         connection.isolation_level = "IMMEDIATE"
     cursor = sqlite3.Cursor(connection)
-    with suppress(sqlite3.OperationalError):  # in a transaction, or beside one of somebody else
-        # As the queue wants the file, whoever is first to make a table in it.
+    with suppress(sqlite3.OperationalError):  # fails during a transaction on any connection
+        # The queue needs auto-vacuum, which must be set before any connection creates a table.
         if cursor.execute("PRAGMA auto_vacuum").fetchall() != [(_INCREMENTAL,)]:
-            cursor.execute("PRAGMA auto_vacuum = INCREMENTAL")  # a write, even if nothing changes
+            # this writes even if nothing changes
+            cursor.execute("PRAGMA auto_vacuum = INCREMENTAL")
         cursor.execute("PRAGMA journal_mode = WAL")
     cursor.execute("PRAGMA wal_autocheckpoint = 0")
     with suppress(InvalidArgument):  # a database in memory
@@ -88,8 +89,9 @@ def _configure_engine(engine: Any) -> None:
 
 
 def _connected(connection: Any) -> None:
-    """Not when the pool makes one: it may have some from before the engine was configured."""
-    if "mqlite" in connection.info:  # of the driver's connection, as long as it lives
+    """Prepares a connection when it is checked out. The pool's "connect" event would miss
+    connections that were created before the engine was configured."""
+    if "mqlite" in connection.info:  # `info` lives as long as the driver's connection
         return
     driver = driver_of(connection)
     try:
@@ -97,7 +99,7 @@ def _connected(connection: Any) -> None:
             connection.connection.dbapi_connection.run_async(lambda _: post(driver, _prepare))
         else:
             _prepare(recognise(driver).connection)
-    except BaseException:  # a cancelled task, say: nobody else would give it back to the pool
+    except BaseException:  # such as a canceled task; the caller cannot return it to the pool
         connection.close()
         raise
     connection.info["mqlite"] = "prepared"
@@ -123,9 +125,9 @@ def _before_statement(
 def _after_statement(
     connection: Any, cursor: Any, statement: str, parameters: Any, context: Any, many: bool
 ) -> None:
-    """While rows are left to be read, the connection sees the file as it was, and cannot write once
-    another connection has. So all are read immediately or, if they are requested in parts, before the
-    next write."""
+    """Buffers a query's rows, because unread rows keep the connection on an old snapshot, from
+    which it cannot write. Streamed results are buffered before the next write, and others
+    immediately."""
     from sqlalchemy.engine.cursor import FullyBufferedCursorFetchStrategy
 
     driver = driver_of(connection)

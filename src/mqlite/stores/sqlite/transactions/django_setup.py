@@ -42,11 +42,12 @@ _log: Final = get_logger("mqlite")
 
 
 class Aliases(NamedTuple):
-    """The place of a connection among those of a project."""
+    """How a connection relates to the project's other database aliases."""
 
     file: Path
     holds_queue: bool
-    """Of two transactions that have only read, this alias's gets the lock: it is likelier to write."""
+    """Whether this alias holds the queue. If two transactions have only read, this one gets the
+    lock, because it is more likely to write."""
     of_thread: Callable[[], Iterable[Any]]
     """Returns the current thread's connections."""
 
@@ -101,15 +102,18 @@ class _Locking:
                         result = execute(sql, parameters, many, context)
                         self._savepoints.append(sql)
                         return result
-        # In a transaction some settings are refused, which Django relies upon.
+        # BEGIN comes before a PRAGMA too: Django relies on SQLite refusing some in a transaction.
         delayed = mode == "first_write" and not (begun or connection.autocommit)
         if delayed and (for_update or WRITES.match(sql) or SETS_PRAGMA.match(sql)):
             execute("BEGIN IMMEDIATE", None, False, context)
         return execute(sql, parameters, many, context)
 
     def _lock(self, driver: sqlite3.Connection, sql: str) -> None:
-        """Without the lock, the transaction continues as Django's own does: it can read, and SQLite
-        refuses a write that would follow a stale read."""
+        """Takes the write lock before the transaction's first statement, if possible.
+
+        Without the lock, the transaction continues as Django's own does: it can read, and SQLite
+        refuses a write that would follow a stale read.
+        """
         if CONTROLS_TRANSACTION.match(sql):
             return
         if self.aliases and not WRITES.match(sql):
@@ -133,7 +137,8 @@ class _Locking:
         self._lock_pending = False
 
     def _holders(self) -> Iterator[tuple[_Locking, Any]]:
-        """The thread's other connections that hold the file's lock, each with its driver's."""
+        """Yields the wrapper and driver of each other connection of this thread that has the
+        lock."""
         if self.aliases is None:
             return
         for other in self.aliases.of_thread():
@@ -149,7 +154,7 @@ class _Locking:
     def reclaim_lock(self) -> None:
         """Free the lock if another connection of this thread holds it and has only read."""
         for locking, driver in self._holders():
-            # These two also notice writes on the driver's connection.
+            # These two values also reveal writes that bypassed Django and used the driver directly.
             unchanged = (driver.total_changes, _schema_version(driver)) == (
                 locking.changes_before,
                 locking._schema_before,
@@ -177,20 +182,21 @@ def _release_lock(driver: sqlite3.Connection, savepoints: list[str]) -> None:
 
 
 def _buffering_reads(rows: Iterator[Any], driver: sqlite3.Connection) -> Iterator[Any]:
-    """The parameters of `executemany` may come from a query that starts after the statement."""
+    """Yields the parameters of `executemany`, buffering any query that the iterator itself
+    starts."""
     for row in rows:
         buffer_open_reads(driver)
         yield row
 
 
 def install(connection: Any, mode: AtomicLock, aliases: Aliases | None = None) -> None:
-    """May be called repeatedly. Only the Django app passes `aliases`, and its mode does not replace
-    that of an explicit `mqlite.configure`."""
+    """Installs or updates the connection's execute wrapper. Only the Django app passes `aliases`,
+    and its mode does not override that of an explicit `mqlite.configure`."""
     explicit = aliases is None
     locking = _locking_of(connection)
     if locking is None:
         locking = _Locking()
-        # Not last: `execute_wrapper` removes its temporary wrapper by position.
+        # Insert it first, because Django's `execute_wrapper` removes its own wrapper from the end.
         connection.execute_wrappers.insert(0, locking)
         connection.create_cursor = partial(_create_cursor, connection, connection.create_cursor)
     locking.aliases = aliases or locking.aliases
@@ -204,7 +210,7 @@ def install(connection: Any, mode: AtomicLock, aliases: Aliases | None = None) -
 
 
 def current_or(connection: Any, aliases: Aliases) -> tuple[AtomicLock, Aliases]:
-    """The arguments for an `install` that keeps what the Django app has set."""
+    """Returns the arguments for an `install` that keeps the Django app's settings."""
     locking = _locking_of(connection) or _Locking()
     return locking.mode, locking.aliases or aliases
 
@@ -228,7 +234,8 @@ def is_unwritten_transaction(connection: Any) -> bool:
 
 
 def before_write(connection: Any) -> None:
-    """Call it before a write that bypasses Django's cursors."""
+    """Frees the lock from this thread's other aliases, before a write that bypasses Django's
+    cursors."""
     if locking := _locking_of(connection):
         locking.reclaim_lock()
 
@@ -248,7 +255,8 @@ def _compiler(operations: Any, name: str) -> type:
 
 @cache
 def _noting_for_update(compiler: type) -> type:
-    """On SQLite, Django leaves no trace of `select_for_update` in the SQL."""
+    """Returns a compiler class that records `select_for_update`, which Django omits from SQLite's
+    SQL."""
 
     class SQLCompiler(compiler):  # type: ignore[misc]  # Django has no types
         def as_sql(self, *args: Any, **kwargs: Any) -> Any:

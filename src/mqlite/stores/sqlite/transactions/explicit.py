@@ -29,7 +29,8 @@ LONG_S: Final = 1.0
 
 
 class SqliteTransaction(BackendTransaction):
-    """Holds the writer lock until it ends. `give_back` is one C call: see `TransactionTurn`."""
+    """Holds the writer lock until it ends. `give_back` releases the lock, and is safe against
+    interrupts: see `TransactionTurn`."""
 
     def __init__(self, source: Transactions, turn: TransactionTurn, deadline: float) -> None:
         super().__init__(source.store, source.meter)
@@ -53,16 +54,16 @@ class SqliteTransaction(BackendTransaction):
 
     @property
     def held_s(self) -> float:
-        """For how long it has been open, in seconds."""
+        """How long the transaction has been open, in seconds."""
         return perf_counter() - self._began
 
     @property
     def is_long(self) -> bool:
-        """Whether it has been open for longer than it should."""
+        """Whether the transaction has been open for at least `LONG_S`."""
         return self.open and self.held_s >= LONG_S
 
     def report_long(self) -> None:
-        """Log, once, that it has been open for longer than it should."""
+        """Logs a warning, once, if the transaction has been open too long."""
         if self.is_long and not self._reported:
             self._reported = True
             self._logger.warning(
@@ -97,7 +98,7 @@ class SqliteTransaction(BackendTransaction):
         self._close_cursors()
         if last is not None:
             self._run(last)
-        self._committer.commit()  # which publishes the effects
+        self._committer.commit()  # this also publishes the effects
         self.report_long()
         return ()
 
@@ -109,7 +110,8 @@ class SqliteTransaction(BackendTransaction):
         self.report_long()
 
     def _close_cursors(self) -> None:
-        """An unfinished SELECT would outlive the transaction, and hide later commits of others."""
+        """Closes the caller's cursors. An unfinished SELECT would keep its snapshot after the
+        transaction, and hide later commits."""
         while self._cursors:
             self._cursors.pop().close()
 
@@ -119,7 +121,7 @@ class SqliteTransaction(BackendTransaction):
 
 
 class Transactions:
-    """Opens them. `current` is the newest, which may have ended."""
+    """Opens the transactions of one store. `current` is the latest, which may have ended."""
 
     def __init__(
         self,
@@ -141,14 +143,15 @@ class Transactions:
         self._checks_enforced = False
 
     def enforce_checks(self) -> None:
-        """Before the caller's own SQL. It lasts, since each change recompiles all statements."""
+        """Turns CHECK constraints on before the caller's own SQL. They stay on, because each change
+        of this setting recompiles all statements."""
         if not self._checks_enforced:
             skip_checks(self.connection, False)
             self._checks_enforced = True
 
     def begin(self, deadline: float) -> SqliteTransaction:
-        """A transaction that belongs to the calling context. Raises Unavailable at the
-        `deadline` (monotonic), InTransaction."""
+        """Opens a transaction that belongs to the calling context. Raises InTransaction, or
+        Unavailable at the `deadline` (monotonic)."""
         turn = self._writer.turn()
         try:
             self._writer.take(turn, deadline)
@@ -164,7 +167,7 @@ class Transactions:
         return transaction
 
     async def begin_async(self, deadline: float) -> HeldAsyncTransaction:
-        """`begin` for a task."""
+        """Like `begin`, for a task."""
         turn = self._writer.turn()
         await self._writer.take_async(turn, deadline)
         transaction = await HeldAsyncTransaction.begun(
@@ -178,11 +181,11 @@ class Transactions:
         return self.current
 
     def report_long(self) -> Plan[None]:
-        """A pass: log a transaction that has been open for longer than it should."""
+        """A maintenance pass that logs a transaction that has been open too long."""
         if self.current is not None:
             self.current.report_long()
         yield from ()
 
     def shutdown(self) -> None:
-        """Wait for what tasks have asked for; nothing is begun from here on."""
+        """Waits for the pending calls of async transactions, and refuses further ones."""
         self._executor.shutdown()

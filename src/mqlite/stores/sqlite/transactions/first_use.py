@@ -20,16 +20,19 @@ from mqlite.stores.sqlite.transactions import joined
 def join(
     connection: Any, clock: Clock, database: str | os.PathLike[str], open_file: Callable[[], object]
 ) -> joined.SqliteJoined | joined.AsyncSqliteJoined:
-    """Calls `open_file` if the caller has not begun its transaction. Otherwise that could wait for
-    the caller's write lock, so missing tables are created in the transaction. Raises as
-    `joined.join`."""
+    """Joins the caller's transaction, creating the queue's tables if they are missing.
+
+    If the transaction has not begun yet, `open_file` creates them. Otherwise `open_file` could wait
+    for the caller's own write lock, so they are created inside the transaction. Raises the same
+    errors as `joined.join`.
+    """
     path = parse_location(database).path
     if path is None:
         raise InvalidArgument("a queue in memory cannot be joined; use mq.transaction()")
 
     def look(caller: Caller) -> None:
         if not (path.exists() and main_file(caller.connection).samefile(path)):
-            same_file(caller, path=path)  # raises
+            same_file(caller, path=path)  # raises the error for a different file
         if not caller.connection.in_transaction:
             open_file()
         elif not _has_tables(caller.connection):
@@ -75,7 +78,8 @@ def _is_current(connection: sqlite3.Connection) -> bool:
 
 
 def _has_tables(connection: sqlite3.Connection) -> bool:
-    """Only compiles a statement: a read would fix a snapshot that may become unwritable."""
+    """Whether the queue's tables exist. This only compiles a statement, because a read would start
+    a snapshot from which the transaction might be unable to write."""
     try:
         sqlite3.Cursor(connection).execute("EXPLAIN SELECT 1 FROM main.mqlite_ledger").fetchall()
     except sqlite3.OperationalError as error:

@@ -50,11 +50,12 @@ _RETRY_S: Final = 0.002
 
 
 class SqliteJoined:
-    """A `JoinedTransaction`; each operation fails alone, in a savepoint.
+    """A `JoinedTransaction`. Each operation runs in a savepoint, so its failure undoes nothing
+    else.
 
-    A connection in the legacy mode of `sqlite3` that has not begun a transaction yet begins
-    one here, which the caller's commit or rollback ends. Threads that share the connection
-    take turns by the operation.
+    If a connection in the legacy mode of `sqlite3` has no transaction yet, one is begun here, and
+    the caller's commit or rollback ends it. If threads share the connection, their operations run
+    one at a time.
     """
 
     def __init__(
@@ -96,7 +97,8 @@ class SqliteJoined:
             raise
 
     def _read(self, cursor: sqlite3.Cursor, operation: Operation[T]) -> T:
-        """In one snapshot, and without the lock for writing, which the caller would keep."""
+        """Runs a read in one snapshot. It avoids the write lock, which the caller would then
+        keep."""
         cursor.execute("SAVEPOINT mqlite_joined")
         try:
             return SqliteRunner(cursor, self._clock, NoNames()).run(operation)
@@ -114,8 +116,8 @@ class SqliteJoined:
         runner = SqliteRunner(cursor, self._clock, NoNames())
         try:
             cursor.execute("SAVEPOINT mqlite_joined")
-            # After a deferred BEGIN our own first read would fix a snapshot that another
-            # connection's commit makes unwritable; a first write waits for the lock instead.
+            # Write first. After a deferred BEGIN, a read would start a snapshot that cannot write
+            # once another connection commits. A write waits for the lock instead.
             cursor.execute(TAKE_WRITE_LOCK)
             result = runner.run(operation)
             told = runner.take_effects()
@@ -125,7 +127,7 @@ class SqliteJoined:
                     text = PREPARED + text
                 cursor.execute(INSERT_EFFECTS, (text,))
         except BaseException:
-            # First of all, and in one call: the caller may commit what is there.
+            # Undo first, in one call that no interrupt can skip: the caller may still commit.
             try:
                 cursor.execute("ROLLBACK TO mqlite_joined")
                 cursor.execute("RELEASE mqlite_joined")
@@ -137,8 +139,8 @@ class SqliteJoined:
 
 
 class AsyncSqliteJoined(AsyncJoinedTransaction):
-    """A `SqliteJoined` on a connection that lives in a thread of aiosqlite's: there it does all of its
-    work, an operation at a time, and the event loop goes on."""
+    """A `SqliteJoined` for an aiosqlite connection. Each operation runs entirely on aiosqlite's
+    thread, so the event loop is not blocked."""
 
     def __init__(
         self,
@@ -166,9 +168,12 @@ class AsyncSqliteJoined(AsyncJoinedTransaction):
 
 
 def _patiently(cursor: sqlite3.Cursor, attempt: Callable[[], T]) -> T:
-    """What `attempt` answers once it gets the write lock, within the connection's busy timeout.
-    SQLite does not wait where a transaction that has read wants to write: the lock may come
-    free with nothing written, and otherwise the next attempt says so. Raises sqlite3.Error."""
+    """Retries `attempt` while the write lock is busy, up to the connection's busy timeout.
+
+    SQLite itself does not wait when a transaction that has read wants to write. But the lock's
+    holder may end without writing; if it does write, the next attempt fails with another error.
+    Raises sqlite3.Error.
+    """
     started = monotonic()
     while True:
         try:
@@ -183,7 +188,7 @@ def _patiently(cursor: sqlite3.Cursor, attempt: Callable[[], T]) -> T:
 
 
 def _explained(error: sqlite3.Error, library: str) -> Exception:
-    """What SQLite's error means to somebody whose transaction is joined."""
+    """Translates SQLite's error for the owner of a joined transaction."""
     if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_BUSY_SNAPSHOT:
         return TransactionNotWritable(
             "another connection has written since this transaction began to read, so it can no "
@@ -200,9 +205,13 @@ def join(
     *,
     admit: Callable[[], None] = lambda: None,
 ) -> SqliteJoined | AsyncSqliteJoined:
-    """The caller's transaction on the file of a queue that any process may have open, unless `look` accepts
-    only that of one. `admit` is called before every operation, and raises where the queue takes no work.
-    Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable; for an async connection the first operation does."""
+    """Joins the caller's transaction on a queue's file.
+
+    `look` validates the connection; the default accepts any file with a queue of this version.
+    `admit` is called before every operation, and raises if the queue accepts no work. Raises
+    InvalidArgument, DatabaseLocked, SchemaMismatch or Unavailable. For an async connection, the
+    first operation raises them instead.
+    """
     look = look or check_schema
     if is_async(connection):
         check_async(connection)
@@ -214,8 +223,8 @@ def join(
 
 
 def check_schema(caller: Caller) -> None:
-    """Raises Unavailable, DatabaseLocked, SchemaMismatch where the connection's file has no queue of this
-    version that it may write to."""
+    """Checks that the connection's file holds a writable queue of this version. Raises Unavailable,
+    DatabaseLocked, SchemaMismatch."""
     path = caller.file = main_file(caller.connection)
     if not path.exists():
         raise Unavailable(

@@ -1,5 +1,8 @@
-"""Wake-ups and checkpoints after writes on a caller's connection, in a process that need not have
-the queue open."""
+"""Wake-ups and checkpoints after sends on an application's connection.
+
+A configured connection leaves checkpoints to mqlite. If no process with background threads has the
+queue open, the sender itself must keep the write-ahead log from growing.
+"""
 
 from __future__ import annotations
 
@@ -30,14 +33,15 @@ _MOST_FILES: Final = 16
 
 _OWN_CHECKPOINT_PAGES: Final = _UNATTENDED_BYTES // 4096
 _SHARED_S: Final = 10.0
-"""How long after another connection's commit a sender is not taken for the only writer."""
+"""How long after another connection's commit a sender assumes that it is not the only writer."""
 
 _attended: Final[dict[Path, _UnattendedLog]] = {}
 _senders: Final[WeakKeyDictionary[Known, _PlainSender]] = WeakKeyDictionary()
 
 
 def wrote(caller: Caller) -> None:
-    """Have receivers look for the commit of a send."""
+    """Announces the coming commit of a send to receivers, and limits the size of the write-ahead
+    log."""
     announce_outbox(caller.file)
     known = remember(caller.connection)
     if known.prepared and caller.library != "sqlite3":
@@ -54,11 +58,13 @@ def leaves_checkpoints(connection: sqlite3.Connection) -> bool:
 
 
 class _PlainSender:
-    """A connection on which mqlite runs only inside transactions, where no checkpoint can finish.
+    """Limits the write-ahead log for a connection without ORM hooks.
 
-    A checkpoint in another thread would have to take the write lock to catch up with it, and SQLite
-    fails a statement that needs the lock during a read. So the file's only writer checkpoints in its
-    own commits. That is safe, because the WAL-reset bug needs a second writer.
+    On such a connection mqlite runs only inside transactions, where no checkpoint can finish. A
+    checkpoint in another thread would need the write lock to catch up, and that would fail the
+    application's statements that start writing during a read. So if this is the file's only writer,
+    SQLite's automatic checkpoints are turned on. That is safe, because the WAL-reset bug needs a
+    second writer.
     """
 
     def __init__(self) -> None:
@@ -95,8 +101,11 @@ def attend_to(database: Path) -> None:
 
 
 def bound_logs(*, in_background: bool = False) -> None:
-    """Checkpoint the write-ahead logs that have grown because no process with threads runs. Call it
-    between transactions, so that the next one resets the log, or else `in_background`."""
+    """Checkpoints the write-ahead logs that have grown too large.
+
+    Call it between transactions, so that the next transaction resets the log. If that is not
+    possible, pass `in_background`.
+    """
     now = monotonic()
     for log in _attended.copy().values():
         if now >= log.check_at:
@@ -110,7 +119,7 @@ def bound_logs(*, in_background: bool = False) -> None:
 
 
 class _UnattendedLog:
-    """The write-ahead log of a file whose checkpoints callers leave to us."""
+    """The write-ahead log of a file whose connections leave checkpoints to mqlite."""
 
     def __init__(self, database: Path) -> None:
         self.database = database
@@ -118,7 +127,8 @@ class _UnattendedLog:
         self._copied = -1
 
     def checkpoint(self) -> None:
-        """Avoids the write lock, because SQLite fails a statement that needs it during a read."""
+        """Checkpoints without the write lock if possible. Holding it would fail the application's
+        statements that start writing during a read."""
         location = SqliteLocation(self.database)
         with (
             no_fork(),
@@ -128,7 +138,8 @@ class _UnattendedLog:
         ):
             earlier_frames, _ = checkpoint_without_lock(first, second)
             frames, copied = checkpoint_without_lock(first, second)
-            # Writers keep appending, and no reader stays open across their commits.
+            # Blocking the writers helps only if they keep appending, and no old reader pins the
+            # log.
             outrun = frames > earlier_frames >= 0 and copied >= earlier_frames
             if outrun and has_reached(log_of(self.database), _OUTRUN_BYTES):
                 _checkpoint_with_lock(first, second)
@@ -137,7 +148,7 @@ class _UnattendedLog:
 
 
 def _checkpoint_with_lock(first: sqlite3.Connection, second: sqlite3.Connection) -> None:
-    """Only a pause of all writers lets the log be reset."""
-    first.execute("PRAGMA busy_timeout = 1")  # a longer one backs off, and misses the gaps
+    """Checkpoints with all writers blocked, which is the only way to let a busy log be reset."""
+    first.execute("PRAGMA busy_timeout = 1")  # a longer timeout backs off, and misses the gaps
     patiently(lambda: first.execute("BEGIN IMMEDIATE"), _STALLED_S)
     second.execute("PRAGMA wal_checkpoint(PASSIVE)")

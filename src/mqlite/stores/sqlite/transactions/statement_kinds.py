@@ -13,7 +13,7 @@ WRITES: Final = re.compile(
     r"|WITH\b.*\b(?:INSERT|UPDATE|DELETE|REPLACE\s+INTO))\b",
     _FLAGS,
 )
-"""What belongs in a transaction. A savepoint does, since most are there to write in."""
+"""Statements that need a write transaction. SAVEPOINT counts, since a write usually follows it."""
 SETS_PRAGMA: Final = re.compile(r"\s*PRAGMA\b.*=", _FLAGS)
 CONTROLS_TRANSACTION: Final = re.compile(
     _COMMENTS + r"(?:BEGIN|SAVEPOINT|RELEASE|ROLLBACK|COMMIT|END)\b", _FLAGS

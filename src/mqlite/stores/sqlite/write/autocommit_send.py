@@ -16,7 +16,7 @@ from mqlite.stores.sqlite.name_cache import CATALOG_VERSION
 
 @cache
 def guarded_insert(into: str, values: str, rows: int) -> str:
-    """An `Insert` that writes nothing unless its last parameter is the catalog's version."""
+    """Returns an INSERT that writes nothing unless its last parameter is the catalog's version."""
     source = f"* FROM (VALUES {', '.join([values] * rows)})" if rows > 1 else values.strip()[1:-1]
     table = into.rstrip().removesuffix("VALUES")
     return f"{table} SELECT {source} WHERE {CATALOG_VERSION} = ?"

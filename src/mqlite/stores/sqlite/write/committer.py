@@ -1,5 +1,8 @@
-"""Runs and commits transactions on the writer connection. Only the holder of the writer's turn
-calls it."""
+"""Runs and commits transactions on the writer connection.
+
+Callers must hold the writer lock, which serializes this process's threads (see `writer.py`). "The
+write lock" is SQLite's lock on the file. An operation with a `size` is a send.
+"""
 
 from __future__ import annotations
 
@@ -35,30 +38,30 @@ T = TypeVar("T")
 
 PROGRESS_OPERATIONS: Final = 64
 PROGRESS_BYTES: Final = 64 * 1024
-"""So much of an operation counts as another."""
+"""Each multiple of this size counts as one more operation."""
 
 _ATTEMPTS_TO_TELL: Final = 5
 _ATTEMPTS_WHEN_FULL: Final = 8
-"""Other processes may take the space that was made for an operation."""
+"""More than one retry, because other processes may take the space that was freed."""
 BUSY: Final[Any] = object()
-"""In the place of a result: another connection has the lock."""
+"""Returned instead of a result when another connection has the write lock."""
 NEEDS_LOCK: Final[Any] = object()
 
 
 class Unwanted(Exception):
-    """Nobody waits for the transaction any more."""
+    """The caller has stopped waiting for the transaction."""
 
 
 class WouldWait(Exception):
-    """The operation cannot be run at once. Nothing is written."""
+    """The operation cannot run without blocking. Nothing was written."""
 
 
 class TransactionLost(Exception):
-    """An error ended the whole transaction, not only the operation that met it."""
+    """An error ended the whole transaction, not only the operation that caused it."""
 
 
 class Committer:
-    """Begins, runs, commits and publishes."""
+    """Runs operations in transactions, and publishes their effects after the commit."""
 
     def __init__(
         self,
@@ -73,36 +76,35 @@ class Committer:
         deadlines: Deadlines,
     ) -> None:
         self.contended = False
-        """Whether another connection keeps the writer from beginning, or did at the last attempt."""
+        """Whether another connection held the write lock throughout the latest wait."""
         self.torn = False
-        """Whether the open transaction may hold a part of an operation: one was interrupted, and
-        again while it was undone."""
+        """Whether the open transaction may contain half an operation, whose undo was
+        interrupted."""
         self.copied = 0
-        """How many of them were in the file when the log was copied to its end. The next one begins
-        it anew, and waits for the disk as no other does under `synchronous=NORMAL`."""
+        """The value of `written` at the last complete checkpoint. The next commit restarts the
+        write-ahead log, and is the only one that syncs under `synchronous=NORMAL`."""
         self.flushing = False
-        """Whether somebody has the log written to the disk: a commit might wait for that."""
+        """Whether a thread is syncing the write-ahead log, which may block a commit."""
         self.check_files_at = inf
-        """From when on (monotonic) the last check of the files is too old for an operation."""
+        """When (monotonic) an operation must next check that the files are in place."""
         self._changes = self._written = 0
         self.on_retry: Callable[[], None] = lambda: None
-        """Called when something that could not be done at once is tried again."""
+        """Called before each retry."""
         self.on_progress: Callable[[], None] = lambda: None
-        """Called now and then, about every `PROGRESS_OPERATIONS` committed operations."""
+        """Called after about every `PROGRESS_OPERATIONS` committed operations."""
         self.make_room: Callable[[int], bool] = lambda _: False
-        """Called where the disk is full, with the size of the operation that found it so;
-        whether it is worth trying again."""
+        """Frees disk space for an operation of this size. Returns whether a retry may succeed."""
         self.shrink_log: Callable[[], bool] = lambda: False
-        """Gives the space of the write-ahead log back to the disk; whether that gained any."""
+        """Truncates the write-ahead log. Returns whether that freed any space."""
         self.foreign = foreign
         self.release_file = connection.rollback
-        """Ends a transaction that an interrupt left open, which would block other processes. One
-        call into C; the next `settle` does the rest."""
+        """Rolls back a transaction that an interrupt left open, which would block other processes.
+        This is a single C call; the next `settle` does the remaining cleanup."""
         self._progress = 0
         self._connection = connection
 
         def earliest(kind: str) -> int:
-            """Unknown while another connection may have added earlier work."""
+            """The deadline is unknown while another connection may have added earlier work."""
             return deadlines.earliest(kind) if foreign.doubted == foreign.seen else UNKNOWN
 
         runner = self.runner = SqliteRunner(connection.cursor(), clock, names, earliest)
@@ -122,23 +124,23 @@ class Committer:
         self._clock = clock
         self._guarded = False
         self._open = False
-        """Whether a transaction has begun that is neither rolled back nor published."""
+        """Whether a transaction has begun and is neither rolled back nor published."""
         self._committing = False
-        """Whether it was committed, unless the connection is still in it."""
+        """Set just before COMMIT. If the transaction has ended since, it was committed."""
         self._changes_before: int | None = None
-        """The connection's count of changes while a statement may commit by itself."""
+        """The connection's `total_changes` before a statement that may autocommit."""
         self._untold = 0
-        """How often in a row it could not be told what is committed."""
+        """The number of consecutive failures to publish committed effects."""
 
     @property
     def written(self) -> int:
-        """Grows with each commit that has changed something, of this connection or another."""
+        """A counter of the commits that changed the database, on any connection."""
         return self._written + max(self.foreign.seen - 1, 0)
 
     def run_alone(
         self, operation: Operation[T], deadline: float, wanted: Callable[[], bool] = lambda: True
     ) -> T:
-        """The operation in a transaction of its own. It waits for the lock only while it is `wanted`."""
+        """Runs the operation in its own transaction. Stops waiting once `wanted` returns False."""
         attempts = 0
         while True:
             size = operation.size
@@ -161,11 +163,11 @@ class Committer:
                 return self.checked(result)
 
     def _copy_log(self) -> None:
-        """Make room as for a send: by a checkpoint, without releasing the reserve."""
+        """Frees space by a checkpoint. Passing a size keeps the disk reserve in place."""
         self.make_room(1)
 
     def _free_space(self, error: BaseException, size: int, attempts: int) -> bool:
-        """After an operation has found the disk full; whether another attempt may succeed."""
+        """Frees space after a "disk full" error. Returns whether a retry may succeed."""
         if attempts == 1:
             self.copied = -1  # the log may hold commits from before this process opened the file
         if isinstance(error, GrowthRefused):
@@ -173,13 +175,12 @@ class Committer:
             return attempts == 1 or (attempts < _ATTEMPTS_WHEN_FULL and self.shrink_log())
         if attempts < _ATTEMPTS_WHEN_FULL and self.make_room(size):
             return True
-        if not size and self._reserve.is_depleted:  # the failed attempt has filled it with its log
+        if not size and self._reserve.is_depleted:  # the failed attempt has grown the log
             self.shrink_log()
         return False
 
     def run_at_once(self, operation: Operation[T]) -> T:
-        """`run_alone` without a wait for anybody. Raises WouldWait, with nothing written, where
-        there would be one."""
+        """Like `run_alone`, but raises WouldWait instead of waiting for a lock or the disk."""
         if self.written == self.copied or self.flushing or self._reserve.needs_checkpoint:
             raise WouldWait
         if operation.size:
@@ -193,16 +194,16 @@ class Committer:
         except BaseException as error:
             self.settle()
             if unavailable(error) is not None:
-                # There is more to try than to answer this, which takes its time.
+                # Recovery can be slow, so leave it to `run_alone` on another thread.
                 raise WouldWait from error
             raise
         return self.checked(result)
 
     def _attempt(self, operation: Operation[T]) -> T:
-        """The result, committed and published; or `BUSY`, with nothing written."""
+        """Returns the result after the commit, or `BUSY` with nothing written."""
         if (
             operation.optimistic
-            and not (operation.size and self._reserve.low)  # it would commit unmeasured
+            and not (operation.size and self._reserve.low)  # autocommit skips `SpaceGuard`
             and not (operation.claims_from and self._is_stocked(operation))
         ):
             result = self._run_unlocked(operation)
@@ -216,11 +217,11 @@ class Committer:
         return result
 
     def expect_messages(self, queue_id: int) -> None:
-        """Let the next claim on this queue take the lock without reading first. For any thread."""
+        """Makes the next claim on this queue take the lock without reading first. Thread-safe."""
         self._names.stocked.add(queue_id)
 
     def _is_stocked(self, claim: Operation[Any]) -> bool:
-        """Whether this process has seen messages waiting, so that a read need not show them."""
+        """Whether this process knows of ready messages for the claim. Consumes that hint."""
         queue = self._names.known(claim.claims_from)
         if isinstance(queue, Queue) and queue.id in self._names.stocked:
             self._names.stocked.discard(queue.id)
@@ -228,7 +229,8 @@ class Committer:
         return False
 
     def _run_unlocked(self, operation: Operation[T]) -> T:
-        """The result, published; or `BUSY` or `NEEDS_LOCK`, with nothing written."""
+        """Runs the operation without a transaction. Returns its result, or `BUSY` or `NEEDS_LOCK`
+        with nothing written."""
         sends = bool(operation.size)
         if sends and self._board.numbers[WAITING_UNTIL] and self.wait.must_yield():
             return BUSY  # type: ignore[no-any-return]
@@ -237,7 +239,7 @@ class Committer:
             changes = self._connection.total_changes
             self._unlocked.may_read = not sends
             try:
-                # A send checks the cache of names in its own statement, unless it ends before that.
+                # A send validates the name cache in its INSERT, or below if it never gets that far.
                 if not sends or self._names.doubtful:
                     self.foreign.refresh()
                 self._changes_before = changes
@@ -269,11 +271,11 @@ class Committer:
             return result
 
     def refresh(self, deadline: float) -> None:
-        """Notice what other connections have committed, without the lock. Raises Unavailable."""
+        """Detects other connections' commits without taking the write lock. Raises Unavailable."""
         self.run_alone(_NOTHING, deadline)
 
     def begin(self, deadline: float) -> None:
-        """Open a transaction that may write. Raises Unavailable at the deadline."""
+        """Opens a write transaction. Raises Unavailable at the deadline."""
         try:
             if self._begun() is BUSY:
                 self._keep_trying(self._begun, deadline, lambda: True)
@@ -284,9 +286,11 @@ class Committer:
             raise
 
     def run_member(self, operation: Operation[T]) -> T:
-        """The operation inside the open transaction; it fails alone. Several writes are made
-        in a savepoint, a single one undoes itself. Raises TransactionLost where the
-        transaction did not survive it."""
+        """Runs the operation in the open transaction, and undoes only this operation if it fails.
+
+        Several writes need a savepoint for that; a single statement is atomic by itself. Raises
+        TransactionLost if the whole transaction must be rolled back.
+        """
         if operation.size:
             self._reserve.admit(operation.size)
         runner = self.runner
@@ -321,7 +325,7 @@ class Committer:
         self._guarded = True
 
     def commit(self) -> None:
-        """Commit and publish. Raises Unavailable, rolled back."""
+        """Commits and publishes the effects. On failure, rolls back and raises Unavailable."""
         try:
             self._commit()
             self.publish()
@@ -334,8 +338,8 @@ class Committer:
             raise
 
     def settle(self) -> None:
-        """End what an exception has interrupted, here or in the hands of an earlier holder of
-        the turn: what is committed is told, and the rest has never been."""
+        """Cleans up after an exception, possibly one in an earlier holder of the writer lock:
+        publishes a committed transaction, and rolls back any other."""
         before = self._changes_before
         if before is not None and self._connection.total_changes != before:
             self._committing = True
@@ -344,7 +348,7 @@ class Committer:
                 self.publish()
             except Exception:
                 self._untold += 1
-                if self._untold > _ATTEMPTS_TO_TELL:  # it would fail for every holder to come
+                if self._untold > _ATTEMPTS_TO_TELL:  # or every later operation would fail
                     self.runner.effects.clear()
                     self._open = self._committing = False
                     self._changes_before = None
@@ -353,10 +357,10 @@ class Committer:
             self.rollback()
 
     def rollback(self) -> None:
-        """End the open transaction, if any, as if it had never been."""
+        """Rolls back the open transaction, if any, and discards its effects."""
         self._changes_before = None
-        # First: nobody else can write to the file before. A failing ROLLBACK has nothing to add
-        # to the error that led to it.
+        # Roll back first, because other writers are blocked until then. If that fails, the original
+        # error is the more useful one.
         with suppress(sqlite3.Error):
             self._connection.rollback()
             # An interrupt before a fetch leaves a statement active, which a rollback does not end.
@@ -371,12 +375,12 @@ class Committer:
         self._open = self._committing = self.torn = False
 
     def publish(self, *, announce: bool = True) -> None:
-        """Tell what is committed; with `announce` other processes, too."""
+        """Publishes the committed effects. With `announce`, also notifies other processes."""
         if self._hurry.usual:
             self._hurry.end()
         effects = self.runner.effects
         if effects:
-            plain = True  # as those of a send, which `Waiters` announces
+            plain = True  # for a plain send, `Waiters` notifies other processes
             for effect in effects:
                 if type(effect) is Ready:
                     self._names.stocked.add(effect.queue_id)
@@ -393,7 +397,7 @@ class Committer:
         self._untold = 0
 
     def checked(self, result: T) -> T:
-        """What still holds of a result after its commit."""
+        """Lets a result revalidate itself, since a lease may have expired during the commit."""
         recheck = getattr(result, "recheck", None)
         return result if recheck is None else recheck(self._clock.now())
 
@@ -409,7 +413,7 @@ class Committer:
             self._presence.check()
 
     def _begun(self) -> Any:
-        """Open a transaction, with current names; or answer `BUSY`."""
+        """Opens a write transaction and refreshes the name cache, or returns `BUSY`."""
         if self._board.numbers[WAITING_UNTIL] and self.wait.must_yield():
             return BUSY
         self._prepare()
@@ -432,7 +436,7 @@ class Committer:
     def _keep_trying(
         self, attempt: Callable[[], T], deadline: float, wanted: Callable[[], bool]
     ) -> T:
-        """The first answer of `attempt` that is not `BUSY`. Raises Unavailable at the deadline."""
+        """Retries `attempt` while it returns `BUSY`. Raises Unavailable at the deadline."""
         contended_from = monotonic() + SLICE_S
         if not self.contended:
             self.wait.restart()
@@ -482,7 +486,7 @@ _NOTHING: Final = Operation("refresh", _no_steps, optimistic=True)
 
 
 def locked() -> Unavailable:
-    """For a caller whose time is over while another connection writes: it may be its own."""
+    """Returns the error for a timeout on the write lock, which the caller itself may hold."""
     return Unavailable(
         "another connection holds the database file; if it is yours, with a transaction "
         "still open, use task.using(on=connection) or mq.join(connection), or end the "

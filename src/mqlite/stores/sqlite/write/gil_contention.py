@@ -12,8 +12,10 @@ _HURRIED_S: Final = 0.00002
 
 
 def is_crowded() -> bool:
-    """Whether other threads ran for long during two system calls. Each call into SQLite would then
-    take as long, so this process had better leave the write lock to others."""
+    """Whether other threads are keeping the GIL busy, measured across two system calls.
+
+    Each call into SQLite would then be slow, so this process should avoid taking the write lock.
+    """
     before = process_time() - thread_time()
     os.access(os.devnull, os.F_OK)
     os.access(os.devnull, os.F_OK)
@@ -29,14 +31,14 @@ class Hurry:
 
     def __init__(self) -> None:
         self.usual = 0.0
-        """The interval to go back to; 0 while it is not shortened."""
+        """The interval to restore, or 0 while it is not shortened."""
 
     def begin(self) -> None:
         usual = sys.getswitchinterval()
-        if usual > 2 * _HURRIED_S:  # else another store, or the program, has shortened it
+        if usual > 2 * _HURRIED_S:  # otherwise another store or the application has shortened it
             self.usual = usual
             sys.setswitchinterval(_HURRIED_S)
 
     def end(self) -> None:
-        sys.setswitchinterval(self.usual + 1e-7)  # it is cut to whole microseconds
+        sys.setswitchinterval(self.usual + 1e-7)  # CPython truncates to whole microseconds
         self.usual = 0.0

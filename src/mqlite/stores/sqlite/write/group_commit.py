@@ -1,4 +1,7 @@
-"""Group commit: runs the operations that wait for the writer's thread in one transaction."""
+"""Group commit: runs the operations that wait for the writer thread in one transaction.
+
+Each waiting operation is a `Ticket` in the `Backlog`. The ticket also receives its result or error.
+"""
 
 from __future__ import annotations
 
@@ -30,11 +33,11 @@ _ANY_SIZE: Final = 2**63
 
 
 class GroupCommitter(Committer):
-    """Each operation of a group still succeeds or fails alone."""
+    """Commits queued operations together. Each of them still succeeds or fails individually."""
 
     def run_group(self, backlog: Backlog, done: list[Ticket]) -> None:
-        """What is in the backlog, in one transaction; `done` holds the tickets that started,
-        each with its outcome."""
+        """Runs a group of tickets from the backlog in one transaction, and appends each to `done`
+        with its outcome. If the transaction fails, each ticket is retried separately."""
         if self._ran_first_alone(backlog, done):
             return
         if self._reserve.needs_checkpoint:
@@ -65,8 +68,11 @@ class GroupCommitter(Committer):
                         ticket.error = lost
 
     def _ran_first_alone(self, backlog: Backlog, done: list[Ticket]) -> bool:
-        """Run the first operation by itself if it may need no transaction: a send that nobody joins,
-        or whatever finds nothing to do."""
+        """Runs the first operation separately if it may need no transaction. Returns whether it
+        did.
+
+        That applies to an optimistic operation that is alone in the backlog, or that finds no work.
+        """
         first = backlog.first()
         operation = None if first is None else first.operation
         if first is None or operation is None or not operation.optimistic:
@@ -80,7 +86,7 @@ class GroupCommitter(Committer):
             return False
         try:
             result = self._run_unlocked(operation)
-        except Exception:  # it fails again as a member
+        except Exception:  # it will fail again in the group, which reports the error
             self.settle()
             return False
         if result is BUSY or result is NEEDS_LOCK:
@@ -105,8 +111,8 @@ class GroupCommitter(Committer):
 
     def _run_ticket(self, ticket: Ticket, run: Callable[[Operation[Any]], Any]) -> None:
         if self._open and ticket.size and self._reserve.is_short(ticket.size):
-            raise TransactionLost  # alone it may find room
-        # A plain ticket undoes a receive, and has no caller who could try again.
+            raise TransactionLost  # outside the group, a checkpoint can free space for it
+        # A base `Ticket` never times out: it undoes a receive, and has no caller who could retry.
         if ticket.deadline <= monotonic() and type(ticket) is not Ticket:
             ticket.error = Unavailable(
                 "the operation timed out before it started", reason="overloaded"
@@ -119,7 +125,7 @@ class GroupCommitter(Committer):
             raise
         except BaseException as error:
             if isinstance(error, sqlite3.Error) and is_full(error) and not ticket.size:
-                raise TransactionLost from error  # alone it may be given room
+                raise TransactionLost from error  # outside the group, it can use the disk reserve
             ticket.error = unavailable(error) or error
 
     def _again(self, ticket: Ticket) -> None:

@@ -1,8 +1,9 @@
 """Waits for the file's write lock without starving.
 
-SQLite has no queue for it, and its own busy handler backs off so far that it starves next to a busy
-writer. So writers poll, and one that has waited long says so on the board. The others then hold back,
-but only while it keeps saying so: a suspended process delays nobody.
+SQLite has no queue for this lock, and its busy handler backs off so far that it starves next to a
+busy writer. So writers poll. One that has waited long requests priority in shared memory (the
+`Board`), and the others hold back. The request expires unless it is renewed, so a suspended process
+delays no one.
 
 Quick polls catch the gaps between another program's transactions. One long transaction has no gaps,
 so a writer that sees no commits polls slowly.
@@ -22,12 +23,12 @@ _STARVING_MS: Final = 150
 _PRECEDENCE_MS: Final = 3
 _SLOW_MS: Final = 10
 _QUICK_AT_FIRST_S: Final = 2.0
-"""Transactions that write nothing also have gaps, and leave no commit to see."""
+"""Poll quickly at first even without commits: transactions that write nothing also have gaps."""
 _QUICK_AFTER_COMMIT_S: Final = 10.0
 
 
 class LockWait:
-    """Used by the holder of the writer's turn."""
+    """Paces the attempts to take the write lock. The caller must hold the writer connection."""
 
     def __init__(self, board: Board, connection: sqlite3.Connection) -> None:
         self.sleeping = False
@@ -38,7 +39,8 @@ class LockWait:
         self._version: int | None = None
 
     def restart(self) -> None:
-        """The lock was free since the last wait, so its holder is a new one."""
+        """Starts polling quickly again, because the lock has had a new holder since the last
+        wait."""
         self._quick_until = time.monotonic() + _QUICK_AT_FIRST_S
         self._version = None
 
@@ -78,7 +80,7 @@ class LockWait:
             return True
         try:
             [(version,)] = self._connection.execute("PRAGMA data_version").fetchall()
-        except sqlite3.Error:  # an exclusive lock keeps readers out too
+        except sqlite3.Error:  # an exclusive lock blocks readers too
             return now < self._quick_until
         if self._version not in (None, version):
             self._quick_until = now + _QUICK_AFTER_COMMIT_S
@@ -86,7 +88,7 @@ class LockWait:
         return now < self._quick_until
 
     def end(self) -> None:
-        """The wait is over, with or without the lock."""
+        """Ends the wait, successful or not, and withdraws this process's request for priority."""
         if self._since == self._board.numbers[WAITING_SINCE]:
             self._board.numbers[WAITING_UNTIL] = 0
         self._since = 0

@@ -1,4 +1,7 @@
-"""Runs an optimistic operation before the write lock is taken."""
+"""Runs an operation without a transaction, so that it need not hold SQLite's write lock.
+
+This is tried first for *optimistic* operations: those that often write nothing, or only one row.
+"""
 
 from __future__ import annotations
 
@@ -25,18 +28,18 @@ _CATALOG: Final = frozenset(
 
 
 class NeedsLock(Exception):
-    """The operation must run in a transaction. Nothing is written."""
+    """The operation must run in a transaction. Nothing was written."""
 
 
 class StaleNames(Exception):
-    """Queues or topics have changed since they were cached. Nothing is written."""
+    """Queues or topics have changed since they were cached. Nothing was written."""
 
 
 class UnlockedRunner(SqliteRunner):
-    """Runs an operation that only reads, or one that writes by a single statement.
+    """Runs an operation that only reads, or that writes with a single statement.
 
-    Such a statement commits by itself, so operations yield their effects before it: they are then
-    complete if an interrupt arrives right after the commit.
+    Such a statement autocommits, so operations yield their effects before it. The effects are then
+    complete even if an interrupt arrives right after the commit.
     """
 
     def __init__(
@@ -50,7 +53,8 @@ class UnlockedRunner(SqliteRunner):
         super().__init__(cursor, clock, names, earliest, effects)
         self.unlocked = True
         self.may_read = True
-        """False for sends, which could not rely on what they read without the lock."""
+        """False for sends, because what they read without the lock could change before they
+        write."""
         self.before_write = _refuse
         self._answers[Append] = self._append
         self._file_names = names
@@ -87,7 +91,7 @@ class UnlockedRunner(SqliteRunner):
         changes = self._connection.total_changes
         try:
             self.execute(autocommit_send.APPEND, (*step.row, *more, self._file_names.catalog))
-        except sqlite3.IntegrityError:  # a job has this id already
+        except sqlite3.IntegrityError:  # a job with this id already exists
             raise NeedsLock from None
         if self._connection.total_changes == changes:
             raise StaleNames

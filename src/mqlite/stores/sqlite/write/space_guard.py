@@ -1,7 +1,7 @@
-"""Refuses the commits that would leave a nearly full disk without a way out.
+"""Refuses commits that would leave a nearly full disk with no space even for deletions.
 
-A commit only appends to the write-ahead log; the file grows at the next checkpoint. If the file
-cannot grow by that much, the log is never reused, and soon not even a deletion can be written.
+A commit only appends to the write-ahead log; the database file grows at the next checkpoint. If the
+file cannot grow by that much, the log is never reused, and soon not even a deletion can be written.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class SpaceGuard:
         self._before: tuple[int, int] | None = None
 
     def begin(self) -> None:
-        """Called with the write lock, before the first write."""
+        """Records the database's size. Call it with the write lock, before the first write."""
         self._before = self._pages() if self._reserve.low else None
 
     def has_space(self, size: int) -> bool:
@@ -43,7 +43,8 @@ class SpaceGuard:
         return needed <= total * page or self._reserve.leaves_half(self._reserve.growth_to(needed))
 
     def check(self) -> None:
-        """Called before the commit. Raises GrowthRefused."""
+        """Raises GrowthRefused if the transaction needs too much space. Call it before the
+        commit."""
         if self._before is None:
             return
         (total_before, used_before), (total, used) = self._before, self._pages()
@@ -55,6 +56,6 @@ class SpaceGuard:
         self._reserve.cover_growth()
 
     def _pages(self) -> tuple[int, int]:
-        """All pages of the database, and those in use."""
+        """Returns the total number of pages in the database, and the number in use."""
         total: int = pragma(self._connection, "page_count")
         return total, total - pragma(self._connection, "freelist_count")

@@ -1,13 +1,16 @@
-"""Schedules access to the writer connection.
+"""Schedules access to the writer connection, which the *writer lock* gives to one thread at a time.
 
-One *turn*: whoever holds it is alone on the connection. A thread that finds it free, with
-nobody in the backlog, runs its own operation; that of an event loop only where there is nothing
-to wait for, and no other came in the same round. All others line up; the writer thread serves
-them in groups, or hands the turn over to one that wants the connection for itself. That thread starts
-when it is first needed; in a process that only produces, callers simply wait for the turn instead.
+- A thread runs its own operation if the lock is free and no other caller is waiting.
+- An event loop does the same if the operation cannot block and is the only one in this iteration of
+  the loop.
+- Any other caller puts a `Ticket` in the `Backlog`. The writer thread commits these operations in
+  groups, or hands the lock to a caller that needs the connection for itself.
 
-A holder that an exception interrupts gives the turn back in any case; what it leaves on the
-connection is ended by the next one, if it does not come to that itself (`Committer.settle`).
+The writer thread starts on first use. A process that only sends has none, and its threads wait for
+the lock instead.
+
+A holder that is interrupted by an exception always releases the lock. If it leaves a transaction
+unfinished, the next holder cleans up (`Committer.settle`).
 """
 
 from __future__ import annotations
@@ -52,7 +55,7 @@ _BRIEF_BYTES: Final = 64 * 1024
 class Writer:
     """Runs operations for threads and tasks, one transaction at a time.
 
-    Deadlines are on the monotonic clock; at its deadline a wait ends in Unavailable.
+    Deadlines are on the monotonic clock. A wait that reaches its deadline raises Unavailable.
     """
 
     def __init__(
@@ -63,19 +66,21 @@ class Writer:
         *,
         quick: bool,
     ) -> None:
-        """`quick` says that a commit does not wait for the disk, as a rule."""
+        """`quick` means that a commit normally does not wait for the disk."""
         self._committer = committer
         self._backlog = backlog
         self._logger = logger
         self.quick = quick
         self._stalls = Stalls()
         self.lock = self._turn = threading.Lock()
-        """Held by whoever has the turn."""
+        """The writer lock."""
         self._tasks = LoopsTasks(backlog.drop, self._late)
         self.threadless = False
-        """Whether threads wait for the turn, and share no commits."""
+        """Whether threads wait for the lock themselves, without the writer thread or group
+        commit."""
         self._next = threading.Lock()
-        """Held by a thread that has waited long for the turn, and gets it next."""
+        """Held by a thread that has waited long for the writer lock, so that it gets that lock
+        next."""
         self._starting = threading.Lock()
         self._thread: threading.Thread | None = None
 
@@ -85,7 +90,7 @@ class Writer:
         self._backlog.join(ticket)
 
     def start(self) -> None:
-        """Start the writer's thread, unless it runs."""
+        """Starts the writer thread, unless it is already running."""
         with self._starting:
             if self._thread is None:
                 thread = daemon(self._serve, "mqlite-writer")
@@ -98,10 +103,10 @@ class Writer:
         deadline: float,
         abandoned: Callable[[T], object] | None = None,
     ) -> T:
-        """The operation's result, committed; `abandoned` is called with one whose caller
-        has gone. Raises what the operation raises."""
+        """Runs and commits the operation, and returns its result or raises its error. If the caller
+        stops waiting, a committed result is passed to `abandoned`."""
         if not (self._backlog.waiting or self._next.locked()):
-            # As `taken` does it, without its call.
+            # This is `taken`, inlined for speed: with `map`, an interrupt cannot lose the result.
             (free,) = map(self._turn.acquire, _AT_ONCE)
             if free:
                 try:
@@ -130,16 +135,15 @@ class Writer:
         deadline: float,
         abandoned: Callable[[T], object] | None,
     ) -> T:
-        """`run` for a task: at once where nobody else wants the connection, else by the writer's
-        thread."""
+        """Like `run`, for a task. Runs on the event loop if possible, else on the writer thread."""
         ticket = AsyncTicket(operation, deadline, abandoned)
         self._enter(ticket)
         result: T = await self._tasks.wait(ticket)
         return result
 
     def run_at_once(self, operation: Operation[T]) -> T:
-        """`run` on the thread of an event loop. Raises WouldWait, with nothing written, where that
-        would hold the loop up."""
+        """Runs the operation on an event loop's thread. Raises WouldWait, with nothing written, if
+        that would block the loop."""
         if not self._can_run_at_once(operation):
             raise WouldWait
         began = monotonic()
@@ -154,7 +158,7 @@ class Writer:
         return result
 
     def submit(self, operation: Operation[Any], deadline: float, waiter: Waiter) -> None:
-        """`run_async` for whoever is told without a task."""
+        """Like `run_async`, but reports the outcome to `waiter`, so that no task is needed."""
         ticket = AsyncTicket(operation, deadline, waiter=waiter)
         self._enter(ticket)
         self._tasks.of(ticket.loop).watch(ticket)
@@ -170,8 +174,8 @@ class Writer:
         tasks.round.append(ticket)
 
     def _end_round(self, tasks: WaitingTasks) -> None:
-        """A single operation is run here and now. Several are better off together, in one
-        transaction of the writer's thread."""
+        """Handles the tickets of one loop iteration. A single one runs immediately; several go to
+        the writer thread, where they share a transaction."""
         tickets, tasks.round = tasks.round, []
         if len(tickets) == 1 and self._served_at_once(tickets[0]):
             return
@@ -184,7 +188,7 @@ class Writer:
                     ticket.settle()
 
     def _served_at_once(self, ticket: AsyncTicket) -> bool:
-        """Whether that could be done without a wait."""
+        """Runs the ticket on the event loop. Returns False if that would block."""
         assert ticket.operation is not None
         if ticket.wanted:
             try:
@@ -206,29 +210,30 @@ class Writer:
         )
 
     def post(self, operation: Operation[Any], deadline: float) -> None:
-        """Run an operation that admitted work left behind, for nobody who waits. Raises
-        Closed."""
+        """Queues a follow-up to accepted work, without waiting for its result. Raises Closed."""
         if self._thread is None:
             undisturbed(self.start)
         self._backlog.follow_up(Ticket(operation, deadline))
 
     def exclusive(self, deadline: float) -> Exclusive:
-        """The connection for the caller alone, in a `with` block."""
+        """Returns a context manager that gives the caller sole use of the connection."""
         return Exclusive(self, self._committer, self._turn, deadline)
 
     def turn(self) -> TransactionTurn:
-        """One for a transaction, not held yet."""
+        """Returns a handle on the writer lock for a transaction. The lock is not acquired yet."""
         return TransactionTurn(self._turn, self._committer.release_file)
 
     def take(self, turn: Turn, deadline: float) -> None:
-        """Wait for the turn. Interrupted, it may or may not be held."""
+        """Waits for the writer lock. After an interrupt, `turn.held` shows whether it was
+        acquired."""
         if self.threadless:
             self._wait_for_turn(turn, deadline)
         elif self._backlog.waiting or not turn.take_at_once():
             self._wait(SyncTicket(None, deadline, turn=turn))
 
     def _wait_for_turn(self, turn: Turn, deadline: float) -> None:
-        """Polls at first: to wake a waiter after every operation would halve the rate of busy threads."""
+        """Polls before it blocks, because waking a waiter after every operation would halve the
+        throughput of busy threads."""
         for pause in _POLLS_S:
             if not self._next.locked() and turn.take_at_once():
                 return
@@ -242,29 +247,33 @@ class Writer:
             self._next.release()
 
     async def take_async(self, turn: Turn, deadline: float) -> None:
-        """`take` for a task; not held when it is cancelled."""
+        """Like `take`, for a task. If the task is canceled, the lock is not held."""
         ticket = AsyncTicket(None, deadline, turn=turn)
         self._join(ticket)
         await self._tasks.wait(ticket)
 
     @property
     def busy(self) -> bool:
-        """Whether somebody has the turn."""
+        """Whether the writer lock is held."""
         return self._turn.locked()
 
     def finish(self, timeout: float) -> bool:
-        """Let nobody join, serve who is in the backlog, and take the turn for good. False
-        where somebody still has it after `timeout` seconds: call again."""
+        """Refuses new tickets, runs the queued ones, and takes the writer lock permanently.
+
+        Returns False if the lock is still in use after `timeout` seconds. It can then be called
+        again.
+        """
         self._backlog.close()
         deadline = monotonic() + timeout
         if self._thread is None:
-            self._backlog.wait()  # which ends it, unless a thread is just being started
+            # marks the empty backlog as ended, unless the thread is just starting
+            self._backlog.wait()
         if self._thread is not None:
             self._thread.join(timeout)
             if self._thread.is_alive():
                 return False
         self.threadless = False
-        # Behind those who wait for the turn.
+        # Queue behind the threads that are already waiting for the lock.
         turn = Turn(self._turn)
         with suppress(Unavailable):
             self._wait_for_turn(turn, deadline)
@@ -287,7 +296,8 @@ class Writer:
                 self._serve_group(done)
             finally:
                 self._turn.release()
-            # Only now: who has its answer may ask for more, and is to find the connection free.
+            # Report results after the release, so that a caller's next operation finds the lock
+            # free.
             hand_out(done)
             if self._backlog.waiting and self._committer.foreign.recent:
                 time.sleep(_GIVE_WAY_S)
@@ -304,8 +314,8 @@ class Writer:
 
 
 class Exclusive:
-    """The writer connection, for the `with` block that this is made for. Raises Unavailable
-    where the turn does not come before `deadline`."""
+    """Holds the writer lock for a `with` block. Raises Unavailable if the lock is not acquired
+    before `deadline`."""
 
     def __init__(
         self, writer: Writer, committer: Committer, lock: threading.Lock, deadline: float
@@ -320,15 +330,16 @@ class Exclusive:
         try:
             self._writer.take(turn, self._deadline)
             self._committer.settle()
-            # From here on it is the block's, which the lock itself ends.
+            # From here on the `with` block owns the lock, and `__exit__` releases it.
             turn.held = False
         except BaseException:
-            if turn.held:  # not by a call, before which another exception could come
+            if turn.held:  # inline, because a method call could be interrupted again
                 turn.held = False
                 self._lock.release()
             raise
 
     @property
     def __exit__(self) -> Callable[..., None]:
-        """The lock's own: a function written in Python could be interrupted as it begins."""
+        """Returns the lock's own `__exit__`, since a Python function could be interrupted on
+        entry."""
         return self._lock.__exit__
