@@ -1,1 +1,1 @@
-"""The HTTP face of a queue: `mqlite.broker.serve` has the ways to start it."""
+"""The broker, which serves a queue over HTTP. `mqlite.broker.serve` has the ways to start it."""

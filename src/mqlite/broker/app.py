@@ -1,7 +1,9 @@
-"""The broker as a plain ASGI 3 callable, to serve on its own or to mount under a prefix.
+"""The broker as a plain ASGI 3 application, to serve on its own or to mount under a prefix.
 
-The order of checks is part of the contract: CORS preflight, authentication, path and
-method, admission, size, decoding, and then the engine.
+A contract is one of the HTTP APIs that the broker serves: mqlite's own, or BlockQueue's `/v1`.
+
+Clients can rely on the order of checks: CORS preflight, authentication, path and method, admission
+(whether the broker has capacity), size, decoding, and then the engine.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from mqlite.broker.asgi import (
     peer,
     target_of,
 )
-from mqlite.broker.auth import Authenticator, CredentialRefused, ManagedKeys, Tokens, denial
+from mqlite.broker.auth import Authenticator, CredentialRefused, ManagedKeys, Tokens, denial_message
 from mqlite.broker.budget import RequestBudget, Share
 from mqlite.broker.crossorigin import Cors, CrossOriginProtection
 from mqlite.broker.limits import Limits
@@ -51,18 +53,18 @@ if TYPE_CHECKING:
     from mqlite.embedded.core import Core
 
 LOGGER: Final = get_logger("mqlite.broker")
-_LARGE_ANSWER: Final = 256 * 1024
-_NOT_ALLOWED: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
-_FAILED: Final = int(HTTPStatus.BAD_REQUEST)
+_LARGE_RESPONSE_BYTES: Final = 256 * 1024
+_AUTH_ERROR_STATUSES: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+_FIRST_ERROR_STATUS: Final = int(HTTPStatus.BAD_REQUEST)
 _INTERNAL: Final = MqliteError("internal server error")
 
 
 class Broker:
-    """Answers contracts from one queue. Serves one event loop.
+    """Serves HTTP contracts from one queue, on one event loop.
 
-    `cors` is the allowed origin, None for none. The first of the `contracts` is that of every path
-    which is no other's. `current` returns the queue of the calling process, which after a fork is
-    not `core`.
+    `cors` is the allowed origin, or None to allow none. The first of the `contracts` is the
+    default, which gets every path that has no other contract's prefix. `current` returns the queue
+    of the calling process, which after a fork is no longer `core`.
     """
 
     def __init__(
@@ -80,31 +82,36 @@ class Broker:
         contracts: Sequence[Contract] = (),
         current: Callable[[], Core] | None = None,
     ) -> None:
-        """Raises InvalidArgument for unusable tokens, origin or hosts, and for metrics without
+        """Raises InvalidArgument for invalid tokens, origin or hosts, and for metrics without
         authentication."""
         self._current = current or (lambda: core)
         self.cors = Cors(cors)
-        pages = CrossOriginProtection(self.cors, allowed_hosts)
-        self.auth = Authenticator(tokens, monitor_tokens, pages)
+        origin_check = CrossOriginProtection(self.cors, allowed_hosts)
+        self.auth = Authenticator(tokens, monitor_tokens, origin_check)
         self.limits = limits or Limits()
         self.budget = RequestBudget(self.limits)
         self.polls = Polls(self.budget, self.limits.polls)
-        self._first, *self._others = contracts = contracts or (rpc.CONTRACT, rest.CONTRACT)
+        self._default_contract, *self._other_contracts = contracts = contracts or (
+            rpc.CONTRACT,
+            rest.CONTRACT,
+        )
         self._metrics = metrics
         self._retain_completed_ms = to_ms(retain_completed, "retain_completed")
         self.log = RequestLog()
         self._ui = ui
         if ui:
-            console.pages()  # now: an upgrade may replace the files while the broker runs
+            # Load the files now, because an upgrade may replace them while the broker runs.
+            console.pages()
         self._attach(core)
         self._draining = False
         self.last_caller = 0
-        """The `id` of the connection whose request was the latest to be answered without a task."""
+        """The `id` of the connection that most recently sent a request on the fast path (see
+        `server/fast_path.py`)."""
 
     def _attach(self, core: Core) -> None:
-        more = [label for contract in self._others for label in contract.labels]
+        more = [label for contract in self._other_contracts for label in contract.labels]
         self.monitoring = Monitoring(
-            core, self._first.labels, more, auth=self.auth.on, metrics=self._metrics
+            core, self._default_contract.labels, more, auth=self.auth.on, metrics=self._metrics
         )
         self.keys = ManagedKeys(core)
         self.call = partial(
@@ -116,11 +123,12 @@ class Broker:
             retain_completed_ms=self._retain_completed_ms,
         )
         core.store.start(broker=True)
-        core.keep_past()
+        core.start_history()
         self.core = core
 
     def _follow_fork(self) -> None:
-        """Where the queue cannot be opened again, requests are refused and the next one retries."""
+        """Switches to this process's queue after a fork. If the queue cannot be reopened, the
+        current request fails and the next one retries."""
         try:
             if (core := self._current()) is not self.core:
                 self._attach(core)
@@ -129,7 +137,7 @@ class Broker:
 
     @property
     def closed(self) -> bool:
-        """Whether the queue below takes no more work."""
+        """Whether the queue is closing or closed."""
         return self.core.closing
 
     @property
@@ -138,13 +146,13 @@ class Broker:
         return self._draining or self.core.closing
 
     def drain(self) -> None:
-        """Refuse new operations and end the long polls, which answer what they have claimed.
-        Called on the broker's loop."""
+        """Refuses new operations and ends the long polls, which return what they have claimed. Must
+        be called on the broker's event loop."""
         self._draining = True
         self.polls.waits.end()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if RESPOND not in scope:  # our own server never forks
+        if RESPOND not in scope:  # The built-in server sets RESPOND, and it never forks.
             self._follow_fork()
         if scope["type"] == "http":
             await self._http(scope, receive, send)
@@ -160,29 +168,31 @@ class Broker:
         path = local_path(scope)
         route = self.contract_of(path).route(scope["method"], path, target_of(scope))
         call = self.call(route, path, scope, receive, time.perf_counter())
-        await self._finish(self._answer(call), call, send)
+        await self._finish(self._handle(call), call, send)
 
     def contract_of(self, path: str) -> Contract:
-        """Whose path it is."""
-        for contract in self._others:
+        """Returns the contract that the path belongs to."""
+        for contract in self._other_contracts:
             if path.startswith(contract.prefix):
                 return contract
-        return self._first
+        return self._default_contract
 
-    async def _answer(self, call: ServerCall) -> HttpResponse:
+    async def _handle(self, call: ServerCall) -> HttpResponse:
         if call.route is None and self._ui and (page := console.page_for(call.path, call.scope)):
             call.quiet = True
             return page
         if call.route is None and console.is_page_request(call.path, call.scope):
             call.notes += ("code", NotFound.code)
-            return self._first.refusal(NotFound(f"{NO_SUCH_PATH}: {call.path}"), call.path)
+            return self._default_contract.error_response(
+                NotFound(f"{NO_SUCH_PATH}: {call.path}"), call.path
+            )
         rights = self.auth.identify(call.path, call.scope["headers"])
         if isinstance(rights, bytes):
             rights, call.key_id = await self.keys.look_up(rights)
         call.rights, call.admitted = rights, time.perf_counter()
         route = call.route
         if route is None:
-            return await discovery.answer(
+            return await discovery.handle(
                 call, auth=self.auth.on, ui=self._ui, stopping=self.stopping
             )
         share = self.admit(call, route)
@@ -190,10 +200,12 @@ class Broker:
         return await self._perform(call, route, route.read(body))
 
     def admit(self, call: ServerCall, route: HttpRoute) -> Share:
-        """Count a request in, before its body is looked at. Raises where it may not be made, or
-        not now."""
+        """Checks a request before its body is read, and counts it in the budget.
+
+        Raises if the permission or the method is wrong, or if the broker is stopping or overloaded.
+        """
         if route.right is not None and route.right not in call.rights:
-            raise PermissionDenied(denial(route.right, call.rights))
+            raise PermissionDenied(denial_message(route.right, call.rights))
         if route.method and call.scope["method"] != route.method:
             raise Unsupported(f"this path accepts only {route.method}")
         if self.stopping:
@@ -203,105 +215,108 @@ class Broker:
         return share
 
     async def _perform(self, call: ServerCall, route: HttpRoute, request: Any) -> HttpResponse:
-        return await self.budget.answer(partial(route.answer, call, request))
+        return await self.budget.retry_when_full(partial(route.handle, call, request))
 
-    async def go_on(
+    async def resume(
         self, call: ServerCall, route: HttpRoute, request: Any, _: Scope, __: Receive, send: Send
     ) -> None:
-        """Answer what was admitted already, and read."""
+        """Finishes a request that the fast path has already admitted and decoded. The last three
+        arguments are those of an ASGI application."""
         await self._finish(self._perform(call, route, request), call, send)
 
     async def _finish(
-        self, answering: Awaitable[HttpResponse], call: ServerCall, send: Send
+        self, pending_response: Awaitable[HttpResponse], call: ServerCall, send: Send
     ) -> None:
         delivered = False
         try:
             try:
-                answer = await answering
-                self.hold(answer, call)
+                response = await pending_response
+                self.hold(response, call)
             except Exception as problem:
-                answer = self.refuse(problem, call)
-            delivered = await self._deliver(answer, call.scope, send)
+                response = self.error_response(problem, call)
+            delivered = await self._deliver(response, call.scope, send)
         finally:
             call.end(delivered=delivered)
-        self.record(answer, call)
+        self.record(response, call)
 
-    def hold(self, answer: HttpResponse, call: ServerCall) -> None:
-        """The request is done, and its answer counts until the client has it. Raises Unavailable
-        where there is no room for it."""
+    def hold(self, response: HttpResponse, call: ServerCall) -> None:
+        """Releases the request's share of the budget, and counts a large response until the client
+        has received it. Raises Unavailable if the budget is full."""
         call.leave()
-        if len(answer.body) > _LARGE_ANSWER or call.answering is not None:
-            call.room.hold(len(answer.body) + (call.undo.size if call.undo else 0))
+        if len(response.body) > _LARGE_RESPONSE_BYTES or call.reserved is not None:
+            call.reservation.hold(len(response.body) + (call.undo.size if call.undo else 0))
 
-    def refuse(self, problem: BaseException, call: ServerCall) -> HttpResponse:
-        """The answer to what failed. What nobody foresaw is logged here and told to nobody."""
+    def error_response(self, problem: BaseException, call: ServerCall) -> HttpResponse:
+        """Returns the response for an error. An unexpected error is logged, and the client gets
+        only a generic message."""
         if not call.admitted:
-            self.monitoring.turned_away(problem)
+            self.monitoring.count_auth_failure(problem)
         call.end(delivered=False)
         if not isinstance(problem, MqliteError) or problem.status == _INTERNAL.status:
-            if isinstance(problem, Exception):  # else somebody cancels every task of the loop
+            # Any other BaseException means that all tasks of the loop are being canceled.
+            if isinstance(problem, Exception):
                 LOGGER.error("unexpected failure of %r", call.path, exc_info=problem)
             problem = _INTERNAL
-        elif problem.status in _NOT_ALLOWED:
-            call.notes += _who(problem, call)
+        elif problem.status in _AUTH_ERROR_STATUSES:
+            call.notes += _caller_notes(problem, call)
         call.notes += ("code", problem.code)
-        return self.contract_of(call.path).refusal(problem, call.path)
+        return self.contract_of(call.path).error_response(problem, call.path)
 
-    def record(self, answer: HttpResponse, call: ServerCall) -> None:
-        """A request is answered: log it, and count it."""
+    def record(self, response: HttpResponse, call: ServerCall) -> None:
+        """Adds a finished request to the request log and the metrics."""
         now = time.perf_counter()
-        code = OK if answer.status < _FAILED else str(call.notes[-1])
+        code = OK if response.status < _FIRST_ERROR_STATUS else str(call.notes[-1])
         seconds = now - call.started
         handler_seconds = now - call.admitted if call.admitted else None
         if call.route is not None:
             label = call.route.label
         else:
             label = call.path.removeprefix(self.contract_of(call.path).prefix)
-        self.monitoring.answered(label, code, seconds, handler_seconds)
-        self.log.add(label, answer.status, call.notes, seconds, call.quiet)
+        self.monitoring.count_request(label, code, seconds, handler_seconds)
+        self.log.add(label, response.status, call.notes, seconds, call.quiet)
 
-    def respond(self, answer: HttpResponse, scope: Scope) -> bool | asyncio.Future[bool]:
-        """Answer where our own server is below; see `Respond`."""
+    def respond(self, response: HttpResponse, scope: Scope) -> bool | asyncio.Future[bool]:
+        """Sends a response through the built-in server. `Respond` describes the result."""
         respond: Respond = scope[RESPOND]
-        return respond(answer.status, self._headers(answer), answer.body)
+        return respond(response.status, self._headers(response), response.body)
 
-    async def _deliver(self, answer: HttpResponse, scope: Scope, send: Send) -> bool:
-        """Whether the client has the answer, as far as the server below can tell."""
+    async def _deliver(self, response: HttpResponse, scope: Scope, send: Send) -> bool:
+        """Sends a response, and returns whether it was delivered as far as the server knows."""
         if RESPOND in scope:
-            delivered = self.respond(answer, scope)
+            delivered = self.respond(response, scope)
             return delivered if isinstance(delivered, bool) else await delivered
-        start = {"type": "http.response.start", "status": answer.status}
+        start = {"type": "http.response.start", "status": response.status}
         try:
-            await send({**start, "headers": self._headers(answer)})
-            if len(answer.body) > _LARGE_ANSWER:
-                await send({"type": "http.response.body", "body": answer.body, "more_body": True})
-                # The next event waits until the client has taken most of it.
+            await send({**start, "headers": self._headers(response)})
+            if len(response.body) > _LARGE_RESPONSE_BYTES:
+                await send({"type": "http.response.body", "body": response.body, "more_body": True})
+                # The server blocks this empty event until the client has read most of the body.
                 await send({"type": "http.response.body", "body": b""})
             else:
-                await send({"type": "http.response.body", "body": answer.body})
+                await send({"type": "http.response.body", "body": response.body})
         except OSError:
             LOGGER.debug("the client disconnected before the response")
             return False
         return True
 
-    def _headers(self, answer: HttpResponse) -> list[Header]:
-        """A fresh list each time: a middleware around us may add to it."""
-        headers: list[Header] = [] if answer.kind is None else [answer.kind]
-        if answer.status != NO_CONTENT:
-            headers.append((b"content-length", b"%d" % len(answer.body)))
-        return [*headers, *self.cors.headers, *answer.more]
+    def _headers(self, response: HttpResponse) -> list[Header]:
+        """Returns a new list each time, because a middleware may append to it."""
+        headers: list[Header] = [] if response.content_type is None else [response.content_type]
+        if response.status != NO_CONTENT:
+            headers.append((b"content-length", b"%d" % len(response.body)))
+        return [*headers, *self.cors.headers, *response.headers]
 
 
-def _who(problem: MqliteError, call: ServerCall) -> Notes:
-    """Who asked, as far as it is known."""
+def _caller_notes(problem: MqliteError, call: ServerCall) -> Notes:
+    """Returns the client's address and key id for the request log, as far as they are known."""
     address = peer(call.scope)
     key_id = problem.key_id if isinstance(problem, CredentialRefused) else call.key_id
-    told: Notes = ("peer", address) if address else ()
-    return (*told, "key", key_id) if key_id else told
+    details: Notes = ("peer", address) if address else ()
+    return (*details, "key", key_id) if key_id else details
 
 
 async def _lifespan(receive: Receive, send: Send) -> None:
-    """For servers that insist; nothing here depends on it."""
+    """Acknowledges lifespan events, which some servers require. The broker does not need them."""
     while True:
         event = await receive()
         await send({"type": f"{event['type']}.complete"})

@@ -1,4 +1,8 @@
-"""The ASGI 3 vocabulary the rooms of the broker share."""
+"""ASGI 3 types and helpers that the broker's modules share.
+
+The built-in server (`broker/server/`) adds two shortcuts to the scope, under the keys `RESPOND` and
+`BODY`. Other ASGI servers do not provide them.
+"""
 
 from __future__ import annotations
 
@@ -14,26 +18,29 @@ Send = Callable[[Event], Awaitable[None]]
 Header = tuple[bytes, bytes]
 
 RESPOND: Final = "mqlite.respond"
-"""Where our own server leaves a `Respond` in the scope, in place of `Send`; others do not."""
+"""The scope key of a `Respond` function, to be used instead of `Send`."""
 
 Respond = Callable[[int, list[Header], bytes], "bool | asyncio.Future[bool]"]
-"""Send an answer. Whether the system has taken all of it, which lies with the client where it is
-to be awaited; False where the connection ended before."""
+"""Sends a response with this status, headers and body.
+
+Returns True if the operating system accepted all of it, and False if the connection ended first. If
+that depends on the client reading more, it returns a future of that result.
+"""
 
 BODY: Final = "mqlite.body"
-"""Where our own server leaves a `Whole` in the scope; others do not."""
+"""The scope key of a `BufferedBody` function."""
 
-Whole = Callable[[], bytes | None]
-"""The request body if all of it is here and it is small; None: receive it."""
+BufferedBody = Callable[[], bytes | None]
+"""Returns the request body if it is small and has arrived completely. On None, use `Receive`."""
 
 JSON: Final[Header] = (b"content-type", b"application/json")
 TEXT: Final[Header] = (b"content-type", b"text/plain; charset=utf-8")
 
 
 def local_path(scope: Scope) -> str:
-    """The path below the prefix the application is mounted under.
+    """Returns the path without the prefix that the application is mounted under.
 
-    Current servers leave the prefix in `path`, older ones took it off.
+    Current servers leave the prefix in `path`, while older ones remove it.
     """
     path: str = scope["path"]
     if not scope.get("root_path"):
@@ -45,12 +52,13 @@ def local_path(scope: Scope) -> str:
 
 
 def prefix_of(scope: Scope) -> str:
-    """The prefix the application is mounted under, with its escapes; empty where there is none."""
+    """Returns the percent-encoded prefix that the application is mounted under, or an empty
+    string."""
     return quote(scope.get("root_path", "").rstrip("/"))
 
 
 def target_of(scope: Scope) -> str:
-    """`local_path` with its escapes, and the query."""
+    """Returns the request target: `local_path`, still percent-encoded, followed by the query."""
     raw = scope.get("raw_path")
     path = raw.decode("latin-1").partition("?")[0] if raw else quote(scope["path"])
     prefix = prefix_of(scope)
@@ -60,15 +68,15 @@ def target_of(scope: Scope) -> str:
 
 
 def peer(scope: Scope) -> str:
-    """The address that the request came from, without a port; empty where the server knows
-    none. A version 4 address is one also on a socket for both."""
+    """Returns the client's address without a port, or an empty string if it is unknown. An
+    IPv4-mapped IPv6 address is returned as IPv4."""
     client = scope.get("client")
     host: str = client[0] if client else ""
     return host.removeprefix("::ffff:") if "." in host else host
 
 
 def header(scope: Scope, name: bytes) -> bytes | None:
-    """The first header of this (lower-case) name."""
+    """Returns the value of the first header with this lower-case name."""
     for key, value in scope["headers"]:
         if key == name:
             return bytes(value)

@@ -1,4 +1,7 @@
-"""Who may call, and what: configured bearer tokens, and access keys from the database."""
+"""Authentication and permissions: configured bearer tokens, and access keys from the database.
+
+Each operation requires one `Right`, such as "send or listen". A credential grants a set of them.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +31,9 @@ Rights = frozenset[Right]
 
 ADMINISTRATOR: Final[Rights] = frozenset(get_args(Right))
 MONITOR: Final[Rights] = frozenset({"observe", "listen or observe"})
-ANYBODY: Final[Rights] = ADMINISTRATOR - {"keys"}
-"""Where authentication is off: nobody there can be trusted with keys that outlive that."""
+ANONYMOUS: Final[Rights] = ADMINISTRATOR - {"keys"}
+"""The rights of every caller while authentication is off. They exclude managing access keys,
+because a key created now would still work once authentication is on."""
 
 _GRANTED: Final[dict[Permission, Rights]] = {
     "send": frozenset({"send", "send or listen"}),
@@ -38,14 +42,17 @@ _GRANTED: Final[dict[Permission, Rights]] = {
 }
 
 EXEMPT: Final = frozenset({"/", "/healthz", "/livez", "/readyz", "/openapi.json"})
-_NO_PAGES: Final = CrossOriginProtection(Cors(None))
+_DEFAULT_ORIGIN_CHECK: Final = CrossOriginProtection(Cors(None))
 _SCHEME: Final = b"Bearer "
-_OF_A_KEY: Final = re.compile(rb"mqk_[0-9a-f]{64}")
+_ACCESS_KEY_TOKEN: Final = re.compile(rb"mqk_[0-9a-f]{64}")
 
 
 class CredentialRefused(Unauthenticated):
-    """Nothing lets the request in. `outcome` is the word of the counters for why, and `key_id`
-    says whose token it was, where that is known; the one who asks hears neither."""
+    """Authentication failed.
+
+    `outcome` is the reason, as a metric label. `key_id` identifies the access key, if it is known.
+    Neither is sent to the client.
+    """
 
     def __init__(self, message: str, outcome: AuthenticationOutcome, key_id: str = "") -> None:
         super().__init__(message)
@@ -54,26 +61,28 @@ class CredentialRefused(Unauthenticated):
 
 
 class Authenticator:
-    """Checks the Authorization header against the tokens of administrators and monitors; where
-    there are none, `pages` keeps those of other sites away.
+    """Checks the Authorization header against the tokens of administrators and monitors.
 
-    Only digests are kept, so that no token can reach a log, an error or a repr; digests of
-    equal length also keep the comparison from telling how long a token is.
+    If authentication is off, `origin_check` rejects requests from the web pages of other sites
+    instead.
+
+    Only digests are kept, so that no token can reach a log, an error or a repr. Digests have a
+    fixed length, so the time of a comparison does not reveal a token's length either.
     """
 
-    __slots__ = ("_administrators", "_monitors", "_pages")
+    __slots__ = ("_administrators", "_monitors", "_origin_check")
 
     def __init__(
         self,
         tokens: Tokens,
         monitor_tokens: Sequence[str] = (),
-        pages: CrossOriginProtection = _NO_PAGES,
+        origin_check: CrossOriginProtection = _DEFAULT_ORIGIN_CHECK,
     ) -> None:
-        """Raises InvalidArgument unless `tokens` is "off" or names at least one token; for
-        monitors where it is off, and for a token that is in both."""
+        """Raises InvalidArgument if `tokens` is empty, if there are monitor tokens although
+        `tokens` is "off", or if a token is in both lists."""
         self._administrators = () if tokens == "off" else _digests(tokens, "tokens")
         self._monitors = _digests(monitor_tokens, "monitor_tokens")
-        self._pages = pages
+        self._origin_check = origin_check
         if not self._administrators and tokens != "off":
             raise InvalidArgument("tokens is empty; pass 'off' to serve without authentication")
         if self._monitors and tokens == "off":
@@ -86,18 +95,20 @@ class Authenticator:
         return bool(self._administrators)
 
     def identify(self, path: str, headers: Iterable[Header]) -> Rights | bytes:
-        """What the request may do; or the digest of its token, where only an access key can
-        tell. Raises CredentialRefused where nothing lets it in, and PermissionDenied for a page of
-        another site where no token is asked for.
+        """Returns the request's rights. If the token may be an access key, returns its digest
+        instead, for `ManagedKeys` to look up.
 
-        The scheme is matched exactly, `Bearer` and one space, and a second Authorization
-        header is refused whatever it says.
+        Raises CredentialRefused for a missing or invalid token. With authentication off, raises
+        PermissionDenied for a request from another site's page.
+
+        The scheme must be exactly `Bearer` and one space. A second Authorization header is always
+        refused.
         """
         if not self._administrators:
-            self._pages.check(headers)
-            return ANYBODY
+            self._origin_check.check(headers)
+            return ANONYMOUS
         if path in EXEMPT:
-            return ANYBODY
+            return ANONYMOUS
         given = b""
         for name, value in headers:
             if name == b"authorization":
@@ -116,7 +127,7 @@ class Authenticator:
             return ADMINISTRATOR
         if _is_among(self._monitors, digest):
             return MONITOR
-        if not _OF_A_KEY.fullmatch(token):
+        if not _ACCESS_KEY_TOKEN.fullmatch(token):
             raise CredentialRefused("the bearer token is not valid", "invalid")
         return digest
 
@@ -141,65 +152,70 @@ def _digests(tokens: Sequence[str], field: str) -> tuple[bytes, ...]:
 
 class KeyLookup(NamedTuple):
     digest: bytes
-    answer: asyncio.Future[Presented]
+    future: asyncio.Future[Presented]
 
 
 class ManagedKeys:
-    """The access keys of one queue, looked up for every request. Serves one event loop.
+    """Looks up access keys in the database, for one event loop.
 
-    Nothing is remembered from one request to another: the answer is read from the database
-    after the request came, so a key that is revoked is refused from the next request on.
-    Requests that come while a lookup is under way share the next one, and its change of threads.
-    (With 64 at once that is 12 us of processor time for each, against 49 for lookups one by one.)
+    Nothing is cached: each request reads the database after it arrived, so a revoked key is refused
+    from the next request on. Requests that arrive during a lookup are batched into the next one,
+    and share its thread switch. With 64 concurrent requests that takes 12 us of processor time
+    each, instead of 49 us.
     """
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._asked: list[KeyLookup] = []
+        self._queued: list[KeyLookup] = []
         self._serving: asyncio.Task[None] | None = None
 
     async def look_up(self, digest: bytes) -> tuple[Rights, str]:
-        """What the token with this digest may do, and the id of its key. Raises as `holder`, and
-        what the database raises where it cannot be asked: then nobody is let in."""
-        return holder(await self.ask(digest))
+        """Returns the rights and the id of the key with this digest.
 
-    def ask(self, digest: bytes) -> asyncio.Future[Presented]:
-        """What the database says of this digest, for `holder`."""
+        Raises CredentialRefused for an invalid key. Database errors propagate, so access is denied
+        while the database is unreadable.
+        """
+        return verify_key(await self.submit(digest))
+
+    def submit(self, digest: bytes) -> asyncio.Future[Presented]:
+        """Adds the digest to the next lookup. Pass the future's result to `verify_key`."""
         loop = asyncio.get_running_loop()
-        asked = KeyLookup(digest, loop.create_future())
-        self._asked.append(asked)
+        lookup = KeyLookup(digest, loop.create_future())
+        self._queued.append(lookup)
         if self._serving is None:
-            # Not in the first one's context, whose deadline is not that of the others.
+            # The task gets an empty context, so that the first request's deadline does not apply to
+            # the whole batch.
             self._serving = loop.create_task(self._serve(), context=Context())
-        return asked.answer
+        return lookup.future
 
     async def _serve(self) -> None:
         try:
-            while self._asked:
-                asked, self._asked = self._asked, []
-                await self._answer(asked)
+            while self._queued:
+                lookups, self._queued = self._queued, []
+                await self._run_batch(lookups)
         finally:
             self._serving = None
 
-    async def _answer(self, asked: list[KeyLookup]) -> None:
-        waiting = [one for one in asked if not one.answer.done()]
+    async def _run_batch(self, lookups: list[KeyLookup]) -> None:
+        waiting = [one for one in lookups if not one.future.done()]
         try:
             lookup = keys.look_up([one.digest for one in waiting])
             found = await self._core.store.seek_async(lookup)
         except BaseException as error:
             for one in waiting:
-                if not one.answer.done():
-                    one.answer.set_exception(error)
+                if not one.future.done():
+                    one.future.set_exception(error)
             if not isinstance(error, Exception):
                 raise
             return
         for one, presented in zip(waiting, found, strict=True):
-            if not one.answer.done():
-                one.answer.set_result(presented)
+            if not one.future.done():
+                one.future.set_result(presented)
 
 
-def holder(presented: Presented) -> tuple[Rights, str]:
-    """What the holder of a key may do, and its id. Raises CredentialRefused."""
+def verify_key(presented: Presented) -> tuple[Rights, str]:
+    """Returns the rights and the id of a key that was looked up. Raises CredentialRefused if the
+    key is not valid."""
     key_id, found = presented
     if isinstance(found, str):
         raise CredentialRefused("the bearer token is not valid", found, key_id)
@@ -207,13 +223,13 @@ def holder(presented: Presented) -> tuple[Rights, str]:
 
 
 def rights_of(permissions: Iterable[Permission]) -> Rights:
-    """What an access key with these permissions may do."""
+    """Returns the rights of an access key with these permissions."""
     return frozenset[Right]().union(*(_GRANTED[permission] for permission in permissions))
 
 
-def denial(right: Right, held: Rights) -> str:
-    """What a caller is told who has other rights, and not this one."""
-    if held == ANYBODY:
+def denial_message(right: Right, held: Rights) -> str:
+    """Returns the error message for a caller that has the rights `held` but needs `right`."""
+    if held == ANONYMOUS:
         return "access keys cannot be managed while authentication is off"
     if right == "listen or observe":
         return "this needs the permission listen, or the token of a monitor"

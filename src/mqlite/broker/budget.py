@@ -1,4 +1,4 @@
-"""How much may be pending at once, so that memory stays bounded under any load."""
+"""Limits the requests and responses in progress, so that memory stays bounded under any load."""
 
 from __future__ import annotations
 
@@ -12,36 +12,40 @@ from mqlite.errors import Canceled, MqliteError, Unavailable
 
 T = TypeVar("T")
 
-_RESERVE: Final = 8  # one part in this many is kept for settlements, and for small answers
+_RESERVE_DIVISOR: Final = (
+    8  # One eighth of the budget is reserved for settlements and small responses.
+)
 _RETRY_AFTER_SECONDS: Final = 1
-_SMALL: Final = 64 * 1024
+_SMALL_RESPONSE_BYTES: Final = 64 * 1024
 _PATIENCE_SECONDS: Final = 5.0
-_MOST_WAITING: Final = 256
+_MAX_WAITING: Final = 256
 
 
 class NoRoom(MqliteError):
-    """The answer would be too much at present. Nothing was read or claimed for it, and nothing is
-    wrong with the database."""
+    """The budget has no capacity for this response at the moment. This is not a database error:
+    nothing was read or claimed, so the request can be retried."""
 
 
 class Share(NamedTuple):
-    """The part of the budget a kind of request may fill."""
+    """How many requests and bytes may be pending for one kind of request to be admitted."""
 
     requests: int
     bytes: int
 
 
 class RequestBudget:
-    """Counts what is pending. Belongs to one event loop, but for `answers`.
+    """Counts pending requests, their bytes, and the bytes of responses.
 
-    Sends and receives leave a reserve, so that under overload what is held can still be
-    settled, which is what ends the overload.
+    Sends and receives cannot use the whole budget. The reserve lets workers settle (complete or
+    abandon) the messages that they hold during an overload, which is what ends the overload.
+
+    Use it from one event loop only. The exception is `answers`, which other threads change too.
     """
 
     __slots__ = (
         "_common",
-        "_departed",
-        "_departing",
+        "_release_event",
+        "_released",
         "_waiting",
         "_whole",
         "answers",
@@ -54,20 +58,21 @@ class RequestBudget:
         self.requests = 0
         self.bytes = 0
         self.answers = 0
-        """Bytes of the answers that are made, or that their clients have not taken yet; changed
-        with the `lock` held."""
+        """The bytes of all responses that are being built or that clients have not read yet. Hold
+        `lock` to change it."""
         self.lock = threading.Lock()
         self._waiting = 0
-        self._departed = 0
-        self._departing = asyncio.Event()
+        self._released = 0
+        self._release_event = asyncio.Event()
         self._whole = Share(limits.requests, limits.pending_bytes)
         self._common = Share(
-            limits.requests - limits.requests // _RESERVE,
-            limits.pending_bytes - limits.pending_bytes // _RESERVE,
+            limits.requests - limits.requests // _RESERVE_DIVISOR,
+            limits.pending_bytes - limits.pending_bytes // _RESERVE_DIVISOR,
         )
 
     def enter(self, *, settles: bool) -> Share:
-        """Count one more request in. Raises Unavailable when there is no room."""
+        """Counts one more request, and returns the share that applies to it. Raises Unavailable if
+        that share is full."""
         share = self._whole if settles else self._common
         if self.requests >= share.requests:
             raise overloaded("too many requests are pending")
@@ -79,52 +84,55 @@ class RequestBudget:
         self.bytes -= held
 
     def hold(self, size: int, share: Share) -> None:
-        """Count `size` more bytes. Raises Unavailable when there is no room."""
+        """Counts `size` more bytes of a request. Raises Unavailable if the share is full."""
         if self.bytes + size > share.bytes:
             raise overloaded("too many bytes of requests are pending")
         self.bytes += size
 
-    def room_for(self, size: int) -> int:
-        """The bytes of answers beyond which one of this size is refused."""
-        return (self._whole if size <= _SMALL else self._common).bytes
+    def response_limit(self, size: int) -> int:
+        """Returns the limit on total response bytes that applies to a response of this size."""
+        return (self._whole if size <= _SMALL_RESPONSE_BYTES else self._common).bytes
 
-    async def answer(self, make: Callable[[], Awaitable[T]]) -> T:
-        """What `make` answers. Where it finds NoRoom it is called again when another answer has
-        departed, for a bounded time; then Unavailable is raised."""
-        give_up = asyncio.get_running_loop().time() + _PATIENCE_SECONDS
+    async def retry_when_full(self, make: Callable[[], Awaitable[T]]) -> T:
+        """Returns the result of `make`. If that raises NoRoom, retries it whenever a large response
+        is released. Raises Unavailable after a timeout, or if too many requests are waiting
+        already."""
+        deadline = asyncio.get_running_loop().time() + _PATIENCE_SECONDS
         while True:
-            departed = self._departed
+            released = self._released
             try:
                 return await make()
             except NoRoom:
-                if self._waiting >= _MOST_WAITING or not await self._departure(departed, give_up):
-                    raise _too_many_answers() from None
+                if self._waiting >= _MAX_WAITING or not await self._wait_for_release(
+                    released, deadline
+                ):
+                    raise _too_many_responses() from None
 
-    async def _departure(self, departed: int, give_up: float) -> bool:
-        """Whether a large answer departs in time, or has done since there were `departed`. Who
-        waits for that is not pending work."""
+    async def _wait_for_release(self, released: int, deadline: float) -> bool:
+        """Waits until more than `released` large responses have been released in total, and returns
+        False if the deadline passes first. The request does not count as pending meanwhile."""
         self.requests -= 1
         self._waiting += 1
         try:
-            async with asyncio.timeout_at(give_up):
-                while self._departed == departed:
-                    self._departing.clear()
-                    await self._departing.wait()
+            async with asyncio.timeout_at(deadline):
+                while self._released == released:
+                    self._release_event.clear()
+                    await self._release_event.wait()
         except TimeoutError:
             return False
         finally:
             self._waiting -= 1
             self.requests += 1
-        return asyncio.get_running_loop().time() < give_up
+        return asyncio.get_running_loop().time() < deadline
 
-    def answer_departed(self) -> None:
-        self._departed += 1
-        self._departing.set()
+    def response_released(self) -> None:
+        self._released += 1
+        self._release_event.set()
 
 
 class Reservation:
-    """What one answer takes of the budget, from before its bodies are read until its client has
-    it. Safe to share between threads."""
+    """One response's share of the budget, from before its messages are read from the database until
+    the client has received it. Thread-safe."""
 
     __slots__ = ("_budget", "_held", "_left")
 
@@ -134,39 +142,46 @@ class Reservation:
         self._left = False
 
     def reserve(self, bodies: int) -> None:
-        """Make room for so many more bytes of bodies. They are there as they are and as text in
-        the moment when the answer is made. Raises NoRoom, and Canceled after `leave`."""
+        """Reserves memory for `bodies` more bytes of message bodies. Raises NoRoom, or Canceled
+        after `leave`.
+
+        While the response is built, each body exists both raw and as base64, which together take
+        7/3 of its size.
+        """
         try:
             self.hold(self._held + bodies * 7 // 3)
         except Unavailable:
             raise NoRoom from None
 
     def hold(self, size: int) -> None:
-        """Take `size` bytes, in place of what was taken before. Raises Unavailable, and takes
-        nothing, where that is more and would be too much, unless no other answer is pending;
-        Canceled after `leave`."""
+        """Changes the reservation to `size` bytes.
+
+        If it grows beyond the budget, releases it entirely and raises Unavailable. A response
+        always fits if no other is pending. Raises Canceled after `leave`.
+        """
         budget = self._budget
         with budget.lock:
             if self._left:
                 raise Canceled("the client disconnected")
             others = budget.answers - self._held
-            if size > self._held and others and others + size > budget.room_for(size):
+            if size > self._held and others and others + size > budget.response_limit(size):
                 budget.answers, self._held = others, 0
-                raise _too_many_answers()
+                raise _too_many_responses()
             budget.answers = others + size
             self._held = size
 
     def leave(self) -> None:
-        """The client has the answer, or never will. Called on the event loop."""
+        """Releases the reservation once the response is delivered or lost. Must be called on the
+        event loop."""
         with self._budget.lock:
             self._budget.answers -= self._held
             held, self._held = self._held, 0
             self._left = True
-        if held > _SMALL:
-            self._budget.answer_departed()
+        if held > _SMALL_RESPONSE_BYTES:
+            self._budget.response_released()
 
 
-def _too_many_answers() -> Unavailable:
+def _too_many_responses() -> Unavailable:
     return overloaded("too many responses are waiting for clients to read them")
 
 

@@ -50,12 +50,13 @@ _DECODERS: Final[dict[tuple[str, str], Callable[[bytes], Any]]] = {
     ("application/json", "utf-8"): msgspec.json.decode,
     ("application/x-msgpack", "binary"): msgspec.msgpack.decode,
 }
-"""By kombu's content type and encoding."""
+"""The decoders, by kombu's content type and encoding."""
 _UNREADABLE: Final = (msgspec.DecodeError, ValueError, TypeError, RecursionError)
 
 
 def check(request: Request[Any], rights: Rights) -> None:
-    """Raises PermissionDenied. `set_for_producer` checks the rest."""
+    """Raises PermissionDenied if the caller may not make this write. Checks that depend on the
+    stored value are in `set_for_producer`."""
     if "manage" in rights:
         return
     match request:
@@ -77,8 +78,11 @@ def check(request: Request[Any], rights: Rights) -> None:
 
 
 def _kinds(key: str) -> set[_Kind]:
-    """What a key may hold; nothing for a user's own. A digest, or a prefix or id that contains one
-    of Celery's own prefixes, leaves several possibilities."""
+    """Returns the kinds of Celery data that a key may hold; the set is empty for a user's own key.
+
+    There are several kinds if the key is a digest, or if it contains more than one of Celery's
+    prefixes.
+    """
     if _ROUTING_KEY.fullmatch(key):
         return {"routing"}
     if _DIGEST_KEY.fullmatch(key):
@@ -87,8 +91,12 @@ def _kinds(key: str) -> set[_Kind]:
 
 
 def _producer_sets(kinds: set[_Kind], data: bytes) -> bool:
-    """A producer stores groups and the sizes of chords. Under a key that may also be a result's, the
-    data must be one of those, which Celery cannot read as a result."""
+    """Whether a producer may store this data. A producer stores groups, routes and the sizes of
+    chords.
+
+    If the key could also be a result's, the data must look like a group or a size, so that Celery
+    cannot read it as a forged result.
+    """
     if kinds in ({"group"}, {"routing"}):
         return True
     return ("chord" in kinds and data.isdigit()) or ("group" in kinds and _is_group(data))
@@ -132,15 +140,17 @@ def _check_command(queue: str, message: OutMessage) -> None:
 
 
 def is_shared_with_workers(request: SetValue, rights: Rights) -> bool:
-    """Whether it depends on the stored value what this caller may write."""
+    """Whether the caller's permission for this write depends on the value that is stored now."""
     return "manage" not in rights and (
         "routing" in (kinds := _kinds(request.key)) or len(kinds) > 1
     )
 
 
 async def set_for_producer(core: Core, request: SetValue) -> int:
-    """Write a value that `is_shared_with_workers`, unless that would undo a worker's write; returns
-    its version. Raises PermissionDenied, and what `set_value` raises."""
+    """Writes a value for which `is_shared_with_workers` is true, and returns its version.
+
+    Raises PermissionDenied if that would undo a worker's write, and the errors of `set_value`.
+    """
     key = request.key
     while True:
         found: list[StoredValue] = await dispatch_async(core, GetValues(keys=[key]))
@@ -155,7 +165,8 @@ async def set_for_producer(core: Core, request: SetValue) -> int:
             if request.data or request.ttl_ms <= 0:
                 raise _reserved(key, "manage")
             if stored.expires_at_ms > core.clock.now() + request.ttl_ms:
-                return stored.version  # an earlier expiry would have a queue deleted while in use
+                # An earlier expiry could delete a queue that is still in use.
+                return stored.version
         elif stored.data and not _producer_sets(_kinds(key), stored.data):
             raise _reserved(key, "manage")
         with suppress(VersionConflict):
@@ -165,7 +176,8 @@ async def set_for_producer(core: Core, request: SetValue) -> int:
 
 
 def _check_routes(request: SetValue, stored: bytes, max_bytes: int) -> None:
-    # Half of the value's size is kept for workers, which cannot start without their own bindings.
+    # A producer may fill only half of the maximum size. The rest is reserved for workers, which
+    # cannot start without their own bindings.
     if not request.ttl_ms and len(request.data) <= max_bytes // 2:
         with suppress(*_UNREADABLE):
             old = msgspec.json.decode(stored, type=CeleryRoutes)
@@ -180,8 +192,12 @@ def _check_routes(request: SetValue, stored: bytes, max_bytes: int) -> None:
 
 
 def _check_binding(added: ExchangeBinding, routes: CeleryRoutes) -> None:
-    """Like a subscription, a binding must not copy messages that go to another queue. Direct
-    bindings may overlap: Celery gives queues the same one by default, and sends to them by name."""
+    """Raises PermissionDenied if the binding would copy another queue's messages. Like a
+    subscription, that needs `manage`.
+
+    Direct bindings may overlap: Celery gives all queues the same one by default, and sends to them
+    by name.
+    """
     for other in routes.bindings:
         if (
             other.exchange == added.exchange
@@ -196,7 +212,7 @@ def _check_binding(added: ExchangeBinding, routes: CeleryRoutes) -> None:
 
 
 def _may_overlap(one: ExchangeBinding, other: ExchangeBinding) -> bool:
-    """False only if no routing key matches both."""
+    """Whether a routing key might match both bindings. When in doubt, returns True."""
     if "fanout" in (one.exchange_type, other.exchange_type):
         return True
     left, right = one.pattern.split("."), other.pattern.split(".")

@@ -1,8 +1,9 @@
-"""Requests from web pages: which may call (CORS), and those kept away where no token is asked for.
+"""Requests from web pages: CORS headers, and protection for a broker without authentication.
 
-A browser lets every page send requests to this machine, and only withholds the answer. By giving
-a name of its own this machine's address (DNS rebinding) a page gets the answer too. What a
-browser says of the page, and the name it asked for, no page can change: so those are looked at.
+A browser lets any page send requests to this machine, and only hides the response from it. With DNS
+rebinding, where a site points its own name at this machine's address, the page can read the
+response too. But a page cannot forge the Origin, Sec-Fetch-Site and Host headers, so this module
+checks those.
 """
 
 from __future__ import annotations
@@ -27,19 +28,22 @@ ANY: Final = "*"
 _AUTHORITY: Final = re.compile(r"(\[[^]]{1,255}\]|[^]:[]{1,255})(:[0-9]{0,5})?")
 _NAME: Final = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*")
 _PRIVATE: Final = re.compile(r"[a-z0-9_-]+|.+\.(localhost|local|internal)")
-"""Names of machines, services and containers: no site of the Internet can have one."""
+"""Matches the names of local machines, services and containers, which no public site can have."""
 _OWN_PAGE: Final = (b"", b"same-origin", b"none")
-_SHOWN: Final = 100
+_MAX_QUOTED_BYTES: Final = 100
 
 
 class Cors:
-    """The allowed origin, verbatim, on every response. With None browsers keep answers from the
-    pages of other sites; the requests they let through (`CrossOriginProtection`)."""
+    """The CORS headers, which name the allowed origin on every response.
+
+    Without an allowed origin, browsers hide responses from other sites' pages, but still send their
+    requests. `CrossOriginProtection` rejects those.
+    """
 
     __slots__ = ("_origin", "headers", "on")
 
     def __init__(self, origin: str | None) -> None:
-        """Raises InvalidArgument for an origin that cannot stand in a header."""
+        """Raises InvalidArgument if the origin is not a valid header value."""
         self.on = origin is not None
         self._origin: bytes | None = None
         self.headers: tuple[Header, ...] = ()
@@ -64,10 +68,10 @@ class Cors:
 
 
 def origin_setting(value: str | None, *, auth: bool) -> str | None:
-    """The allowed origin that the documented setting asks for.
+    """Returns the allowed origin for a value of the CORS setting, or None to allow none.
 
-    `off` in any case is none; unset or blank means `*` while authentication is on and none
-    while it is off; anything else is the origin.
+    `off`, in upper or lower case, allows none. An unset or blank value means `*` with
+    authentication and none without it. Any other value is the origin itself.
     """
     text = (value or "").strip()
     if text.lower() == "off":
@@ -76,24 +80,25 @@ def origin_setting(value: str | None, *, auth: bool) -> str | None:
 
 
 class CrossOriginProtection:
-    """Lets in command-line tools and programs, pages of the broker's own origin, and those that
+    """Allows requests from programs, from pages of the broker's own origin, and from origins that
     CORS allows.
 
-    They ask for it by an address, as `localhost`, or by one of the allowed hosts; what is no page,
-    also by a private name.
+    The Host header must be an IP address, `localhost` or one of the allowed hosts. Programs, unlike
+    pages, may also use a private name such as `queue.local`.
     """
 
     __slots__ = ("_cors", "_hosts")
 
     def __init__(self, cors: Cors, allowed_hosts: Sequence[str] = ()) -> None:
-        """Raises InvalidArgument for what is no host name."""
+        """Raises InvalidArgument for an invalid host name."""
         if not isinstance(allowed_hosts, list | tuple):
             raise InvalidArgument("allowed_hosts must be a list of host names")
         self._cors = cors
         self._hosts = frozenset(map(host_name, allowed_hosts))
 
     def check(self, headers: Iterable[Header]) -> None:
-        """Raises PermissionDenied, naming the header and the setting that would let it in."""
+        """Raises PermissionDenied for a request that is not allowed. The message names the header
+        at fault and the setting that would allow it."""
         host = origin = site = b""
         languages = would_name_origin = cookie = False
         for name, value in headers:
@@ -110,31 +115,38 @@ class CrossOriginProtection:
             elif name in (b"content-length", b"transfer-encoding", b"sec-fetch-mode"):
                 would_name_origin = True
         if host:
-            # Without TLS a page's GET to its own origin names neither origin nor site. But it has
-            # the browser's languages, which Node.js, for one, sends only beside a mode.
+            # Without TLS, a page's GET to its own origin has neither Origin nor Sec-Fetch-Site, but
+            # it does have Accept-Language. Node.js sends that header too, but together with
+            # Sec-Fetch-Mode. A page that sends that or a body would also name its origin.
             page = bool(origin or site) or (languages and not would_name_origin)
             _check_host(host, self._hosts, page)
         if self._cors.allows(origin, cookie=cookie):
             return
         authority = origin.partition(b"://")[2]
-        if origin and authority != host and not (site == b"same-origin" and self._lists(authority)):
-            raise _foreign("Origin", origin)
+        if (
+            origin
+            and authority != host
+            and not (site == b"same-origin" and self._is_allowed_host(authority))
+        ):
+            raise _cross_site_error("Origin", origin)
         if site not in _OWN_PAGE:
-            raise _foreign("Sec-Fetch-Site", site)
+            raise _cross_site_error("Sec-Fetch-Site", site)
 
-    def _lists(self, authority: bytes) -> bool:
-        """A proxy may replace the Host header. The page's own name must then be an allowed host."""
+    def _is_allowed_host(self, authority: bytes) -> bool:
+        """Whether an origin's host is an allowed host. This matters behind a proxy that replaces
+        the Host header, so that it no longer matches the origin."""
         found = _AUTHORITY.fullmatch(authority.decode("latin-1").lower())
         return found is not None and not self._hosts.isdisjoint((ANY, found[1].removesuffix(".")))
 
 
 @lru_cache(maxsize=256)
 def _check_host(host: bytes, allowed: frozenset[str], page: bool) -> None:
-    """Raises PermissionDenied. Only what is let in is remembered, and that is short."""
+    """Raises PermissionDenied for an unknown host. Only accepted hosts are cached, and their length
+    is limited, so the cache stays small."""
     found = _AUTHORITY.fullmatch(host.decode("latin-1").lower())
     if not found or not _is_known(found[1].removesuffix("."), allowed, page):
         raise PermissionDenied(
-            f"the Host header is {_shown(host)}: without authentication it must be an IP "
+            f"the Host header is {_quoted(host)}: without authentication it must be an IP "
             "address, localhost, or a name in MQLITE_ALLOWED_HOSTS (in a program: "
             "allowed_hosts)"
         )
@@ -147,7 +159,7 @@ def _is_known(name: str, allowed: frozenset[str], page: bool) -> bool:
 
 
 def _is_address(name: str) -> bool:
-    """No name server says where an address leads."""
+    """Whether this is an IP address, which DNS rebinding cannot affect."""
     try:
         ipaddress.ip_address(name.removeprefix("[").removesuffix("]"))
     except ValueError:
@@ -155,19 +167,20 @@ def _is_address(name: str) -> bool:
     return True
 
 
-def _foreign(header: str, value: bytes) -> PermissionDenied:
+def _cross_site_error(header: str, value: bytes) -> PermissionDenied:
     return PermissionDenied(
-        f"the {header} header is {_shown(value)}: without authentication only pages whose origin is"
+        f"the {header} header is {_quoted(value)}: without authentication only pages whose origin is"
         " MQLITE_CORS (in a program: cors) may call from another site"
     )
 
 
-def _shown(value: bytes) -> str:
-    return repr(value[:_SHOWN].decode("latin-1"))
+def _quoted(value: bytes) -> str:
+    return repr(value[:_MAX_QUOTED_BYTES].decode("latin-1"))
 
 
 def host_name(host: str) -> str:
-    """An allowed host as it is compared. Raises InvalidArgument for what is none."""
+    """Returns an allowed host in normalized form. Raises InvalidArgument if it is not a host
+    name."""
     name = host.strip().lower().removesuffix(".") if isinstance(host, str) else ""
     if name != ANY and not _NAME.fullmatch(name):
         raise InvalidArgument(

@@ -1,5 +1,8 @@
-"""What is no operation: the discovery card, health and the description of `/v1`, which anybody may
-ask for, and `GET /metrics`."""
+"""The paths that are not queue operations.
+
+The discovery card (a JSON description of the broker at `/`), the health checks and the OpenAPI
+document need no token. `GET /metrics` needs a monitor's or an administrator's.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from typing import Final
 from mqlite import __version__
 from mqlite.broker import console
 from mqlite.broker.asgi import TEXT, Header, prefix_of
-from mqlite.broker.auth import EXEMPT, denial
+from mqlite.broker.auth import EXEMPT, denial_message
 from mqlite.broker.monitoring import METRICS_PATH, METRICS_TYPE
 from mqlite.broker.rest import openapi
 from mqlite.broker.routes import HttpResponse, ServerCall
@@ -26,15 +29,16 @@ OPENAPI: Final[Header] = (b"content-type", b"application/vnd.oai.openapi+json;ve
 HEALTHY: Final = b"ok"
 
 
-async def answer(call: ServerCall, *, auth: bool, ui: bool, stopping: bool) -> HttpResponse:
-    """Raises NotFound for what is nothing at all, and what makes the broker unready."""
+async def handle(call: ServerCall, *, auth: bool, ui: bool, stopping: bool) -> HttpResponse:
+    """Returns the response for one of these paths. Raises NotFound for an unknown path. The
+    readiness check raises the error that makes the broker unready."""
     monitoring = call.monitoring
     if call.path == "/":
         prefix = call.scope.get("root_path", "").rstrip("/")
         return HttpResponse(200, _card(prefix, auth=auth, ui=ui, metrics=monitoring.metrics))
     if call.path == METRICS_PATH and monitoring.metrics:
         if "observe" not in call.rights:
-            raise PermissionDenied(denial("observe", call.rights))
+            raise PermissionDenied(denial_message("observe", call.rights))
         return HttpResponse(200, await monitoring.exposition(call.rights), METRICS_TYPE)
     if call.path == HEALTH_PATH:
         return HttpResponse(200, HEALTHY, TEXT)
@@ -53,8 +57,8 @@ async def answer(call: ServerCall, *, auth: bool, ui: bool, stopping: bool) -> H
 
 
 def _card(prefix: str, *, auth: bool, ui: bool, metrics: bool) -> bytes:
-    """The discovery card. Its paths resolve against the origin that served it, so under a
-    mount they carry the prefix."""
+    """Returns the discovery card. Clients resolve its paths against the origin, so the paths
+    include the prefix of a mounted application."""
     return encode(
         DiscoveryCard(
             name="mqlite",

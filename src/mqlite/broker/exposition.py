@@ -1,7 +1,7 @@
-"""The text format of Prometheus, version 0.0.4: families of samples as lines.
+"""Formats metrics in the Prometheus text format, version 0.0.4.
 
-Written here, with no library: a scrape is thousands of lines, and whoever writes them keeps
-the senders of the same process from the interpreter.
+This module uses no library because speed matters: a scrape has thousands of lines, and formatting
+them holds the GIL, which delays sends in the same process.
 """
 
 from __future__ import annotations
@@ -19,29 +19,31 @@ SLICE: Final = 1_000
 """After this many samples, pause so that other threads can run. Without it a scrape of 10,000
 queues cost a third of that second's sends."""
 
-_BREAK_S: Final = 0.00005
-"""Zero would return before another thread wakes."""
+_PAUSE_S: Final = 0.00005
+"""The length of that pause. A sleep of zero would return before another thread wakes."""
 
 Labels = Sequence[str]
 LabelledValues = Sequence[tuple[Labels, float]]
 
 
 def gauge(name: str, text: str, labels: Labels, samples: LabelledValues) -> list[str]:
-    """The lines of a family: its `name`, a `text` of one line that explains it, the names of
-    its `labels`, and a value for each set of label values. Sleeps between slices of many samples:
-    not to be called on an event loop."""
+    """Returns the lines of a gauge family. `text` is its one-line help, `labels` are the label
+    names, and each sample is a pair of label values and a number.
+
+    Sleeps after every `SLICE` samples, so do not call it on an event loop.
+    """
     return [*_head("gauge", name, text), *_values(name, labels, samples)]
 
 
 def counter(name: str, text: str, labels: Labels, samples: LabelledValues) -> list[str]:
-    """The same for what only grows; its name ends in `_total`. Sleeps too."""
+    """Like `gauge`, but for a counter, whose name ends in `_total`."""
     return [*_head("counter", name, text), *_values(name, labels, samples)]
 
 
 def histogram(
     name: str, text: str, labels: Labels, samples: Iterable[tuple[Labels, Histogram]]
 ) -> list[str]:
-    """The same for values in buckets."""
+    """Returns the lines of a histogram family. The arguments are like those of `gauge`."""
     lines = _head("histogram", name, text)
     pattern = _pattern(labels)
     for values, found in samples:
@@ -60,7 +62,7 @@ def histogram(
 
 
 def written(families: Iterable[list[str]]) -> bytes:
-    """The families as one answer."""
+    """Joins the families into a response body."""
     return ("\n".join([line for lines in families for line in lines]) + "\n").encode()
 
 
@@ -69,13 +71,14 @@ def _head(kind: str, name: str, text: str) -> list[str]:
 
 
 def _values(name: str, labels: Labels, samples: LabelledValues) -> list[str]:
-    # By one pattern for all: thousands of queues make hundreds of thousands of samples.
+    # One format string serves all samples, because thousands of queues produce hundreds of
+    # thousands of them.
     pattern = f"{name}{{{_pattern(labels)}}} %s" if labels else f"{name} %s"
     lines: list[str] = []
     for start in range(0, len(samples), SLICE):
         if start:
-            sleep(_BREAK_S)
-        # With a plus a bool is a number.
+            sleep(_PAUSE_S)
+        # The unary plus turns a bool into 0 or 1.
         lines += [
             pattern % (*map(_escaped, values), +value)
             for values, value in samples[start : start + SLICE]

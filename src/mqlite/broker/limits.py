@@ -1,4 +1,4 @@
-"""What a broker bears: how much at once, and how long."""
+"""The broker's limits on concurrent work, and its timeouts."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from mqlite.wire.codec import MAX_REQUEST_BYTES
 
 
 class Limits(msgspec.Struct, frozen=True, kw_only=True):
-    """What is admitted at once. Sizes in bytes.
+    """Limits on concurrent requests. Sizes are in bytes.
 
-    `pending_bytes` weighs requests as they arrive, and by itself answers, from before they are
-    made until they are taken; what is made of a request while it is worked on takes up to twice
-    as much again.
+    `pending_bytes` is applied twice: to request bodies as they arrive, and separately to responses,
+    from before they are built until the client has read them. Processing a request can take up to
+    twice its size in additional memory.
     """
 
     requests: int = 4096
@@ -22,8 +22,14 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Timeouts(msgspec.Struct, frozen=True, kw_only=True):
-    """In seconds: to send a header, to send a whole request, to stay idle between requests,
-    to take none of an answer, and for what is left to finish when the server stops."""
+    """The built-in server's timeouts, in seconds.
+
+    - `header`: for a client to send a request's header.
+    - `request`: for a client to send a whole request.
+    - `idle`: between two requests on a connection.
+    - `stall`: for a client that has stopped reading a response.
+    - `grace`: for requests in progress to finish when the server stops.
+    """
 
     header: float = 10
     request: float = 60
@@ -33,5 +39,6 @@ class Timeouts(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def sweep(self) -> float:
-        """How often connections are looked at: a timer for each would cost every request."""
+        """The interval at which the server checks all connections for timeouts. A timer for each
+        connection would slow down every request."""
         return max(min(self.header, self.request, self.idle, self.stall, 10) / 10, 0.01)

@@ -1,7 +1,6 @@
-"""`GET /metrics`: the canonical observation as Prometheus reads it.
+"""`GET /metrics`: converts an `Observation`, a snapshot of the queue's metrics, for Prometheus.
 
-Nothing is counted here. Every family, label and value comes out of an `Observation`; what it
-does not have is left out, never zero.
+Nothing is counted here. A value that the snapshot lacks is omitted, not reported as zero.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ def exposition(
     tasks: task_metrics.TaskReadings | None = None,
     more: Iterable[list[str]] = (),
 ) -> bytes:
-    """Text exposition 0.0.4, followed by `more` families."""
+    """Returns the response body in the text format 0.0.4, with the `more` families at the end."""
     return written(
         [*_families(observation), *(task_metrics.families(tasks) if tasks else ()), *more]
     )
@@ -327,5 +326,5 @@ def _filters(found: Observation) -> Families:
 
 
 def _single(name: str, text: str, value: float) -> list[str]:
-    """A family of one sample without labels."""
+    """Returns a gauge with one sample and no labels."""
     return gauge(name, text, (), [((), value)])

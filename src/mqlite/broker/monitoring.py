@@ -1,4 +1,4 @@
-"""What a broker tells of itself and its queue: `Status`, `Observe`, and `/metrics`."""
+"""The broker's reports on itself and its queue: `Status`, `Observe` and `/metrics`."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ MetricsSetting = bool | Literal["anonymous"]
 
 
 class Monitoring:
-    """Counts the requests of one broker, and observes its queue. Belongs to the event loop."""
+    """Counts one broker's requests, and takes snapshots of its queue's metrics. Use it only on the
+    event loop."""
 
     def __init__(
         self,
@@ -46,8 +47,9 @@ class Monitoring:
         auth: bool,
         metrics: MetricsSetting,
     ) -> None:
-        """`labels` and `more` are those of the operations, see `RequestMeter`. Raises
-        InvalidArgument if `metrics` does not match the authentication."""
+        """`labels` names the operations of the default contract, and `more` those of the others;
+        see `RequestMeter`. Raises InvalidArgument if `metrics` conflicts with the authentication
+        setting."""
         if metrics == "anonymous" and auth:
             raise InvalidArgument(
                 "metrics='anonymous' is for a broker without authentication; pass metrics=True, and"
@@ -64,25 +66,25 @@ class Monitoring:
         self._auth = auth
         self._started = time.monotonic()
 
-    def answered(
+    def count_request(
         self, label: str, code: str, seconds: float, handler_seconds: float | None
     ) -> None:
-        """A request was answered after `seconds`; its handler took `handler_seconds`, None
-        where it was turned away before that."""
+        """Counts a finished request. `seconds` is its total duration, and `handler_seconds` the
+        part after authentication, or None if authentication failed."""
         self._meter.answered(label, code, seconds, handler_seconds)
         if self._auth and handler_seconds is not None and label not in EXEMPT:
             denied = code == PermissionDenied.code
             self._meter.authenticated("permission_denied" if denied else "success")
 
-    def turned_away(self, problem: BaseException) -> None:
-        """A request was not let in."""
+    def count_auth_failure(self, problem: BaseException) -> None:
+        """Counts a request whose authentication failed."""
         if not self._auth:
-            return  # nobody was asked who it is
+            return
         outcome = problem.outcome if isinstance(problem, CredentialRefused) else "backend_error"
         self._meter.authenticated(outcome)
 
     async def status(self) -> BrokerStatus:
-        """For an operator."""
+        """Returns the store's status, with the broker's version and uptime."""
         status: StoreStatus = await dispatch_async(self._core, Status())
         return BrokerStatus(
             **msgspec.structs.asdict(status),
@@ -92,17 +94,20 @@ class Monitoring:
         )
 
     async def observe(self, rights: Rights, request: Observe | None = None) -> Observation:
-        """Everything, for somebody with these rights."""
+        """Returns a snapshot of the queue's and the broker's metrics, for a caller with these
+        rights."""
         found: Observation = await dispatch_async(self._core, request or Observe())
         found.access = self._access(rights)
         found.http = self._meter.snapshot()
         return found
 
     async def exposition(self, rights: Rights) -> bytes:
-        """The same, for Prometheus; the loop does not wait for it."""
+        """Returns the metrics in Prometheus format. Formatting runs in a thread, so that it does
+        not block the event loop."""
         found, tasks = await self.observe(rights), None
         if found.queues is not None:
-            with suppress(MqliteError):  # a failing database must not take the counters along
+            # The in-memory counters must be served even if the database fails.
+            with suppress(MqliteError):
                 tasks = await self._core.drive_async(task_metrics.read(self._core))
         return await asyncio.to_thread(
             prometheus.exposition, found, tasks, publish_metrics.families(self._core)
@@ -115,6 +120,6 @@ class Monitoring:
 
 
 def _codes() -> list[str]:
-    """Every code of an error that a request can be answered with."""
+    """Returns every error code that a response can have."""
     kinds = [kind for kind in vars(errors).values() if isinstance(kind, type)]
     return sorted({kind.code for kind in kinds if issubclass(kind, MqliteError)})

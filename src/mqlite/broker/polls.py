@@ -1,4 +1,4 @@
-"""Long polls: requests that wait, and that a departing client or a stop ends early."""
+"""Runs long polls, and ends them early when the client disconnects or the broker stops."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ from mqlite.errors import Canceled
 T = TypeVar("T")
 
 _WATCH_AFTER_SECONDS: Final = 0.01
-"""A poll that is answered sooner costs no watcher."""
+"""A poll that finishes within this time needs no task to watch for a disconnect."""
 
 
 class Polls:
-    """The polls of one broker. Belongs to one event loop. `waits` is what they wait by: ended,
-    they answer what they have."""
+    """The long polls of one broker. Use it only on the event loop.
+
+    `waits.end()` makes all polls return immediately with what they have.
+    """
 
     def __init__(self, budget: RequestBudget, limit: int) -> None:
         self._budget = budget
@@ -28,8 +30,11 @@ class Polls:
         self.waits = Waits()
 
     async def run(self, poll: Callable[[], Coroutine[Any, Any, T]], receive: Receive) -> T:
-        """The poll's result. It is cancelled when the client goes away first; raises Canceled
-        then, and Unavailable when too many wait."""
+        """Runs a poll and returns its result.
+
+        If the client disconnects first, cancels the poll and raises Canceled. Raises Unavailable if
+        too many polls are waiting.
+        """
         if self._running >= self._limit:
             raise overloaded("too many long polls are waiting")
         task = asyncio.ensure_future(poll())
@@ -45,8 +50,8 @@ class Polls:
         return task.result()
 
     async def _wait(self, task: asyncio.Task[Any], receive: Receive) -> None:
-        """Wait until the poll has ended, early if the client goes away. It is not pending work
-        meanwhile, and not counted as such."""
+        """Waits until the poll ends or the client disconnects. An idle poll does no work, so it
+        does not count against the request budget meanwhile."""
         gone = asyncio.ensure_future(_disconnect(receive))
         self._budget.requests -= 1
         try:

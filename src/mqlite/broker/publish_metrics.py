@@ -1,4 +1,4 @@
-"""The part of `/metrics` on this process's publish buffer and database listener."""
+"""The metrics of this process's publish buffer and database listener, for `/metrics`."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """The request log: one structured record per request, written in batches.
 
-A `logging` record per request costs a third of a broker's rate, so records are collected
-and reach `logging` at the latest after 100 ms, from a thread of their own: a slow handler
-holds up no request. Never holds a body, a property or a credential.
+Calling `logging` for each request would cost a third of the broker's throughput. So records are
+collected, and a separate thread passes them to `logging` within 100 ms; a slow log handler then
+delays no request. A record never contains a body, a property or a credential.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ _MAX_VALUE: Final = 256
 _PLAIN: Final = re.compile(r"[\w./:@*+~-]+", re.ASCII)
 
 Notes = tuple[str | int, ...]
-"""What a handler tells about its request: names and values in turn."""
+"""Details of a request for the log, as alternating names and values."""
 
 
 class RequestRecord(msgspec.Struct, frozen=True, gc=False):
-    """One answered request. `time` is in epoch seconds, `path` without its contract's prefix."""
+    """One finished request. `time` is in epoch seconds, and `path` omits the API's prefix."""
 
     time: float
     level: int
@@ -48,16 +48,17 @@ class RequestRecord(msgspec.Struct, frozen=True, gc=False):
 
 
 class LogBatch(list[RequestRecord]):
-    """Records of one level; as text, a line each."""
+    """Records of the same level. Its string form has one line for each."""
 
     def __str__(self) -> str:
         return "\n".join(self.lines())
 
     def lines(self) -> list[str]:
-        """The text of each. A busy broker says the same again and again."""
-        about = cache(_about)
+        """Returns one line per record. A busy broker's lines mostly differ only in the duration, so
+        the rest is cached."""
+        describe = cache(_describe)
         return [
-            f"{about(one.path, one.status, one.notes)} dur={duration_text(one.seconds)}"
+            f"{describe(one.path, one.status, one.notes)} dur={duration_text(one.seconds)}"
             for one in self
         ]
 
@@ -73,7 +74,7 @@ class RequestLog:
         weakref.finalize(self, _write, self._pending)
 
     def add(self, path: str, status: int, notes: Notes, seconds: float, quiet: bool) -> None:
-        """`quiet` marks a success that is no news."""
+        """Adds a record. `quiet` logs a routine success, such as an empty poll, at DEBUG level."""
         level = logging.INFO if status < 400 and not quiet else _level(status)
         if not LOGGER.isEnabledFor(level):
             return
@@ -85,7 +86,7 @@ class RequestLog:
             self._arm()
 
     def flush(self) -> None:
-        """Write what is pending."""
+        """Writes the pending records."""
         _write(self._pending)
         lost, self._lost = self._lost, 0
         if lost:
@@ -97,20 +98,21 @@ class RequestLog:
         timer.daemon = True
         try:
             timer.start()
-        except RuntimeError:  # no more threads: the next record tries again
+        except RuntimeError:  # No thread can be started now; the next record retries.
             self._armed = False
 
     def _elapsed(self) -> None:
         try:
             self.flush()
-        finally:  # whatever a handler raised
+        finally:  # Keep logging even if a log handler raised.
             self._armed = False
             if self._pending:
                 self._arm()
 
 
 class LineFormatter(SafeFormatter):
-    """Log lines with millisecond time stamps, a line of its own for every request."""
+    """Formats log lines with millisecond timestamps, and each request of a batch on its own
+    line."""
 
     _COLORS: Final = {
         logging.DEBUG: "\x1b[2m",
@@ -141,7 +143,8 @@ class LineFormatter(SafeFormatter):
 
 
 def duration_text(seconds: float) -> str:
-    """Go's notation, rounded to microseconds: `350µs`, `1.234ms`, `2.5s`, `1m0.5s`."""
+    """Formats a duration as Go does, rounded to microseconds: `350µs`, `1.234ms`, `2.5s`,
+    `1m0.5s`."""
     micros = round(seconds * 1_000_000)
     if micros < 1000:
         return f"{micros}µs" if micros else "0s"
@@ -153,21 +156,22 @@ def duration_text(seconds: float) -> str:
 
 
 def _level(status: int) -> int:
-    """The level of what is not plain success."""
+    """Returns the log level for an error or a quiet success."""
     if status >= 500:
         return logging.ERROR
     return logging.WARNING if status >= 400 else logging.DEBUG
 
 
-def _about(path: str, status: int, notes: Notes) -> str:
-    text = f"{_shown(path)} status={status}"
+def _describe(path: str, status: int, notes: Notes) -> str:
+    text = f"{_quoted(path)} status={status}"
     for name, value in zip(notes[::2], notes[1::2], strict=True):
-        text += f" {name}={_shown(value) if isinstance(value, str) else value}"
+        text += f" {name}={_quoted(value) if isinstance(value, str) else value}"
     return text
 
 
-def _shown(value: str) -> str:
-    """Quoted unless plain: names come from outside and must not forge a line."""
+def _quoted(value: str) -> str:
+    """Shortens a value, and quotes it if it has special characters, so that a client cannot forge a
+    log line."""
     if len(value) > _MAX_VALUE:
         value = value[:_MAX_VALUE] + "…"
     return value if _PLAIN.fullmatch(value) else json.dumps(value)

@@ -1,4 +1,8 @@
-"""What a contract says of its operations, and what those who answer them are given."""
+"""The interface between the broker and its contracts.
+
+A contract is an HTTP API: mqlite's own (`rpc.py`) or BlockQueue's (`rest/`). It provides routes,
+whose handlers get a `ServerCall` and return an `HttpResponse`.
+"""
 
 from __future__ import annotations
 
@@ -27,62 +31,75 @@ if TYPE_CHECKING:
 
 
 NO_CONTENT: Final = int(HTTPStatus.NO_CONTENT)
-"""A member of an enumeration takes four times as long to look up, for every answer."""
+"""A plain int, because every response is compared with it and an enum member is four times slower
+to look up."""
 RETAINED_MS: Final = 7 * 24 * 3600 * 1000
 
 
 class HttpRoute(msgspec.Struct, frozen=True):
-    """An operation. `label` is what metrics and the request log call it, `right` what its caller
-    must have, if anything; `settles` lets it use the part of the budget that is kept for
-    settlements. `read` makes a request of a body, an empty one unless it `takes_body`, and `answer`
-    answers it."""
+    """One operation of a contract.
+
+    - `label`: its name in metrics and the request log.
+    - `right`: the permission that it requires, if any.
+    - `read`: decodes the body, which is empty unless `takes_body` is set.
+    - `handle`: runs the decoded request and returns the response.
+    - `settles`: whether it may use the part of the budget that is reserved for settlements.
+    """
 
     label: str
     right: Right | None
     read: Callable[[bytes | bytearray], Any]
-    answer: Callable[[ServerCall, Any], Awaitable[HttpResponse]]
+    handle: Callable[[ServerCall, Any], Awaitable[HttpResponse]]
     method: str = "POST"
     takes_body: bool = True
     settles: bool = False
 
 
 class DirectRoute(HttpRoute, frozen=True, kw_only=True):
-    """One most of whose requests are answered without a task of their own. `begin` hands a request
-    to the queue, which tells the waiter; False where it needs a task, and nothing has happened.
-    `told` makes the answer of what the waiter is told; None where it needs a task after all."""
+    """A route that can serve most requests on the fast path, without an asyncio task.
+
+    `begin` submits a request to the queue, which passes the result to the waiter. It returns False,
+    without side effects, if the request needs a task.
+
+    `to_response` converts that result to a response. It returns None if a task is needed after all.
+    """
 
     begin: Callable[[ServerCall, Any, Waiter], bool]
-    told: Callable[[ServerCall, Any, Any], HttpResponse | None]
+    to_response: Callable[[ServerCall, Any, Any], HttpResponse | None]
 
 
 class Contract(NamedTuple):
-    """The operations whose paths begin with `prefix`. `route` finds one by method, path, and the
-    target as it was sent, with escapes and query; `refusal` says how a failure is answered at a
-    path, and `labels` are those of all routes."""
+    """An HTTP API, whose paths start with `prefix`.
+
+    - `labels`: the labels of all its routes.
+    - `route`: finds a route by method, path and raw target (percent-encoded, with the query).
+    - `error_response`: builds the response for an error at a path.
+    """
 
     prefix: str
     labels: Iterable[str]
     route: Callable[[str, str, str], HttpRoute | None]
-    refusal: Callable[[MqliteError, str], HttpResponse]
+    error_response: Callable[[MqliteError, str], HttpResponse]
 
 
 class HttpResponse(msgspec.Struct, frozen=True, gc=False):
     status: int
     body: bytes
-    kind: Header | None = JSON
-    more: tuple[Header, ...] = ()
+    content_type: Header | None = JSON
+    headers: tuple[Header, ...] = ()
 
 
 class ServerCall(msgspec.Struct):
-    """What a handler may use, and what it tells the request log.
+    """The state of one HTTP request, and the services that its handler may use.
 
-    `route` is None for what is no operation. `quiet` marks an answer that is no news; `undo`
-    undoes what was done for a client that does not get its answer; `rights` is what its
-    credential allows, `key_id` whose token that is, if it is an access key's. `started` and
-    `admitted` are by `perf_counter`, the latter 0 until the rights are known. `pending` is
-    whether the budget counts the request, `held` the part of its bytes that it has taken.
-    `retain_completed_ms` is the setting of that name for subscribers that `/v1` makes. `alone`: no
-    other request is expected to share a commit with it.
+    - `route`: None if the path is not a queue operation.
+    - `started`, `admitted`: `perf_counter` times; `admitted` is 0 until authentication succeeds.
+    - `undo`: an operation to run if the client does not get the response.
+    - `notes`, `quiet`: details for the request log, and whether to log a success at DEBUG level.
+    - `alone`: no other request is expected to share its commit, so it need not wait for one.
+    - `pending`, `held`: whether the budget counts the request, and how many of its bytes.
+    - `rights`, `key_id`: what the credential allows, and the id of its access key, if any.
+    - `retain_completed_ms`: the value of that setting for subscribers created over `/v1`.
     """
 
     core: Core
@@ -103,24 +120,26 @@ class ServerCall(msgspec.Struct):
     rights: Rights = frozenset()
     key_id: str = ""
     admitted: float = 0.0
-    answering: Reservation | None = None
+    reserved: Reservation | None = None
     retain_completed_ms: int = RETAINED_MS
 
     @property
-    def room(self) -> Reservation:
-        """What the answer takes of the budget. Sends have no use for it."""
-        if self.answering is None:
-            self.answering = Reservation(self.budget)
-        return self.answering
+    def reservation(self) -> Reservation:
+        """The response's share of the budget. It is created on first use, because sends need
+        none."""
+        if self.reserved is None:
+            self.reserved = Reservation(self.budget)
+        return self.reserved
 
     @property
     def waits(self) -> Waits:
-        """This and the next three make it a `CallContext`."""
+        """With `reserve`, `remote` and `claimed`, this implements the dispatcher's
+        `CallContext`."""
         return self.polls.waits
 
     @property
     def reserve(self) -> Room:
-        return self.room.reserve
+        return self.reservation.reserve
 
     @property
     def remote(self) -> bool:
@@ -130,25 +149,26 @@ class ServerCall(msgspec.Struct):
         self.undo = undo_claims.undo(messages)
 
     def leave(self) -> None:
-        """It is worked on no more."""
+        """Removes the request from the budget once its handler has finished."""
         if self.pending:
             self.pending = False
             self.budget.leave(self.held)
 
     def end(self, *, delivered: bool) -> None:
-        """The client has its answer, or will never get it."""
+        """Releases the request's and the response's budget, and runs `undo` if the response was not
+        delivered."""
         self.leave()
-        if self.answering is not None:
-            self.answering.leave()
+        if self.reserved is not None:
+            self.reserved.leave()
         if self.undo is not None and not delivered:
             self.core.store.post(self.undo)
         self.undo = None
 
     async def body(self, share: Share, limit: int) -> bytes | bytearray:
-        """The whole request body, counted against the budget while it arrives.
+        """Reads the whole request body, and counts it against the budget as it arrives.
 
-        Raises MessageTooLarge above `limit` bytes, Unavailable when the budget is full,
-        Canceled when the client went away.
+        Raises MessageTooLarge above `limit` bytes, Unavailable if the budget is full, and Canceled
+        if the client disconnects.
         """
         whole = self.scope.get(BODY)
         body = whole() if whole is not None else None
@@ -160,39 +180,39 @@ class ServerCall(msgspec.Struct):
         declared = header(self.scope, b"content-length")
         if declared is not None and declared.isdigit() and int(declared) > limit:
             raise _too_large(limit)
-        gathered = bytearray()
+        buffer = bytearray()
         while True:
             chunk = _chunk(event)
             self._hold(len(chunk), share)
-            gathered += chunk
-            if len(gathered) > limit:
+            buffer += chunk
+            if len(buffer) > limit:
                 raise _too_large(limit)
             if not event.get("more_body"):
-                return gathered
+                return buffer
             event = await self.receive()
 
     def take(self, body: bytes | bytearray, share: Share, limit: int) -> bytes | bytearray:
-        """`body` for one that is here as a whole."""
+        """Like `body`, for a body that has already arrived completely."""
         self._hold(len(body), share)
         if len(body) > limit:
             raise _too_large(limit)
         return body
 
     def _hold(self, size: int, share: Share) -> None:
-        """Count more bytes of the request. Raises Unavailable when the budget is full."""
+        """Counts more bytes of the request. Raises Unavailable if the budget is full."""
         self.budget.hold(size, share)
         self.held += size
 
 
-def come_again(problem: MqliteError) -> tuple[Header, ...]:
-    """The header that tells when, where a failure says so."""
+def retry_after_header(problem: MqliteError) -> tuple[Header, ...]:
+    """Returns the Retry-After header, if the error specifies a delay."""
     if isinstance(problem, Unavailable) and problem.retry_after is not None:
         return ((b"retry-after", b"%d" % problem.retry_after),)
     return ()
 
 
 def _chunk(event: Event) -> bytes:
-    """The event's part of the body."""
+    """Returns the body bytes of an ASGI event. Raises Canceled if the event is a disconnect."""
     if event["type"] == "http.disconnect":
         raise Canceled("the client disconnected")
     chunk: bytes = event.get("body", b"")

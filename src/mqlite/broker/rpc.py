@@ -1,7 +1,8 @@
-"""`/mqlite.v1.<Service>/<Method>`: the operations of the contract, asked of the queue.
+"""The handlers of mqlite's own HTTP API, `/mqlite.v1.<Service>/<Method>`.
 
-Most are answered as the queue answers them. The engine validates requests, for every kind of
-handle alike; only what depends on the caller's credential is checked here.
+Most requests are passed to the queue, and its result becomes the response. The engine validates
+requests, whether they are local or remote. This module checks only what depends on the caller's
+credential.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from mqlite.broker.routes import (
     HttpResponse,
     HttpRoute,
     ServerCall,
-    come_again,
+    retry_after_header,
 )
 from mqlite.embedded.core import Core
 from mqlite.embedded.dispatch import dispatch_async, submit
@@ -51,7 +52,7 @@ from mqlite.wire.contract import PREFIX, TABLE, Rpc
 
 
 async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec.Struct:
-    """Run a request and build its response. Raises the queue's errors, and NoRoom."""
+    """Runs a request and returns its response struct. Raises the queue's errors, and NoRoom."""
     call.notes = notes(request)
     celery_access.check(request, call.rights)
     match request:
@@ -80,7 +81,8 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
         call.notes += ("msgs", len(result))
     elif isinstance(result, MoveResult):
         call.notes += ("n", result.count)
-    elif isinstance(request, CreateKey | RevokeKey):  # only now is the id known to be no secret
+    # Log the id only after it was validated, because an invalid one might be a token.
+    elif isinstance(request, CreateKey | RevokeKey):
         call.notes = ("key", request.id)
     elif isinstance(result, Job):
         _hide_arguments(result, call)
@@ -90,19 +92,21 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
 
 
 def _hide_arguments(job: Job, call: ServerCall) -> None:
-    """A key that may only send can name other producers' jobs, but must not read their messages."""
+    """Removes a job's arguments unless the caller may listen. A send-only key can look up other
+    producers' jobs, but must not read their messages."""
     if "listen" not in call.rights:
         job.arguments, job.arguments_cut = "", False
 
 
 def _poll(call: ServerCall, request: Receive | WatchRequest[Any]) -> Awaitable[Any]:
-    """Run a request that may wait; the wait ends when the client disconnects."""
+    """Runs a request that may wait. The wait ends if the client disconnects."""
     run = partial(dispatch_async, call.core, request, call)
     return call.polls.run(run, call.receive) if request.wait_time_ms > 0 else run()
 
 
 async def _heartbeat(call: ServerCall, request: Heartbeat) -> HeartbeatReply:
-    """The key comes from the call, so that no field of a request can name another one."""
+    """Records a worker's heartbeat. The key id comes from the credential, so a request cannot claim
+    to have another key."""
     report = workers.heartbeat(
         request.worker,
         request.sent_at_ms,
@@ -116,7 +120,8 @@ async def _heartbeat(call: ServerCall, request: Heartbeat) -> HeartbeatReply:
 
 
 async def _send_each(core: Core, request: Send) -> responses.Sent:
-    """The response in which a dedup conflict concerns only its message, also a single one."""
+    """Sends messages, and returns a result for each. A deduplication conflict is reported in its
+    message's result, even if there is only one message."""
     try:
         sent: SequenceNumbers = await dispatch_async(core, request)
     except DedupConflict as problem:
@@ -135,25 +140,27 @@ async def _receive(call: ServerCall, request: Receive) -> responses.Claimed:
     claimed = ClaimedMessages()
     try:
         claimed = await _poll(call, request)
-    except Closed:  # at shutdown a long poll returns empty
+    except Closed:  # At shutdown, a long poll returns an empty result.
         if not waits:
             raise
     waited = 0
     if claimed and waits:
         waited = clock.elapsed() - began
-        claimed.recheck(clock.now())  # the client adds the two, so the rest is measured last
+        # The client adds `waited` to the remaining lease time. Measuring the remainder last keeps
+        # that sum from being too long.
+        claimed.recheck(clock.now())
     call.notes += ("msgs", len(claimed))
     call.quiet = not claimed
     return responses.Claimed(claimed, waited)
 
 
 def notes(request: Any) -> Notes:
-    """What the request log tells of a request that may still fail."""
+    """Returns the details of a request for the request log, before the request runs."""
     if isinstance(request, Send):
         messages = request.messages
         about: Notes = ("queue", request.queue, "n", len(messages))
-        alone = len(messages) == 1 and messages[0].message_id
-        return (*about, "msg_id", alone) if alone else about
+        single_id = len(messages) == 1 and messages[0].message_id
+        return (*about, "msg_id", single_id) if single_id else about
     if isinstance(request, Settlement):
         return ("queue", request.queue, "seq", request.seq_number)
     if isinstance(request, Receive):
@@ -185,7 +192,7 @@ def _begin(call: ServerCall, request: Request[Any], waiter: Waiter) -> bool:
     return submit(call.core, request, call, waiter, call.alone)
 
 
-def _told(rpc: Rpc, call: ServerCall, request: Request[Any], result: Any) -> HttpResponse:
+def _to_response(rpc: Rpc, call: ServerCall, request: Request[Any], result: Any) -> HttpResponse:
     return HttpResponse(200, encode(rpc.told(result)))
 
 
@@ -198,7 +205,7 @@ def _received(call: ServerCall, request: Receive, claimed: ClaimedMessages) -> H
     return HttpResponse(200, encode(responses.Claimed(with_due_times(request, claimed), 0)))
 
 
-async def _answer(rpc: Rpc, call: ServerCall, request: Request[Any]) -> HttpResponse:
+async def _handle(rpc: Rpc, call: ServerCall, request: Request[Any]) -> HttpResponse:
     return HttpResponse(200, encode(await _perform(rpc, call, request)))
 
 
@@ -206,21 +213,29 @@ def _read(rpc: Rpc, body: bytes | bytearray) -> Request[Any]:
     return decode(rpc.requests, body) if rpc.takes_fields else rpc.request()
 
 
-def _refusal(problem: MqliteError, path: str) -> HttpResponse:
+def _error_response(problem: MqliteError, path: str) -> HttpResponse:
     body = encode(responses.ErrorBody.of(problem))
-    return HttpResponse(problem.status, body, JSON, come_again(problem))
+    return HttpResponse(problem.status, body, JSON, retry_after_header(problem))
 
 
 def _route(rpc: Rpc) -> HttpRoute:
     about: dict[str, Any] = {"takes_body": rpc.takes_fields, "settles": rpc.settles}
-    read, answer = partial(_read, rpc), partial(_answer, rpc)
+    read, handle = partial(_read, rpc), partial(_handle, rpc)
     if rpc.request is Receive:
-        return DirectRoute(rpc.name, rpc.right, read, answer, **about, begin=_begin, told=_received)
+        return DirectRoute(
+            rpc.name, rpc.right, read, handle, **about, begin=_begin, to_response=_received
+        )
     if rpc.settles or rpc.request is Send:
         return DirectRoute(
-            rpc.name, rpc.right, read, answer, **about, begin=_begin, told=partial(_told, rpc)
+            rpc.name,
+            rpc.right,
+            read,
+            handle,
+            **about,
+            begin=_begin,
+            to_response=partial(_to_response, rpc),
         )
-    return HttpRoute(rpc.name, rpc.right, read, answer, **about)
+    return HttpRoute(rpc.name, rpc.right, read, handle, **about)
 
 
 _ROUTES: Final = {rpc.path: _route(rpc) for rpc in TABLE}
@@ -229,5 +244,5 @@ CONTRACT: Final = Contract(
     PREFIX,
     [route.label for route in _ROUTES.values()],
     lambda method, path, target: _ROUTES.get(path),
-    _refusal,
+    _error_response,
 )

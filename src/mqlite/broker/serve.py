@@ -1,18 +1,18 @@
-"""The ways to put a queue on the network.
+"""The ways to serve a queue over HTTP.
 
-`tokens` never has a default: it is a list of the bearer tokens of administrators, or "off".
-Access keys are let in beside them. The options:
+`tokens` is required: a list of administrators' bearer tokens, or "off". Access keys are accepted in
+addition to them. The options are:
 
-- `monitor_tokens`: of callers that may observe, and nothing else.
-- `cors`: the origin whose pages may call, `*` for every one; none by default.
-- `allowed_hosts`: with tokens "off", the names that the broker may be asked for by, beside
-  addresses and `localhost`; `*` for every one, where something before it looks at them.
-- `limits`: what is admitted at once, see `Limits`.
-- `ui`: serve the console at `/ui`, which it does by default.
-- `metrics`: serve `/metrics` to monitors and administrators; with tokens "off" it must be
+- `monitor_tokens`: tokens that can only read metrics and statistics.
+- `cors`: the origin whose pages may call, or `*` for any; none by default.
+- `allowed_hosts`: with tokens "off", the host names that clients may use in addition to IP
+  addresses and `localhost`. Use `*` if a proxy in front of the broker checks them.
+- `limits`: limits on concurrent requests; see `Limits`.
+- `ui`: whether to serve the console at `/ui`; true by default.
+- `metrics`: serve `/metrics` to monitors and administrators. With tokens "off" it must be
   "anonymous", which serves it to every caller.
-- `retain_completed`: for how long subscribers that are made over `/v1` from now on keep finished
-  deliveries, a week by default.
+- `retain_completed`: how long new subscribers that are created over `/v1` keep finished deliveries;
+  a week by default.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Open(Protocol):
 
 
 def asgi(mq: Open, *, tokens: Tokens, **options: Unpack[BrokerOptions]) -> Broker:
-    """An ASGI application that can be mounted under any prefix; needs no lifespan.
+    """Return an ASGI application that can be mounted under any prefix. It needs no lifespan events.
 
     Raises InvalidArgument for invalid tokens, metrics without authentication, or an unknown option.
     """
@@ -88,12 +88,12 @@ def serve(
     ready: Callable[[str], None] | None = None,
     **options: Unpack[BrokerOptions],
 ) -> None:
-    """Serve on `addr` until SIGTERM or SIGINT, or until the queue is closed; then finish
-    what was admitted and return. The queue stays open.
+    """Serve on `addr` until SIGTERM or SIGINT arrives or the queue is closed. Then finish the
+    requests in progress and return, without closing the queue.
 
-    `ready` is called with the URL once connections are accepted. Raises InvalidArgument,
-    also for tokens "off" on an address that others can reach unless
-    `insecure_allow_remote`; OSError when the address cannot be taken.
+    `ready` is called with the URL once connections are accepted. Raises OSError if the address
+    cannot be bound, and InvalidArgument for invalid options. With tokens "off", an address that
+    other machines can reach is invalid unless `insecure_allow_remote` is set.
     """
     check_known(options, ServeOptions, "option")
     broker = asgi(mq, tokens=tokens, **options)
@@ -112,9 +112,9 @@ def serving(
     timeouts: Timeouts | None = None,
     **options: Unpack[BrokerOptions],
 ) -> Iterator[str]:
-    """`serve` in a thread of its own, for the duration of a `with` block; yields the URL.
+    """Run `serve` in a thread for the duration of a `with` block, which is given the URL.
 
-    Raises as `serve`.
+    Raises the same errors as `serve`.
     """
     check_known(options, ServeOptions, "option")
     broker = asgi(mq, tokens=tokens, **options)
@@ -169,6 +169,7 @@ def _server(
 
 
 def _require_extra() -> None:
-    """`asgi` works without the server's package; what serves says what it misses."""
+    """Raises ImportError with an installation hint if uvicorn is missing. Only `asgi` works without
+    it."""
     if find_spec("uvicorn") is None:
         raise ImportError(f"serving needs the broker extra: {install_hint('broker')}")

@@ -1,4 +1,5 @@
-"""The part of `/metrics` on tasks, workers and schedules, which all brokers read from the database."""
+"""The metrics of tasks, workers and schedules, for `/metrics`. They come from the database, so
+every broker reports the same values."""
 
 from __future__ import annotations
 
@@ -26,7 +27,7 @@ from mqlite.types.jobs import JOB_STATES
 from mqlite.types.schedules import RunStatus
 
 MAX_LABELED: Final = 100
-"""Further tasks are summed up under the labels `(other)`."""
+"""Tasks beyond this number are added up under the label `(other)`."""
 _LABELS: Final = ("queue", "task")
 _BOUNDS_MS: Final = (5, 25, 100, 250, 1000, 2500, 10_000, 30_000, 120_000, 600_000, 3_000_000)
 
@@ -45,7 +46,11 @@ def read(core: Core) -> Plan[TaskReadings]:
 
 
 def families(found: TaskReadings) -> Iterator[list[str]]:
-    """A subject becomes a label only if it is that of a job, or a worker has reported it."""
+    """Yields the metric families.
+
+    A message's subject is its task name. It becomes a label only if it belongs to a job or a worker
+    has reported it, because plain messages can have any number of subjects.
+    """
     ran = {(each.queue, each.task): each for each in found.totals}
     of_jobs = sorted(key for key, counts in found.counts.items() if counts[task_counts.JOBS])
     totals: dict[TaskKey, TaskSample] = {}

@@ -1,4 +1,8 @@
-"""The plans behind operators' requests, which take several operations or use recent counts."""
+"""Plans for the statistics and bulk actions that the console and the CLI request.
+
+A plan is a generator that yields several operations, each of which is one transaction. Large counts
+come from the cache in `core.recent`.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,8 @@ def list_task_stats(core: Core, request: ListTaskStats) -> Plan[list[TaskStats]]
 
 
 def list_recent_stats(core: Core, request: ListRecentStats) -> Plan[list[QueueOverview]]:
-    """Queues and their pauses are always current; only the counts may be older."""
+    """Returns each queue's statistics. The counts may be cached, but the list of queues and their
+    pause states are always current."""
     counted, _ = yield from core.recent.get(_count_queues)
     queues: list[catalog.Queue] = yield catalog.all_queues()
     if [(q.name, q.paused, q.topic_paused) for q in sorted(queues, key=lambda q: q.name)] != [

@@ -1,4 +1,4 @@
-"""What the sync queue, the async queue and the broker share: one store, one engine."""
+"""`Core`, the open queue that the sync handle, the async handle and the broker share."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from typing import Any, TypedDict, TypeVar
 from mqlite.clock import Clock, ManualClock
 from mqlite.durations import to_ms
 from mqlite.embedded.observing import Observer
-from mqlite.embedded.publish_buffer import BackgroundPublisher, Pending
+from mqlite.embedded.publish_buffer import BackgroundPublisher, BufferLimits
 from mqlite.embedded.receiving import Receiving
 from mqlite.embedded.recent_counts import RecentCounts
-from mqlite.embedded.send_batching import Gathering
-from mqlite.embedded.sending import Outgoing, Sender, as_told, target_of
+from mqlite.embedded.send_batching import SendBatcher
+from mqlite.embedded.sending import Outgoing, Sender, target_of, with_message_ids
 from mqlite.embedded.stats_history import INTERVAL_MS
 from mqlite.engine import catalog
 from mqlite.engine.maintenance import sweeps
@@ -71,7 +71,7 @@ class Core:
         bounds: Bounds,
         retain_runs_ms: int,
         max_message_bytes: int,
-        pending: Pending,
+        pending: BufferLimits,
         visit: bool = False,
         max_result_bytes: int = MAX_RESULT_BYTES,
     ) -> None:
@@ -79,12 +79,12 @@ class Core:
         self.clock = store.clock
         self.max_message_bytes = max_message_bytes
         self.sender = Sender(self.clock, max_message_bytes, max_result_bytes)
-        self.gathering = Gathering(store, self.sender)
+        self.batcher = SendBatcher(store, self.sender)
         self.background = BackgroundPublisher(store, max_message_bytes, pending)
         self.receiving = Receiving(store)
         self.observer = Observer(store)
         self.recent = RecentCounts(self.clock, self.drive)
-        self._keeps_past = False
+        self._history_started = False
         self._stops: set[Callable[[], object]] = set()
         visiting = store.leaves_leases = visit and store.visitable
         store.maintain_with(() if visiting else sweeps.passes(bounds, retain_runs_ms))
@@ -98,9 +98,11 @@ class Core:
         )
         max_result_bytes = options.get("max_result_bytes", MAX_RESULT_BYTES)
         _check_result_limit(max_result_bytes, max_message_bytes)
-        pending = Pending(
-            _size(options.get("max_pending_messages", Pending().messages), "max_pending_messages"),
-            _size(options.get("max_pending_bytes", Pending().bytes), "max_pending_bytes"),
+        pending = BufferLimits(
+            _size(
+                options.get("max_pending_messages", BufferLimits().messages), "max_pending_messages"
+            ),
+            _size(options.get("max_pending_bytes", BufferLimits().bytes), "max_pending_bytes"),
         )
         _check_types(options)
         bounds = Bounds(
@@ -132,23 +134,27 @@ class Core:
 
     @property
     def closing(self) -> bool:
-        """Whether new work is refused."""
+        """Whether the queue is closing or closed, and so refuses new work."""
         return self.store.closing
 
     def check_open(self) -> None:
-        """Raises Closed, for what needs no store."""
+        """Raises Closed if the queue is closed. For calls that do not use the store, which checks
+        this itself."""
         if self.closing:
             raise Closed
 
     def check_ready(self) -> None:
-        """Raises Closed, and Unavailable where nothing can succeed until somebody looks after the
-        database."""
+        """Raises Closed if the queue is closed, and Unavailable if the database has a fault that an
+        operator must fix."""
         self.check_open()
         self.store.check_present()
 
     def submit_send(self, request: Send, waiter: Waiter, alone: bool) -> bool:
-        """Start a send without a task; for `alone` see `Store.submit`. Returns False, with nothing
-        done, unless it is one message to a known queue."""
+        """Starts a send without an asyncio task, and passes its result to `waiter`. For `alone`,
+        see `Store.submit`.
+
+        Returns False, without side effects, unless the request is one message to a known queue.
+        """
         store = self.store
         if (
             request.results
@@ -161,17 +167,17 @@ class Core:
             operation.brief = True
             store.submit(operation, waiter, alone=True)
         else:
-            self.gathering.add(asyncio.get_running_loop(), request, None, waiter)
+            self.batcher.add(asyncio.get_running_loop(), request, None, waiter)
         return True
 
     def submit_publish(
         self, topic: catalog.Topic, message: Publication, waiter: Waiter, *, wait: bool
     ) -> None:
-        """Start publishing to a topic that has no filters, without a task. Without `wait` the
-        `waiter` gets its result before the commit."""
+        """Starts publishing to a topic without filters, without an asyncio task. Unless `wait` is
+        set, `waiter` gets the result before the commit."""
         loop = asyncio.get_running_loop()
         if wait:
-            self.gathering.add(loop, Publish(topic=topic.name, messages=[message]), None, waiter)
+            self.batcher.add(loop, Publish(topic=topic.name, messages=[message]), None, waiter)
         else:
             self.background.add(loop, topic, message, waiter)
 
@@ -181,16 +187,16 @@ class Core:
         target = self.store.names.known(name) or self.store.run(catalog.look_up(name))
         routes = self.sender.routes(request, target) if isinstance(target, catalog.Topic) else None
         if isinstance(request, Publish) and not (request.wait or self.background.exiting):
-            return self._publish_soon(request, target, routes)
+            return self._publish_buffered(request, target, routes)
         operation = self.sender.operation(request, request.messages, routes)
         if self.store.merges and len(request.messages) == 1 and target is not None:
-            operation.merge = self.gathering.merge(request, routes)
+            operation.merge = self.batcher.merge(request, routes)
         try:
             return self.store.run(operation)
         except OutcomeUnknown as error:
-            raise as_told(error, request.messages) from error.__cause__
+            raise with_message_ids(error, request.messages) from error.__cause__
 
-    def _publish_soon(
+    def _publish_buffered(
         self, request: Publish, topic: catalog.Queue | catalog.Topic | None, routes: Routes | None
     ) -> list[Published]:
         if not isinstance(topic, catalog.Topic):
@@ -198,31 +204,34 @@ class Core:
         return self.background.admit(topic, request.messages, routes if topic.filtered else None)
 
     async def send_async(self, request: Outgoing) -> Any:
-        """`send` in a task."""
+        """The async version of `send`."""
         name = target_of(request)
         target = self.store.names.known(name) or await self.store.run_async(catalog.look_up(name))
         if isinstance(target, catalog.Topic):
-            self.store.admit()  # the threads that filters may need are gone after a fork
+            # Raise early if the store is unusable: after a fork, the filter threads no longer
+            # exist.
+            self.store.admit()
         routes = await self.sender.routes_async(request, target)
         if isinstance(request, Publish) and not (request.wait or self.background.exiting):
-            return self._publish_soon(request, target, routes)
+            return self._publish_buffered(request, target, routes)
         if len(request.messages) == 1 and target is not None:
-            return SequenceNumbers(await self.gathering.send(request, routes))
+            return SequenceNumbers(await self.batcher.send(request, routes))
         operation = self.sender.operation(request, request.messages, routes)
         try:
             return await self.store.run_async(operation)
         except OutcomeUnknown as error:
-            raise as_told(error, request.messages) from error.__cause__
+            raise with_message_ids(error, request.messages) from error.__cause__
 
     def drive(self, plan: Plan[T]) -> T:
-        """Run a plan to its end; closing asks it to end with what it has done."""
+        """Runs a plan, which is a generator of operations, to its end. Closing the queue makes the
+        plan stop early with a partial result."""
         stop = Stop(InterruptibleEvent())
         with self._stopped_by_close(stop.request):
             return drive(plan, self.store.run, self.clock, stop)
 
     async def drive_async(self, plan: Plan[T], budget_ms: int | None = None) -> T:
-        """Run a plan; after `budget_ms` of real time it is asked to end with what it has
-        done."""
+        """The async version of `drive`. The plan also stops early after `budget_ms` of real
+        time."""
         stop = Stop(asyncio.Event())
         loop = asyncio.get_running_loop()
         timer = None if budget_ms is None else loop.call_later(budget_ms / 1000, stop.request)
@@ -233,12 +242,12 @@ class Core:
                 if timer is not None:
                     timer.cancel()
 
-    def keep_past(self) -> None:
-        """Sample what happens from here on, every minute until it is closed; with a clock that a test
-        moves, nothing runs by itself."""
-        if self._keeps_past or isinstance(self.clock, ManualClock):
+    def start_history(self) -> None:
+        """Starts a thread that samples the statistics every minute until the queue is closed. Does
+        nothing with a test's manual clock."""
+        if self._history_started or isinstance(self.clock, ManualClock):
             return
-        self._keeps_past = True
+        self._history_started = True
 
         def plan() -> Plan[None]:
             while True:
@@ -260,8 +269,8 @@ class Core:
             self._stops.discard(stop)
 
     def close(self) -> None:
-        """Refuse new work, wake long polls, wait for admitted work, release the file. Interrupted,
-        it goes on in another thread."""
+        """Refuses new work, wakes long polls, waits for work in progress and releases the database.
+        If the call is interrupted, closing continues in another thread."""
         undisturbed(self._close)
 
     def _close(self) -> None:
@@ -284,7 +293,8 @@ def _check_result_limit(limit: int, max_message_bytes: int) -> None:
 
 
 def _check_types(options: OpenOptions) -> None:
-    """What would fail later only, in the midst of some operation."""
+    """Rejects options of the wrong type, which would otherwise fail later in the middle of an
+    operation."""
     clock, logger = options.get("clock"), options.get("logger")
     if clock is not None and not isinstance(clock, Clock):
         raise InvalidArgument(f"clock must be a mqlite.clock.Clock, got {type(clock).__name__}")

@@ -1,8 +1,8 @@
-"""The request dispatcher: runs each request on a queue in this process, for the sync handle, the async
-handle and the broker.
+"""Runs each request on a queue in this process, for the sync and async handles and the broker. A
+request maps to an operation (one transaction) or a plan (a generator of several operations).
 
-Out-of-range values are clamped here because existing broker clients rely on it. Callers of the Python
-API get an error earlier, from the checks in `mqlite.requests`.
+Out-of-range values are clamped here because existing broker clients rely on it. Callers of the
+Python API get an error earlier, from the checks in `mqlite.requests`.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class CallContext(Protocol):
 
     @property
     def waits(self) -> Waits:
-        """Ends the call's long poll early."""
+        """The registry through which the call's long poll can be ended early."""
 
     @property
     def reserve(self) -> Room | None:
@@ -107,7 +107,7 @@ class CallContext(Protocol):
         """Whether the caller's leases outlive this process."""
 
     def claimed(self, messages: receive.ClaimedMessages) -> None:
-        """A claim was committed, which must be undone if the response is not delivered."""
+        """Records a committed claim, so that it can be undone if the response is not delivered."""
 
 
 class LocalContext:
@@ -120,7 +120,7 @@ class LocalContext:
         self.waits = Waits()
 
     def claimed(self, messages: receive.ClaimedMessages) -> None:
-        """A return value cannot get lost."""
+        """Does nothing, because a return value cannot be lost as a response can."""
 
 
 _LOCAL: Final = LocalContext()
@@ -194,9 +194,11 @@ async def dispatch_async(
 def submit(
     core: Core, request: Request[Any], context: CallContext, waiter: Waiter, alone: bool
 ) -> bool:
-    """Start a send, a settlement or a receive without a task; `waiter` gets the result, and the receive
-    does not wait. Returns False, with nothing done, if the request needs `dispatch_async`. For `alone`
-    see `Store.submit`."""
+    """Starts a send, a settlement or a receive without an asyncio task, and passes the result to
+    `waiter`. A receive does not wait for messages. For `alone`, see `Store.submit`.
+
+    Returns False, without side effects, if the request needs `dispatch_async`.
+    """
     store = core.store
     if isinstance(request, sending.Send):
         return core.submit_send(request, waiter, alone)
@@ -208,7 +210,7 @@ def submit(
             waiter,
             alone=alone,
         )
-    elif store.merges:  # a merged claim cannot reserve memory for each of its callers
+    elif store.merges:  # A batched claim cannot reserve memory for each of its callers.
         return False
     else:
         core.receiving.submit(request, context.reserve, waiter, alone)
@@ -328,7 +330,8 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
 def _operations(
     merges: bool, max_result_bytes: int
 ) -> dict[type[Request[Any]], Callable[[Any], Operation[Any]]]:
-    """`_OPERATIONS`, and the completions, which depend on `Store.merges` and the queue's limit."""
+    """Returns `_OPERATIONS` plus the completions, which depend on `Store.merges` and the limit on
+    result size."""
 
     def complete(request: settling.Complete) -> Operation[Any]:
         if merges and request.result is None and request.attempt is None:
@@ -344,14 +347,15 @@ def _operations(
 def _subscribe(core: Core, request: topics.Subscribe) -> Plan[None]:
     expr = request.filter.expr if request.filter else ""
     if expr:
-        yield Work(partial(filters.compiled, expr))  # outside of the writer lock
+        # Compile the filter outside of the writer lock.
+        yield Work(partial(filters.compiled, expr))
     yield engine_topics.subscribe(request.topic, request.name, expr)
 
 
 def _peek(request: receiving.Peek, room: Room | None) -> Plan[PeekedMessages]:
-    asked = request.states or ([request.state] if request.state else STATES)
+    wanted_states = request.states or ([request.state] if request.state else STATES)
     wanted = browse.Wanted(
-        states=asked,
+        states=wanted_states,
         newest_first=request.newest_first,
         explained=request.explain or bool(request.error or request.failure_group),
         message_id=request.message_id,
@@ -449,13 +453,14 @@ _STEPS: Final[dict[type[Request[Any]], Callable[[Core, Any], Operation[Any] | Wo
     reports.GetResultLimit: lambda core, r: Work(lambda: core.sender.max_result_bytes),
     reports.Status: lambda core, r: Work(core.observer.status),
     reports.Observe: lambda core, r: Work(core.observer.observe),
-    reports.History: lambda core, r: Work(partial(core.observer.past, r.queue, r.since_ms)),
+    reports.History: lambda core, r: Work(partial(core.observer.history, r.queue, r.since_ms)),
     maintenance.Vacuum: lambda core, r: Work(partial(core.store.vacuum, full=r.full)),
     maintenance.Examine: lambda core, r: Work(core.store.examine),
     maintenance.Repair: lambda core, r: Work(core.store.repair),
     maintenance.Maintain: lambda core, r: Work(core.store.maintain),
 }
-"""Requests of one step that needs the queue's settings, or blocks outside of the store."""
+"""Requests that take a single step, which either needs the open queue's settings or is blocking
+work outside of a transaction."""
 
 _PLANS: Final[dict[type[Request[Any]], Callable[[Core, Any], Plan[Any]]]] = {
     topics.Subscribe: _subscribe,

@@ -80,12 +80,12 @@ class _Handle:
         return False
 
     def blocking(self) -> Embedded:
-        """Another handle on this open queue, for sync callers. Closing it ends its own long polls,
-        which return what they have, and leaves the queue open."""
-        return Guest(self.opened)
+        """Return a sync handle on the same open queue. Closing that handle ends only its own long
+        polls, which return what they have, and leaves the queue open."""
+        return BorrowedHandle(self.opened)
 
     def _with_deadlines(self, result: Any) -> Any:
-        """The engine's result, with lease deadlines on the monotonic clock."""
+        """Returns the engine's result with its lease deadlines converted to the monotonic clock."""
         if not hasattr(result, "recheck"):  # only claims and renewals have leases
             return result
         if isinstance(result, RenewResult):  # a single Renew returns nothing, as over HTTP
@@ -115,9 +115,9 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
         """Run a request and return its result."""
         return dispatch(self.opened.core, request, self._context, self._with_deadlines)  # type: ignore[no-any-return]
 
-    def _claim(self, request: Request[T], hand: Callable[[T], R]) -> R:
+    def _claim(self, request: Request[T], deliver: Callable[[T], R]) -> R:
         return dispatch(
-            self.opened.core, request, self._context, lambda got: hand(self._with_deadlines(got))
+            self.opened.core, request, self._context, lambda got: deliver(self._with_deadlines(got))
         )
 
     @property
@@ -138,7 +138,8 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
                 self.close()
             except MqliteError:
                 raise
-            except BaseException:  # perhaps before it began
+            # An interrupt may have come before `close` began, so close in another thread.
+            except BaseException:
                 _thread.start_new_thread(detach, (self._closing,))
                 self._closing.wait()
                 raise
@@ -200,25 +201,25 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
         return f"<Embedded {self.opened.location!r}>"
 
 
-class Guest(Embedded):
-    """A handle on a queue that is not its own to close."""
+class BorrowedHandle(Embedded):
+    """A handle on a queue that another handle owns. Closing it leaves the queue open."""
 
     def _end(self) -> None:
         self._context.waits.end()
 
 
-class _Subscriber(Guest):
-    """A handle whose claims keep a subscription up to date."""
+class _Subscriber(BorrowedHandle):
+    """A handle for a worker's loop, which reports each claim to its `StoreSubscription`."""
 
     def __init__(self, opened: Opened, subscription: StoreSubscription) -> None:
         super().__init__(opened)
         self._subscription = subscription
         self._queue = ""
 
-    def _claim(self, request: Any, hand: Callable[[T], R]) -> R:
+    def _claim(self, request: Any, deliver: Callable[[T], R]) -> R:
         self._queue = request.queue
         self._subscription.before_claim(request.queue)
-        return super()._claim(request, hand)
+        return super()._claim(request, deliver)
 
     def _with_deadlines(self, result: Any) -> Any:
         self._subscription.after_claim(self._queue, result.queue_id)

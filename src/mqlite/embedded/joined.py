@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 
 class AsyncConnection(Protocol):
-    """What tells a connection, or a session, whose methods are awaited."""
+    """Matches async connections and sessions, for the type checker."""
 
     async def __aenter__(self) -> Any: ...
 
@@ -40,7 +40,7 @@ class Outbox(Sending):
 
 
 class Joined(Settling, Outbox):
-    """A queue inside a transaction that the caller has on the same database."""
+    """Sends and settles inside the caller's transaction on the queue's database."""
 
 
 class AsyncOutbox(AsyncSending):
@@ -61,7 +61,8 @@ class AsyncJoined(AsyncSettling, AsyncOutbox):
 
 
 def join(store: Store, sender: Sender, connection: Any) -> Joined | AsyncJoined:
-    """The queue inside the caller's transaction. Raises what `Store.join` raises."""
+    """Returns a handle that works inside the caller's transaction. Raises the errors of
+    `Store.join`."""
     joined = store.join(connection)
     if isinstance(joined, AsyncJoinedTransaction):
         return AsyncJoined(joined, sender, store.clock)

@@ -1,4 +1,5 @@
-"""What an open queue tells of itself: its status, and the observation of all its work."""
+"""Reports on an open queue: its status, a snapshot of its metrics (an `Observation`), and its
+per-minute history."""
 
 from __future__ import annotations
 
@@ -8,7 +9,7 @@ from time import perf_counter
 from typing import Final
 
 from mqlite import __version__
-from mqlite.embedded.stats_history import INTERVAL_MS, KEPT, Past
+from mqlite.embedded.stats_history import INTERVAL_MS, KEPT, StatsHistory
 from mqlite.embedded.throughput import Throughput
 from mqlite.engine.activity import traffic
 from mqlite.engine.admin import inventory
@@ -28,41 +29,48 @@ from mqlite.stores.store import Store
 from mqlite.types.messages import STATES
 from mqlite.types.queues import StoreStatus
 
-_NOT_NOW: Final = (Closed, InTransaction, WrongProcess)
-"""Errors that say of the one who asks that he may not, and nothing of the database."""
+_CALLER_ERRORS: Final = (Closed, InTransaction, WrongProcess)
+"""These errors mean that the call is not allowed, not that the database has a fault, so they
+propagate."""
 
 _LOCAL: Final = ("memory", "local file")
 _NOT_COUNTED: Final = "queues and subscriptions could not be counted, and are reported as 0"
 
 
 class Observer:
-    """Observes one store. Any thread may ask."""
+    """Reports on one store. Thread-safe."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._last_success = 0
         self._live: dict[int, str] = {}
-        self._past = Past()
+        self._history = StatsHistory()
         self._throughput = Throughput(store.recorder.started_at_ms)
         self._sampling = threading.Lock()
 
     def status(self) -> StoreStatus:
-        """The store, for an operator. A database that cannot be read leaves the counts of
-        queues and subscriptions at 0, with a warning. Raises Closed, InTransaction,
-        WrongProcess."""
+        """Returns the store's status. If the database cannot be read, the numbers of queues and
+        subscriptions are 0 and a warning is added.
+
+        Raises Closed, InTransaction or WrongProcess.
+        """
         try:
             counts = self._store.run(browse.counts())
-        except _NOT_NOW:
+        except _CALLER_ERRORS:
             raise
-        except Exception:  # of whatever kind, as below; the operation is counted and logged
+        except Exception:  # The store has already counted and logged the failure.
             status = self._store.status()
             status.warnings.append(_NOT_COUNTED)
             return status
         return self._store.status(*counts)
 
     def observe(self, recent: Callable[[], inventory.Inventory] | None = None) -> Observation:
-        """Everything, as of now, or with the `recent` counts. A database that cannot be read makes the collection
-        unavailable, and leaves the counters. Raises Closed, InTransaction, WrongProcess."""
+        """Returns a snapshot of all metrics. If `recent` is given, it supplies cached message
+        counts.
+
+        If the database cannot be read, the snapshot marks the collection as unavailable but still
+        has the in-memory counters. Raises Closed, InTransaction or WrongProcess.
+        """
         store, recorder = self._store, self._store.recorder
         found, collection = self._collect(recent)
         counted = [] if found is None else [_gauges(queue, found.at) for queue in found.queues]
@@ -87,35 +95,41 @@ class Observer:
         )
 
     def sample(self) -> None:
-        """Remember how it is now, unless that was done in this minute. Raises as `observe`."""
+        """Adds a sample to the history, unless this minute already has one. Raises like
+        `observe`."""
         store, recorder = self._store, self._store.recorder
         with self._sampling:
-            if self._past.due(now := store.clock.now()):
+            if self._history.due(now := store.clock.now()):
                 stored = self._traffic(now)
                 found, _ = self._collect()
                 ids = {name: id_ for id_, name in self._live.items()}
                 counts = self._throughput.samples(now, recorder.effects.by_queue(), stored, ids)
-                self._past.add(now, found, counts, recorder.storage.writes())
+                self._history.add(now, found, counts, recorder.storage.writes())
 
     def _traffic(self, now: int) -> traffic.Traffic | None:
-        """None if it is not needed or cannot be read. The counters of a file cover all its processes,
-        so there only the first sample reads it."""
+        """Reads all processes' recent traffic from the database. Returns None if that fails or is
+        not needed.
+
+        With a SQLite file the counters already cover all processes, so only the first sample needs
+        it.
+        """
         if self._throughput.has_begun and self._store.location.backend in _LOCAL:
             return None
         try:
             return self._store.run(
                 traffic.since(self._throughput.position, now - KEPT * INTERVAL_MS, now)
             )
-        except _NOT_NOW:
+        except _CALLER_ERRORS:
             raise
-        except Exception:  # the operation is counted and logged, and the next one catches up
+        except Exception:  # The store has logged the failure, and the next sample catches up.
             return None
 
-    def past(self, queue: str, since_ms: int) -> Samples:
-        """What is remembered, and how it is now. Raises as `observe`."""
+    def history(self, queue: str, since_ms: int) -> Samples:
+        """Returns the samples after `since_ms`, including one for the current minute. Raises like
+        `observe`."""
         self.sample()
         with self._sampling:
-            return self._past.since(since_ms, queue)
+            return self._history.since(since_ms, queue)
 
     def _collect(
         self, recent: Callable[[], inventory.Inventory] | None = None
@@ -125,18 +139,21 @@ class Observer:
         code = ""
         effects = self._store.recorder.effects
         self._store.recorder.merge_others()
-        # Before the count, which misses what is created meanwhile; so does an older one.
+        # List the queues that have counters before counting messages. Otherwise a queue created in
+        # between would look deleted. A cached count may miss new queues too, so it is not used for
+        # this.
         used = set() if recent else effects.queues()
         try:
             found = recent() if recent else self._store.run(inventory.count_messages())
-        except _NOT_NOW:
+        except _CALLER_ERRORS:
             raise
-        except Exception as error:  # of whatever kind: to be observed is what it is for
+        # Metrics must work when the database does not, so report any error as a code.
+        except Exception as error:
             code = fault_of(error).code
         else:
             self._last_success = found.at
             self._live = {queue.id: queue.name for queue in found.queues}
-            # Nothing else tells of the queues that other processes delete.
+            # This is the only way to learn that another process has deleted a queue.
             for queue_id in sorted(used.difference(queue.id for queue in found.queues)):
                 effects.gone(queue_id)
         return found, CollectionStatus(
@@ -168,7 +185,7 @@ def _gauges(queue: inventory.QueueCounts, now: int) -> QueueGauges:
         queue=queue.name,
         kind=queue.kind,
         **states,
-        unexpected=0,  # a rule of the table keeps every row in one of the five
+        unexpected=0,  # A table constraint keeps every row in one of the five states.
         retained=sum(states.values()),
         oldest_message_age_seconds=age_ms / 1000,
     )

@@ -1,4 +1,4 @@
-"""An open queue, which opens itself again in a forked child, and after gevent has patched."""
+"""An open queue that reopens itself in a forked child, and after gevent's monkey patching."""
 
 from __future__ import annotations
 
@@ -16,16 +16,19 @@ from mqlite.runtime.interrupts import undisturbed
 from mqlite.stores.urls import url_text
 
 _all: Final[set[Opened]] = set()
-"""Those that are not closed. Messages and brokers may outlive the handle."""
+"""All queues that are not closed. The references are strong, because messages and brokers may
+outlive a handle."""
 _inherited: Final[list[Core]] = []
-"""Kept for ever: a child must not end what belongs to its parent."""
+"""Queues inherited from the parent process. They are never freed, because a child must not close
+its parent's resources."""
 
 
 class Opened:
-    """What handles stand on."""
+    """Holds the `Core` that handles share, and replaces it when this process can no longer use
+    it."""
 
     def __init__(self, database: str | os.PathLike[str], options: OpenOptions) -> None:
-        """Raises what `Core.open` does."""
+        """Raises the errors of `Core.open`."""
         database = url_text(database)
         self.options = options
         self._closed = False
@@ -33,7 +36,8 @@ class Opened:
         self._locks: object = None
         self._open(database)
         self.location = self._core.store.location
-        # The program may go to another directory. A queue in memory cannot be opened again.
+        # Reopening uses the resolved path, because the working directory may change. It is None for
+        # an in-memory queue, which cannot be reopened.
         self.database: str | os.PathLike[str] | None = getattr(self.location, "path", database)
         _all.add(self)
 
@@ -45,8 +49,9 @@ class Opened:
 
     @property
     def core(self) -> Core:
-        """The queue in this process."""
-        # gevent replaces `threading.Lock` when it patches: earlier locks would block all greenlets.
+        """The queue for this process, reopened if necessary."""
+        # gevent replaces `threading.Lock` when it patches, and locks created before that would
+        # block all greenlets.
         if os.getpid() != self._pid or threading.Lock is not self._locks:
             self._reopen()
         return self._core
@@ -71,7 +76,7 @@ class Opened:
         self._open(self.database)
 
     def suspend(self) -> None:
-        """End its threads. The next call opens the queue again."""
+        """Closes the queue to end its threads. The next call reopens it."""
         if self.database is not None and self._pid == forks.pid:
             with suppress(MqliteError):
                 self._core.close()
@@ -97,5 +102,6 @@ forks.before_patch(_suspend_all)
 
 @atexit.register
 def _at_exit() -> None:
-    forks.check()  # or the interpreter would close a parent's connections without precautions
+    # Handle an unnoticed fork, or the interpreter would close the parent's connections unsafely.
+    forks.check()
     BackgroundPublisher.finish_all()

@@ -34,27 +34,32 @@ from mqlite.types.messages import Publication, Published
 
 LOGGER: Final = get_logger("mqlite.publishing")
 _AT_ONCE: Final = 1000
-"""So many messages are written in one operation."""
-_GATHER_S: Final = 0.05
-"""Between two operations: what comes meanwhile costs much less in one."""
-_AGAIN_S: Final = 0.1
-_MOST_AGAIN_S: Final = 1.0
+"""A batch stops growing once it has this many messages."""
+_BATCH_PAUSE_S: Final = 0.05
+"""The pause between two batches, which lets messages accumulate. One large write costs much less
+than many small ones."""
+_FIRST_RETRY_DELAY_S: Final = 0.1
+_MAX_RETRY_DELAY_S: Final = 1.0
 _CLOSE_S: Final = 10.0
-"""For so long a queue that is closed tries in vain to write what is left."""
+"""How long `close` retries writing buffered messages."""
 _started: Final[WeakSet[BackgroundPublisher]] = WeakSet()
-"""Their threads keep them, also where the program has dropped its handle."""
+"""The publishers that have started a thread. The thread keeps its publisher alive even if the
+program drops the handle."""
 
 
-class Pending(NamedTuple):
-    """What may wait to be written at once; one request that is more is taken where none waits."""
+class BufferLimits(NamedTuple):
+    """The capacity of the buffer. An empty buffer accepts one request that exceeds it."""
 
     messages: int = 100_000
     bytes: int = 256 * 1024 * 1024
 
 
-class Admitted(msgspec.Struct, eq=False):
-    """Messages whose sender has his answer, and which are still to be written. The name of the
-    topic may be another one's by then. `single`: each has a sender of its own."""
+class BufferEntry(msgspec.Struct, eq=False):
+    """Messages that were accepted but are not written yet.
+
+    By the time of the write, the topic may have been replaced by another with the same name.
+    `single` means that each message came from a separate request.
+    """
 
     topic: Topic
     messages: Sequence[Publication]
@@ -63,41 +68,45 @@ class Admitted(msgspec.Struct, eq=False):
     single: bool = False
     at: float = msgspec.field(default_factory=monotonic)
 
-    def parts(self) -> list[Admitted]:
-        """What may be refused without the rest."""
+    def parts(self) -> list[BufferEntry]:
+        """Splits the messages by request, so that each request can fail independently."""
         if not self.single:
             return [self]
         return [
-            Admitted(self.topic, [each], self.routes, weight([each]), at=self.at)
+            BufferEntry(self.topic, [each], self.routes, weight([each]), at=self.at)
             for each in self.messages
         ]
 
 
-def _alike(admitted: Admitted) -> tuple[str, int]:
-    """Equal for what can be published together: what filters have routed stays by itself."""
+def _combine_key(admitted: BufferEntry) -> tuple[str, int]:
+    """Returns a key that is equal for entries that one publish can combine. An entry that filters
+    have routed is never combined with another."""
     return admitted.topic.uuid, id(admitted.routes)
 
 
 class BackgroundPublisher:
-    """Writes what was admitted, in its order, each message once, on a thread that the first one
-    starts. A database that cannot be written to is tried again until the queue is closed. Safe to
-    share between threads."""
+    """Writes buffered messages in order, each exactly once, on a thread that starts with the first
+    message.
+
+    While the database is unavailable, writes are retried until the queue is closed. Thread-safe.
+    """
 
     exiting: ClassVar[bool] = False
-    """Whether the program ends. Nothing flushes after that, so callers must write at once."""
+    """Whether the program is exiting. Nothing flushes the buffer after that, so callers must write
+    synchronously."""
 
-    def __init__(self, store: Store, max_message_bytes: int, most: Pending) -> None:
+    def __init__(self, store: Store, max_message_bytes: int, limits: BufferLimits) -> None:
         self._store = store
         self._process = forks.pid
         self._max_message_bytes = max_message_bytes
-        self._most = most
+        self._limits = limits
         self._lock = threading.Lock()
-        self._waiting: queue.SimpleQueue[Admitted | None] = queue.SimpleQueue()
-        """None is the last."""
+        self._waiting: queue.SimpleQueue[BufferEntry | None] = queue.SimpleQueue()
+        """The entries to write. None tells the thread to stop."""
         self._finished = False
         self._give_up_at = math.inf
         self._thread: threading.Thread | None = None
-        self._rounds: dict[
+        self._iteration_requests: dict[
             tuple[asyncio.AbstractEventLoop, str], list[tuple[Publication, Waiter]]
         ] = {}
         self.messages = 0
@@ -107,26 +116,29 @@ class BackgroundPublisher:
     def add(
         self, loop: asyncio.AbstractEventLoop, topic: Topic, message: Publication, waiter: Waiter
     ) -> None:
-        """`admit` for a waiter, who is told on the running `loop`. What the loop reads in one round is
-        taken, and answered, at once: a client that is woken by each answer costs a fifth more."""
-        key = loop, topic.uuid
-        if key not in self._rounds:
-            loop.call_soon(lambda: self._admit_round(topic, self._rounds.pop(key)))
-            self._rounds[key] = []
-        self._rounds[key].append((message, waiter))
+        """Like `admit`, but passes the result to `waiter` on the running `loop`.
 
-    def _admit_round(self, topic: Topic, gathered: list[tuple[Publication, Waiter]]) -> None:
+        All requests of one loop iteration are accepted together. Responding one by one would wake
+        the client for each response, which costs a fifth more.
+        """
+        key = loop, topic.uuid
+        if key not in self._iteration_requests:
+            loop.call_soon(lambda: self._admit_together(topic, self._iteration_requests.pop(key)))
+            self._iteration_requests[key] = []
+        self._iteration_requests[key].append((message, waiter))
+
+    def _admit_together(self, topic: Topic, requests: list[tuple[Publication, Waiter]]) -> None:
         try:
-            answers = self.admit(topic, [message for message, _ in gathered], single=True)
+            outcomes = self.admit(topic, [message for message, _ in requests], single=True)
         except Exception as error:
-            if len(gathered) == 1:
-                gathered[0][1].set_exception(error)
-            else:  # it may be about one of them
-                for each in gathered:
-                    self._admit_round(topic, [each])
+            if len(requests) == 1:
+                requests[0][1].set_exception(error)
+            else:  # The error may concern only one message, so retry each on its own.
+                for each in requests:
+                    self._admit_together(topic, [each])
             return
-        for (_, waiter), answer in zip(gathered, answers, strict=True):
-            waiter.set_result([answer])
+        for (_, waiter), outcome in zip(requests, outcomes, strict=True):
+            waiter.set_result([outcome])
 
     def admit(
         self,
@@ -136,19 +148,21 @@ class BackgroundPublisher:
         *,
         single: bool = False,
     ) -> list[Published]:
-        """Take messages, all or none; `routes` where the topic has filters. Raises InvalidArgument,
-        MessageTooLarge, NoSubscription, Unavailable where too much waits already, and as
-        `Store.admit`."""
+        """Adds messages to the buffer, all or none. `routes` is needed if the topic has filters.
+
+        Raises InvalidArgument, MessageTooLarge, NoSubscription, Unavailable if the buffer is full,
+        and the errors of `Store.admit`.
+        """
         store = self._store
         store.admit()
-        answers = publishing.accept(topic, messages, self._max_message_bytes, store.clock.now())
-        most, size = self._most, weight(messages)
+        outcomes = publishing.accept(topic, messages, self._max_message_bytes, store.clock.now())
+        limits, size = self._limits, weight(messages)
         inline = forks.in_master()
         with self._lock:
             if self._finished:
                 raise Closed
             before, number, whole = self.messages, self.messages + len(messages), self.bytes + size
-            if before and (number > most.messages or whole > most.bytes):
+            if before and (number > limits.messages or whole > limits.bytes):
                 raise Unavailable(
                     f"{before} messages are already waiting to be written",
                     reason="overloaded",
@@ -156,18 +170,23 @@ class BackgroundPublisher:
                 )
             if self._thread is None and not inline:
                 undisturbed(self._start)
-            admitted = Admitted(topic, messages, routes, size, single)
-            self.messages, self.bytes = number, whole  # no exception can come before the next call
+            admitted = BufferEntry(topic, messages, routes, size, single)
+            # CPython runs no signal handler between this assignment and `put`, so the counts stay
+            # consistent with the queue.
+            self.messages, self.bytes = number, whole
             if not inline:
                 self._waiting.put(admitted)
             self.meter.messages["admitted"] += len(messages)
         if inline:
             self._write([admitted])
-        return answers
+        return outcomes
 
     def finish(self) -> None:
-        """Take no more, and wait until everything is written. Where nothing can be, for a bounded
-        time; then what is left is lost, and the log says so."""
+        """Stops accepting messages and waits until all are written.
+
+        If no write succeeds for `_CLOSE_S` seconds, the remaining messages are lost and an error is
+        logged.
+        """
         with self._lock:
             self._give_up_at = monotonic() + _CLOSE_S
             self._finished = True
@@ -179,7 +198,7 @@ class BackgroundPublisher:
 
     @staticmethod
     def finish_all() -> None:
-        """The program ends: `finish` those that it has not closed."""
+        """Flushes the buffers of all queues that are still open when the program exits."""
         BackgroundPublisher.exiting = True
         for publisher in list(_started):
             if publisher._process == forks.pid and not publisher._store.closing:
@@ -203,12 +222,13 @@ class BackgroundPublisher:
             self._write(batch)
             if following is not None:
                 if self.messages < _AT_ONCE and not self._finished:
-                    time.sleep(_GATHER_S)
+                    time.sleep(_BATCH_PAUSE_S)
                 following = self._waiting.get()
 
-    def _write(self, batch: Sequence[Admitted]) -> None:
-        """Write these together, or, where that is refused, each by itself."""
-        pause = _AGAIN_S
+    def _write(self, batch: Sequence[BufferEntry]) -> None:
+        """Writes a batch, retrying transient errors. After a permanent error, writes each request's
+        messages separately."""
+        pause = _FIRST_RETRY_DELAY_S
         unknown = False
         size = sum(len(each.messages) for each in batch)
         self.meter.oldest = batch[0].at
@@ -216,7 +236,7 @@ class BackgroundPublisher:
             began = monotonic()
             try:
                 if unknown and self._is_written(batch):
-                    self._leave(batch, persisted=size)
+                    self._remove(batch, persisted=size)
                 else:
                     self._report(batch, self._store.run(self._operation(batch)))
                 self._flushed("success", size, began)
@@ -229,7 +249,7 @@ class BackgroundPublisher:
                 if monotonic() >= self._give_up_at:
                     return
                 time.sleep(pause)
-                pause = min(2 * pause, _MOST_AGAIN_S)
+                pause = min(2 * pause, _MAX_RETRY_DELAY_S)
             except Exception as error:
                 self._flushed("failed", size, began)
                 parts = [part for each in batch for part in each.parts()]
@@ -244,9 +264,12 @@ class BackgroundPublisher:
         with self._lock:
             self.meter.flushed(result, size, began)
 
-    def _is_written(self, batch: Sequence[Admitted]) -> bool:
-        """Whether a transaction was carried out of which nobody knew. Messages with a key say nothing
-        of it: they may have been there before, and are never written twice."""
+    def _is_written(self, batch: Sequence[BufferEntry]) -> bool:
+        """Whether a commit with an unknown outcome succeeded.
+
+        Messages with an idempotency key are not checked: they may have existed before, and writing
+        them again is harmless.
+        """
         for each in batch:
             for message in each.messages:
                 if not message.idempotency_key:
@@ -257,10 +280,10 @@ class BackgroundPublisher:
                         return True
         return False
 
-    def _operation(self, batch: Sequence[Admitted]) -> Operation[Sequence[publishing.Answers]]:
+    def _operation(self, batch: Sequence[BufferEntry]) -> Operation[Sequence[publishing.Answers]]:
         def start() -> Steps[Sequence[publishing.Answers]]:
-            answers: list[publishing.Answers] = []
-            for _, same in groupby(batch, _alike):
+            outcomes: list[publishing.Answers] = []
+            for _, same in groupby(batch, _combine_key):
                 first, *others = same
                 name = first.topic.name
                 topic = yield from existing_topic(name)
@@ -277,29 +300,29 @@ class BackgroundPublisher:
                     together=False,
                     heard=False,
                 )
-                answers.append((yield from publish.start()))
-            return answers
+                outcomes.append((yield from publish.start()))
+            return outcomes
 
         return Operation("publish", start, size=sum(each.size for each in batch))
 
-    def _report(self, batch: Sequence[Admitted], answers: Sequence[publishing.Answers]) -> None:
-        failed = sum(len(each.conflicts) for each in answers)
+    def _report(self, batch: Sequence[BufferEntry], outcomes: Sequence[publishing.Answers]) -> None:
+        failed = sum(len(each.conflicts) for each in outcomes)
         duplicate = sum(
             bool(published.duplicate) and index not in each.conflicts
-            for each in answers
+            for each in outcomes
             for index, published in enumerate(each)
         )
         persisted = sum(len(each.messages) for each in batch) - failed - duplicate
-        self._leave(batch, persisted=persisted, duplicate=duplicate, failed=failed)
-        for refused in answers:
+        self._remove(batch, persisted=persisted, duplicate=duplicate, failed=failed)
+        for refused in outcomes:
             for index in refused.conflicts:
                 LOGGER.warning(
                     "message %s was not published: its key belongs to another message",
                     refused[index].message_id,
                 )
 
-    def _refused(self, admitted: Admitted, error: Exception) -> None:
-        self._leave([admitted], failed=len(admitted.messages))
+    def _refused(self, admitted: BufferEntry, error: Exception) -> None:
+        self._remove([admitted], failed=len(admitted.messages))
         LOGGER.error(
             "%d messages were not published to %r: %s",
             len(admitted.messages),
@@ -307,7 +330,7 @@ class BackgroundPublisher:
             str(error) if isinstance(error, MqliteError) else type(error).__name__,
         )
 
-    def _leave(self, batch: Sequence[Admitted], **results: int) -> None:
+    def _remove(self, batch: Sequence[BufferEntry], **results: int) -> None:
         with self._lock:
             for result, count in results.items():
                 self.meter.messages[result] += count

@@ -1,5 +1,8 @@
-"""Receives of a queue in this process: they wait for messages, and what a receiver has claimed and
-never gets to see is undone."""
+"""Receives messages from a queue in this process.
+
+A receive can wait for messages (a long poll). If the caller is interrupted before it gets the
+claimed messages, the claim is undone.
+"""
 
 from __future__ import annotations
 
@@ -27,35 +30,38 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_FEW: Final = 16
-"""So many messages may be claimed on an event loop's thread."""
+_MAX_BRIEF_CLAIM: Final = 16
+"""A claim of up to this many messages is brief enough to run on an event loop's thread."""
 
 
 class Waits:
-    """The long polls of one handle, which can be ended without closing the queue: by their events.
-    Whoever waits looks at `ended` then. Those of tasks are ended on the thread of their loop."""
+    """The long polls of one handle, which `end` can stop without closing the queue.
+
+    Each poll registers the event that it waits on, and checks `ended` when it wakes. If there are
+    asyncio events, call `end` on their loop's thread.
+    """
 
     def __init__(self) -> None:
         self.ended = False
         self._events: set[threading.Event | asyncio.Event] = set()
 
     def end(self) -> None:
-        """End those under way, and every one that begins from here on."""
+        """Ends all current and future long polls."""
         self.ended = True
         for event in self._events.copy():
             event.set()
 
     def add(self, event: threading.Event | asyncio.Event) -> None:
-        """Somebody waits for the event. Look at `ended` after this."""
+        """Registers a poll's event. Check `ended` afterwards, in case `end` has already run."""
         self._events.add(event)
 
     def discard(self, event: threading.Event | asyncio.Event) -> None:
-        """Nobody does any more."""
+        """Unregisters a poll's event."""
         self._events.discard(event)
 
     @contextmanager
     def waiting(self, event: threading.Event | asyncio.Event) -> Generator[None]:
-        """For as long as somebody waits for the event."""
+        """Registers a poll's event for the duration of a `with` block."""
         self.add(event)
         try:
             yield
@@ -64,7 +70,7 @@ class Waits:
 
 
 class Receiving:
-    """Claims messages of one store."""
+    """Claims messages from one store."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
@@ -75,7 +81,7 @@ class Receiving:
     def _claim(
         self,
         request: Receive,
-        room: Room | None = None,
+        reserve: Room | None = None,
         *,
         remote: bool = False,
         taker: Taker | None = None,
@@ -91,7 +97,7 @@ class Receiving:
             limit,
             mode="receive_and_delete" if deletes else "peek_lock",
             attempt_id=request.receive_attempt_id,
-            room=room,
+            room=reserve,
             remote=remote,
             taker=taker,
             worker=request.worker,
@@ -99,21 +105,26 @@ class Receiving:
             served_queues=request.served_queues,
             strict_order=request.strict_order,
         )
-        claim.brief = limit <= _FEW
+        claim.brief = limit <= _MAX_BRIEF_CLAIM
         claim.claims_from = request.queue
         return claim
 
-    def receive(self, request: Receive, waits: Waits, hand: Callable[[ClaimedMessages], T]) -> T:
-        """Claim, waiting for the first message until `waits` end, and `hand` the messages over.
-        When that is interrupted, at whatever point, what was claimed is given back with the
-        delivery uncounted. Raises Closed."""
+    def receive(self, request: Receive, waits: Waits, deliver: Callable[[ClaimedMessages], T]) -> T:
+        """Claims messages and returns the result of passing them to `deliver`. Waits for the first
+        message until the request's time is up or `waits` is ended. Raises Closed.
+
+        If the call is interrupted at any point, the claim is undone and does not count as a
+        delivery.
+        """
         self.store.start()
-        claim = _Held(self)
+        claim = _ReceiveCleanup(self)
         operation = self._claim(request, taker=claim.note)
         try:
             end = self._end(min(request.wait_time_ms, MAX_WAIT_MS))
             drained = self._drained.pop(request.queue, 0) if end else 0
-            if drained:  # a claim before taking a place among the waiters would find nothing
+            # The queue was empty last time, so skip the first claim and register as a waiter right
+            # away.
+            if drained:
                 claimed = receive.ClaimedMessages(queue_id=drained)
             else:
                 claimed = self.store.run(operation, abandoned=claim.give_back)
@@ -132,7 +143,7 @@ class Receiving:
                 self.store.waiters.leave(place)
                 if not claimed.more:
                     self._drained = {request.queue: claimed.queue_id}
-            return hand(with_due_times(request, claimed))
+            return deliver(with_due_times(request, claimed))
         except BaseException:
             if claim.place is not None or claim.claimed:
                 _thread.start_new_thread(detach, (claim.undo,))
@@ -142,29 +153,33 @@ class Receiving:
             raise
 
     async def receive_async(
-        self, request: Receive, waits: Waits, room: Room | None = None, *, remote: bool = False
+        self, request: Receive, waits: Waits, reserve: Room | None = None, *, remote: bool = False
     ) -> ClaimedMessages:
-        """`receive` for a task; its cancellation is an interruption. `waits` are ended on its
-        event loop; for `room` and `remote` see `claim`."""
+        """The async version of `receive`. Canceling the task undoes the claim. `reserve` and
+        `remote` are described in the dispatcher's `CallContext`."""
         wait_ms = min(request.wait_time_ms, MAX_WAIT_MS)
-        operation = self._claim(request, room, remote=remote)
+        operation = self._claim(request, reserve, remote=remote)
         claimed = await self.claim_async(operation, wait_ms, waits)
-        if room is not None and operation.merge is not None and claimed:
-            try:  # not before: what is claimed together is not known to be whose
-                room(size_of(claimed[0]))
+        if reserve is not None and operation.merge is not None and claimed:
+            # A batched claim does not know which caller gets which message, so memory is reserved
+            # only afterwards.
+            try:
+                reserve(size_of(claimed[0]))
             except BaseException:
                 self.give_back(claimed)
                 raise
         return with_due_times(request, claimed)
 
-    def submit(self, request: Receive, room: Room | None, waiter: Waiter, alone: bool) -> None:
-        """Claim what is there for a remote receiver who needs no task to wait for that."""
-        self.store.submit(self._claim(request, room, remote=True), waiter, alone=alone)
+    def submit(self, request: Receive, reserve: Room | None, waiter: Waiter, alone: bool) -> None:
+        """Starts a claim for a remote receiver without an asyncio task. It does not wait for
+        messages."""
+        self.store.submit(self._claim(request, reserve, remote=True), waiter, alone=alone)
 
     async def claim_async(
         self, operation: Operation[ClaimedMessages], wait_ms: int, waits: Waits
     ) -> ClaimedMessages:
-        """What an operation claims, waiting for the first message."""
+        """Runs a claim operation, and repeats it at each wake-up until it finds messages or
+        `wait_ms` have passed."""
         run = partial(self.store.run_async, operation, abandoned=self.give_back)
         end = self._end(wait_ms)
         claimed = await run()
@@ -182,23 +197,24 @@ class Receiving:
         return claimed
 
     def give_back(self, claimed: ClaimedMessages) -> None:
-        """Undo a committed claim whose messages nobody gets to see; also while closing. Called
-        once for a claim, on any thread."""
+        """Undoes a committed claim whose messages will not reach the receiver. Call it once per
+        claim, from any thread. It also works while the queue is closing."""
         undoing = undo_claims.undo(claimed)
         if undoing is not None:
             self.store.post(undoing)
 
     def _end(self, wait_ms: int) -> int:
-        """Until when to wait for a message, in milliseconds of `Clock.elapsed`; 0 for not at all."""
+        """Returns the deadline of a wait in milliseconds of `Clock.elapsed`, or 0 for no wait."""
         return self._clock.elapsed() + wait_ms if wait_ms > 0 else 0
 
     def _left(self, claimed: ClaimedMessages, end: int) -> int:
-        """For how long to wait on, in milliseconds; not at all if there is an answer."""
+        """Returns how many more milliseconds to wait, or 0 if the claim has a result."""
         return 0 if claimed or claimed.replayed else end - self._clock.elapsed()
 
 
 def with_due_times(request: Receive, claimed: ClaimedMessages) -> ClaimedMessages:
-    """Set `visible_at_ms` if the request asks for it. It stays 0 for a redriven message."""
+    """Sets each message's `visible_at_ms` if the request has `report_due`. It stays 0 for a
+    redriven message."""
     if request.report_due:
         for message in claimed:
             if due := claimed.visible_at.get(message.seq_number):
@@ -206,10 +222,13 @@ def with_due_times(request: Receive, claimed: ClaimedMessages) -> ClaimedMessage
     return claimed
 
 
-class _Held:
-    """What a receiver has in hand: what its operation has claimed, also before it hears of it,
-    and its place among those who wait. (It does not know the operation, which knows of it: the
-    messages are to be freed with the last who refers to them.)"""
+class _ReceiveCleanup:
+    """What an interrupted receive must release: its claimed messages, and its place among the
+    waiters.
+
+    The operation refers to this object, but not the reverse. A reference cycle would keep the
+    messages in memory until the next garbage collection.
+    """
 
     __slots__ = ("_receiving", "_thread", "_undoing", "claimed", "place", "undone")
 
@@ -223,18 +242,22 @@ class _Held:
         self._receiving = receiving
 
     def note(self, claimed: ClaimedMessages) -> None:
-        """This was claimed, and is about to be committed."""
+        """Records a claim just before its commit, so that it can be undone even if the receiver
+        never gets the result."""
         self.claimed = claimed
 
     def give_back(self, claimed: ClaimedMessages) -> None:
-        """Nobody takes these messages. Once: who is interrupted may say so twice."""
-        # The receiver's own thread leaves it to `undo`: it may be interrupted again after the pop.
+        """Undoes the claim, at most once. After an interrupt, both the store and `undo` may call
+        this."""
+        # The receiver's own thread leaves this to `undo`, because a second interrupt could come
+        # right after the `pop`.
         if claimed and threading.get_ident() != self._thread:
             with suppress(IndexError):
                 self._undoing.pop()(claimed)
 
     def undo(self) -> None:
-        """Let go of everything."""
+        """Leaves the waiters and undoes the claim. Runs on another thread, which interrupts cannot
+        reach."""
         try:
             if self.place is not None:
                 self._receiving.store.waiters.leave(self.place, failed=True)

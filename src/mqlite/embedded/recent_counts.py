@@ -1,4 +1,5 @@
-"""Keeps the results of large counts, so that a page does not wait for a scan of the whole database."""
+"""Caches the results of large counts, so that a console page does not wait for a scan of the whole
+database."""
 
 from __future__ import annotations
 
@@ -14,17 +15,19 @@ from mqlite.runtime.threads import daemon
 
 T = TypeVar("T")
 Counter = Callable[[], Plan[tuple[T, int]]]
-"""Makes a plan that returns its result, and how many rows it read."""
+"""Creates a plan (a generator of operations) that returns a count's result and the number of rows
+that it read."""
 
 LARGE: Final = 20_000
-"""A count of fewer rows is never reused."""
+"""Only a count of more than this many rows is cached."""
 _REFRESH_MS: Final = 4_000
 _MAX_AGE_MS: Final = 60_000
 _IDLE_SHARE: Final = 20
-"""A refresh starts no sooner than this many times its last duration."""
+"""The pause between refreshes is this many times the duration of the last count, within fixed
+bounds."""
 
 
-class _Kept(NamedTuple):
+class _CachedCount(NamedTuple):
     result: Any
     at: int
     elapsed: int
@@ -32,44 +35,48 @@ class _Kept(NamedTuple):
 
 
 class RecentCounts:
-    """Serves a large count from memory, and refreshes it in a thread while somebody keeps asking."""
+    """Serves large counts from memory. Reading a stale one starts a refresh in a background
+    thread."""
 
     def __init__(self, clock: Clock, drive: Callable[[Plan[Any]], Any]) -> None:
         self._clock = clock
         self._drive = drive
-        self._kept: dict[Counter[Any], _Kept] = {}
+        self._cache: dict[Counter[Any], _CachedCount] = {}
         self._refreshing: dict[Counter[Any], threading.Thread] = {}
 
     def get(self, count: Counter[T], *, fresh: bool = False) -> Plan[tuple[T, int]]:
-        """The result, which callers must not change, and when it was counted."""
-        kept = None if fresh else self._kept.get(count)
-        age = self._clock.elapsed() - kept.elapsed if kept else 0
-        if kept is None or age > _MAX_AGE_MS:
-            kept = yield from self._count(count)
-        elif age >= min(max(_REFRESH_MS, _IDLE_SHARE * kept.took_ms), _MAX_AGE_MS // 2):
+        """Returns the result of a count and the time when it was made. Callers must not modify the
+        result."""
+        cached = None if fresh else self._cache.get(count)
+        age = self._clock.elapsed() - cached.elapsed if cached else 0
+        if cached is None or age > _MAX_AGE_MS:
+            cached = yield from self._count(count)
+        elif age >= min(max(_REFRESH_MS, _IDLE_SHARE * cached.took_ms), _MAX_AGE_MS // 2):
             thread = self._refreshing.get(count)
             if thread is None or not thread.is_alive():
                 thread = daemon(lambda: self._refresh(count), "mqlite-count")
                 self._refreshing[count] = thread
                 thread.start()
-        return kept.result, kept.at
+        return cached.result, cached.at
 
     def clear(self) -> None:
-        """An operator has changed many messages, and expects to see that."""
-        self._kept = {}
+        """Empties the cache, so that an operator sees the effect of a bulk action immediately."""
+        self._cache = {}
 
-    def _count(self, count: Counter[T]) -> Plan[_Kept]:
-        results = self._kept  # `clear` meanwhile discards this result too
+    def _count(self, count: Counter[T]) -> Plan[_CachedCount]:
+        # If `clear` runs during the count, the result goes into the discarded dictionary.
+        results = self._cache
         at, began = self._clock.now(), self._clock.elapsed()
         result, rows = yield from count()
         ended = self._clock.elapsed()
-        kept = _Kept(result, at, ended, ended - began)
+        cached = _CachedCount(result, at, ended, ended - began)
         if rows > LARGE:
-            results[count] = kept
+            results[count] = cached
         else:
             results.pop(count, None)
-        return kept
+        return cached
 
     def _refresh(self, count: Counter[Any]) -> None:
-        with suppress(MqliteError):  # once the result is too old, a caller gets the error
+        # Once the cached result is too old, a caller repeats the count and gets the error.
+        with suppress(MqliteError):
             self._drive(self._count(count))

@@ -1,7 +1,8 @@
-"""Renews a worker's leases also while another transaction holds the file's write lock.
+"""Keeps a worker's leases alive while another transaction holds the SQLite file's write lock.
 
-The renewal cannot be written then. So the store postpones the expiry of all workers' leases, in memory that
-the processes share, and a read shows which are still held.
+A renewal cannot be written during that time. Instead, the store postpones the expiry of all
+workers' leases in memory that the processes share, and a read determines which leases are still
+held.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from mqlite.types.messages import Lease
 
 _POSTPONE_MS: Final = 3000
 _WAIT_S: Final = 0.1
-_WAIT_AGAIN_S: Final = 0.01
+_SHORT_WAIT_S: Final = 0.01
 
 
 def can_postpone(store: Store, request: RenewBatch) -> bool:
@@ -44,8 +45,9 @@ async def renew_or_postpone_async(store: Store, queue: str, leases: list[Lease])
 
 
 def _wait_s(store: Store) -> float:
-    """A worker with many queues must get through all of them before the postponement ends."""
-    return _WAIT_AGAIN_S if store.postpone_expiry(0) > store.clock.now() else _WAIT_S
+    """Returns how long to wait for the write lock. The wait is shorter during a postponement,
+    because a worker must renew the leases of all its queues before that ends."""
+    return _SHORT_WAIT_S if store.postpone_expiry(0) > store.clock.now() else _WAIT_S
 
 
 def _postpone(store: Store, error: Unavailable) -> int:

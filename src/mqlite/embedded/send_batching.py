@@ -1,7 +1,7 @@
 """Batches the concurrent single sends of an event loop into one engine operation.
 
-The overhead of an operation is then paid once (a third of a request over HTTP with 64 connections).
-Each send still succeeds or fails alone.
+The overhead of an operation, which is a third of an HTTP request's cost with 64 connections, is
+then paid only once. Each send still succeeds or fails independently.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from mqlite.embedded.sending import Outgoing, Sender, as_told
+from mqlite.embedded.sending import Outgoing, Sender, with_message_ids
 from mqlite.engine.messages.routing import Routes, merged
 from mqlite.engine.messages.send import SequenceNumbers, fits_one_statement, weight
 from mqlite.engine.sizes import metadata_length
@@ -26,13 +26,13 @@ from mqlite.stores.futures import Waiter
 from mqlite.stores.store import Contended, Store
 from mqlite.types.messages import OutMessage
 
-MOST: Final = 64
-MOST_BYTES: Final = 1024 * 1024
+MAX_BATCH_MESSAGES: Final = 64
+MAX_BATCH_BYTES: Final = 1024 * 1024
 
 
 class BatchKey(msgspec.Struct, frozen=True):
-    """What sends must have in common to be one operation; `topic` is the identity of what
-    they were routed by."""
+    """Sends can share a batch if their keys are equal. `topic` is the `id()` of the topic object
+    whose filters routed them, or 0."""
 
     loop: asyncio.AbstractEventLoop | None
     kind: type[Outgoing]
@@ -45,7 +45,7 @@ class BatchKey(msgspec.Struct, frozen=True):
     def of(
         cls, loop: asyncio.AbstractEventLoop | None, request: Outgoing, routes: Routes | None
     ) -> Self:
-        """That of a request; without a loop for those of threads."""
+        """Returns the key of a request. `loop` is None for a send from sync code."""
         topic = 0 if routes is None else id(routes.topic)
         if isinstance(request, Publish):
             return cls(loop, Publish, request.topic, 0, 0, topic)
@@ -55,7 +55,7 @@ class BatchKey(msgspec.Struct, frozen=True):
 
 
 class PendingSend(msgspec.Struct):
-    """One send, and who waits for its number; no routes if it goes to a queue."""
+    """One message and the waiter for its result. `routes` is None unless it goes to a topic."""
 
     message: OutMessage
     routes: Routes | None
@@ -63,24 +63,24 @@ class PendingSend(msgspec.Struct):
 
 
 class SendBatch:
-    """Sends of one round of the loop, and who waits for their operation. Where one of them is
-    refused, each is sent alone."""
+    """The sends of one loop iteration, and the `Waiter` for their shared operation. If the
+    operation is rejected, each send is retried on its own."""
 
-    def __init__(self, gathering: Gathering, request: Outgoing, sends: list[PendingSend]) -> None:
+    def __init__(self, batcher: SendBatcher, request: Outgoing, sends: list[PendingSend]) -> None:
         self.sends = sends
-        self.room = MOST
-        self.room_bytes = MOST_BYTES
+        self.free_messages = MAX_BATCH_MESSAGES
+        self.free_bytes = MAX_BATCH_BYTES
         self._wanted: list[PendingSend] = []
-        self._gathering = gathering
+        self._batcher = batcher
         self._request = request
 
-    def takes(self, message: OutMessage) -> bool:
-        """Whether there is room for it."""
-        return self.room > 0 and self.room_bytes >= len(message.body)
+    def fits(self, message: OutMessage) -> bool:
+        """Whether the message fits into the batch."""
+        return self.free_messages > 0 and self.free_bytes >= len(message.body)
 
     def begin(self, *, alone: bool = False) -> None:
-        """Send what is still waited for when the writer begins, as the request of one of them
-        says, and tell each sender. For `alone` see `Store.submit`."""
+        """Submits the batch to the store. Sends that are canceled before the writer starts are left
+        out. For `alone`, see `Store.submit`."""
         messages = [single.message for single in self.sends]
         size = weight(messages)
         several = len(self.sends) > 1
@@ -90,14 +90,14 @@ class SendBatch:
             "send", self._start, size=size, several=several, brief=True, optimistic=optimistic
         )
         try:
-            self._gathering.store.submit(operation, self, alone=alone)
-        except Exception as error:  # whatever it is, they wait
-            self._tell(error)
+            self._batcher.store.submit(operation, self, alone=alone)
+        except Exception as error:  # The senders must get any error, or they would wait forever.
+            self._fail_all(error)
 
     def _start(self) -> Steps[Any]:
         self._wanted = [single for single in self.sends if not single.waiter.done()]
         sending = [(single.message, single.routes) for single in self._wanted]
-        return self._gathering.operation(self._request, sending).start()
+        return self._batcher.operation(self._request, sending).start()
 
     def done(self) -> bool:
         return all(single.waiter.done() for single in self.sends)
@@ -109,9 +109,9 @@ class SendBatch:
         for index, conflict in sent.conflicts.items():
             if not self._wanted[index].waiter.done():
                 self._wanted[index].waiter.set_exception(conflict)
-        for single, answer in zip(self._wanted, sent, strict=True):
+        for single, result in zip(self._wanted, sent, strict=True):
             if not single.waiter.done():
-                single.waiter.set_result([answer])
+                single.waiter.set_result([result])
 
     def set_exception(self, error: BaseException, /) -> None:
         refused = isinstance(error, Contended) or (
@@ -119,23 +119,23 @@ class SendBatch:
             and not isinstance(error, Unavailable | OutcomeUnknown | InTransaction)
         )
         if not refused or len(self.sends) == 1:
-            self._tell(error)
+            self._fail_all(error)
             return
-        # All at once: in turn, the last would wait as often as there are others.
+        # Retry all sends concurrently. If they ran in sequence, their lock waits would add up.
         for single in self.sends:
             if not single.waiter.done():
-                SendBatch(self._gathering, self._request, [single]).begin()
+                SendBatch(self._batcher, self._request, [single]).begin()
 
-    def _tell(self, error: BaseException) -> None:
-        """Tell those who still wait."""
+    def _fail_all(self, error: BaseException) -> None:
+        """Passes an error to all senders that are still waiting."""
         for single in self.sends:
             if not single.waiter.done():
-                single.waiter.set_exception(as_told(error, [single.message]))
+                single.waiter.set_exception(with_message_ids(error, [single.message]))
 
 
-class Gathering:
-    """Gathers single sends of each event loop, from the moment one comes until the loop's
-    other callbacks of that round have run."""
+class SendBatcher:
+    """Collects each event loop's single sends into batches. A batch is submitted once the other
+    callbacks of the current loop iteration have run."""
 
     def __init__(self, store: Store, sender: Sender) -> None:
         self.store = store
@@ -143,8 +143,8 @@ class Gathering:
         self._batches: dict[BatchKey, SendBatch] = {}
 
     async def send(self, request: Outgoing, routes: Routes | None) -> Any:
-        """Send the one message of a request to what is known to be a queue, or a topic that has
-        been routed by; durable when it returns. Raises as the operation `send`."""
+        """Sends a request's only message, and returns after the commit. The target must be a known
+        queue, or a topic with `routes`. Raises the errors of the engine's `send`."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Any] = loop.create_future()
         self.add(loop, request, routes, future)
@@ -157,20 +157,20 @@ class Gathering:
         routes: Routes | None,
         waiter: Waiter,
     ) -> None:
-        """`send` for a waiter, who is told on the running `loop`. Raises where nothing can be
-        sent from here now: Closed, InTransaction, WrongProcess."""
+        """Like `send`, but passes the result to `waiter` on the running `loop`. Raises Closed,
+        InTransaction or WrongProcess directly."""
         self.store.admit()
         [message] = request.messages
         destination = BatchKey.of(loop, request, routes)
         batch = self._batches.get(destination)
-        if batch is None or not batch.takes(message):
+        if batch is None or not batch.fits(message):
             batch = SendBatch(self, request, [])
-            # Not in the first sender's context: that may hold a transaction or a deadline.
+            # Use an empty context, because the first sender's may hold a transaction or a deadline.
             loop.call_soon(self._begin, destination, batch, context=Context())
             self._batches[destination] = batch
         batch.sends.append(PendingSend(message, routes, waiter))
-        batch.room -= 1 if routes is None else max(len(routes.accepted), 1)
-        batch.room_bytes -= len(message.body) + metadata_length(message)
+        batch.free_messages -= 1 if routes is None else max(len(routes.accepted), 1)
+        batch.free_bytes -= len(message.body) + metadata_length(message)
 
     def _begin(self, destination: BatchKey, batch: SendBatch) -> None:
         if self._batches.get(destination) is batch:
@@ -179,11 +179,12 @@ class Gathering:
             batch.begin(alone=not self._batches)
 
     def merge(self, request: Outgoing, routes: Routes | None) -> Merge:
-        """How a store makes one operation of single sends that threads make at the same moment."""
-        each = partial(self._each, request)
+        """Returns the `Merge` with which a store can batch this send with concurrent sends from
+        other threads."""
+        each = partial(self._with_separate_results, request)
         return Merge(BatchKey.of(None, request, routes), (request.messages[0], routes), each)
 
-    def _each(
+    def _with_separate_results(
         self, request: Outgoing, sends: Sequence[tuple[OutMessage, Routes | None]]
     ) -> Operation[list[Any]]:
         together = self.operation(request, sends)
@@ -200,7 +201,8 @@ class Gathering:
     def operation(
         self, request: Outgoing, sends: Sequence[tuple[OutMessage, Routes | None]]
     ) -> Operation[Any]:
-        """Send them as the `request` of one of them says."""
+        """Returns one operation for several sends. `request` is any one of their requests, and
+        supplies the target and options."""
         messages = [message for message, _ in sends]
         routes = [each for _, each in sends if each is not None]
         return self._sender.operation(

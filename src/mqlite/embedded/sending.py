@@ -1,4 +1,8 @@
-"""Sends as engine operations: a topic's filters have run before the writer gets them."""
+"""Builds the engine operations for sends and publishes.
+
+A topic's filters run first, so that they do not hold up the writer. Their result, the subscriptions
+that accept each message, is called the routes.
+"""
 
 from __future__ import annotations
 
@@ -25,31 +29,35 @@ from mqlite.types.messages import OutMessage, Publication
 
 Outgoing = Send | Publish
 
-# Filters are Python, mostly: with more of these, event loops would wait longer for their turn.
+# Filters are mostly Python code, so more threads would only make event loops wait longer for the
+# GIL.
 _THREADS: Final = 2
 
 _Job: TypeAlias = tuple["Future[Routes]", Callable[[], Routes]]
 
 
 def target_of(request: Outgoing) -> str:
-    """The queue or topic that a request is for."""
+    """Returns the name of the queue or topic that a request sends to."""
     return request.topic if isinstance(request, Publish) else request.queue
 
 
-def as_told(error: BaseException, messages: Sequence[OutMessage]) -> BaseException:
-    """What who sent these messages gets of an error that others may get, too: where nobody knows
-    whether they are published, the ids by which to find out."""
+def with_message_ids(error: BaseException, messages: Sequence[OutMessage]) -> BaseException:
+    """Returns the error to raise for these messages, given one that a whole batch may share.
+
+    If the outcome of a publish is unknown, the message ids are added, so that the caller can check
+    whether they were written.
+    """
     ids = [each.message_id for each in messages if isinstance(each, Publication)]
     if not isinstance(error, OutcomeUnknown) or not ids:
         return error
-    told = OutcomeUnknown(f"{error}; message_id: {', '.join(ids)}")
-    told.__cause__ = error.__cause__
-    return told
+    detailed = OutcomeUnknown(f"{error}; message_id: {', '.join(ids)}")
+    detailed.__cause__ = error.__cause__
+    return detailed
 
 
 class Sender:
-    """Routes messages, and makes the operations. `target` is what the name was last known to
-    stand for."""
+    """Routes messages and builds their operations. In its methods, `target` is the cached queue or
+    topic for the request's name."""
 
     def __init__(
         self, clock: Clock, max_message_bytes: int, max_result_bytes: int = MAX_RESULT_BYTES
@@ -60,20 +68,20 @@ class Sender:
         self._threads = FilterThreads()
 
     def routes(self, request: Outgoing, target: Queue | Topic | None) -> Routes | None:
-        """Where the messages go, if to a topic."""
+        """Runs the filters and returns the routes, or None if the target is not a topic."""
         if not isinstance(target, Topic):
             return None
-        return route(*self._to(target, request))
+        return route(*self._route_arguments(target, request))
 
     async def routes_async(self, request: Outgoing, target: Queue | Topic | None) -> Routes | None:
-        """`routes` for a task; neither the event loop nor who publishes to another topic waits for
-        filters that take long."""
+        """The async version of `routes`. Slow filters run in a thread, so that they block neither
+        the event loop nor publishers to other topics."""
         if not isinstance(target, Topic):
             return None
-        sent = self._to(target, request)
+        sent = self._route_arguments(target, request)
         return route_quickly(*sent) or await self._threads.run(target.name, partial(route, *sent))
 
-    def _to(
+    def _route_arguments(
         self, topic: Topic, request: Outgoing
     ) -> tuple[Topic, Sequence[OutMessage], int, list[int]]:
         now = self._clock.now()
@@ -95,8 +103,11 @@ class Sender:
         *,
         together: bool = True,
     ) -> Operation[Any]:
-        """Send or publish these messages, as the request says; what the routes do not know any
-        more is worked out anew. For `together` see `publish`."""
+        """Returns the operation that sends or publishes these messages with the request's options.
+
+        The operation recomputes `routes` if they are out of date. For `together`, see
+        `publishing.publish`.
+        """
         if isinstance(request, Publish):
             return publishing.publish(
                 request.topic,
@@ -117,25 +128,28 @@ class Sender:
 
 
 class FilterThreads:
-    """Works out routes one after the other for each topic, and topics take turns: however much is
-    published to one, a message to another waits for a single evaluation of it."""
+    """Runs filters in threads, one evaluation at a time for each topic.
+
+    Topics are served round-robin, so a busy topic delays a message to another topic by at most one
+    evaluation.
+    """
 
     def __init__(self) -> None:
         self._executor = LastingExecutor(_THREADS, thread_name_prefix="mqlite-filters")
         self._lock = threading.Lock()
         self._jobs: dict[str, deque[_Job]] = {}
-        """Of each topic that has any; the first one runs, or is the next to."""
+        """The pending evaluations by topic. The first in each deque is running or runs next."""
 
     async def run(self, topic: str, route: Callable[[], Routes]) -> Routes:
-        """What `route` answers. Cancelled before its turn, it does not run. Raises Unavailable
-        where its turn does not come in time."""
+        """Runs `route` in a thread and returns its result. If the call is canceled before `route`
+        starts, it never runs. Raises Unavailable if it does not start in time."""
         job: Future[Routes] = Future()
         with self._lock:
             if topic in self._jobs:
                 self._jobs[topic].append((job, route))
             else:
                 self._jobs[topic] = deque([(job, route)])
-                self._executor.submit(self._take_turn, topic)
+                self._executor.submit(self._run_next, topic)
         routes = asyncio.wrap_future(job)
         try:
             done, _ = await asyncio.wait([routes], timeout=WAIT_S)
@@ -149,7 +163,7 @@ class FilterThreads:
         finally:
             routes.cancel()
 
-    def _take_turn(self, topic: str) -> None:
+    def _run_next(self, topic: str) -> None:
         job, route = self._jobs[topic][0]
         if job.set_running_or_notify_cancel():
             try:
@@ -159,6 +173,6 @@ class FilterThreads:
         with self._lock:
             self._jobs[topic].popleft()
             if self._jobs[topic]:
-                self._executor.submit(self._take_turn, topic)
+                self._executor.submit(self._run_next, topic)
             else:
                 del self._jobs[topic]

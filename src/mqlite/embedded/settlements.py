@@ -1,4 +1,5 @@
-"""Maps the requests that settle or renew leases to their operations."""
+"""Maps requests that settle a message (complete, abandon, reject and so on) or renew its lease to
+engine operations."""
 
 from __future__ import annotations
 
@@ -43,7 +44,9 @@ def stored(result: Any, most: int = MAX_RESULT_BYTES) -> bytes:
 
 
 def _settlement(operation: Operation[T], leases: Sequence[Any]) -> Operation[T]:
-    """A worker has other messages to settle, so it does not wait for a transaction that holds one."""
+    """Marks a worker's settlement to fail rather than wait if a transaction has locked the message,
+    because the worker has other messages to settle. `is_marked` recognizes a worker's lock
+    token."""
     operation.no_wait = bool(leases) and is_marked(leases[0].lock_token)
     return operation
 

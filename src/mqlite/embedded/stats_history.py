@@ -15,7 +15,7 @@ INTERVAL_MS: Final = 60_000
 KEPT: Final = 24 * 60
 _KEPT_OF_QUEUE: Final = 6 * 60
 _QUEUES: Final = 100
-"""So many queues have a past of their own, of 4 MB together."""
+"""At most this many queues get a history of their own, which takes 4 MB in total."""
 
 EVENTS: Final = {
     "enqueued": ("enqueued",),
@@ -24,7 +24,7 @@ EVENTS: Final = {
     "failed": ("abandoned", "rejected", "lock_expired"),
     "dead_lettered": ("dead_lettered",),
 }
-"""What is counted, and the events that it sums up."""
+"""The counter columns of a sample, and the message events that each one adds up."""
 _GAUGES: Final = {
     "active": "active",
     "locked": "locked",
@@ -32,17 +32,17 @@ _GAUGES: Final = {
     "deferred": "deferred",
     "dead_letters": "dead_lettered",
 }
-"""What there was, and the state that it was in."""
+"""The gauge columns of a sample, and the message state that each one counts."""
 _UNKNOWN: Final = -1
 
 EventsByQueue = Mapping[int, Mapping[str, int]]
-"""The events of one sample, by a queue's id and the column."""
+"""The event counts of one sample, by queue id and column."""
 Writes = tuple[int, float]
-"""How many there were, and how many seconds they took."""
+"""The total number of writes, and their total duration in seconds."""
 
 
-class Past:
-    """The samples of all queues together, and of some alone. One thread at a time."""
+class StatsHistory:
+    """The samples for all queues combined, and for individual active queues. Not thread-safe."""
 
     def __init__(self) -> None:
         self._all = _Series(KEPT)
@@ -52,7 +52,8 @@ class Past:
         self._writes: Writes = 0, 0.0
 
     def due(self, now: int) -> bool:
-        """Whether a minute has begun since the last sample, or the clock was set back by more."""
+        """Whether a sample is due: a new minute has begun, or the clock was set back by more than a
+        minute."""
         if not self._all.at:
             return True
         last = self._all.at[-1]
@@ -65,8 +66,8 @@ class Past:
         counts: Mapping[int, EventsByQueue],
         writes: Writes,
     ) -> None:
-        """Remember what queues hold `now` (None if that is unknown), and the counts of each time up
-        to now."""
+        """Adds samples. `found` has the queues' message counts at `now`, or is None if they are
+        unknown. `counts` has the event counts by sample time, up to `now`."""
         number, seconds = writes[0] - self._writes[0], writes[1] - self._writes[1]
         self._writes = writes
         write_us = round(1e6 * seconds / number) if number else _UNKNOWN
@@ -77,26 +78,27 @@ class Past:
             for id_, series in self._queues.items():
                 series.add(now, None, [counts[now].get(id_, {})])
             return
-        there = {queue.id: queue for queue in found.queues}
-        kept = {id_: series for id_, series in self._queues.items() if id_ in there}
-        self._active = there.keys() & self._active.union(*counts.values())
-        busy = (id_ for id_ in there if id_ in self._active and id_ not in kept)
+        existing = {queue.id: queue for queue in found.queues}
+        kept = {id_: series for id_, series in self._queues.items() if id_ in existing}
+        self._active = existing.keys() & self._active.union(*counts.values())
+        busy = (id_ for id_ in existing if id_ in self._active and id_ not in kept)
         kept |= {id_: _Series(_KEPT_OF_QUEUE) for id_ in islice(busy, _QUEUES - len(kept))}
         for at, events in [*counts.items()][-_KEPT_OF_QUEUE:]:
             for id_, series in kept.items():
-                series.add(at, [there[id_]] if at == now else None, [events.get(id_, {})])
+                series.add(at, [existing[id_]] if at == now else None, [events.get(id_, {})])
         self._queues = kept
-        self._names = {there[id_].name: id_ for id_ in kept}
+        self._names = {existing[id_].name: id_ for id_ in kept}
 
     def since(self, after: int, queue: str) -> Samples:
-        """The samples after a time, of all queues or of one; none where that has no past."""
+        """Returns the samples after a time for one queue, or for all queues if `queue` is empty. A
+        queue without its own history has none."""
         if not queue:
             return self._all.since(after)
         return self._queues.get(self._names.get(queue, 0), _Series(0)).since(after)
 
 
 class _Series:
-    """A number for each column and sample."""
+    """A bounded time series, with one array for each column."""
 
     def __init__(self, kept: int) -> None:
         self.at = array("q")
@@ -119,7 +121,8 @@ class _Series:
                 sample[name] = sum(getattr(queue, state) for queue in queues)
             oldest = min((each.oldest_at for each in queues if each.oldest_at), default=now)
             sample["oldest_message_age_ms"] = max(now - oldest, 0)
-        earlier = bisect_left(self.at, now)  # all of them, unless the clock was set back
+        # This keeps all samples, unless the clock was set back.
+        earlier = bisect_left(self.at, now)
         del self.at[earlier:]
         self.at.append(now)
         del self.at[: -self._kept]
@@ -130,9 +133,9 @@ class _Series:
 
     def since(self, after: int) -> Samples:
         first = bisect_right(self.at, after)
-        told: dict[str, Any] = {
+        columns: dict[str, Any] = {
             name: [None if value == _UNKNOWN else value for value in column[first:]]
             for name, column in self._columns.items()
         }
-        told["write_ms"] = [us if us is None else us / 1000 for us in told.pop("write_us")]
-        return Samples(interval_ms=INTERVAL_MS, at_ms=[*self.at[first:]], **told)
+        columns["write_ms"] = [us if us is None else us / 1000 for us in columns.pop("write_us")]
+        return Samples(interval_ms=INTERVAL_MS, at_ms=[*self.at[first:]], **columns)

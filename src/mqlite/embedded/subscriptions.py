@@ -1,4 +1,8 @@
-"""Lets a worker's loop learn of messages and cancellations without a thread that waits for them."""
+"""Notifies a worker's loop of new messages and canceled jobs, without a thread that waits for them.
+
+The store keeps a list of waiters for each queue, and wakes one for each new message. A `Place` is
+an entry in that list. This has nothing to do with a topic's subscriptions.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +17,18 @@ from mqlite.stores.waiters import Place
 
 
 class _Callback:
-    """Stands in for the event of a waiter's place."""
+    """Replaces the event of a `Place`, so that a wake-up calls a function."""
 
     def __init__(self, call: Callable[[], object]) -> None:
         self.set = call
 
 
 class StoreSubscription:
-    """Keeps a place among the waiters of each queue, as a long poll does. `wake` is called from any
-    thread when there is something to take. The methods are for one thread."""
+    """Keeps a place among the waiters of each queue, as a long poll does.
+
+    The store calls `wake` from any thread when there is a new wake-up. Call the methods from one
+    thread only.
+    """
 
     def __init__(self, store: Store, wake: Callable[[], object]) -> None:
         self._store = store
@@ -32,39 +39,45 @@ class StoreSubscription:
         self._cancellations: Place | None = None
 
     def is_notified(self) -> bool:
-        """False where no thread may listen for other processes, as in a server's master before it forks."""
+        """Whether wake-ups from other processes arrive. They do not if the store cannot start a
+        listener thread, as in a pre-fork server's master process."""
         return self._store.waiters.poll is None
 
     def take_woken(self) -> list[str]:
-        """The queues that may have got messages. Claim from each, or `pass_on` its wake-up."""
+        """Returns the queues that may have new messages. The caller must claim from each, or call
+        `pass_on`."""
         names = [self._woken.popitem()[0] for _ in range(len(self._woken))]
         self._unused.update((name, self._places[name]) for name in names if name in self._places)
         return names
 
     def pass_on(self) -> None:
-        """Give the wake-ups that no claim has used to other receivers."""
+        """Passes the wake-ups that no claim has used to other receivers."""
         while self._unused:
             self._store.waiters.leave(self._unused.popitem()[1])
 
     def before_claim(self, queue: str) -> None:
-        """Wait from now on, so that a message that arrives after the claim is not missed."""
+        """Registers as a waiter before a claim, so that a message that arrives right after the
+        claim is not missed."""
         if (place := self._places.get(queue)) is not None:
             self._wait_on(queue, place.queue_id)
 
     def after_claim(self, queue: str, queue_id: int) -> None:
-        """If the queue is new here, a message may have arrived before it had a place."""
+        """Registers as a waiter on a queue that had no place yet. A message may have arrived in the
+        meantime, so the queue also counts as woken."""
         if (place := self._places.get(queue)) is None or place.queue_id != queue_id:
             self._wait_on(queue, queue_id)
             self._note(queue)
 
     def states(self, queues: Collection[str]) -> dict[str, bool]:
-        """Whether each of these has a message, by one statement. Missing queues are left out."""
+        """Returns whether each queue has a claimable message, using one statement. Queues that do
+        not exist are omitted."""
         for queue in queues:
             self.before_claim(queue)
         states = self._store.run(readiness.queue_states([*queues]))
         for state in states:
             self.after_claim(state.name, state.id)
-            if state.next:  # no claim has used the wake-up for it yet
+            # Treat the message as an unused wake-up, so that `pass_on` can forward it.
+            if state.next:
                 place = self._unused[state.name] = self._places[state.name]
                 place.woken = True
         return {state.name: bool(state.next) for state in states}
@@ -89,7 +102,8 @@ class StoreSubscription:
             self._store.waiters.leave(self._cancellations)
 
     def _wait_on(self, queue: str, queue_id: int) -> None:
-        """The new place is the last in line, so the receivers of a process take turns."""
+        """Replaces the queue's place with a new one at the end of the list, so that a process's
+        receivers are woken round-robin."""
         waiters = self._store.waiters
         self._unused.pop(queue, None)
         if (old := self._places.get(queue)) is not None:

@@ -16,23 +16,24 @@ from mqlite.embedded.stats_history import EVENTS, INTERVAL_MS, KEPT, EventsByQue
 if TYPE_CHECKING:
     from mqlite.engine.activity.traffic import Traffic, TrafficPosition
 
-_GONE: Final = 0
-"""Stands for the id of any deleted queue."""
+_DELETED_QUEUE: Final = 0
+"""The queue id under which all deleted queues are counted."""
 
 _QueueColumn = tuple[int, str]
-"""A queue's id and a column."""
+"""A queue's id, and the name of a counter column such as "completed"."""
 _Sources = dict[str, Counter[_QueueColumn]]
 
 
 class Throughput:
-    """One thread at a time."""
+    """Computes the event counts of each per-minute sample. Not thread-safe."""
 
     def __init__(self, counted_since: int) -> None:
         self.position: TrafficPosition | None = None
         self._counted_since = counted_since
         self._counted: Counter[_QueueColumn] | None = None
         self._ahead: _Sources = {}
-        """By source, how much of the last sample it has yet to count."""
+        """For each source, the events that the last sample included but that the source had not
+        reported yet."""
 
     @property
     def has_begun(self) -> bool:
@@ -45,11 +46,15 @@ class Throughput:
         traffic: Traffic | None,
         queues: Mapping[str, int],
     ) -> dict[int, EventsByQueue]:
-        """The counts since the last call, by time. The last entry is for `now`; the first call also
-        returns each earlier minute since the oldest known traffic."""
+        """Returns the event counts since the last call, by sample time.
+
+        The last entry is for `now`. The first call also returns an entry for each earlier minute,
+        back to the oldest traffic in the database.
+        """
         first, stored = not self.has_begun, {}
         if traffic:
-            # If the first reading failed, a later one holds a whole day, and only sets the position.
+            # If the first read of the traffic failed, the next one covers a whole day. That must
+            # not go into one sample, so it only sets the position.
             if first or self.position:
                 stored = _by_time(traffic, queues, now, first)
             self.position = traffic.position
@@ -57,7 +62,7 @@ class Throughput:
         found = {at: self._largest(stored.get(at, {})) for at in earlier}
         own = self._growth(events)
         if first and now - self._counted_since > 2 * INTERVAL_MS:
-            own.clear()  # these events did not all happen in the last minute
+            own.clear()  # These events did not all happen in the last minute.
         for at, counts in found.items():
             if at > self._counted_since:
                 own -= counts
@@ -67,7 +72,7 @@ class Throughput:
     def _growth(self, events: Mapping[int, Mapping[str, int]]) -> Counter[_QueueColumn]:
         before: Counter[_QueueColumn] = Counter()
         for (queue, column), number in (self._counted or {}).items():
-            before[queue if queue in events else _GONE, column] += number
+            before[queue if queue in events else _DELETED_QUEUE, column] += number
         self._counted = Counter(
             {
                 (queue, column): sum(counts[event] for event in summed)
@@ -78,8 +83,12 @@ class Throughput:
         return self._counted - before
 
     def _largest(self, sources: _Sources) -> Counter[_QueueColumn]:
-        """A worker reports a moment after its completion, which may be in the next minute. So a source
-        that was behind in one sample first catches up in the next."""
+        """Returns the largest count among the sources, for each queue and column.
+
+        A worker reports a completion slightly later, possibly in the next minute. So the events
+        that the workers' reports lacked in one sample are subtracted from them in the next, to
+        avoid counting them twice.
+        """
         new = {name: counts - self._ahead.get(name, Counter()) for name, counts in sources.items()}
         largest: Counter[_QueueColumn] = Counter()
         for counts in new.values():
@@ -95,14 +104,15 @@ class Throughput:
 def _by_time(
     traffic: Traffic, queues: Mapping[str, int], now: int, by_minute: bool
 ) -> dict[int, _Sources]:
-    """Each count goes to the end of its minute, or to `now`."""
+    """Groups the traffic by sample time and source. With `by_minute`, a count belongs to the end of
+    its minute; otherwise all belong to `now`."""
     found: dict[int, _Sources] = defaultdict(lambda: defaultdict(Counter))
     live = {*queues.values()}
 
     def add(start: int, source: str, queue: int, column: str, number: int) -> None:
         at = min(start + INTERVAL_MS, now) if by_minute else now
         if number and at > now - KEPT * INTERVAL_MS:
-            found[at][source][queue if queue in live else _GONE, column] += number
+            found[at][source][queue if queue in live else _DELETED_QUEUE, column] += number
 
     rows = {"enqueued": traffic.sent, "completed": traffic.completed, "failed": traffic.failed}
     for column, minutes in rows.items():
@@ -110,8 +120,8 @@ def _by_time(
             for queue, number in counts.items():
                 add(start, "rows", queue, column, number)
     for start, name, succeeded, failed in traffic.attempts:
-        add(start, "workers", queues.get(name, _GONE), "completed", succeeded)
-        add(start, "workers", queues.get(name, _GONE), "failed", failed)
+        add(start, "workers", queues.get(name, _DELETED_QUEUE), "completed", succeeded)
+        add(start, "workers", queues.get(name, _DELETED_QUEUE), "failed", failed)
     return dict(found)
 
 

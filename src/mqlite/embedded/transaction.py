@@ -39,30 +39,30 @@ class Transaction(Settling):
         self._names = names
         self._process = forks.pid
 
-    def _here(self) -> HeldTransaction:
+    def _checked_transaction(self) -> HeldTransaction:
         check_process(self._process)
         return self._held
 
     def do(self, request: Request[T], /) -> T:
         """Run a request in the transaction and return its result. A lease is checked now; a
         sequence number means nothing until the commit."""
-        return self._here().run(in_transaction(request, self._sender, self._names))
+        return self._checked_transaction().run(in_transaction(request, self._sender, self._names))
 
     def execute(self, sql: str, parameters: Parameters = ()) -> sqlite3.Cursor:
         """Run the caller's SQL; the cursor is valid until the transaction ends. On PostgreSQL it is
         psycopg's, with `%s` parameters. Raises the errors of sqlite3 or psycopg, and
         InvalidArgument for a statement that would end the transaction."""
-        cursor: sqlite3.Cursor = self._here().execute(sql, parameters)
+        cursor: sqlite3.Cursor = self._checked_transaction().execute(sql, parameters)
         return cursor
 
     def executemany(self, sql: str, rows: Iterable[Parameters]) -> sqlite3.Cursor:
         """Run the caller's SQL for each row of parameters. Raises what `execute` does."""
-        cursor: sqlite3.Cursor = self._here().executemany(sql, rows)
+        cursor: sqlite3.Cursor = self._checked_transaction().executemany(sql, rows)
         return cursor
 
 
 class AsyncTransaction(AsyncSettling):
-    """`Transaction` for a task; the event loop does not wait for the file."""
+    """`Transaction` for async callers; the event loop does not wait for the database."""
 
     def __init__(self, held: HeldAsyncTransaction, transaction: Transaction) -> None:
         self.clock = transaction.clock
@@ -88,7 +88,8 @@ class AsyncTransaction(AsyncSettling):
 
 
 class transaction(Block[Transaction]):
-    """Commits at the end of the block; an exception rolls everything back and goes on."""
+    """A context manager that commits at the end of the block. An exception rolls everything back
+    and propagates."""
 
     def __init__(self, store: Store, sender: Sender) -> None:
         self._store = store
@@ -111,7 +112,7 @@ class transaction(Block[Transaction]):
 
 @asynccontextmanager
 async def transaction_async(store: Store, sender: Sender) -> AsyncGenerator[AsyncTransaction]:
-    """`transaction` for a task."""
+    """The async version of `transaction`."""
     held = await store.begin_async()
     try:
         inner = Transaction(held.transaction, store.clock, sender, store.names)

@@ -1,5 +1,8 @@
-"""Long polls for something other than messages, such as a job's result. They query again at each
-signal."""
+"""Long polls for something other than a claim, such as a job's result.
+
+A watch runs a query, and repeats it whenever a commit signals one of its channels (the numbers by
+which the store wakes waiters).
+"""
 
 from __future__ import annotations
 
@@ -24,14 +27,15 @@ from mqlite.types.limits import MAX_WAIT_MS
 
 
 class _Watch:
-    """`look` is run at first, and after each wake-up on `channels`, until its result `suffices`."""
+    """Describes a watch: `query` runs once, and again after each wake-up on `channels`, until
+    `is_satisfied` accepts its result."""
 
     def __init__(
-        self, look: Operation[Any], signals: Iterable[Signal], suffices: Callable[[Any], bool]
+        self, query: Operation[Any], signals: Iterable[Signal], is_satisfied: Callable[[Any], bool]
     ) -> None:
-        self.look = look
+        self.query = query
         self.channels = [signal.channel for signal in signals]
-        self.suffices = suffices
+        self.is_satisfied = is_satisfied
         self.woken = False
 
     def response(self, found: Any) -> Any:
@@ -39,7 +43,8 @@ class _Watch:
 
 
 class _QueueWatch(_Watch):
-    """Its channels are the ids of the queues, which the first look finds."""
+    """Watches queues for claimable messages. Its channels are the queue ids, which the first query
+    finds."""
 
     def __init__(self, request: WaitForMessages) -> None:
         super().__init__(readiness.queue_states(request.queues), (), self._has_news)
@@ -63,8 +68,8 @@ class _QueueWatch(_Watch):
 
 def _watch_of(request: WatchRequest[Any]) -> _Watch:
     if isinstance(request, GetJob):
-        look = job_tracking.get_job(request.id, alone=True)
-        return _Watch(look, [job_state.end_of(request.id)], lambda job: job.finished)
+        query = job_tracking.get_job(request.id, alone=True)
+        return _Watch(query, [job_state.end_of(request.id)], lambda job: job.finished)
     if isinstance(request, GetValues):
         read = stored_values.get_values(request.keys, request.known)
         return _Watch(read, [stored_values.change_of(request.keys)], bool)
@@ -80,8 +85,8 @@ def _watch_of(request: WatchRequest[Any]) -> _Watch:
 
 
 def watch(store: Store, request: WatchRequest[Any], waits: Waits) -> Any:
-    """The response, once it is what the request waits for or its time is up. Raises what the look
-    raises, and Closed when `waits` end."""
+    """Returns the response once the awaited condition holds or the time is up. Raises the query's
+    errors, and Closed if `waits` is ended."""
     watched, clock = _watch_of(request), store.clock
     end = clock.elapsed() + min(request.wait_time_ms, MAX_WAIT_MS)
     if request.wait_time_ms > 0:
@@ -97,7 +102,7 @@ def watch(store: Store, request: WatchRequest[Any], waits: Waits) -> Any:
     try:
         waits.add(place.event)
         store.waiters.watch(place, watched.channels)
-        while not watched.suffices(found := store.run(watched.look)) and (
+        while not watched.is_satisfied(found := store.run(watched.query)) and (
             until := _until(store, end, waits)
         ):
             if place.channels:
@@ -107,19 +112,20 @@ def watch(store: Store, request: WatchRequest[Any], waits: Waits) -> Any:
                 store.waiters.watch(place, watched.channels)
         leave()
     except BaseException:
-        # The end of a `with` block can itself be interrupted.
+        # Clean up in another thread, because a second interrupt could stop a `with` or `finally`
+        # block here.
         _thread.start_new_thread(detach, (leave,))
         raise
     return watched.response(found)
 
 
 async def watch_async(store: Store, request: WatchRequest[Any], waits: Waits) -> Any:
-    """`watch` for a task."""
+    """The async version of `watch`."""
     watched = _watch_of(request)
     end = store.clock.elapsed() + min(request.wait_time_ms, MAX_WAIT_MS)
     with AsyncPlace(store.waiters, store.clock, 0) as place, waits.waiting(place.event):
         store.waiters.watch(place, watched.channels)
-        while not watched.suffices(found := await store.run_async(watched.look)) and (
+        while not watched.is_satisfied(found := await store.run_async(watched.query)) and (
             until := _until(store, end, waits)
         ):
             if place.channels:
@@ -131,7 +137,8 @@ async def watch_async(store: Store, request: WatchRequest[Any], waits: Waits) ->
 
 
 def _until(store: Store, end: int, waits: Waits) -> int:
-    """Until when to wait on, in epoch milliseconds; 0 where the time is up."""
+    """Returns the deadline of the next wait in epoch milliseconds, or 0 if the time is up. Raises
+    Closed if `waits` is ended."""
     now = store.clock.now()
     left = end - store.clock.elapsed()
     if left <= 0:

@@ -1,6 +1,7 @@
-"""The console: static files below `/ui`, made for the browser and known when the broker starts.
+"""The web console: static files under `/ui`, which are loaded and minified when the broker starts.
 
-They hold no data and no secret, so anybody may have them; all that they show comes from the API.
+The files contain no data or secrets, so they need no token. Everything that the console shows comes
+from the API.
 """
 
 from __future__ import annotations
@@ -16,60 +17,70 @@ from mqlite.broker.routes import HttpResponse
 
 ROOT: Final = "/ui"
 
-_KINDS: Final = {
+_CONTENT_TYPES: Final = {
     ".html": b"text/html; charset=utf-8",
     ".css": b"text/css; charset=utf-8",
     ".js": b"text/javascript; charset=utf-8",
     ".svg": b"image/svg+xml",
 }
-# The broker that is asked may be another one than that which serves the page.
+# `connect-src` allows any host, because the console can connect to a broker other than the one that
+# serves it.
 _POLICY: Final = (
     b"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self';"
     b" connect-src 'self' http: https:; base-uri 'none'; form-action 'none';"
     b" frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 )
-_SPARE: Final = re.compile(rb"^ *(?://.*\n|/\*(?:[^*]|\*(?!/))*\*/\n|\n)?", re.MULTILINE)
+_INDENTS_AND_COMMENTS: Final = re.compile(
+    rb"^ *(?://.*\n|/\*(?:[^*]|\*(?!/))*\*/\n|\n)?", re.MULTILINE
+)
 _CSS_SPACES: Final = re.compile(rb"(?<=[{;:,]) | (?=[{}])")
-_CONTINUED: Final = re.compile(rb"^(?!.*//)(.*[,{(\[])\n", re.MULTILINE)
-_SAFE: Final[tuple[Header, ...]] = (
+_JS_LINE_BREAKS: Final = re.compile(rb"^(?!.*//)(.*[,{(\[])\n", re.MULTILINE)
+_SECURITY_HEADERS: Final[tuple[Header, ...]] = (
     (b"content-security-policy", _POLICY),
     (b"x-content-type-options", b"nosniff"),
     (b"x-frame-options", b"DENY"),
     (b"referrer-policy", b"no-referrer"),
     (b"cross-origin-opener-policy", b"same-origin"),
 )
-_PAGE: Final[tuple[Header, ...]] = (*_SAFE, (b"cache-control", b"no-cache"))
+_PAGE: Final[tuple[Header, ...]] = (*_SECURITY_HEADERS, (b"cache-control", b"no-cache"))
 _REDIRECT: Final[tuple[Header, ...]] = ((b"location", b"ui/"), *_PAGE)
 _ASSET: Final[tuple[Header, ...]] = (
-    *_SAFE,
+    *_SECURITY_HEADERS,
     (b"cache-control", b"public, max-age=31536000, immutable"),
 )
 
 
 def page_for(path: str, scope: Scope) -> HttpResponse | None:
-    """None for what is not the console's. A browser that opens the broker's address is led here."""
+    """Returns the response for a console path, or None for any other. A browser that opens `/` is
+    redirected to the console."""
     if scope["method"] not in ("GET", "HEAD"):
         return None
-    # Not by text/html, which Java's clients accept by default: programs get the discovery card.
+    # Java's HTTP clients accept text/html by default, so only XHTML identifies a browser. Programs
+    # get the JSON description of the broker.
     if path == "/" and b"application/xhtml+xml" in (header(scope, b"accept") or b""):
         return HttpResponse(302, b"", None, _REDIRECT)
     return pages().get(path)
 
 
 def is_page_request(path: str, scope: Scope) -> bool:
-    """Whether it asks for something below `/ui`, which needs no token even if it does not exist."""
+    """Whether this is a GET or HEAD under `/ui`, which needs no token even if the file does not
+    exist."""
     return scope["method"] in ("GET", "HEAD") and f"{path}/".startswith(f"{ROOT}/")
 
 
 @cache
 def pages() -> dict[str, HttpResponse]:
-    """The answer for every path that there is. Those of the assets hold a hash of all of them, so
-    that a browser may keep them, and never mixes two versions."""
+    """Returns the response for every console path.
+
+    Asset paths contain a hash of all assets, so a browser can cache them indefinitely and never
+    mixes two versions.
+    """
     found = _read()
     page = found.pop("index.html")
-    together = hashlib.sha256(b"\0".join(name.encode() + found[name] for name in sorted(found)))
-    version = together.hexdigest()[:16]
-    # All modules are asked for at once, not one after the other as they import each other.
+    digest = hashlib.sha256(b"\0".join(name.encode() + found[name] for name in sorted(found)))
+    version = digest.hexdigest()[:16]
+    # Preload all modules in parallel. Otherwise the browser would discover them one import at a
+    # time.
     modules = "".join(
         f'<link rel="modulepreload" href="{version}/{name}">'
         for name in sorted(found)
@@ -79,34 +90,41 @@ def pages() -> dict[str, HttpResponse]:
     page = page.replace(b'"static/', f'"{version}/'.encode())
     return {
         ROOT: HttpResponse(301, b"", None, _REDIRECT),
-        f"{ROOT}/": HttpResponse(200, page, _kind("index.html"), _PAGE),
+        f"{ROOT}/": HttpResponse(200, page, _content_type("index.html"), _PAGE),
         **{
-            f"{ROOT}/{version}/{name}": HttpResponse(200, content, _kind(name), _ASSET)
+            f"{ROOT}/{version}/{name}": HttpResponse(200, content, _content_type(name), _ASSET)
             for name, content in found.items()
         },
     }
 
 
 def _read() -> dict[str, bytes]:
-    """The files by their paths, with `/` between folders."""
+    """Returns the minified files by relative path, with `/` as the separator."""
     found: dict[str, bytes] = {}
     folders = [("", files(__name__) / "static")]
     for prefix, folder in folders:
         for entry in folder.iterdir():
             if entry.is_dir():
                 folders.append((f"{prefix}{entry.name}/", entry))
-            elif any(map(entry.name.endswith, _KINDS)):
+            elif any(map(entry.name.endswith, _CONTENT_TYPES)):
                 found[prefix + entry.name] = _compact(entry.name, entry.read_bytes())
     return found
 
 
 def _compact(name: str, content: bytes) -> bytes:
-    """Without indentation, comment lines and needless line breaks. No string in these files spans
-    lines, and none in the style sheet has a space next to punctuation."""
+    """Removes indentation, comment lines and needless line breaks.
+
+    Regular expressions suffice because no string in these files spans lines, and no string in the
+    style sheet has a space next to punctuation.
+    """
     if name.endswith(".css"):
-        return _CSS_SPACES.sub(b"", _SPARE.sub(b"", content))
-    return _CONTINUED.sub(rb"\1", _SPARE.sub(b"", content)) if name.endswith(".js") else content
+        return _CSS_SPACES.sub(b"", _INDENTS_AND_COMMENTS.sub(b"", content))
+    return (
+        _JS_LINE_BREAKS.sub(rb"\1", _INDENTS_AND_COMMENTS.sub(b"", content))
+        if name.endswith(".js")
+        else content
+    )
 
 
-def _kind(name: str) -> Header:
-    return b"content-type", _KINDS[name[name.rindex(".") :]]
+def _content_type(name: str) -> Header:
+    return b"content-type", _CONTENT_TYPES[name[name.rindex(".") :]]

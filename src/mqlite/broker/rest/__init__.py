@@ -1,1 +1,1 @@
-"""BlockQueue's HTTP contract, `/v1`, over the same queue."""
+"""BlockQueue's HTTP API, `/v1`, served from the same queue as mqlite's own."""

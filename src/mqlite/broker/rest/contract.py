@@ -1,4 +1,5 @@
-"""The contract `/v1`: its table of endpoints, and how failures are answered."""
+"""Assembles BlockQueue's HTTP API, `/v1`: routes requests to endpoints, and converts errors to
+responses."""
 
 from __future__ import annotations
 
@@ -26,7 +27,7 @@ from mqlite.broker.routes import (
     HttpResponse,
     HttpRoute,
     ServerCall,
-    come_again,
+    retry_after_header,
 )
 from mqlite.engine.catalog import Topic
 from mqlite.errors import (
@@ -44,14 +45,14 @@ from mqlite.wire.blockqueue import outputs
 
 _PROBLEM: Final[Header] = (b"content-type", b"application/problem+json")
 _TYPE: Final = "https://blockqueue.dev/problems/"
-_LONGEST_DETAIL: Final = 1000
-_SHORT: Final = 256
-_NOTHING: Final = "no_endpoint"
+_MAX_DETAIL_LENGTH: Final = 1000
+_MAX_CACHED_TARGET: Final = 256
+_NO_ENDPOINT: Final = "no_endpoint"
 _encode: Final = msgspec.json.Encoder().encode
 
 
 class MethodNotAllowed(Unsupported):
-    """The path has other methods."""
+    """The path exists, but not for this HTTP method."""
 
     def __init__(self, methods: Sequence[str]) -> None:
         self.allow = ", ".join(methods)
@@ -59,37 +60,40 @@ class MethodNotAllowed(Unsupported):
 
 
 TABLE: Final[Table] = Table.of(topics.TABLE, messages.TABLE, deliveries.TABLE, schedules.TABLE)
-"""Every endpoint."""
+"""All endpoints of `/v1`."""
 
 
 def _route(method: str, path: str, target: str) -> HttpRoute:
-    return (_known if len(target) <= _SHORT else _found)(method, target)
+    return (_find_route_cached if len(target) <= _MAX_CACHED_TARGET else _find_route)(
+        method, target
+    )
 
 
-def _found(method: str, target: str) -> HttpRoute:
+def _find_route(method: str, target: str) -> HttpRoute:
     address, _, query = target.partition("?")
     found, segments = TABLE.find(address[len(PREFIX) - 1 :])
     endpoint = found.get("GET" if method == "HEAD" else method)
     if endpoint is None:
         return HttpRoute(
-            _NOTHING, None, bytes, partial(_nothing, address, found), "", takes_body=False
+            _NO_ENDPOINT, None, bytes, partial(_no_endpoint, address, found), "", takes_body=False
         )
     path_parameters = parameters(endpoint, segments)
     route = endpoint.route(method, path_parameters, query, address)
     return _direct(route, path_parameters, query, address) if endpoint is _PUBLISH else route
 
 
-_known: Final = lru_cache(maxsize=1024)(_found)
-"""Finding a route takes a tenth of the time of a publish, and programs publish to few topics."""
+_find_route_cached: Final = lru_cache(maxsize=1024)(_find_route)
+"""Routing would take a tenth of a publish's time. Programs publish to few topics, so a cache
+helps."""
 
 _PUBLISH: Final = next(each for each in TABLE.endpoints if each.name == "publish_message")
 
 
-async def _nothing(
+async def _no_endpoint(
     address: str, found: dict[str, RestEndpoint], call: ServerCall, _: Any
 ) -> HttpResponse:
-    """The answer where there is no endpoint for this method, or none at all; a topic that is not
-    there is told first."""
+    """Raises the error for a request that matches no endpoint. A missing topic takes precedence
+    over a wrong method or path."""
     match address[len(PREFIX) :].split("/"):
         case ["topics", name, *_] if name:
             await topic_of(call, unquote(name))
@@ -99,15 +103,17 @@ async def _nothing(
 
 
 def _direct(route: HttpRoute, path: dict[str, str], query: str, target: str) -> HttpRoute:
-    """Most messages are published without a task."""
+    """Returns the publish route with support for the fast path, which needs no asyncio task."""
     return DirectRoute(
         route.label,
         route.right,
         route.read,
-        route.answer,
+        route.handle,
         route.method,
         begin=partial(_begin, path["topic"], query),
-        told=lambda call, request, published: messages.told(published[0], target).answer(),
+        to_response=lambda call, request, published: messages.publish_reply(
+            published[0], target
+        ).to_response(),
     )
 
 
@@ -124,29 +130,30 @@ def _begin(
     return True
 
 
-def _refusal(problem: MqliteError, path: str) -> HttpResponse:
+def _error_response(problem: MqliteError, path: str) -> HttpResponse:
     if isinstance(problem, Canceled):
-        return HttpResponse(problem.status, b"")  # the client went away: this is for the log
-    code, status = _coded(problem)
-    more = come_again(problem)
+        # The client has disconnected, so only the log sees this status.
+        return HttpResponse(problem.status, b"")
+    code, status = _code_and_status(problem)
+    more = retry_after_header(problem)
     if isinstance(problem, MethodNotAllowed):
         more = ((b"allow", problem.allow.encode()),)
-    says_where = isinstance(problem, TopicNotFound | Unauthenticated)
+    has_instance = isinstance(problem, TopicNotFound | Unauthenticated)
     body = outputs.Problem(
         type=_TYPE + code,
         title=HTTPStatus(status).phrase,
         status=status,
         detail=_shortened(str(problem)),
         code=code,
-        instance=unquote(path.partition("?")[0]) if says_where else "",
+        instance=unquote(path.partition("?")[0]) if has_instance else "",
         reason=_reason(problem, code),
     )
     return HttpResponse(status, _encode(body) + b"\n", _PROBLEM, more)
 
 
 def _shortened(text: str) -> str:
-    """It may quote what was sent, however long that is."""
-    return text if len(text) <= _LONGEST_DETAIL else f"{text[:_LONGEST_DETAIL]}..."
+    """Truncates an error message, which may quote input of any length."""
+    return text if len(text) <= _MAX_DETAIL_LENGTH else f"{text[:_MAX_DETAIL_LENGTH]}..."
 
 
 def _reason(problem: MqliteError, code: outputs.Code) -> str:
@@ -155,8 +162,8 @@ def _reason(problem: MqliteError, code: outputs.Code) -> str:
     return problem.code if code in ("conflict", "service_unavailable") else ""
 
 
-def _coded(problem: MqliteError) -> tuple[outputs.Code, int]:
-    """The contract's code for a failure, and its status."""
+def _code_and_status(problem: MqliteError) -> tuple[outputs.Code, int]:
+    """Returns the `/v1` error code and the HTTP status for an error."""
     match problem:
         case TopicNotFound():
             return "topic_not_found", 404
@@ -183,7 +190,7 @@ def _coded(problem: MqliteError) -> tuple[outputs.Code, int]:
 
 CONTRACT: Final[Contract] = Contract(
     PREFIX,
-    [_NOTHING, *(endpoint.name for endpoint in TABLE.endpoints)],
+    [_NO_ENDPOINT, *(endpoint.name for endpoint in TABLE.endpoints)],
     _route,
-    _refusal,
+    _error_response,
 )

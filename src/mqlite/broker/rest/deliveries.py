@@ -1,4 +1,4 @@
-"""Claiming and settling over `/v1`, and what operators do with deliveries."""
+"""Claim, settle, list and replay deliveries."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ TABLE: Final[Table] = Table()
 endpoint = TABLE.endpoint
 
 _DELIVERY: Final = SUBSCRIBER + "/messages/{id}"
-_POLL: Final = "30s"
-_CLAIMED: Final = 10
+_DEFAULT_TIMEOUT: Final = "30s"
+_DEFAULT_CLAIM_LIMIT: Final = 10
 _NOT_FOUND: Final = "delivery not found"
 _settlement: Final = partial(endpoint, "POST", right="listen", statuses=(200, 409), settles=True)
 
 
-def _shown(
+def _delivery_fields(
     message: MessageData, visible_at: int, state: DeliveryState, token: str
 ) -> dict[str, Any]:
-    """The fields that all deliveries have."""
+    """Returns the response fields that claimed and listed deliveries share."""
     return {
         "id": shown_id(message, message.seq_number),
         "message": message.body.decode(errors="replace"),
@@ -44,7 +44,8 @@ def _shown(
         "priority": message.priority,
         "receipt_token": token,
         "lease_expires_at": optional_time(message.locked_until_ms),
-        "visible_at": rfc3339(visible_at or message.enqueued_at_ms),  # 0: a redrive
+        # `visible_at` is 0 for a redriven message.
+        "visible_at": rfc3339(visible_at or message.enqueued_at_ms),
         "created_at": rfc3339(message.enqueued_at_ms),
     }
 
@@ -57,35 +58,38 @@ def _shown(
     statuses=(200, 409),
     query=("timeout", "lease", "limit"),
 )
-async def claim_deliveries(asked: RestRequest) -> Reply:
+async def claim_deliveries(request: RestRequest) -> Reply:
     """Claim deliveries, by priority and then by due time.
 
     Waits up to `timeout` (30s, at most 60s) for the first, and returns up to `limit` (10). Each has
     a receipt token for settling it.
     """
-    call, limit = asked.call, asked.limit(_CLAIMED)
+    call, limit = request.call, request.limit(_DEFAULT_CLAIM_LIMIT)
     timeout = milliseconds(
-        asked.parameter("timeout") or _POLL, "timeout", above="0", most=LONGEST_POLL
+        request.parameter("timeout") or _DEFAULT_TIMEOUT, "timeout", above="0", most=LONGEST_POLL
     )
-    given = asked.parameter("lease")
+    given = request.parameter("lease")
     lease_ms = milliseconds(given, "lease", above="0", most=LONGEST_LEASE) if given else 0
-    operation = deliveries.claim(*asked.subscriber, limit, lease_ms, call.room.reserve)
+    operation = deliveries.claim(*request.subscriber, limit, lease_ms, call.reservation.reserve)
 
     async def poll() -> ClaimedMessages:
-        """What is claimed is undone unless the answer reaches the client."""
+        """Claims deliveries. The broker undoes the claim if the client does not get the
+        response."""
         claimed = await call.core.receiving.claim_async(operation, timeout, call.polls.waits)
         call.undo = undo(claimed)
         return claimed
 
     claimed = ClaimedMessages()
-    with suppress(Closed):  # to a client that was admitted and has waited, the wait is over
+    with suppress(Closed):  # At shutdown, a waiting client gets an empty list instead of an error.
         claimed = await call.polls.run(poll, call.receive)
-    call.notes = ("queue", "/".join(asked.subscriber), "msgs", len(claimed))
+    call.notes = ("queue", "/".join(request.subscriber), "msgs", len(claimed))
     call.quiet = not claimed
     return Reply(
         [
             outputs.Delivery(
-                **_shown(each, claimed.visible_at[each.seq_number], "delivered", each.lock_token)
+                **_delivery_fields(
+                    each, claimed.visible_at[each.seq_number], "delivered", each.lock_token
+                )
             )
             for each in claimed
         ]
@@ -93,52 +97,53 @@ async def claim_deliveries(asked: RestRequest) -> Reply:
 
 
 @_settlement(f"{_DELIVERY}/ack", body=inputs.Ack, data=outputs.Outcome)
-async def ack_delivery(asked: RestRequest, given: inputs.Ack) -> Reply:
+async def ack_delivery(request: RestRequest, given: inputs.Ack) -> Reply:
     """Acknowledge a delivery.
 
     Safe to retry with the same receipt token.
     """
     token = given.receipt_token
-    await asked.run(deliveries.acknowledge(*asked.delivery, token))
+    await request.run(deliveries.acknowledge(*request.delivery, token))
     return Reply(outputs.Outcome(status="processed"))
 
 
 @_settlement(f"{_DELIVERY}/nack", body=inputs.Nack, data=outputs.Outcome)
-async def nack_delivery(asked: RestRequest, given: inputs.Nack) -> Reply:
+async def nack_delivery(request: RestRequest, given: inputs.Nack) -> Reply:
     """Report a delivery as failed.
 
     It is redelivered or dead-lettered.
     """
     token, delay = given.receipt_token, _retry_delay(given.retry_delay, "retry_delay")
-    due = await asked.run(deliveries.fail(*asked.delivery, token, delay, given.error))
+    due = await request.run(deliveries.fail(*request.delivery, token, delay, given.error))
     return Reply(outputs.Outcome(status="pending", dead_letter=due is None))
 
 
 def _retry_delay(text: str, field: str) -> int | None:
-    """None where the retry policy decides."""
+    """Parses a retry delay. Returns None if it is empty or zero, and the retry policy then
+    applies."""
     return (milliseconds(text, field) or None) if text else None
 
 
 @_settlement(f"{_DELIVERY}/lease", body=inputs.Extension, data=outputs.Lease)
-async def extend_lease(asked: RestRequest, given: inputs.Extension) -> Reply:
+async def extend_lease(request: RestRequest, given: inputs.Extension) -> Reply:
     """Extend a lease."""
     token = given.receipt_token
     more = 0
     if given.extension:
         more = milliseconds(given.extension, "extension", above="0", most=LONGEST_LEASE)
-    until = await asked.run(deliveries.extend(*asked.delivery, token, more))
+    until = await request.run(deliveries.extend(*request.delivery, token, more))
     return Reply(outputs.Lease(lease_expires_at=rfc3339(until)))
 
 
 @_settlement(f"{_DELIVERY}/snooze", body=inputs.Snooze, data=outputs.Snoozed)
-async def snooze_delivery(asked: RestRequest, given: inputs.Snooze) -> Reply:
+async def snooze_delivery(request: RestRequest, given: inputs.Snooze) -> Reply:
     """Postpone a delivery.
 
     No failure is counted.
     """
     token = given.receipt_token
     delay = milliseconds(given.delay, "delay") if given.delay else 0
-    due = await asked.run(deliveries.snooze(*asked.delivery, token, delay))
+    due = await request.run(deliveries.snooze(*request.delivery, token, delay))
     return Reply(outputs.Snoozed(status="pending", visible_at=rfc3339(due or 0)))
 
 
@@ -151,9 +156,9 @@ async def snooze_delivery(asked: RestRequest, given: inputs.Snooze) -> Reply:
     statuses=(200, 409),
     optional=True,
 )
-async def cancel_delivery(asked: RestRequest, given: inputs.DeliveryCancellation) -> Reply:
+async def cancel_delivery(request: RestRequest, given: inputs.DeliveryCancellation) -> Reply:
     """Cancel a delivery."""
-    await asked.run(deliveries.cancel(*asked.delivery, given.reason, given.receipt_token))
+    await request.run(deliveries.cancel(*request.delivery, given.reason, given.receipt_token))
     return Reply(outputs.Outcome(status="cancelled"))
 
 
@@ -165,14 +170,14 @@ async def cancel_delivery(asked: RestRequest, given: inputs.DeliveryCancellation
     data=list[outputs.ItemOutcome],
     settles=True,
 )
-async def ack_deliveries(asked: RestRequest, given: list[inputs.BatchAck]) -> Reply:
+async def ack_deliveries(request: RestRequest, given: list[inputs.BatchAck]) -> Reply:
     """Acknowledge several deliveries, each independently."""
     items = [Item(each.message_id, each.receipt_token) for each in given]
-    answers = await asked.run(deliveries.acknowledge_batch(*asked.subscriber, items))
+    results = await request.run(deliveries.acknowledge_batch(*request.subscriber, items))
     return Reply(
         [
-            _outcome(item, "processed" if answer is None else answer)
-            for item, answer in zip(items, answers, strict=True)
+            _outcome(item, "processed" if result is None else result)
+            for item, result in zip(items, results, strict=True)
         ]
     )
 
@@ -185,7 +190,7 @@ async def ack_deliveries(asked: RestRequest, given: list[inputs.BatchAck]) -> Re
     data=list[outputs.ItemOutcome],
     settles=True,
 )
-async def nack_deliveries(asked: RestRequest, given: list[inputs.BatchNack]) -> Reply:
+async def nack_deliveries(request: RestRequest, given: list[inputs.BatchNack]) -> Reply:
     """Report several deliveries as failed, each independently."""
     items = [
         Item(
@@ -196,51 +201,56 @@ async def nack_deliveries(asked: RestRequest, given: list[inputs.BatchNack]) -> 
         )
         for index, each in enumerate(given)
     ]
-    answers = await asked.run(deliveries.fail_batch(*asked.subscriber, items))
+    results = await request.run(deliveries.fail_batch(*request.subscriber, items))
     return Reply(
         [
-            _outcome(item, _after_failure(answer))
-            for item, answer in zip(items, answers, strict=True)
+            _outcome(item, _after_failure(result))
+            for item, result in zip(items, results, strict=True)
         ]
     )
 
 
-def _after_failure(answer: int | MqliteError | None) -> DeliveryState | MqliteError:
-    if isinstance(answer, MqliteError):
-        return answer
-    return "dead_letter" if answer is None else "pending"
+def _after_failure(result: int | MqliteError | None) -> DeliveryState | MqliteError:
+    if isinstance(result, MqliteError):
+        return result
+    return "dead_letter" if result is None else "pending"
 
 
-def _outcome(item: Item, answer: DeliveryState | MqliteError) -> outputs.ItemOutcome:
-    if not isinstance(answer, MqliteError):
-        return outputs.ItemOutcome(message_id=item.message_id, status=answer)
+def _outcome(item: Item, result: DeliveryState | MqliteError) -> outputs.ItemOutcome:
+    if not isinstance(result, MqliteError):
+        return outputs.ItemOutcome(message_id=item.message_id, status=result)
     if not item.token:
         error = "receipt_token is required"
     else:
-        error = "delivery lease lost" if isinstance(answer, LockLost) else _NOT_FOUND
+        error = "delivery lease lost" if isinstance(result, LockLost) else _NOT_FOUND
     return outputs.ItemOutcome(message_id=item.message_id, status="failed", error=error)
 
 
 @endpoint("GET", f"{SUBSCRIBER}/messages", "listen", data=outputs.Deliveries, query=PAGE)
-async def list_deliveries(asked: RestRequest) -> Reply:
+async def list_deliveries(request: RestRequest) -> Reply:
     """List deliveries that are not finished, newest message first."""
-    return await _list(asked, dead=False)
+    return await _list(request, dead=False)
 
 
 @endpoint("GET", f"{SUBSCRIBER}/dlq", "listen", data=outputs.Deliveries, query=PAGE)
-async def list_dead_letters(asked: RestRequest) -> Reply:
+async def list_dead_letters(request: RestRequest) -> Reply:
     """List dead letters, newest message first."""
-    return await _list(asked, dead=True)
+    return await _list(request, dead=True)
 
 
-async def _list(asked: RestRequest, *, dead: bool) -> Reply:
-    before, limit, room = asked.before("message"), asked.limit(), asked.call.room.reserve
-    found, more = await asked.run(
+async def _list(request: RestRequest, *, dead: bool) -> Reply:
+    before, limit, reserve = (
+        request.before("message"),
+        request.limit(),
+        request.call.reservation.reserve,
+    )
+    found, more = await request.run(
         deliveries.list_deliveries(
-            *asked.subscriber, dead=dead, before=before, limit=limit, room=room
+            *request.subscriber, dead=dead, before=before, limit=limit, room=reserve
         )
     )
-    receipts = "manage" in asked.call.rights  # a receipt settles the work of somebody else
+    # Only `manage` sees receipt tokens, because they can settle another consumer's work.
+    receipts = "manage" in request.call.rights
     cursor = ""
     if more:
         last = found[-1].message
@@ -253,7 +263,7 @@ def _listed(found: Listed, receipts: bool) -> outputs.ListedDelivery:
     message = found.message
     token = found.token if receipts else ""
     return outputs.ListedDelivery(
-        **_shown(message, message.visible_at_ms, STATES[message.state], token),
+        **_delivery_fields(message, message.visible_at_ms, STATES[message.state], token),
         last_error=message.dead_letter_description,
         dead_lettered_at=optional_time(found.dead_lettered_at),
     )
@@ -262,25 +272,27 @@ def _listed(found: Listed, receipts: bool) -> outputs.ListedDelivery:
 @endpoint(
     "POST", f"{SUBSCRIBER}/dlq/replay", "manage", body=inputs.Replay, data=list[outputs.ItemOutcome]
 )
-async def replay_dead_letters(asked: RestRequest, given: inputs.Replay) -> Reply:
+async def replay_dead_letters(request: RestRequest, given: inputs.Replay) -> Reply:
     """Redeliver dead letters, with their failure counts reset."""
     ids = given.message_ids
-    answers = await asked.run(deliveries.redrive(*asked.subscriber, ids))
+    results = await request.run(deliveries.redrive(*request.subscriber, ids))
     return Reply(
         [
             outputs.ItemOutcome(message_id=id_, status="pending")
             if replayed
             else outputs.ItemOutcome(message_id=id_, status="failed", error=_NOT_FOUND)
-            for id_, replayed in zip(ids, answers, strict=True)
+            for id_, replayed in zip(ids, results, strict=True)
         ]
     )
 
 
 @endpoint("GET", f"{_DELIVERY}/errors", "listen", data=outputs.DeliveryErrors, query=PAGE)
-async def list_delivery_errors(asked: RestRequest) -> Reply:
+async def list_delivery_errors(request: RestRequest) -> Reply:
     """List a delivery's failures, newest first."""
-    before, limit = asked.before("failure"), asked.limit()
-    queue_id, found = await asked.run(deliveries.list_failures(*asked.delivery, before, limit + 1))
+    before, limit = request.before("failure"), request.limit()
+    queue_id, found = await request.run(
+        deliveries.list_failures(*request.delivery, before, limit + 1)
+    )
     shown, cursor = page(
         found,
         limit,
@@ -289,7 +301,7 @@ async def list_delivery_errors(asked: RestRequest) -> Reply:
     errors = [
         outputs.DeliveryError(
             id=uuid_of("failure", each.id),
-            message_id=asked.path["id"],
+            message_id=request.path["id"],
             subscriber_id=uuid_of("subscription", queue_id),
             failure_count=each.failure_count,
             error=each.error or deliveries.NO_REASON,

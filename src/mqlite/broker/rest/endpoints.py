@@ -1,4 +1,5 @@
-"""Endpoints of `/v1`: how one is declared, found by its path, and answered."""
+"""The framework for `/v1` endpoints: declares them, finds them by path, and calls their
+handlers."""
 
 from __future__ import annotations
 
@@ -30,10 +31,10 @@ H = TypeVar("H", bound=Callable[..., Awaitable["Reply"]])
 PREFIX: Final = "/v1/"
 SUBSCRIBER: Final = "/topics/{topic}/subscribers/{subscriber}"
 PAGE: Final = ("limit", "cursor")
-"""What every list takes."""
-_MOST_PARAMETERS: Final = 100
+"""The query parameters of every list endpoint."""
+_MAX_PARAMETERS: Final = 100
 _ANY: Final = "{}"
-"""Under this name is what every segment leads to that has no place of its own."""
+"""The key in the routing tree for a path parameter, which matches any segment."""
 _INTEGER: Final = re.compile(r"[+-]?[0-9]{1,18}", re.ASCII)
 _encode: Final = msgspec.json.Encoder().encode
 
@@ -43,37 +44,44 @@ class TopicNotFound(NotFound):
 
 
 def first(query: str, name: str) -> str:
-    """The first value of a name in a query, empty where there is none. Raises InvalidArgument for a
-    query of too many."""
+    """Returns the first value of a query parameter, or an empty string. Raises InvalidArgument if
+    the query has too many parameters."""
     if not query:
         return ""
-    if query.count("&") >= _MOST_PARAMETERS:
-        raise InvalidArgument(f"the query has more than {_MOST_PARAMETERS} parameters")
+    if query.count("&") >= _MAX_PARAMETERS:
+        raise InvalidArgument(f"the query has more than {_MAX_PARAMETERS} parameters")
     return next((v for n, v in parse_qsl(query, keep_blank_values=True) if n == name), "")
 
 
 def page(found: Sequence[T], limit: int, cursor: Callable[[T], str]) -> tuple[Sequence[T], str]:
-    """The first `limit` of what was found, and the cursor that leads on where that is not all."""
+    """Returns the first `limit` items and the cursor of the next page, which is empty if there are
+    no more."""
     shown = found[:limit]
     return shown, cursor(shown[-1]) if len(found) > limit else ""
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """What an endpoint answers; without `data`, nothing but the status."""
+    """A handler's result. `data` is the payload and `headers` are extra headers. Status 204 has no
+    body."""
 
     data: Any = None
     status: int = 200
-    more: tuple[Header, ...] = ()
+    headers: tuple[Header, ...] = ()
 
-    def answer(self) -> HttpResponse:
+    def to_response(self) -> HttpResponse:
         if self.status == NO_CONTENT:
-            return HttpResponse(self.status, b"", None, self.more)
-        return HttpResponse(self.status, _encode(outputs.Data(self.data)) + b"\n", JSON, self.more)
+            return HttpResponse(self.status, b"", None, self.headers)
+        return HttpResponse(
+            self.status, _encode(outputs.Data(self.data)) + b"\n", JSON, self.headers
+        )
 
 
 class RestRequest(msgspec.Struct):
-    """A request to an endpoint: the segments of its path that are parameters, each decoded once,
-    and its query, of which the first value of a name counts."""
+    """A request to an endpoint.
+
+    `path` has the decoded path parameters by name, `query` is the raw query string, and `target` is
+    the raw path.
+    """
 
     call: ServerCall
     path: dict[str, str]
@@ -83,35 +91,37 @@ class RestRequest(msgspec.Struct):
 
     @property
     def known_topic(self) -> Topic:
-        """That of the path, where there is one."""
+        """The topic in the path. Only for endpoints whose path has one."""
         assert self.topic is not None
         return self.topic
 
     @property
     def subscriber(self) -> tuple[str, str]:
-        """The subscriber of the path, with its topic."""
+        """The topic name and the subscriber name in the path."""
         return self.path["topic"], self.path["subscriber"]
 
     @property
     def delivery(self) -> tuple[str, str, str]:
-        """The delivery of the path: topic, subscriber, message."""
+        """The topic name, the subscriber name and the message id in the path."""
         return *self.subscriber, self.path["id"]
 
     async def run(self, operation: Operation[T]) -> T:
-        """The engine's answer."""
+        """Runs an engine operation and returns its result."""
         return await self.call.core.store.run_async(operation)
 
     def parameter(self, name: str) -> str:
-        """Empty where it is not given."""
+        """Returns a query parameter, or an empty string if it is missing."""
         return first(self.query, name)
 
     def after_name(self) -> str:
-        """The name behind which a list by names goes on. Raises InvalidArgument."""
+        """For a list sorted by name, returns the name after which the cursor continues. Raises
+        InvalidArgument."""
         cursor = self.parameter("cursor")
         return notation.read_name_cursor(cursor) if cursor else ""
 
     def before(self, kind: IdentityKind) -> int:
-        """The number below which a list, latest first, goes on. Raises InvalidArgument."""
+        """For a list sorted newest first, returns the number below which the cursor continues.
+        Raises InvalidArgument."""
         cursor = self.parameter("cursor")
         if not cursor:
             return MAX_INT64
@@ -121,15 +131,18 @@ class RestRequest(msgspec.Struct):
         return number
 
     def limit(self, default: int = 100) -> int:
-        """Whatever is no positive number means the default."""
+        """Returns the page size. A value that is not a positive integer means the default."""
         text = self.parameter("limit")
         number = int(text) if _INTEGER.fullmatch(text) else 0
         return min(number, fields.MAX_ITEMS) if number > 0 else default
 
 
 class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
-    """One operation. `body` is the type of its request's body, `data` that of its answer's; a body
-    that is `optional` may be empty, or null."""
+    """One endpoint.
+
+    `body` is the type of the request body, and `data` is the type of the response's payload. If
+    `optional` is set, the body may be empty or null. `settles` is passed to `HttpRoute`.
+    """
 
     name: str
     method: str
@@ -148,7 +161,7 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
         return msgspec.json.Decoder(self.body)
 
     def read(self, body: bytes | bytearray) -> Any:
-        """The request in a body. Raises InvalidArgument, and MessageTooLarge."""
+        """Decodes a request body. Raises InvalidArgument or MessageTooLarge."""
         if len(body) > fields.MAX_REQUEST_BYTES:
             raise MessageTooLarge(f"the body is larger than {fields.MAX_REQUEST_BYTES} bytes")
         if self.optional and body.strip() in (b"", b"null"):
@@ -156,18 +169,18 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
         return inputs.read(self.decoder, body)
 
     def route(self, method: str, path: dict[str, str], query: str, target: str) -> HttpRoute:
-        """For one request, by the endpoint's method or by HEAD."""
+        """Returns the route for one request. `method` is the endpoint's own method, or HEAD."""
         return HttpRoute(
             self.name,
             self.right,
-            _itself,
-            partial(self._answer, path, query, target),
+            _raw_body,
+            partial(self._handle, path, query, target),
             method,
             takes_body=self.body is not None,
             settles=self.settles,
         )
 
-    async def _answer(
+    async def _handle(
         self,
         path: dict[str, str],
         query: str,
@@ -175,36 +188,35 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
         call: ServerCall,
         body: bytes | bytearray,
     ) -> HttpResponse:
-        """A topic that is not there is told before anything else is looked at."""
-        asked = RestRequest(call, path, query, target)
+        """Calls the handler. A missing topic is reported before any error in the body."""
+        request = RestRequest(call, path, query, target)
         try:
             if "topic" in path:
-                asked.topic = await topic_of(call, path["topic"])
+                request.topic = await topic_of(call, path["topic"])
             arguments = () if self.body is None else (self.read(body),)
-            return (await self.handler(asked, *arguments)).answer()
+            return (await self.handler(request, *arguments)).to_response()
         except MqliteError as problem:
-            call.notes = call.notes or _where(path)
-            if isinstance(problem, NotFound) and asked.topic is not None:
-                # Another broker may have deleted it.
-                await topic_of(call, path["topic"], known=False)
+            call.notes = call.notes or _path_notes(path)
+            if isinstance(problem, NotFound) and request.topic is not None:
+                # The topic came from the cache, and another broker may have deleted it since.
+                await topic_of(call, path["topic"], cached=False)
             raise
 
 
-def _where(path: dict[str, str]) -> Notes:
+def _path_notes(path: dict[str, str]) -> Notes:
     if "subscriber" in path:
         return "topic", path["topic"], "sub", path["subscriber"]
     return ("topic", path["topic"]) if "topic" in path else ()
 
 
-def _itself(body: bytes | bytearray) -> bytes | bytearray:
+def _raw_body(body: bytes | bytearray) -> bytes | bytearray:
     return body
 
 
-async def topic_of(call: ServerCall, name: str, *, known: bool = True) -> Topic:
-    """As it was when this broker last looked, or, where that is not to be `known`, as it is. Raises
-    TopicNotFound."""
+async def topic_of(call: ServerCall, name: str, *, cached: bool = True) -> Topic:
+    """Returns a topic, from this broker's cache unless `cached` is false. Raises TopicNotFound."""
     store = call.core.store
-    found = store.names.known(name) if known else None
+    found = store.names.known(name) if cached else None
     found = found or await store.run_async(catalog.look_up(name))
     if not isinstance(found, Topic):
         raise TopicNotFound(f"topic {name!r} does not exist")
@@ -212,24 +224,25 @@ async def topic_of(call: ServerCall, name: str, *, known: bool = True) -> Topic:
 
 
 class Table:
-    """All endpoints, by their paths below the prefix."""
+    """A routing table of endpoints, by their paths without the `/v1` prefix."""
 
     def __init__(self) -> None:
         self.endpoints: list[RestEndpoint] = []
         self._root: dict[str | None, Any] = {}
 
-    def endpoint(self, method: str, path: str, right: Right, **about: Any) -> Callable[[H], H]:
-        """Declare the decorated function the handler of a path; see `RestEndpoint`."""
+    def endpoint(self, method: str, path: str, right: Right, **options: Any) -> Callable[[H], H]:
+        """Returns a decorator that registers a handler. `options` are further fields of
+        `RestEndpoint`."""
 
         def declare(handler: H) -> H:
-            self.add(RestEndpoint(handler.__name__, method, path, right, handler, **about))
+            self.add(RestEndpoint(handler.__name__, method, path, right, handler, **options))
             return handler
 
         return declare
 
     @classmethod
     def of(cls, *parts: Table) -> Table:
-        """All of several."""
+        """Merges several tables into one."""
         whole = cls()
         for part in parts:
             for endpoint in part.endpoints:
@@ -244,7 +257,7 @@ class Table:
         self.endpoints.append(endpoint)
 
     def find(self, path: str) -> tuple[dict[str, RestEndpoint], list[str]]:
-        """What there is at a path, by method, and its segments, each decoded once."""
+        """Returns the endpoints at a path by method, and the path's percent-decoded segments."""
         node = self._root
         segments = path.split("/")[1:]
         for segment in segments:
@@ -256,7 +269,8 @@ class Table:
 
 
 def parameters(endpoint: RestEndpoint, segments: list[str]) -> dict[str, str]:
-    """The segments that the endpoint's path has names for. A UUID may be written in any way."""
+    """Returns the path parameters by name. An `id` that is a UUID is converted to its canonical
+    form."""
     parts = endpoint.path.split("/")[1:]
     found = {
         part[1:-1]: segment

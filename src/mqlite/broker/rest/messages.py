@@ -1,4 +1,4 @@
-"""Publishing over `/v1`, and what becomes of a message."""
+"""Publish messages, read their status and cancel them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ _MAX_CORRELATION_BYTES: Final = 255
 
 
 def publication(given: inputs.Message, field: str = "") -> Publication:
-    """The message to publish. Raises InvalidArgument, naming it by its `field`."""
+    """Converts a request's message to a `Publication`. Raises InvalidArgument; `field` is the
+    prefix for field names in the error."""
     body = checked_body(given, field)
     _check_text(given.idempotency_key, f"{field}idempotency_key", fields.MAX_KEY_BYTES)
     if given.delay and given.schedule_at:
@@ -47,7 +48,8 @@ def publication(given: inputs.Message, field: str = "") -> Publication:
 
 
 def checked_body(given: inputs.Message | inputs.ScheduleInput, field: str = "") -> bytes:
-    """The body, once all is checked that messages and schedules share. Raises InvalidArgument."""
+    """Validates the fields that messages and schedules share, and returns the encoded body. Raises
+    InvalidArgument."""
     body = given.message.encode()
     if len(body) > fields.MAX_MESSAGE_BYTES:
         raise InvalidArgument(
@@ -64,9 +66,9 @@ def checked_body(given: inputs.Message | inputs.ScheduleInput, field: str = "") 
     return body
 
 
-def _check_text(text: str, field: str, most: int) -> None:
-    if text and (len(text.encode()) > most or "\0" in text):
-        raise InvalidArgument(f"{field} must be at most {most} bytes, without NUL characters")
+def _check_text(text: str, field: str, max_bytes: int) -> None:
+    if text and (len(text.encode()) > max_bytes or "\0" in text):
+        raise InvalidArgument(f"{field} must be at most {max_bytes} bytes, without NUL characters")
 
 
 def waits(query: str) -> bool:
@@ -88,8 +90,9 @@ def receipt(published: Published) -> outputs.PublishReceipt:
     )
 
 
-def told(published: Published, target: str) -> Reply:
-    """The answer to who has published one message."""
+def publish_reply(published: Published, target: str) -> Reply:
+    """Returns the reply for a single published message: 200 if it is committed, or 202 with its
+    location if it is only buffered."""
     if published.duplicate is not None:
         return Reply(receipt(published))
     location = f"{target}/{published.message_id}".encode("latin-1")
@@ -106,13 +109,13 @@ def told(published: Published, target: str) -> Reply:
     statuses=(202, 200, 409, 429),
     query=("wait_for",),
 )
-async def publish_message(asked: RestRequest, given: inputs.Message) -> Reply:
+async def publish_message(request: RestRequest, given: inputs.Message) -> Reply:
     """Publish a message to every subscriber.
 
     Without `wait_for=commit` the response comes before the message is written.
     """
-    [published] = await _publish(asked, [publication(given)])
-    return told(published, prefix_of(asked.call.scope) + asked.target)
+    [published] = await _publish(request, [publication(given)])
+    return publish_reply(published, prefix_of(request.call.scope) + request.target)
 
 
 @endpoint(
@@ -124,25 +127,25 @@ async def publish_message(asked: RestRequest, given: inputs.Message) -> Reply:
     statuses=(202, 200, 409, 429),
     query=("wait_for",),
 )
-async def publish_messages(asked: RestRequest, given: list[inputs.Message]) -> Reply:
+async def publish_messages(request: RestRequest, given: list[inputs.Message]) -> Reply:
     """Publish messages, all or none."""
     messages = [publication(each, f"[{index}].") for index, each in enumerate(given)]
-    published = await _publish(asked, messages)
-    return Reply([receipt(each) for each in published], 200 if waits(asked.query) else 202)
+    published = await _publish(request, messages)
+    return Reply([receipt(each) for each in published], 200 if waits(request.query) else 202)
 
 
-async def _publish(asked: RestRequest, messages: Sequence[Publication]) -> list[Published]:
-    asked.call.notes = ("topic", asked.path["topic"], "n", len(messages))
-    request = Publish(topic=asked.path["topic"], messages=[*messages], wait=waits(asked.query))
-    answer: list[Published] = await dispatch_async(asked.call.core, request)
-    return answer
+async def _publish(request: RestRequest, messages: Sequence[Publication]) -> list[Published]:
+    request.call.notes = ("topic", request.path["topic"], "n", len(messages))
+    publish = Publish(topic=request.path["topic"], messages=[*messages], wait=waits(request.query))
+    result: list[Published] = await dispatch_async(request.call.core, publish)
+    return result
 
 
 @endpoint("GET", "/topics/{topic}/messages/{id}", "listen", data=outputs.MessageStatus)
-async def get_message(asked: RestRequest) -> Reply:
+async def get_message(request: RestRequest) -> Reply:
     """Read a message and the status of its deliveries."""
-    topic, id_ = asked.known_topic, asked.path["id"]
-    found = await asked.run(delivery_status.get_message(topic.name, id_))
+    topic, id_ = request.known_topic, request.path["id"]
+    found = await request.run(delivery_status.get_message(topic.name, id_))
     message = found.message
     return Reply(
         outputs.MessageStatus(
@@ -169,7 +172,8 @@ def _status(found: DeliveryStatus, published_at: int) -> outputs.MessageDelivery
         status=STATES[found.state],
         delivery_count=found.delivery_count,
         failure_count=found.failure_count,
-        visible_at=rfc3339(found.visible_at_ms or published_at),  # 0: a redrive
+        # `visible_at_ms` is 0 for a redriven message.
+        visible_at=rfc3339(found.visible_at_ms or published_at),
         processed_at=ended,
         cancelled_at=ended if found.state == "canceled" else "",
         cancel_reason=found.reason,
@@ -188,10 +192,12 @@ def subscriber_id(found: DeliveryStatus) -> str:
     data=list[outputs.CancelledDelivery],
     optional=True,
 )
-async def cancel_message(asked: RestRequest, given: inputs.Cancellation) -> Reply:
+async def cancel_message(request: RestRequest, given: inputs.Cancellation) -> Reply:
     """Cancel every delivery of a message that is not finished."""
-    id_ = asked.path["id"]
-    found = await asked.run(delivery_status.cancel_message(asked.path["topic"], id_, given.reason))
+    id_ = request.path["id"]
+    found = await request.run(
+        delivery_status.cancel_message(request.path["topic"], id_, given.reason)
+    )
     return Reply(
         [
             outputs.CancelledDelivery(

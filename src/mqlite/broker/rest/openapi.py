@@ -1,4 +1,4 @@
-"""The description of `/v1` as OpenAPI 3.1, made of what decodes its requests and encodes its answers."""
+"""Generates the OpenAPI 3.1 document of `/v1` from the endpoints' request and response types."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from mqlite.broker.rest.endpoints import RestEndpoint
 from mqlite.wire.blockqueue import fields, outputs
 
 _ENDPOINTS: Final = [each for each in TABLE.endpoints if not each.path.endswith("/")]
-"""Without second spellings of a path, which would give a generated client one method twice."""
+"""Paths with a trailing slash are aliases. Listing them would duplicate methods in generated
+clients."""
 _REF: Final = "#/components/schemas/{name}"
 PROBLEMS: Final = {
     400: "The request is invalid; `detail` says why.",
@@ -29,8 +30,8 @@ PROBLEMS: Final = {
     429: "The broker is overloaded; retry after `Retry-After` seconds.",
     503: "The broker is stopping, or its database cannot be written to.",
 }
-"""When each status is answered that is none of success."""
-_ALWAYS: Final = (400, 401, 403, 429, 503)
+"""The description of each error status."""
+_COMMON_STATUSES: Final = (400, 401, 403, 429, 503)
 _DURATION: Final = {"type": "string", "format": "go-duration", "examples": ["30s"]}
 _QUERY: Final[dict[str, tuple[dict[str, Any], str]]] = {
     "limit": (
@@ -58,7 +59,7 @@ _PATH: Final[dict[str, tuple[dict[str, Any], str]]] = {
     "subscriber": (_NAME, "The name of a subscriber of the topic."),
     "id": ({"type": "string", "format": "uuid"}, "The id that the broker assigned."),
 }
-_LEADS_TO: Final[dict[str, tuple[str, dict[str, str], str]]] = {
+_LINKS: Final[dict[str, tuple[str, dict[str, str], str]]] = {
     "create_topic": (
         "/topics/{topic}",
         {"topic": "$response.body#/data/name", "subscriber": "$request.body#/subscribers/0/name"},
@@ -84,30 +85,31 @@ _LEADS_TO: Final[dict[str, tuple[str, dict[str, str], str]]] = {
         "",
     ),
 }
-"""What the answer of an operation is good for: the paths that begin so, their parameters, and the
-receipt."""
+"""The OpenAPI links of an operation's response: the path prefix of the linked operations, the
+expressions for their path parameters, and the expression for the receipt token."""
 
 
 @cache
 def document(prefix: str = "") -> bytes:
-    """The whole description, as JSON, of a broker that is mounted under a prefix."""
+    """Returns the document as JSON, for a broker that is mounted under `prefix`."""
     return msgspec.json.encode(described(prefix))
 
 
 def described(prefix: str = "") -> dict[str, Any]:
-    """The whole description."""
+    """Returns the document as a dictionary."""
     bodies = [endpoint.body for endpoint in _ENDPOINTS if endpoint.body is not None]
-    answers = [endpoint.data for endpoint in _ENDPOINTS if endpoint.data is not None]
-    types = [outputs.Problem, *bodies, *answers]
+    responses = [endpoint.data for endpoint in _ENDPOINTS if endpoint.data is not None]
+    types = [outputs.Problem, *bodies, *responses]
     schemas, components = msgspec.json.schema_components(types, ref_template=_REF)
     for component in components.values():
         for field in component["properties"].values():
-            field.pop("default", None)  # what is meant by leaving it out, its description says
+            field.pop("default", None)  # The field's description explains what omitting it means.
             if "enum" in field:
                 field["type"] = "string"
     for name in msgspec.json.schema_components(bodies)[1]:
         _accept_nulls(components[name])
-    components["RetryPolicy"]["anyOf"] = [  # the range of `jitter` holds unless it is disabled
+    # The range of `jitter` applies only if jitter is enabled.
+    components["RetryPolicy"]["anyOf"] = [
         {"properties": {"jitter": {"minimum": 0, "maximum": 1}}},
         {"properties": {"disable_jitter": {"const": True}}, "required": ["disable_jitter"]},
     ]
@@ -145,7 +147,7 @@ def described(prefix: str = "") -> dict[str, Any]:
 
 
 def _accept_nulls(schema: dict[str, Any]) -> None:
-    """A field that may be left out may as well be null, and so may a header."""
+    """Changes a schema so that optional fields, and the values of message headers, may be null."""
     for name, field in schema["properties"].items():
         if name in schema["required"]:
             continue
@@ -178,7 +180,7 @@ def _operation(endpoint: RestEndpoint, schemas: dict[str, Any]) -> dict[str, Any
         ]
         + [_parameter(name, "query", _QUERY) for name in endpoint.query],
         "responses": {
-            str(status): _response(endpoint, status, schemas) for status in _all(endpoint)
+            str(status): _response(endpoint, status, schemas) for status in _statuses(endpoint)
         },
     }
     if more:
@@ -205,11 +207,11 @@ def _parameter(
     return {"name": name, "in": place, "schema": schema, "description": text, **more}
 
 
-def _all(endpoint: RestEndpoint) -> list[int]:
-    """Every status that an endpoint answers with."""
+def _statuses(endpoint: RestEndpoint) -> list[int]:
+    """Returns every HTTP status that an endpoint can respond with."""
     missing = (404,) if "{" in endpoint.path else ()
     large = (413,) if endpoint.body is not None else ()
-    return sorted({*endpoint.statuses, *_ALWAYS, *missing, *large})
+    return sorted({*endpoint.statuses, *_COMMON_STATUSES, *missing, *large})
 
 
 def _response(endpoint: RestEndpoint, status: int, schemas: dict[str, Any]) -> dict[str, Any]:
@@ -223,13 +225,13 @@ def _response(endpoint: RestEndpoint, status: int, schemas: dict[str, Any]) -> d
             "required": ["data"],
         }
         response["content"] = {"application/json": {"schema": data}}
-    if endpoint.name in _LEADS_TO:
-        response["links"] = _links(*_LEADS_TO[endpoint.name])
+    if endpoint.name in _LINKS:
+        response["links"] = _links(*_LINKS[endpoint.name])
     return response
 
 
 def _links(prefix: str, values: dict[str, str], receipt: str) -> dict[str, Any]:
-    """To every operation that an answer has all parameters for."""
+    """Returns links to every operation under `prefix` whose path parameters are all in `values`."""
     links: dict[str, Any] = {}
     for endpoint in _ENDPOINTS:
         names = _names(endpoint.path)

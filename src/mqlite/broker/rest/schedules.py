@@ -1,4 +1,4 @@
-"""Schedules of `/v1`."""
+"""Manage schedules, which publish a message at the times of a cron expression."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ endpoint = TABLE.endpoint
 
 _SCHEDULES: Final = "/topics/{topic}/schedules"
 _SCHEDULE: Final = _SCHEDULES + "/{id}"
-_TRUTH: Final = {
+_BOOLEANS: Final = {
     **dict.fromkeys(("1", "t", "T", "true", "True", "TRUE"), True),
     **dict.fromkeys(("", "0", "f", "F", "false", "False", "FALSE"), False),
 }
 
 
 def _config(given: inputs.ScheduleInput) -> ScheduleConfig:
-    """What is to be scheduled. Raises InvalidArgument."""
+    """Converts a request body to a schedule's configuration. Raises InvalidArgument."""
     if len(given.name.encode()) > fields.MAX_NAME_BYTES:
         raise InvalidArgument(f"name must be at most {fields.MAX_NAME_BYTES} bytes")
     Cron.parse(given.cron, given.timezone or "UTC", strict=True)
@@ -47,11 +47,11 @@ def _config(given: inputs.ScheduleInput) -> ScheduleConfig:
     )
 
 
-def _shown(asked: RestRequest, found: Schedule) -> outputs.Schedule:
+def _to_output(request: RestRequest, found: Schedule) -> outputs.Schedule:
     message = found.message
     return outputs.Schedule(
         id=found.id,
-        topic_id=asked.known_topic.uuid,
+        topic_id=request.known_topic.uuid,
         name=found.name,
         cron=found.cron,
         timezone=found.timezone,
@@ -69,17 +69,17 @@ def _shown(asked: RestRequest, found: Schedule) -> outputs.Schedule:
     )
 
 
-def _which(asked: RestRequest) -> Which:
-    return Which(asked.path["topic"], id=asked.path["id"])
+def _which(request: RestRequest) -> Which:
+    return Which(request.path["topic"], id=request.path["id"])
 
 
 @endpoint("GET", _SCHEDULES, "manage", data=outputs.Schedules, query=PAGE)
-async def list_schedules(asked: RestRequest) -> Reply:
+async def list_schedules(request: RestRequest) -> Reply:
     """List a topic's schedules by name."""
-    after, limit = asked.after_name(), asked.limit()
-    shown, more = await asked.run(schedules.list_of(asked.path["topic"], after, limit))
+    after, limit = request.after_name(), request.limit()
+    shown, more = await request.run(schedules.list_of(request.path["topic"], after, limit))
     cursor = notation.name_cursor(shown[-1].name, shown[-1].id) if more else ""
-    listed = [_shown(asked, each) for each in shown]
+    listed = [_to_output(request, each) for each in shown]
     return Reply(outputs.Schedules(schedules=listed, next_cursor=cursor))
 
 
@@ -91,18 +91,18 @@ async def list_schedules(asked: RestRequest) -> Reply:
     data=outputs.Schedule,
     statuses=(201, 409),
 )
-async def create_schedule(asked: RestRequest, given: inputs.ScheduleInput) -> Reply:
+async def create_schedule(request: RestRequest, given: inputs.ScheduleInput) -> Reply:
     """Create a schedule that publishes a message at the times of a cron expression."""
     creating = schedules.create(
-        asked.path["topic"], _config(given), asked.call.core.max_message_bytes
+        request.path["topic"], _config(given), request.call.core.max_message_bytes
     )
-    return Reply(_shown(asked, await asked.run(creating)), 201)
+    return Reply(_to_output(request, await request.run(creating)), 201)
 
 
 @endpoint("GET", _SCHEDULE, "manage", data=outputs.Schedule)
-async def get_schedule(asked: RestRequest) -> Reply:
+async def get_schedule(request: RestRequest) -> Reply:
     """Read a schedule."""
-    return Reply(_shown(asked, await asked.run(schedules.get(_which(asked)))))
+    return Reply(_to_output(request, await request.run(schedules.get(_which(request)))))
 
 
 @endpoint(
@@ -113,36 +113,36 @@ async def get_schedule(asked: RestRequest) -> Reply:
     data=outputs.Schedule,
     statuses=(200, 409),
 )
-async def update_schedule(asked: RestRequest, given: inputs.ScheduleUpdate) -> Reply:
+async def update_schedule(request: RestRequest, given: inputs.ScheduleUpdate) -> Reply:
     """Replace a schedule, if its version is unchanged."""
     config = _config(given)
     updating = schedules.update(
-        _which(asked), config, given.version, asked.call.core.max_message_bytes
+        _which(request), config, given.version, request.call.core.max_message_bytes
     )
-    return Reply(_shown(asked, await asked.run(updating)))
+    return Reply(_to_output(request, await request.run(updating)))
 
 
 @endpoint("DELETE", _SCHEDULE, "manage", statuses=(204,))
-async def delete_schedule(asked: RestRequest) -> Reply:
-    """Delete a schedule and its history; what it has published stays."""
-    await asked.run(schedules.delete(_which(asked)))
+async def delete_schedule(request: RestRequest) -> Reply:
+    """Delete a schedule and its history; the messages that it has published are kept."""
+    await request.run(schedules.delete(_which(request)))
     return Reply(status=204)
 
 
 @endpoint("POST", f"{_SCHEDULE}/pause", "manage", data=outputs.PauseState)
-async def pause_schedule(asked: RestRequest) -> Reply:
+async def pause_schedule(request: RestRequest) -> Reply:
     """Pause a schedule."""
-    return await _pause(asked, True)
+    return await _pause(request, True)
 
 
 @endpoint("POST", f"{_SCHEDULE}/resume", "manage", data=outputs.PauseState)
-async def resume_schedule(asked: RestRequest) -> Reply:
+async def resume_schedule(request: RestRequest) -> Reply:
     """Resume a schedule; missed times cause one immediate run."""
-    return await _pause(asked, False)
+    return await _pause(request, False)
 
 
-async def _pause(asked: RestRequest, paused: bool) -> Reply:
-    await asked.run(schedules.set_paused(_which(asked), paused))
+async def _pause(request: RestRequest, paused: bool) -> Reply:
+    await request.run(schedules.set_paused(_which(request), paused))
     return Reply(outputs.PauseState(paused=paused))
 
 
@@ -154,21 +154,21 @@ async def _pause(asked: RestRequest, paused: bool) -> Reply:
     statuses=(202, 409),
     query=("force",),
 )
-async def run_schedule(asked: RestRequest) -> Reply:
+async def run_schedule(request: RestRequest) -> Reply:
     """Run a schedule now, even if it is paused, without changing its regular times."""
-    force = _TRUTH.get(asked.parameter("force"))
+    force = _BOOLEANS.get(request.parameter("force"))
     if force is None:
         raise InvalidArgument("force must be true or false")
-    run = await asked.call.core.drive_async(runs.run_now(_which(asked), force=force))
+    run = await request.call.core.drive_async(runs.run_now(_which(request), force=force))
     return Reply(_run(run), 202)
 
 
 @endpoint("GET", f"{_SCHEDULE}/runs", "manage", data=outputs.ScheduleRuns, query=PAGE)
-async def list_runs(asked: RestRequest) -> Reply:
+async def list_runs(request: RestRequest) -> Reply:
     """List the runs of a schedule, latest first."""
-    given, limit = asked.parameter("cursor"), asked.limit()
+    given, limit = request.parameter("cursor"), request.limit()
     before = notation.read_time_cursor(given)[0] if given else 0
-    found = await asked.run(runs.list_runs(_which(asked), before, limit + 1))
+    found = await request.run(runs.list_runs(_which(request), before, limit + 1))
     shown, cursor = page(
         found, limit, lambda last: notation.time_cursor(last.scheduled_for_ms, last.id)
     )

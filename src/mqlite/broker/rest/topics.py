@@ -1,4 +1,4 @@
-"""Topics and subscribers of `/v1`."""
+"""Manage topics and their subscribers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ TABLE: Final[Table] = Table()
 endpoint = TABLE.endpoint
 
 _DEFAULT_ATTEMPTS: Final = 3
-_MOST_ATTEMPTS: Final = 2**31 - 1
+_MAX_ATTEMPTS: Final = 2**31 - 1
 _OPTIONS: Final = (
     "lock_duration_ms",
     "max_delivery_count",
@@ -39,11 +39,12 @@ _OPTIONS: Final = (
     "retry_multiplier",
     "retry_jitter",
 )
-"""What the options of a subscriber decide on; other settings may come from an mqlite client."""
+"""The queue settings that a subscriber's options control. An update leaves the others alone,
+because an mqlite client may have set them."""
 
 
 def checked_name(name: str, field: str) -> str:
-    """Raises InvalidArgument for what is no name of a topic or subscriber."""
+    """Returns the name of a topic or subscriber. Raises InvalidArgument if it is invalid."""
     if (
         len(name.encode()) > fields.MAX_NAME_BYTES
         or name.strip() != name
@@ -60,8 +61,8 @@ def checked_name(name: str, field: str) -> str:
 def settings(
     options: inputs.SubscriberOptions, field: str = "", retain_completed_ms: int = RETAINED_MS
 ) -> QueueConfig:
-    """The settings of the queue behind a subscriber. Raises InvalidArgument, with `field` before
-    the name of the option."""
+    """Converts a subscriber's options to the settings of its backing queue. Raises InvalidArgument;
+    `field` is the prefix for option names in the error."""
     policy = options.retry_policy
     if not (policy.multiplier == 0 or 1 <= policy.multiplier < float("inf")):
         raise InvalidArgument(f"{field}retry_policy.multiplier must be a number of at least 1")
@@ -78,7 +79,7 @@ def settings(
             above="0",
             most=fields.LONGEST_LEASE,
         ),
-        max_delivery_count=min(options.max_attempts, _MOST_ATTEMPTS)
+        max_delivery_count=min(options.max_attempts, _MAX_ATTEMPTS)
         if options.max_attempts > 0
         else _DEFAULT_ATTEMPTS,
         retry_initial_delay_ms=first,
@@ -93,22 +94,25 @@ def settings(
 
 
 def _whole_ms(text: str, field: str, *, above: str = "", most: str = "") -> int:
-    """As `milliseconds`, but less than one is refused, not rounded up."""
+    """Like `milliseconds`, but rejects a duration below 1 ms instead of rounding it up."""
     value = milliseconds(text, field, above=above, most=most)
     if value and notation.below_a_millisecond(text):
         raise InvalidArgument(f"{field} must be at least 1ms")
     return value
 
 
-def _subscribers(asked: RestRequest, given: Sequence[inputs.Subscriber]) -> dict[str, QueueConfig]:
-    """Their settings by name. Raises InvalidArgument, and NameConflict for a name that repeats."""
+def _subscribers(
+    request: RestRequest, given: Sequence[inputs.Subscriber]
+) -> dict[str, QueueConfig]:
+    """Returns each subscriber's queue settings by name. Raises InvalidArgument, or NameConflict for
+    a duplicate name."""
     found: dict[str, QueueConfig] = {}
     repeated = ""
     for index, each in enumerate(given):
         name = checked_name(each.name, f"subscribers[{index}].name")
         repeated = repeated or (name if name in found else "")
         found[name] = settings(
-            each.option, f"subscribers[{index}].option.", asked.call.retain_completed_ms
+            each.option, f"subscribers[{index}].option.", request.call.retain_completed_ms
         )
     if repeated:
         raise NameConflict(f"subscribers names {repeated!r} twice")
@@ -116,10 +120,10 @@ def _subscribers(asked: RestRequest, given: Sequence[inputs.Subscriber]) -> dict
 
 
 @endpoint("GET", "/topics", "listen", data=outputs.Topics, query=PAGE)
-async def list_topics(asked: RestRequest) -> Reply:
+async def list_topics(request: RestRequest) -> Reply:
     """List topics by name."""
-    after, limit = asked.after_name(), asked.limit()
-    found = await asked.run(topics.list_topics(after, limit + 1))
+    after, limit = request.after_name(), request.limit()
+    found = await request.run(topics.list_topics(after, limit + 1))
     shown, cursor = page(found, limit, lambda last: notation.name_cursor(last.name, last.id))
     return Reply(outputs.Topics(topics=[_topic(each) for each in shown], next_cursor=cursor))
 
@@ -133,19 +137,19 @@ def _topic(found: TopicInfo) -> outputs.Topic:
 @endpoint(
     "POST", "/topics", "manage", body=inputs.NewTopic, data=outputs.Topic, statuses=(201, 409)
 )
-async def create_topic(asked: RestRequest, given: inputs.NewTopic) -> Reply:
+async def create_topic(request: RestRequest, given: inputs.NewTopic) -> Reply:
     """Create a topic with its first subscribers."""
     name = checked_name(given.name, "name")
-    made = await asked.run(
-        topics.create_with_subscribers(name, _subscribers(asked, given.subscribers))
+    made = await request.run(
+        topics.create_with_subscribers(name, _subscribers(request, given.subscribers))
     )
     return Reply(_topic(_info(made)), 201)
 
 
 @endpoint("GET", "/topics/{topic}", "listen", data=outputs.Topic)
-async def get_topic(asked: RestRequest) -> Reply:
+async def get_topic(request: RestRequest) -> Reply:
     """Read a topic."""
-    return Reply(_topic(_info(await topic_of(asked.call, asked.path["topic"], known=False))))
+    return Reply(_topic(_info(await topic_of(request.call, request.path["topic"], cached=False))))
 
 
 def _info(found: Topic) -> TopicInfo:
@@ -156,34 +160,34 @@ def _info(found: Topic) -> TopicInfo:
 
 @endpoint("DELETE", "/topics/{topic}", "manage", statuses=(204,))
 @endpoint("DELETE", "/topics/{topic}/", "manage", statuses=(204,))
-async def delete_topic(asked: RestRequest) -> Reply:
+async def delete_topic(request: RestRequest) -> Reply:
     """Delete a topic with its subscribers, their messages, and its schedules."""
-    await asked.run(topics.delete_topic(asked.path["topic"]))
+    await request.run(topics.delete_topic(request.path["topic"]))
     return Reply(status=204)
 
 
 @endpoint("POST", "/topics/{topic}/pause", "manage", data=outputs.PauseState)
-async def pause_topic(asked: RestRequest) -> Reply:
+async def pause_topic(request: RestRequest) -> Reply:
     """Stop claims from all subscribers of a topic."""
-    return await _pause_topic(asked, True)
+    return await _pause_topic(request, True)
 
 
 @endpoint("POST", "/topics/{topic}/resume", "manage", data=outputs.PauseState)
-async def resume_topic(asked: RestRequest) -> Reply:
+async def resume_topic(request: RestRequest) -> Reply:
     """Allow claims again."""
-    return await _pause_topic(asked, False)
+    return await _pause_topic(request, False)
 
 
-async def _pause_topic(asked: RestRequest, paused: bool) -> Reply:
-    await asked.run(topics.set_topic_paused(asked.path["topic"], paused))
+async def _pause_topic(request: RestRequest, paused: bool) -> Reply:
+    await request.run(topics.set_topic_paused(request.path["topic"], paused))
     return Reply(outputs.PauseState(paused=paused))
 
 
 @endpoint("GET", "/topics/{topic}/subscribers", "listen", data=outputs.Subscribers, query=PAGE)
-async def list_subscribers(asked: RestRequest) -> Reply:
+async def list_subscribers(request: RestRequest) -> Reply:
     """List a topic's subscribers by name, and how many messages each has."""
-    topic, after, limit = asked.known_topic, asked.after_name(), asked.limit()
-    found = await asked.run(topics.list_subscriptions_of(topic.name, after, limit + 1))
+    topic, after, limit = request.known_topic, request.after_name(), request.limit()
+    found = await request.run(topics.list_subscriptions_of(topic.name, after, limit + 1))
     shown, cursor = page(
         found, limit, lambda last: notation.name_cursor(last[0], uuid_of("subscription", last[1]))
     )
@@ -204,23 +208,23 @@ async def list_subscribers(asked: RestRequest) -> Reply:
     data=list[inputs.Subscriber],
     statuses=(201, 409),
 )
-async def create_subscribers(asked: RestRequest, given: list[inputs.Subscriber]) -> Reply:
+async def create_subscribers(request: RestRequest, given: list[inputs.Subscriber]) -> Reply:
     """Add subscribers, all or none.
 
     They get what is published from now on."""
-    name = asked.path["topic"]
-    await asked.run(topics.add_subscribers(name, _subscribers(asked, given)))
+    name = request.path["topic"]
+    await request.run(topics.add_subscribers(name, _subscribers(request, given)))
     return Reply(given, 201)
 
 
 @endpoint("GET", SUBSCRIBER, "listen", data=outputs.SubscriberDetail)
-async def get_subscriber(asked: RestRequest) -> Reply:
+async def get_subscriber(request: RestRequest) -> Reply:
     """Read a subscriber with its options."""
-    queue, waiting, locked = await asked.run(topics.get_subscription(*asked.subscriber))
+    queue, waiting, locked = await request.run(topics.get_subscription(*request.subscriber))
     return Reply(
         outputs.SubscriberDetail(
-            topic_id=asked.known_topic.uuid,
-            name=asked.path["subscriber"],
+            topic_id=request.known_topic.uuid,
+            name=request.path["subscriber"],
             unpublished_message=waiting,
             unacked_message=locked,
             paused=queue.paused,
@@ -244,36 +248,36 @@ def _options(config: QueueConfig) -> inputs.SubscriberOptions:
 
 
 @endpoint("PUT", SUBSCRIBER, "manage", body=inputs.SubscriberOptions, data=outputs.SubscriberDetail)
-async def update_subscriber(asked: RestRequest, given: inputs.SubscriberOptions) -> Reply:
+async def update_subscriber(request: RestRequest, given: inputs.SubscriberOptions) -> Reply:
     """Replace the options of a subscriber.
 
     Existing claims keep the old ones.
     """
     config = settings(given)
     changed = {name: getattr(config, name) for name in _OPTIONS}
-    await asked.run(topics.configure(*asked.subscriber, changed))
-    return await get_subscriber(asked)
+    await request.run(topics.configure(*request.subscriber, changed))
+    return await get_subscriber(request)
 
 
 @endpoint("DELETE", SUBSCRIBER, "manage", statuses=(204,))
-async def delete_subscriber(asked: RestRequest) -> Reply:
+async def delete_subscriber(request: RestRequest) -> Reply:
     """Delete a subscriber with its deliveries."""
-    await asked.run(topics.discard_subscription(*asked.subscriber))
+    await request.run(topics.discard_subscription(*request.subscriber))
     return Reply(status=204)
 
 
 @endpoint("POST", f"{SUBSCRIBER}/pause", "manage", data=outputs.PauseState)
-async def pause_subscriber(asked: RestRequest) -> Reply:
+async def pause_subscriber(request: RestRequest) -> Reply:
     """Stop claims from a subscriber."""
-    return await _pause_subscriber(asked, True)
+    return await _pause_subscriber(request, True)
 
 
 @endpoint("POST", f"{SUBSCRIBER}/resume", "manage", data=outputs.PauseState)
-async def resume_subscriber(asked: RestRequest) -> Reply:
+async def resume_subscriber(request: RestRequest) -> Reply:
     """Allow claims again."""
-    return await _pause_subscriber(asked, False)
+    return await _pause_subscriber(request, False)
 
 
-async def _pause_subscriber(asked: RestRequest, paused: bool) -> Reply:
-    await asked.run(topics.set_subscription_paused(*asked.subscriber, paused))
+async def _pause_subscriber(request: RestRequest, paused: bool) -> Reply:
+    await request.run(topics.set_subscription_paused(*request.subscriber, paused))
     return Reply(outputs.PauseState(paused=paused))

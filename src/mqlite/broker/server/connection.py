@@ -1,7 +1,10 @@
 """One HTTP connection: parses requests and writes responses.
 
-uvicorn has no limit for a header, makes a task for what needs none, and reads nothing while
-a request waits behind another.
+This extends uvicorn's protocol, which has no limit on header size, creates a task for every
+request, and stops reading while a pipelined request waits.
+
+A cycle is uvicorn's object for one request and its response. A direct request is one that is served
+on the fast path (`fast_path.py`), without a task or a cycle of its own.
 """
 
 from __future__ import annotations
@@ -17,30 +20,34 @@ import httptools
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, RequestResponseCycle
 
 from mqlite.broker.asgi import BODY, RESPOND, Header
-from mqlite.broker.server.connection_limits import Backpressure, Bounded, abandon
+from mqlite.broker.server.connection_limits import Backpressure, LimitedConnection, abandon
 from mqlite.broker.server.fast_path import DirectCall, DirectHeader
 
 MAX_HEADER_BYTES: Final = 1024 * 1024
-_HEADER_LINES: Final = 5000  # parsed, a short one takes twenty times its size
-_PIPELINE: Final = 8  # with so many requests waiting, no more are parsed
-_PARSED_AT_ONCE: Final = 16 * 1024  # the parser cannot be stopped within what it is given
-_KNOWN_HEADERS: Final = 4  # a worker receives, settles, renews and sends
-_SMALL_BODY: Final = 64 * 1024  # above it uvicorn has paused reading, which receiving resumes
+_HEADER_LINES: Final = 5000  # Once parsed, a short header line takes twenty times its size.
+_PIPELINE: Final = 8  # Parsing pauses while this many pipelined requests wait.
+# Data is fed in chunks, because the parser cannot be paused within one.
+_PARSE_CHUNK_BYTES: Final = 16 * 1024
+_CACHED_HEADERS: Final = 4  # A worker makes four kinds of request: receive, settle, renew and send.
+# Above this size uvicorn pauses reading, and only the ASGI `receive` call resumes it.
+_SMALL_BODY: Final = 64 * 1024
 _UPGRADE: Final = (b"upgrade", b"http2-settings")
 
 
-class HttpConnection(Bounded):
-    """Belongs to the event loop; the server calls `check` every `Timeouts.sweep`."""
+class HttpConnection(LimitedConnection):
+    """An HTTP/1.1 connection with a fast path. Use it only on the event loop."""
 
     flow: Backpressure
-    waiting = False
+    start_pending = False
     direct: DirectHeader | None = None
     direct_cycle: RequestResponseCycle | None = None
     arrived: tuple[DirectHeader, RequestResponseCycle, bytearray] | None = None
     at_rest = False
-    """Whether the last request had a header that is `known`, and nothing came behind it."""
-    between = single = False
-    """Whether a request may begin at what is read next, and whether one has, with no other."""
+    """Whether the last request's header is in `cached_headers` and no data followed that request.
+    The next request can then be matched without the parser."""
+    at_boundary = single_request = False
+    """`at_boundary`: the data that is being read starts between two requests. `single_request`:
+    exactly one request has begun in that data, at its start."""
     delivery: asyncio.Future[bool] | None = None
     began = 0.0
     header_bytes = 0
@@ -49,40 +56,42 @@ class HttpConnection(Bounded):
         super().connection_made(transport)
         self.flow = Backpressure(transport)
         self.direct_body = bytearray()
-        self.known: deque[DirectHeader] = deque(maxlen=_KNOWN_HEADERS)
-        # So writing is paused for as long as the system has not taken all of an answer.
+        self.cached_headers: deque[DirectHeader] = deque(maxlen=_CACHED_HEADERS)
+        # With a limit of 0, writing stays paused until the operating system has accepted the whole
+        # response.
         transport.set_write_buffer_limits(0)
         self.due = self.loop.time() + self.timeouts.header
         peer = transport.get_extra_info("socket")
         if peer is not None:
-            # Some answers go out in two writes, and Nagle would hold back the second.
+            # Some responses take two writes, and Nagle's algorithm would delay the second.
             with suppress(OSError):
                 peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def data_received(self, data: bytes) -> None:
-        if self.deaf:
-            self.go_on_lingering()
+        if self.ignoring_input:
+            self.extend_linger()
             return
         if self.at_rest and self.cycle.response_complete:
-            for known in self.known:
-                body = known.body_of(data)
+            for cached in self.cached_headers:
+                body = cached.body_of(data)
                 if body is not None:
-                    last = self.config.parting or known.broker.stopping
-                    cycle = self._take_up_directly(known, not last)
-                    # Who asks twice in a row has the broker to itself, as a rule.
-                    self._answer_directly(known, cycle, body, known.broker.last_caller == id(self))
+                    last = self.config.closing_connections or cached.broker.stopping
+                    cycle = self._activate_direct(cached, not last)
+                    # Two consecutive requests from one connection usually mean that it is the only
+                    # client, so there is no point in waiting for a shared commit.
+                    self._run_direct(cached, cycle, body, cached.broker.last_caller == id(self))
                     return
         self.at_rest = False
         unread = self.cycle is not None and self.cycle.more_body
-        self.between, self.single = not (self.reading_header or unread), False
+        self.at_boundary, self.single_request = not (self.reading_header or unread), False
         try:
             self._read(data)
         except httptools.HttpParserError:
-            self._open_cycle_after_all()
+            self._leave_fast_path()
             self.refuse(400, "the request is not valid HTTP")
-        self._open_cycle_after_all()
+        self._leave_fast_path()
         if self.arrived is not None:
-            self._begin_directly(data, *self.arrived)
+            self._begin_direct(data, *self.arrived)
         self._start()
         self.header_bytes += len(data)
         if self.header_bytes > MAX_HEADER_BYTES:
@@ -90,24 +99,24 @@ class HttpConnection(Bounded):
 
     def _read(self, data: bytes) -> None:
         at = 0
-        while at < len(data) and not self.deaf:
+        while at < len(data) and not self.ignoring_input:
             if len(self.pipeline) >= _PIPELINE:
                 self.flow.hold(data[at:])
                 return
             try:
-                self.parser.feed_data(data[at : at + _PARSED_AT_ONCE])
-                at += _PARSED_AT_ONCE
+                self.parser.feed_data(data[at : at + _PARSE_CHUNK_BYTES])
+                at += _PARSE_CHUNK_BYTES
             except httptools.HttpParserUpgrade as offer:
-                self._decline()
+                self._decline_upgrade()
                 at += offer.args[0]
             if self.headers and len(self.headers) > _HEADER_LINES:
-                self._open_cycle_after_all()
+                self._leave_fast_path()
                 self.refuse(431, f"a header or trailer has more than {_HEADER_LINES} lines")
 
-    def _decline(self) -> None:
-        """Read the header of a request that offers an upgrade again, without the offer: the
-        parser takes its body for another protocol. (Java's HTTP client offers h2c with every
-        request.)"""
+    def _decline_upgrade(self) -> None:
+        """Parses the header of an upgrade request again, without the upgrade. Otherwise the parser
+        would treat the body as another protocol. Java's HTTP client offers h2c with every
+        request."""
         method = self.parser.get_method()
         if method == b"CONNECT":
             self.refuse(400, "CONNECT is not served")
@@ -120,7 +129,7 @@ class HttpConnection(Bounded):
 
     def on_message_begin(self) -> None:
         super().on_message_begin()
-        self.single, self.between = self.between, False
+        self.single_request, self.at_boundary = self.at_boundary, False
         self.reading_header = True
         self.header_bytes = 0
         self.began = self.loop.time()
@@ -128,7 +137,7 @@ class HttpConnection(Bounded):
 
     def on_headers_complete(self) -> None:
         if self.parser.should_upgrade():
-            return  # it is read again, see _decline
+            return  # `_decline_upgrade` parses the header again.
         self.reading_header = False
         self.due = self.began + self.timeouts.request
         idle = self.cycle is None or self.cycle.response_complete
@@ -140,27 +149,29 @@ class HttpConnection(Bounded):
             self.direct = DirectHeader.of(self.config.broker, scope)
         if self.direct is None:
             self._open_cycle()
-        self.headers = []  # for a trailer, which must not say who sends what it follows
+        # Trailers go into a new list, so that they cannot add credentials to the request.
+        self.headers = []
 
     def _open_cycle(self) -> None:
-        """For a request that is not answered directly, or not yet."""
+        """Creates the cycle for a request that does not take the fast path, or queues it in the
+        pipeline."""
         scope: Any = self.scope
         url = httptools.parse_url(self.url)
         scope["http_version"] = self.parser.get_http_version()
         scope["path"] = unquote(url.path.decode("ascii"))
         scope["raw_path"] = url.path
         scope["query_string"] = url.query or b""
-        scope[BODY] = self._whole_body
+        scope[BODY] = self._buffered_body
         before, cycle = self.cycle, self._new_cycle()
         self.cycle = cycle
         if before is None or before.response_complete:
-            self._take_up(cycle)
+            self._activate(cycle)
             return
         self.pipeline.appendleft((cycle, self.app))
-        self.flow.resume_reading()  # while it is paused nobody notices that the client has gone
+        self.flow.resume_reading()  # A disconnect goes unnoticed while reading is paused.
 
-    def _open_cycle_after_all(self) -> None:
-        """Open the cycle of a request that was thought to be answered directly."""
+    def _leave_fast_path(self) -> None:
+        """Moves a request that was meant for the fast path to a normal cycle."""
         if self.direct is not None:
             self.direct = None
             self._open_cycle()
@@ -169,13 +180,13 @@ class HttpConnection(Bounded):
                 super().on_body(bytes(body))
 
     def on_body(self, body: bytes) -> None:
-        self.header_bytes = 0  # from here on a trailer's
+        self.header_bytes = 0  # From here on, this counts the bytes of the trailer.
         if self.direct is None:
             super().on_body(body)
         else:
             self.direct_body += body
             if len(self.direct_body) > _SMALL_BODY:
-                self._open_cycle_after_all()
+                self._leave_fast_path()
 
     def on_message_complete(self) -> None:
         if self.parser.should_upgrade():
@@ -183,19 +194,19 @@ class HttpConnection(Bounded):
         if self.direct is not None:
             header, self.direct = self.direct, None
             body, self.direct_body = self.direct_body, bytearray()
-            self.arrived = header, self._take_up_directly(header, self._stays_open()), body
+            self.arrived = header, self._activate_direct(header, self._stays_open()), body
             return
         super().on_message_complete()
-        answered = self.cycle.response_complete
-        self.due = self.loop.time() + self.timeouts.idle if answered else 0.0
+        responded = self.cycle.response_complete
+        self.due = self.loop.time() + self.timeouts.idle if responded else 0.0
 
-    def _take_up_directly(self, header: DirectHeader, stays_open: bool) -> RequestResponseCycle:
-        """It is the turn of a request that needs no cycle of its own: making one, and its scope, is
-        a tenth of the work (measured)."""
+    def _activate_direct(self, header: DirectHeader, stays_open: bool) -> RequestResponseCycle:
+        """Makes a direct request the running one, and returns the reused cycle. Creating a cycle
+        and a scope would be a tenth of the request's work."""
         cycle = self.direct_cycle
         if cycle is None:
-            # For all requests of the connection that are begun so: it has no more than one of
-            # them at a time.
+            # All direct requests of the connection share this cycle, because only one of them runs
+            # at a time.
             cycle = self.direct_cycle = self._new_cycle()
             cycle.more_body = False
         cycle.scope = header.scope  # type: ignore[assignment]  # uvicorn's own type of it
@@ -205,17 +216,18 @@ class HttpConnection(Bounded):
         self.due = 0.0
         return cycle
 
-    def _begin_directly(
+    def _begin_direct(
         self, data: bytes, header: DirectHeader, cycle: RequestResponseCycle, body: bytearray
     ) -> None:
-        """Begin a request that is here as a whole, at the end of `data`."""
+        """Starts a direct request that has arrived completely in `data`, and caches its header if
+        possible."""
         self.arrived = None
-        if self.single and cycle.keep_alive and header.learn(data, body):
-            self.known.appendleft(header)
+        if self.single_request and cycle.keep_alive and header.learn(data, body):
+            self.cached_headers.appendleft(header)
             self.at_rest = True
-        self._answer_directly(header, cycle, body)
+        self._run_direct(header, cycle, body)
 
-    def _answer_directly(
+    def _run_direct(
         self,
         header: DirectHeader,
         cycle: RequestResponseCycle,
@@ -227,9 +239,9 @@ class HttpConnection(Bounded):
         DirectCall(header, receive, self._start_task).begin(body, alone)
 
     def _stays_open(self) -> bool:
-        """Whether the connection is kept after the answer."""
-        # The connection may have come too late for `shutdown`.
-        if self.config.parting or self.config.broker.stopping:
+        """Whether the connection stays open after the response."""
+        # A connection that was accepted during the shutdown has missed the call to `shutdown`.
+        if self.config.closing_connections or self.config.broker.stopping:
             return False
         return self.parser.get_http_version() != "1.0" and self.parser.should_keep_alive()
 
@@ -248,45 +260,49 @@ class HttpConnection(Bounded):
             on_response=self.on_response_complete,
         )
 
-    def _take_up(self, cycle: RequestResponseCycle) -> None:
-        """It is this request's turn. Not started yet: what is here of it may turn out to be all
-        of it."""
+    def _activate(self, cycle: RequestResponseCycle) -> None:
+        """Makes a request the running one. `_start` starts it later, after the available data is
+        parsed, by when its body may be complete."""
         self.running = cycle
-        self.waiting = True
+        self.start_pending = True
 
     def _start(self) -> None:
-        """Start the request whose turn it is, if that has not happened. Always in a task: answered
-        directly, each request of a pipeline would start the next one deeper in the stack."""
-        if self.waiting:
-            self.waiting = False
+        """Starts the running request, unless it has started already.
+
+        This always uses a task. On the fast path, each pipelined request would start the next one
+        recursively.
+        """
+        if self.start_pending:
+            self.start_pending = False
             self._start_task(self.app)
 
     def _start_task(self, app: Any) -> None:
-        """Let an ASGI application answer the running request."""
+        """Starts a task in which an ASGI application handles the running request."""
         cycle = self.running
         assert cycle is not None
-        self.direct_cycle = None  # uvicorn answers by a cycle once
+        self.direct_cycle = None  # uvicorn cannot run a cycle twice, so it is no longer reusable.
         task = self.loop.create_task(cycle.run_asgi(app))
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
 
     def on_response_complete(self) -> None:
-        """uvicorn's, with the sweep's deadline in place of a timer for every request."""
+        """Like uvicorn's method, but sets a deadline for the periodic check instead of starting a
+        timer for every request."""
         self.server_state.total_requests += 1
         if self.transport.is_closing():
             return
         self.flow.resume_reading()
         if self.pipeline:
-            self._take_up(self.pipeline.pop()[0])
+            self._activate(self.pipeline.pop()[0])
             self._start()
             if self.flow.unparsed and len(self.pipeline) < _PIPELINE:
                 self.data_received(self.flow.release())
-        elif not self.due:  # else the next request is being read already
+        elif not self.due:  # If a deadline is set, the next request is already being read.
             self.due = self.loop.time() + self.timeouts.idle
         self.finish_refusal()
 
-    def _whole_body(self) -> bytes | None:
-        """`Whole` for the running request: spares it the wait for an event that is set."""
+    def _buffered_body(self) -> bytes | None:
+        """Implements `BufferedBody` for the running request, which saves an await."""
         cycle = self.running
         if cycle is None or cycle.more_body or cycle.disconnected or len(cycle.body) > _SMALL_BODY:
             return None
@@ -297,8 +313,11 @@ class HttpConnection(Bounded):
     def _respond(
         self, status: int, headers: list[Header], body: bytes
     ) -> bool | asyncio.Future[bool]:
-        """`Respond` for the running request: what uvicorn does in two events, without
-        looking at each header for what ours never hold."""
+        """Implements `Respond` for the running request.
+
+        This is faster than uvicorn's two ASGI events, and it skips uvicorn's header validation,
+        because the broker builds these headers itself.
+        """
         cycle = self.running
         if cycle is None or cycle.disconnected:
             return False
@@ -321,43 +340,44 @@ class HttpConnection(Bounded):
         self.transport.write(b"".join(lines))
         if body:
             self.transport.write(body)
-        if self.transport.is_closing():  # it was not there to be written to
+        if self.transport.is_closing():  # The write found the connection closed.
             abandon(cycle)
             return False
         if self.flow.write_paused:
             self.delivery = self.loop.create_future()
-            self.delivery.add_done_callback(self._cut_off)
+            self.delivery.add_done_callback(self._abort_if_canceled)
             return self.delivery
-        self._answered(cycle)
+        self._finish_response(cycle)
         return True
 
-    def _cut_off(self, delivery: asyncio.Future[bool]) -> None:
-        """Who gives up waiting takes the answer for undelivered: so it must be."""
+    def _abort_if_canceled(self, delivery: asyncio.Future[bool]) -> None:
+        """Aborts the connection if the wait for delivery was canceled. The broker then treats the
+        response as lost, so the client must not get it."""
         if delivery.cancelled():
             self.transport.abort()
 
     def resume_writing(self) -> None:
-        """The system has taken all that was written."""
+        """Called by asyncio when the operating system has accepted all written data."""
         super().resume_writing()
         delivery, self.delivery = self.delivery, None
         if delivery is not None and self.running is not None:
-            self._answered(self.running)
-            _tell(delivery, True)
+            self._finish_response(self.running)
+            _resolve_delivery(delivery, True)
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         delivery, self.delivery = self.delivery, None
         if delivery is not None:
-            _tell(delivery, False)
+            _resolve_delivery(delivery, False)
 
-    def _answered(self, cycle: RequestResponseCycle) -> None:
+    def _finish_response(self, cycle: RequestResponseCycle) -> None:
         cycle.response_complete = True
         cycle.message_event.set()
         if not cycle.keep_alive:
-            self.close_after_answer(unread=cycle.more_body)
+            self.close_after_response(unread=cycle.more_body)
         cycle.on_response()
 
 
-def _tell(delivery: asyncio.Future[bool], delivered: bool) -> None:
-    if not delivery.done():  # else whoever waited was cancelled
+def _resolve_delivery(delivery: asyncio.Future[bool], delivered: bool) -> None:
+    if not delivery.done():  # The future is already done if its waiter was canceled.
         delivery.set_result(delivered)

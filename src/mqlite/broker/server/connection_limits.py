@@ -1,8 +1,13 @@
 """Timeouts, protocol errors and the closing of an HTTP connection.
 
-uvicorn sets no deadline for a header or a body, answers malformed HTTP in plain text, in front
-of what is still being answered, tells only the newest of several pipelined requests that the
-client went away, and resets a connection whose client is still sending.
+This fixes four shortcomings of uvicorn:
+
+- It sets no deadline for a header or a body.
+- It responds to malformed HTTP in plain text, ahead of responses that are still in progress.
+- It reports a disconnect only to the newest of several pipelined requests.
+- It resets a connection whose client is still sending.
+
+A cycle is uvicorn's object for one request and its response.
 """
 
 from __future__ import annotations
@@ -31,17 +36,18 @@ _LOGGER: Final = get_logger("mqlite.broker")
 
 
 class BrokerConfig(Config):
-    """uvicorn's, with what our connections need to know."""
+    """uvicorn's configuration, plus the state that the broker's connections share."""
 
     broker: Broker
     timeouts: Timeouts
-    parting = False
-    """Whether the server is about to stop, so that each answer ends its connection."""
+    closing_connections = False
+    """Whether the server is about to stop, so that each response closes its connection."""
     _defaults: list[Header] | None = None
     _default_lines = b""
 
     def default_lines(self, state: ServerState) -> bytes:
-        """The headers every answer has, as lines; uvicorn makes a new list every second."""
+        """Returns the encoded headers that every response has. They are cached until uvicorn
+        replaces the list, which it does every second."""
         if state.default_headers is not self._defaults:
             self._defaults = state.default_headers
             self._default_lines = b"".join(b"%s: %s\r\n" % each for each in self._defaults)
@@ -49,8 +55,11 @@ class BrokerConfig(Config):
 
 
 class Backpressure(FlowControl):
-    """Reads no more while something is `unparsed`: uvicorn reads on whenever a request asks for
-    its body, however many wait behind it."""
+    """Keeps reading paused while there is `unparsed` data.
+
+    uvicorn resumes reading whenever a request awaits its body, however many pipelined requests are
+    waiting.
+    """
 
     unparsed = b""
 
@@ -59,7 +68,7 @@ class Backpressure(FlowControl):
         self.pause_reading()
 
     def release(self) -> bytes:
-        """What was held, which the caller parses now."""
+        """Resumes reading, and returns the held data for the caller to parse."""
         data, self.unparsed = self.unparsed, b""
         self.resume_reading()
         return data
@@ -69,14 +78,18 @@ class Backpressure(FlowControl):
             super().resume_reading()
 
 
-class Bounded(HttpToolsProtocol):
-    """Belongs to the event loop; the server calls `check` every `Timeouts.sweep`."""
+class LimitedConnection(HttpToolsProtocol):
+    """uvicorn's protocol with deadlines and orderly closing. Use it only on the event loop.
+
+    The server calls `check` every `Timeouts.sweep` seconds. `due` is the current deadline, or 0 if
+    there is none.
+    """
 
     config: BrokerConfig
     running: RequestResponseCycle | None = None
     due = 0.0
     reading_header = False
-    deaf = False
+    ignoring_input = False
     refusal: bytes | None = None
     lingering = False
     linger_end = 0.0
@@ -102,10 +115,10 @@ class Bounded(HttpToolsProtocol):
             self.transport.close()
 
     def check(self, now: float) -> None:
-        """End the connection if a deadline has passed."""
+        """Ends the connection if a deadline has passed or the client has stopped reading."""
         if self.due and now >= self.due:
             self._expire(now)
-        # Also after a close, which waits for the client to take what is left.
+        # This also applies after `close`, which waits until the client has read the buffered data.
         before, self.unsent = self.unsent, self.transport.get_write_buffer_size()
         if not before or self.unsent < before:
             self.stalled_at = now
@@ -116,7 +129,7 @@ class Bounded(HttpToolsProtocol):
         if self.lingering:
             self.transport.close()
         elif self.pipeline:
-            # We, not the client, hold this request up: what comes before it is not answered.
+            # The client is not at fault: its request is waiting for an earlier response.
             self.due = now + self.timeouts.request
         elif self.reading_header:
             self.refuse(408, "the request header did not arrive in time")
@@ -126,19 +139,20 @@ class Bounded(HttpToolsProtocol):
             self.refuse(408, "the request did not arrive in time")
 
     def refuse(self, status: int, message: str) -> None:
-        """Answer in the application's place, after what is still being answered, and close."""
-        if self.deaf:  # the same bytes may break two rules
+        """Stops parsing, sends an error after the responses that are in progress, and closes the
+        connection."""
+        if self.ignoring_input:  # The same data can violate two limits.
             return
-        self.deaf = True
+        self.ignoring_input = True
         self.due = 0.0
-        self.refusal = self._envelope(status, message)
+        self.refusal = self._error_response(status, message)
         cycle = self.cycle
         if cycle is not None and not self.reading_header and cycle.more_body:
             self._drop_unread(cycle)
         self.finish_refusal()
 
     def _drop_unread(self, cycle: RequestResponseCycle) -> None:
-        """The newest request will never be whole, so nothing may be made of it."""
+        """Discards the newest request, whose body will never be complete."""
         if self.pipeline and self.pipeline[0][0] is cycle:
             self.pipeline.popleft()
         elif cycle.response_started:
@@ -147,33 +161,37 @@ class Bounded(HttpToolsProtocol):
             abandon(cycle)
 
     def finish_refusal(self) -> None:
-        """Send the refusal, if there is one, once nothing else is being answered."""
+        """Sends the pending error response, if there is one and no other response is in
+        progress."""
         busy = self.running
         if busy is not None and not (busy.response_complete or busy.disconnected):
             return
         if self.refusal is not None and not self.transport.is_closing():
             self.transport.write(self.refusal)
             self.refusal = None
-            self.close_after_answer(unread=True)
+            self.close_after_response(unread=True)
 
-    def close_after_answer(self, *, unread: bool) -> None:
-        """Close. With bytes `unread` that would reset the connection, and the client might
-        lose the answer: then it is given time to take it, and to close."""
+    def close_after_response(self, *, unread: bool) -> None:
+        """Closes the connection.
+
+        Closing with `unread` data would reset it, and the client might lose the response. In that
+        case the connection lingers: it discards input until the client closes or a deadline passes.
+        """
         if not unread or self.transport.is_closing() or not self.transport.can_write_eof():
             self.transport.close()
             return
-        self.deaf = self.lingering = True
+        self.ignoring_input = self.lingering = True
         self.linger_end = self.loop.time() + self.timeouts.request
-        self.go_on_lingering()
+        self.extend_linger()
         self.transport.write_eof()
         self.flow.resume_reading()
 
-    def go_on_lingering(self) -> None:
-        """The client was still sending."""
+    def extend_linger(self) -> None:
+        """Extends the deadline of a lingering connection whose client is still sending."""
         if self.lingering:
             self.due = min(self.loop.time() + _LINGER_SECONDS, self.linger_end)
 
-    def _envelope(self, status: int, message: str) -> bytes:
+    def _error_response(self, status: int, message: str) -> bytes:
         body = encode(ErrorBody(InvalidArgument.code, message))
         headers = (
             JSON,
@@ -187,7 +205,7 @@ class Bounded(HttpToolsProtocol):
 
 
 def abandon(cycle: RequestResponseCycle) -> None:
-    """To the application the client has gone."""
+    """Makes the application see a disconnect, unless the response is complete."""
     if not cycle.response_complete:
         cycle.disconnected = True
         cycle.message_event.set()

@@ -1,11 +1,12 @@
-"""The fast path: serves requests by callbacks, without an asyncio task.
+"""The fast path: serves requests with callbacks, without an asyncio task. The code calls such
+requests direct.
 
-A send, a settlement or a claim of what is there waits for one thing. Told it by a callback, it
-needs no task, no future and no chain of coroutines (measured for sends of 64 connections: 12 of a
-request's 70 us of processor time). What turns out to need a task gets one, and goes on where it is.
+A send, a settlement or a claim of available messages waits for only one result. With a callback it
+needs no task, future or coroutine, which saves 12 of a send's 70 us of processor time with 64
+connections. A request that turns out to need a task continues in one.
 
-Clients send the same header with every request of a kind, but for the length of the body.
-So it is read once (measured: another 15 us).
+A client's requests of one kind have identical headers, except for Content-Length. So the header is
+parsed once and then matched as bytes, which saves another 15 us.
 """
 
 from __future__ import annotations
@@ -19,23 +20,23 @@ from typing import Any, Final
 
 from mqlite.broker.app import LOGGER, Broker
 from mqlite.broker.asgi import Receive, Scope, Send
-from mqlite.broker.auth import Rights, holder
+from mqlite.broker.auth import Rights, verify_key
 from mqlite.broker.budget import NoRoom
 from mqlite.broker.routes import DirectRoute, HttpResponse
 from mqlite.engine.admin.keys import Presented
 
 Start = Callable[[Callable[[Scope, Receive, Send], Awaitable[None]]], None]
-"""Start a task that answers a request as an ASGI application does."""
+"""Starts a task in which the given ASGI application finishes the request."""
 
 
 _LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d+)(?=\r\n)", re.IGNORECASE)
-_MOST_DIGITS: Final = 5
-_MOST_BYTES: Final = 8 * 1024
-"""Of a header that is learned, and so kept for as long as its connection."""
+_MAX_LENGTH_DIGITS: Final = 5
+_MAX_CACHED_HEADER_BYTES: Final = 8 * 1024
+"""The size limit of a cached header, which stays in memory as long as its connection."""
 
 
 class DirectHeader:
-    """The header of a request that a `DirectCall` can answer: where it leads, and who sends it."""
+    """The parsed header of a request that can take the fast path, with its route and credential."""
 
     __slots__ = ("_after", "_before", "_rights", "broker", "path", "route", "scope")
 
@@ -49,7 +50,7 @@ class DirectHeader:
 
     @classmethod
     def of(cls, broker: Broker, scope: Scope) -> DirectHeader | None:
-        """None where the request needs a task."""
+        """Returns the header of a request, or None if its route does not support the fast path."""
         method, path = scope["method"], scope["path"]
         route = broker.contract_of(path).route(method, path, path)
         if isinstance(route, DirectRoute) and route.method == method:
@@ -57,16 +58,20 @@ class DirectHeader:
         return None
 
     def identify(self) -> Rights | bytes:
-        """As `Authenticator.identify`, which sees nothing else."""
+        """Returns the result of `Authenticator.identify`. That depends only on the header, so it is
+        cached."""
         if self._rights is None:
             self._rights = self.broker.auth.identify(self.path, self.scope["headers"])
         return self._rights
 
     def learn(self, request: bytes, body: bytes | bytearray) -> bool:
-        """Take note of how the header is written in a whole `request`, of which this is the body.
-        Whether it can be told again."""
+        """Stores the raw header before and after the Content-Length value, for `body_of`.
+
+        Returns False if the header is too large, or if `request` is not exactly one request with
+        this body.
+        """
         end = request.find(b"\r\n\r\n") + 4
-        if end > _MOST_BYTES:
+        if end > _MAX_CACHED_HEADER_BYTES:
             return False
         length = _LENGTH.search(request, 0, end)
         if length is None or int(length[1]) != len(body) or end + len(body) != len(request):
@@ -75,13 +80,13 @@ class DirectHeader:
         return True
 
     def body_of(self, data: bytes) -> bytes | None:
-        """The body, if this is one whole request that has the header which was learned, but for
-        the length."""
+        """Returns the body if `data` is exactly one request with the cached header, apart from
+        Content-Length. Otherwise returns None."""
         before, after = self._before, self._after
         if not data.startswith(before):
             return None
         at = len(before)
-        end = data.find(b"\r", at, at + _MOST_DIGITS + 1)
+        end = data.find(b"\r", at, at + _MAX_LENGTH_DIGITS + 1)
         begins = end + len(after)
         length = data[at:end]
         if not (end > 0 and data.startswith(after, end) and length.isdigit()):
@@ -90,10 +95,10 @@ class DirectHeader:
 
 
 class DirectCall:
-    """A request that has arrived as a whole, and whose `Respond` can be used; it waits itself for
-    what it asks the queue for. Belongs to the broker's loop."""
+    """A completely received request on the fast path. It is the `Waiter` to which the store passes
+    the result. Use it only on the broker's event loop."""
 
-    __slots__ = ("_answered", "_broker", "_call", "_header", "_request", "_route", "_start")
+    __slots__ = ("_broker", "_call", "_done", "_header", "_request", "_route", "_start")
 
     def __init__(self, header: DirectHeader, receive: Receive, start: Start) -> None:
         self._header = header
@@ -101,80 +106,82 @@ class DirectCall:
         self._route = route = header.route
         self._call = broker.call(route, header.path, header.scope, receive, time.perf_counter())
         self._start = start
-        self._answered = False
+        self._done = False
 
     def begin(self, body: bytes | bytearray, alone: bool) -> None:
-        """Called once the connection has read what is there: some are answered at once."""
+        """Authenticates and submits the request. The response may be sent before this returns, so
+        call it only after the available data is parsed."""
         self._call.alone = alone
         try:
             rights = self._header.identify()
             if isinstance(rights, bytes):
-                answer = self._broker.keys.ask(rights)
-                answer.add_done_callback(partial(self._looked_up, body))
+                lookup = self._broker.keys.submit(rights)
+                lookup.add_done_callback(partial(self._looked_up, body))
             else:
-                self._go_on(body, rights)
+                self._submit(body, rights)
         except Exception as problem:
             self.set_exception(problem)
 
     def _looked_up(self, body: bytes | bytearray, found: asyncio.Future[Presented]) -> None:
         try:
-            rights, self._call.key_id = holder(found.result())
-            self._go_on(body, rights)
+            rights, self._call.key_id = verify_key(found.result())
+            self._submit(body, rights)
         except BaseException as problem:
             self.set_exception(problem)
 
-    def _go_on(self, body: bytes | bytearray, rights: Rights) -> None:
+    def _submit(self, body: bytes | bytearray, rights: Rights) -> None:
         call, broker = self._call, self._broker
         call.rights, call.admitted = rights, time.perf_counter()
         share = broker.admit(call, self._route)
         self._request = self._route.read(call.take(body, share, broker.limits.request_bytes))
         if not self._route.begin(call, self._request, self):
-            self._go_on_in_task()
+            self._continue_in_task()
 
-    def _go_on_in_task(self) -> None:
-        self._answered = True
-        self._start(partial(self._broker.go_on, self._call, self._route, self._request))
+    def _continue_in_task(self) -> None:
+        self._done = True
+        self._start(partial(self._broker.resume, self._call, self._route, self._request))
 
     def done(self) -> bool:
-        return self._answered
+        return self._done
 
     def set_result(self, result: Any, /) -> None:
         try:
-            answer = self._route.told(self._call, self._request, result)
-            if answer is not None:
-                self._broker.hold(answer, self._call)
+            response = self._route.to_response(self._call, self._request, result)
+            if response is not None:
+                self._broker.hold(response, self._call)
         except Exception as problem:
             self.set_exception(problem)
         else:
-            if answer is None:
-                self._go_on_in_task()
+            if response is None:
+                self._continue_in_task()
             elif self._call.undo is None:
-                self._answer(answer)
+                self._send_response(response)
             else:
-                # A round of the loop in which it can notice that the client has gone. What is
-                # scheduled while the request is read still runs before the next read.
+                # Delay the response until the loop has polled the socket, so that a claim is undone
+                # if the client has disconnected. With `alone`, the result can arrive while the
+                # request is being read, and one callback would still run before the next poll.
                 soon = asyncio.get_running_loop().call_soon
                 if self._call.alone:
-                    soon(soon, partial(self._answer, answer))
+                    soon(soon, partial(self._send_response, response))
                 else:
-                    soon(self._answer, answer)
+                    soon(self._send_response, response)
 
     def set_exception(self, error: BaseException, /) -> None:
-        if isinstance(error, NoRoom):  # which a task waits for
-            self._go_on_in_task()
+        if isinstance(error, NoRoom):  # A task can wait for capacity and retry.
+            self._continue_in_task()
         else:
-            self._answer(self._broker.refuse(error, self._call))
+            self._send_response(self._broker.error_response(error, self._call))
 
-    def _answer(self, answer: HttpResponse) -> None:
-        self._answered = True
+    def _send_response(self, response: HttpResponse) -> None:
+        self._done = True
         try:
-            delivered = self._broker.respond(answer, self._call.scope)
+            delivered = self._broker.respond(response, self._call.scope)
             if isinstance(delivered, bool):
                 self._call.end(delivered=delivered)
             else:
                 delivered.add_done_callback(self._delivered)
-            self._broker.record(answer, self._call)
-        except Exception:  # other senders are to be told theirs
+            self._broker.record(response, self._call)
+        except Exception:  # The other requests of the same batch must still get their responses.
             LOGGER.exception("could not send or log the response")
 
     def _delivered(self, delivered: asyncio.Future[bool]) -> None:

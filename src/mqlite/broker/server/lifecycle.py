@@ -22,19 +22,19 @@ from mqlite.errors import InvalidArgument
 
 _BACKLOG: Final = 2048
 _PARTING_S: Final = 0.25
-_LOOK_S: Final = 0.01
+_CHECK_INTERVAL_S: Final = 0.01
 _TICK_S: Final = 0.1
 _ACCEPT_ITERATIONS: Final = 4
-"""Event loop iterations within which an accepted connection is registered, or a closed one gone."""
+"""The event loop needs this many iterations to register an accepted connection or to remove a
+closed one."""
 
 
 class BrokerServer(uvicorn.Server):
     """Serves a broker until a signal arrives, the queue closes, or `stop` is called.
 
-    Then it accepts nothing new, ends the long polls, and finishes what was admitted. A
-    second signal ends it at once. A signal is not raised again afterwards: a stop that was
-    asked for is a success. The log tells when it has started, begins to stop, and why, and has
-    stopped.
+    It then accepts no new requests, ends the long polls, and finishes the requests in progress. A
+    second signal stops it immediately. The signal is not raised again afterwards, because a
+    requested stop is a successful exit. The start, the reason for stopping and the stop are logged.
     """
 
     config: BrokerConfig
@@ -77,7 +77,7 @@ class BrokerServer(uvicorn.Server):
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         LOGGER.info("broker stopping: %s", self._reason())
         if self._signal is not None:
-            await self._part()
+            await self._wind_down_connections()
         self.broker.drain()
         try:
             await self._close_idle()
@@ -87,7 +87,8 @@ class BrokerServer(uvicorn.Server):
         finally:
             if self._sweeper is not None:
                 self._sweeper.cancel()
-            # What is cut off now must not be answered as a failure of the application.
+            # Abort the remaining connections, so that uvicorn does not report their canceled
+            # requests to clients as application errors.
             self._abort_all()
             self.broker.log.flush()
         LOGGER.info("broker stopped")
@@ -101,16 +102,19 @@ class BrokerServer(uvicorn.Server):
         for _ in range(_ACCEPT_ITERATIONS):
             await asyncio.sleep(0)
 
-    async def _part(self) -> None:
-        """Let busy connections end with an answer that says so. Closed between two requests, they
-        would cross the next one, and its client could not know whether that was done."""
+    async def _wind_down_connections(self) -> None:
+        """Gives busy connections a moment to end with a `Connection: close` response.
+
+        Closing one between two requests could race with the next request, and the client would not
+        know whether that request had run.
+        """
         for server in self.servers:
             server.close()
-        self.config.parting = True
-        for _ in range(round(_PARTING_S / _LOOK_S)):
+        self.config.closing_connections = True
+        for _ in range(round(_PARTING_S / _CHECK_INTERVAL_S)):
             if self.force_exit or not self.server_state.connections:
                 return
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_CHECK_INTERVAL_S)
 
     def _reason(self) -> str:
         if self._signal is not None:
@@ -118,7 +122,7 @@ class BrokerServer(uvicorn.Server):
         return "the queue is closed" if self.broker.closed else "requested by the program"
 
     def handle_exit(self, sig: int, frame: FrameType | None) -> None:
-        # Not logged here: what was interrupted may hold the log.
+        # A signal handler must not log, because the interrupted code may be writing to the log.
         self._signal = self._signal or signal.Signals(sig)
         self.force_exit = self.should_exit
         self.should_exit = True
@@ -161,10 +165,10 @@ def _config(broker: Broker, timeouts: Timeouts) -> BrokerConfig:
 
 
 def bind(addr: str) -> socket.socket:
-    """Listen on `host:port`, `[v6]:port` or `:port` (every interface); port 0 picks one.
+    """Listens on `host:port`, `[v6]:port` or `:port` (every interface). Port 0 picks a free port.
 
-    Raises InvalidArgument for text that is no address, OSError saying which address could
-    not be taken and why.
+    Raises InvalidArgument for a malformed address, and OSError with the address and the reason if
+    it cannot be bound.
     """
     host, port = _parse(addr)
     try:
@@ -191,7 +195,7 @@ def _parse(addr: str) -> tuple[str, int]:
 
 
 def _resolve(host: str, port: int) -> tuple[int, tuple[str, int]]:
-    """The first address of the name, version 4 before version 6."""
+    """Returns the family and the first address of a host name, preferring IPv4."""
     if not host:
         return socket.AF_INET, ("", port)
     found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
@@ -210,7 +214,7 @@ def address_of(listener: socket.socket) -> str:
 
 
 def url_of(listener: socket.socket) -> str:
-    """Where a client on this machine reaches it."""
+    """Returns the URL at which a client on this machine reaches the listener."""
     host, port = listener.getsockname()[:2]
     address = ipaddress.ip_address(host)
     if address.is_unspecified:
