@@ -6,7 +6,7 @@
 # Bodies travel in base64.
 set -eu
 
-call() { # the token by a pipe: everybody on the machine can read a command line
+call() { # pipes the token to curl, because other users can read a command's arguments
     printf 'Authorization: Bearer %s' "$MQLITE_TOKEN" |
         curl --silent --show-error --fail-with-body --header @- \
         --data "$2" "$MQLITE_ENDPOINT/mqlite.v1.$1"

@@ -1,4 +1,4 @@
-"""A queue inside a program: send, receive, settle, and look at what failed.
+"""A queue inside a program: send, receive, settle, and list the dead letters.
 
 python examples/embedded.py
 """

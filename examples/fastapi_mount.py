@@ -1,9 +1,8 @@
-"""A FastAPI application with a queue of its own: it sends, it consumes, and it serves the queue to
-others under /queue.
+"""A FastAPI application that sends and consumes messages, and serves its queue under /queue.
 
-    uvicorn --app-dir examples fastapi_mount:app
-    curl -X POST 'localhost:8000/orders?article=book'
-    curl localhost:8000/orders
+uvicorn --app-dir examples fastapi_mount:app
+curl -X POST 'localhost:8000/orders?article=book'
+curl localhost:8000/orders
 """
 
 import asyncio

@@ -1,7 +1,6 @@
-"""A row and the message about it in one commit, with Django: web workers send through the file,
-one process receives from the queue.
+"""A row and the message about it in one commit, with Django.
 
-    python examples/outbox_django.py
+python examples/outbox_django.py
 """
 
 import tempfile
@@ -16,7 +15,7 @@ import mqlite
 
 
 def configure(database: Path) -> None:
-    """What a project has in its settings.py and in an `AppConfig.ready`."""
+    """Does what a project does in its settings.py and in `AppConfig.ready`."""
     settings.configure(
         DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": database}},
         DEFAULT_AUTO_FIELD="django.db.models.AutoField",
@@ -39,7 +38,7 @@ def main(database: Path) -> None:
             Order.objects.create(article=article)
             mqlite.outbox(connection).send("order-events", f"ordered {article}")
             if article == "nothing":
-                raise ValueError("nobody orders nothing")  # neither row nor message
+                raise ValueError("nobody orders nothing")  # rolls back the row and the message
 
     with mqlite.open(database) as mq:
         mq.create_queue("order-events")

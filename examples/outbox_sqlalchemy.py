@@ -27,7 +27,7 @@ def order(session: Session, mq: mqlite.Embedded, article: str) -> None:
         session.add(Order(article=article))
         mq.join(session).send("order-events", f"ordered {article}")
         if article == "nothing":
-            raise ValueError("nobody orders nothing")  # neither row nor message
+            raise ValueError("nobody orders nothing")  # rolls back the row and the message
 
 
 def main(database: Path) -> None:

@@ -16,7 +16,7 @@ def order(connection: sqlite3.Connection, mq: mqlite.Embedded, article: str) -> 
         connection.execute("INSERT INTO orders (article) VALUES (?)", (article,))
         mq.join(connection).send("order-events", f"ordered {article}")
         if article == "nothing":
-            raise ValueError("nobody orders nothing")  # neither row nor message
+            raise ValueError("nobody orders nothing")  # rolls back the row and the message
 
 
 def main(database: Path) -> None:

@@ -1,9 +1,8 @@
-"""Consumes a queue of a broker, which has to be there, until it is told to stop (SIGTERM,
-Ctrl-C).
+"""Consumes a queue of a running broker until SIGTERM or Ctrl-C.
 
-    export MQLITE_ENDPOINT=http://127.0.0.1:6754 MQLITE_TOKEN=mqk_...
-    mqlite create-queue orders && mqlite send orders '{"id": 1, "cents": 500}'
-    python examples/remote_consumer.py
+export MQLITE_ENDPOINT=http://127.0.0.1:6754 MQLITE_TOKEN=mqk_...
+mqlite create-queue orders && mqlite send orders '{"id": 1, "cents": 500}'
+python examples/remote_consumer.py
 """
 
 import logging
@@ -14,7 +13,7 @@ import mqlite
 
 
 def handle(message: mqlite.Delivery) -> None:
-    """Returning completes the message, raising gives it back for another try."""
+    """Returning completes the message. Raising an ordinary exception retries it."""
     order = message.json()
     if order["cents"] <= 0:
         raise mqlite.Reject("bad amount", f"{order['cents']} cents")
@@ -36,5 +35,5 @@ def main() -> None:
 if __name__ == "__main__":
     try:
         main()
-    except mqlite.MqliteError as error:  # no such queue, a token that is refused
+    except mqlite.MqliteError as error:  # for example, an unknown queue or a refused token
         sys.exit(f"error: {error}")

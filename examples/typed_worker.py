@@ -1,10 +1,10 @@
-"""Workers with typed payloads, and who sends to them:
+"""Message handlers with typed payloads, and a program that sends to them:
 
     export MQLITE_DB=file:./mq.db
     python -m examples.typed_worker
     mqlite worker examples.typed_worker:workers
 
-A body that is no `Order` is dead-lettered with a reason that names the field.
+A body that is not a valid `Order` is dead-lettered, with a description that names the field.
 """
 
 import os

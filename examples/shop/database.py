@@ -1,4 +1,4 @@
-"""What the shop keeps, in the file that the queue is in, too."""
+"""The shop's tables, which share one SQLite file with its jobs."""
 
 import os
 

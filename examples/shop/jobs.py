@@ -1,4 +1,4 @@
-"""What happens to an order after the customer has left.
+"""The shop's background tasks: payment, reminder and nightly report.
 
 mqlite worker shop.jobs:app --concurrency 4
 """

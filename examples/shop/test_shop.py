@@ -1,4 +1,4 @@
-"""pytest --pyargs shop"""
+"""The tests of the shop. Run them with `pytest shop`."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -37,7 +37,7 @@ def paid(order: int) -> bool:
         return session.get_one(Order, order).paid
 
 
-def test_an_order_is_paid_and_reminded_of(
+def test_an_order_is_paid_and_gets_a_reminder(
     web: TestClient, capsys: pytest.CaptureFixture[str]
 ) -> None:
     order = web.post("/orders?article=book&cents=1999").json()
@@ -60,12 +60,12 @@ def test_a_failed_payment_is_retried(web: TestClient, monkeypatch: pytest.Monkey
     assert paid(order)
 
 
-def test_a_dead_letter_is_fixed_and_redriven(mq: mqlite.Embedded, web: TestClient) -> None:
+def test_a_failed_job_is_fixed_and_retried(web: TestClient) -> None:
     order = web.post("/orders?article=book&cents=0").json()
     work(app)
-    [letter] = mq.peek("default", state="dead_lettered")
-    assert letter.dead_letter_reason == "nothing to pay"
+    [job] = app.mq.list_jobs(state="failed")
+    assert "nothing to pay" in job.error
     web.put(f"/orders/{order}?cents=1999")
-    mq.redrive("default", [letter.seq_number])
+    app.get_job(job.id).retry()
     work(app)
     assert paid(order)

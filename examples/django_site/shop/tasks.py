@@ -15,5 +15,5 @@ def confirm(order_id: int) -> None:
 
 @transaction.atomic
 def order(article: str) -> None:
-    """The row and its task are one commit: no worker finds the one without the other."""
+    """Commits the row and its task together, so a worker never finds the task without the row."""
     confirm.enqueue(Order.objects.create(article=article).id)
