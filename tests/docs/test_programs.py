@@ -1,4 +1,4 @@
-"""The snippets that are meant to be run do run, one after the other."""
+"""Runs the blocks that each page fences as `python run`, in order, as one program."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from mqlite.embedded import Embedded
+from mqlite import App, Embedded
 
 from . import pages
 
@@ -25,5 +25,5 @@ def test_snippets_run(page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
             exec(compile(program, str(pages.ROOT / page), "exec"), names)
     finally:
         for value in names.values():
-            if isinstance(value, Embedded):
+            if isinstance(value, App | Embedded):
                 value.close()

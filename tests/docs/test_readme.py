@@ -64,7 +64,7 @@ def test_every_block_runs(python, tmp_path):
         else:
             program = {"python": [python, "-c"], "bash": ["bash", "-euc"]}[language]
             printed.append(run([*program, block], folder, python))
-    message, result, _, received = printed
+    result, _, message, listed = printed
     assert message == "hello\n"
     assert result.startswith("5\n")
-    assert '{\\"order\\":42}' in received
+    assert re.search(r'^queued .* arguments=.*"x":40,"y":2', listed, re.MULTILINE)
