@@ -1,8 +1,11 @@
-"""The managed consumer: it claims, renews leases and settles; handlers do the work.
+"""The managed consumer, which claims messages, renews their leases, calls handlers and settles.
 
-- `frontend` is what applications call, with `options` and `schedules`.
-- `dispatcher` claims, renews and settles for any number of queues, each with its lane (`lanes`).
-- An `executor` runs the handlers: `handlers` in this process, `mqlite.supervisor` in children. `attempts` is
-  one call, by its `routes` and `payloads`; `outcomes` is what it decides, and `replies` what a caller gets.
-- `claims` is one delivery, `reports` the log and counters, and `backoff` the retry rules.
+- `frontend` has the API that applications call. `options` and `schedules` support it.
+- `dispatcher` claims, renews and settles for any number of queues. `lanes` holds its state for each
+  queue, and `claims` for each leased message.
+- An `executor` runs the handlers: `handlers` in this process, `mqlite.supervisor` in child
+  processes.
+- `attempts` makes one handler call. `routes` selects the handler, `payloads` builds its arguments,
+  `outcomes` interprets its result, and `replies` responds to the sender.
+- `reports` logs and counts, and `backoff` has the retry rules.
 """

@@ -1,4 +1,5 @@
-"""Builds the report that goes with the settlement of an attempt."""
+"""Builds the attempt report (worker, timings and error) that is sent with a message's
+settlement."""
 
 from __future__ import annotations
 
@@ -26,7 +27,8 @@ _REPORTED: Final = (
 
 
 def waited_ms(batch: Batch, message: BaseMessage) -> int | None:
-    """From when the message was due until its handler began; None if either is unknown."""
+    """Returns how long the message waited between becoming due and the start of its handler, or
+    None if either time is unknown."""
     if batch.began is None or not (due := message.visible_at_ms):
         return None
     waited = batch.began + batch.lane.worker.epoch_ms - due
@@ -36,7 +38,7 @@ def waited_ms(batch: Batch, message: BaseMessage) -> int | None:
 def report_of(
     batch: Batch, message: BaseMessage, ended: int, cause: Raised | None
 ) -> AttemptReport:
-    """`ended` is a time of `Clock.elapsed`."""
+    """Builds the report of an attempt that ended at `ended`, a time of `Clock.elapsed`."""
     began, most = batch.began, batch.max_attempts
     report = AttemptReport(
         worker=batch.lane.worker.id,
@@ -53,8 +55,11 @@ def report_of(
 def with_report(
     request: Request[Any], batch: Batch | None, message: BaseMessage, now: int
 ) -> Request[Any]:
-    """A handler's own settlement, with a report if it has none. A failure gets the traceback of the
-    exception that is being handled."""
+    """Adds an attempt report to a settlement that the handler requested itself.
+
+    A failure is reported with the traceback of the exception that is currently being handled. Other
+    outcomes are reported only for jobs. Any other request is returned unchanged.
+    """
     if batch is None or not isinstance(request, _REPORTED) or request.attempt:
         return request
     cause = None

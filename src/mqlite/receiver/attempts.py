@@ -1,4 +1,5 @@
-"""One attempt, in the process that runs handlers: the call, and what its result means for each message."""
+"""Runs one attempt: calls the handler for a batch, and turns its result into an outcome for each
+message. This code runs in the process that has the handlers."""
 
 from __future__ import annotations
 
@@ -41,11 +42,12 @@ from mqlite.requests.base import Asking, run, run_async
 from mqlite.types.limits import MAX_ERROR_BYTES
 
 AroundJob = Callable[[Any], AbstractContextManager[object]]
-"""Called with the message, or the list of a batch handler."""
+"""A hook that wraps a handler call. It receives the message, or the list for a batch handler."""
 
 
 class QueueHandler:
-    """The handler of one queue. If `routed`, it is a `Router`."""
+    """Calls the handler of one queue. With `routed`, `handler` is a `Router`, which selects a
+    handler for each message."""
 
     def __init__(
         self,
@@ -67,8 +69,11 @@ class QueueHandler:
     def give(
         self, messages: Sequence[BaseMessage], mq: Any, async_mq: Any, kind: type[Claim] = Claim
     ) -> list[Claim]:
-        """The claims of these. Plain functions get the handle `mq`; coroutine functions get `async_mq`,
-        and fail without one."""
+        """Wraps received messages in claims.
+
+        A plain function settles through the handle `mq`, and a coroutine function through
+        `async_mq`. Without `async_mq`, the attempt of a coroutine function fails.
+        """
 
         def claims_of(messages: Sequence[BaseMessage], awaited: bool) -> list[Claim]:
             if awaited and async_mq is not None:
@@ -85,7 +90,7 @@ class QueueHandler:
         return claims
 
     def _route(self, message: BaseMessage) -> Route:
-        """A router that raises fails the attempt, not the worker."""
+        """Selects the route. An exception from the router fails the attempt, not the worker."""
         assert self._router is not None
         try:
             return self._router(message)
@@ -108,13 +113,13 @@ class QueueHandler:
                 try:
                     with self._hooks(batch, messages):
                         result = handler(*given) if given else None
-                except Parked as stop:  # in a hook; a task's own route catches it
+                except Parked as stop:  # raised in a hook; a task's route catches its own
                     result = stop.parking
             if type(result) is Parking:
                 message = messages[0]
                 for roll_back in result.rollbacks:
                     if iscoroutine(pending := roll_back()):
-                        pending.close()  # the task's own event loop has ended
+                        pending.close()  # it cannot be awaited: the task's event loop has ended
                 result = run(message._doer, _park(batch.claims[0], result))
             return decide(result)
         except BaseException as error:
@@ -123,7 +128,7 @@ class QueueHandler:
     async def call_async(
         self, batch: Batch, replace: Callable[[BaseException], Decided]
     ) -> list[Decided]:
-        """`call` for a coroutine function. What it raises goes through `replace`."""
+        """Like `call`, for a coroutine function. `replace` maps an exception to the result."""
         if batch.once:
             message: Any = batch.claims[0].message
             try:
@@ -174,7 +179,7 @@ class QueueHandler:
             return stack.pop_all()
 
     def outcomes(self, batch: Batch, decided: Sequence[Decided]) -> list[tuple[Claim, Outcome]]:
-        """What becomes of each message. Failures are reported."""
+        """Returns the outcome of each message, and reports failures."""
         outcomes = self._judge.outcomes(batch.claims, decided)
         if batch.began is not None and outcomes and _is_logged(batch):
             took = batch.claims[0].now() - batch.began
@@ -186,7 +191,11 @@ class QueueHandler:
 
 
 def _park(claim: Claim, parking: Parking) -> Asking[Outcome]:
-    """After a transient error the job is only released. It then runs up to its wait again."""
+    """Parks a job that has reached a wait.
+
+    If that fails with a transient error or a lost lease, the job is released instead. It then runs
+    again up to the same wait.
+    """
     request: Any = with_report(parking.request, claim.batch, claim.message, claim.now())
     if request.attempt is not None:
         request.attempt.reason = parking.reason
@@ -198,7 +207,7 @@ def _park(claim: Claim, parking: Parking) -> Asking[Outcome]:
 
 
 class Judge:
-    """Turns failures into outcomes, and reports them."""
+    """Turns the results of handlers into outcomes, and reports the failures among them."""
 
     def __init__(self, lane: QueueLane) -> None:
         self._retry_delay = lane.settings.retry_delay
@@ -209,7 +218,8 @@ class Judge:
     def outcomes(
         self, claims: Sequence[Claim], decided: Sequence[Decided]
     ) -> list[tuple[Claim, Outcome]]:
-        """What becomes of each message. A failure of all is reported once."""
+        """Returns the outcome of each message. An error that fails the whole batch is reported only
+        once."""
         before = [None, *decided]
         found = None
         for claim, each, last in zip(claims, decided, before, strict=False):
@@ -227,7 +237,11 @@ class Judge:
         return outcomes
 
     def _outcome(self, claim: Claim, decided: Decided, *, told: bool) -> Outcome:
-        """A handler that has lost its message may fail: it was told."""
+        """Returns the outcome of one message.
+
+        A failure is not reported if that was done for the previous message, or if the lease was
+        lost, which is reported separately.
+        """
         if claim.blocked is not None and decided is claim.blocked.error:
             decided = claim.blocked.outcome
         if claim.message.job_id and isinstance(decided, Complete):
@@ -236,11 +250,12 @@ class Judge:
             except Unavailable as error:  # the result may be fine, so the job is retried
                 decided = error
             except Exception as error:  # of any kind: encoding runs the result's own code
-                decided = Reject("InvalidResult", str(error))  # another attempt would end alike
+                decided = Reject("InvalidResult", str(error))  # a retry would fail the same way
         if claim.message.reply_to and isinstance(decided, Complete) and claim.completes:
             claim.reply = reply_of(claim.message, decided)
         if isinstance(decided, InvalidPayload):
-            self._reporter.hand_on(decided, claim.message)  # the log has it as a dead letter
+            # Only `on_error` is called; the log reports the dead letter later.
+            self._reporter.hand_on(decided, claim.message)
         if isinstance(decided, Outcome):
             return decided
         if not (told or claim.lost):
@@ -260,8 +275,11 @@ class Judge:
 
 
 def describe(error: BaseException) -> str:
-    """The type and text of an exception, as a traceback ends with them: no more than is kept, and
-    one character, by which it is seen to be cut."""
+    """Returns the type and text of an exception, as in the last line of a traceback.
+
+    The text is cut one character beyond the stored limit, so that the store can still detect that
+    it is too long.
+    """
     text = "".join(format_exception_only(error)).strip()[: MAX_ERROR_BYTES + 1]
     return text.encode(errors="replace").decode()
 
@@ -272,8 +290,12 @@ def _is_logged(batch: Batch) -> bool:
 
 
 def _drop_tracebacks(error: BaseException | None) -> None:
-    """A traceback keeps the handler's local variables, often in a reference cycle that would hold them
-    until the collector runs. An exception that ends the run keeps its own."""
+    """Removes the tracebacks of an exception and of those chained to it.
+
+    A traceback keeps the handler's local variables alive, often in a reference cycle that lasts
+    until the garbage collector runs. Exceptions such as SystemExit end the run, so they keep their
+    traceback.
+    """
     pending: list[BaseException | None] = [error] if isinstance(error, Exception) else []
     while pending:
         if (error := pending.pop()) is not None and error.__traceback__ is not None:

@@ -1,4 +1,4 @@
-"""Backoff after failures, and waits until a time of `Clock.elapsed`."""
+"""The receiver's retry rules: which errors are permanent, and how long to back off."""
 
 from __future__ import annotations
 
@@ -27,8 +27,10 @@ _LONGEST_PAUSE_MS: Final = 5000
 
 
 def wait_until(clock: Clock, at: int, poke: threading.Event) -> None:
-    """Return when `poke` is set or it may have become `at` (of `clock.elapsed()`): look."""
-    # In this order: time that passes in between makes the wait too short, never too long.
+    """Waits until `poke` is set or `clock.elapsed()` reaches `at`. It may return early, so the
+    caller must check again."""
+    # Read `now` first: time that passes between the two reads then shortens the wait instead of
+    # extending it.
     now = clock.now()
     left = min(at - clock.elapsed(), _LONGEST_MS)
     if left > 0:
@@ -36,14 +38,20 @@ def wait_until(clock: Clock, at: int, poke: threading.Event) -> None:
 
 
 def lasting(error: BaseException) -> bool:
-    """Whether trying again is no use. What a proxy says while the broker behind it restarts
-    passes."""
+    """Returns whether an error is permanent, so that retrying is pointless.
+
+    Any mqlite error that is not listed counts as transient, such as a proxy's response while the
+    broker behind it restarts.
+    """
     return isinstance(error, _LASTING) or not isinstance(error, MqliteError)
 
 
 def pause_ms(failures: int, error: BaseException | None = None) -> int:
-    """How long to wait after so many failures in a row (from 1): longer and longer, up to
-    5 s, at least as long as the broker asks for, and never two receivers alike."""
+    """Returns the backoff after `failures` consecutive failures (at least 1).
+
+    It grows exponentially up to 5 s, with jitter so that receivers do not retry in step. Within
+    that limit it is at least the broker's `retry_after`.
+    """
     longest = min(_FIRST_PAUSE_MS * 2 ** min(failures - 1, 10), _LONGEST_PAUSE_MS)
     asked = min((getattr(error, "retry_after", None) or 0) * 1000, _LONGEST_PAUSE_MS)
     return max(int(longest * random.uniform(0.5, 1)), asked)

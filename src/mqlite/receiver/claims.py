@@ -1,4 +1,8 @@
-"""A message under a lease: its states and their transitions, and what a handler may do with it."""
+"""Tracks leased messages from the receive to the settlement.
+
+A `Claim` is the state of one leased message, and a `Batch` holds the claims for one handler call.
+Handlers get a `Delivery`, which checks its claim before it settles or renews.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ from mqlite.requests.settling import Renew, RenewBatch, Settlement
 from mqlite.types.messages import OutMessage, RenewResult
 
 if TYPE_CHECKING:
-    import mqlite  # `Delivery.mq` has the public type of a handle, for programs
+    import mqlite  # for the annotation of `Delivery.mq`
     from mqlite.receiver.lanes import QueueLane
     from mqlite.receiver.routes import Route
     from mqlite.receiver.tracebacks import Raised
@@ -35,15 +39,15 @@ _NOTHING: Final = BaseMessage()
 
 class ClaimState(StrEnum):
     HELD = "held"
-    """It can be settled."""
+    """The lease is held, and the message can be settled."""
     SETTLING = "settling"
-    """One thread has the right to settle it."""
+    """One thread has the exclusive right to settle the message."""
     SETTLED = "settled"
     LOST = "lost"
-    """Its lease has ended, or its job was canceled."""
+    """The lease has ended, or the job was canceled."""
 
 
-# Looking a member up in its enum costs as much as a call.
+# Aliases for speed: looking up an enum member costs as much as a function call.
 _HELD, _SETTLING, _SETTLED, _LOST = ClaimState
 
 TRANSITIONS: Final = {
@@ -54,39 +58,43 @@ TRANSITIONS: Final = {
     (_SETTLING, "unhold"): _HELD,
     (_SETTLING, "give_up"): _LOST,
 }
-"""The state after each method of `Claim`. In any other state, the method leaves the state as it is."""
+"""Maps a state and a method of `Claim` to the next state. Other combinations have no effect."""
 
 
 class Blocked(NamedTuple):
-    """A handler's own settlement that found the database locked. If the handler fails with this error,
-    its work is done all the same, and the dispatcher settles the message."""
+    """A settlement that the handler requested, and that failed because the database was locked.
+
+    If the handler then fails with this `error`, its work is nevertheless done, so the dispatcher
+    settles the message with `outcome`.
+    """
 
     error: Unavailable
     outcome: Outcome
 
 
 class Claim:
-    """One delivery. Deadlines are on the scale of `clock.elapsed()`, in milliseconds.
+    """One leased message. Deadlines are milliseconds of `clock.elapsed()`.
 
-    A thread must `hold` it to settle it, so that it is settled once, and never after its lease was lost.
-    Only the methods here change its state and flags.
+    A thread must call `hold` before it settles the message. That ensures that the message is
+    settled only once, and never after its lease was lost. Only this class's methods change the
+    state and the flags.
     """
 
     lane: QueueLane
     state = ClaimState.HELD
     forfeited = False
-    """Its handler may no longer settle it, though the dispatcher may."""
+    """The handler may no longer settle the message, though the dispatcher may."""
     canceled = False
     refused = False
-    """The queue has refused to renew it."""
+    """The queue has refused to renew the lease."""
     dead = False
-    """Its handler has settled it, and that has made it a dead letter."""
+    """The handler settled the message itself, and it became a dead letter."""
     outcome: Outcome = COMPLETE
     reply: OutMessage | None = None
     result: msgspec.Raw | None = None
     route: Route | None = None
     batch: Batch | None = None
-    """Set when its handler is called."""
+    """Set when the handler is called."""
     raised: Raised | None = None
     attempt: AttemptReport | None = None
     blocked: Blocked | None = None
@@ -109,13 +117,13 @@ class Claim:
 
     @property
     def lost(self) -> bool:
-        """Whether its handler has lost it: the lease has ended, told or not, or it was handed
-        back."""
+        """Whether the handler has lost the message: the lease has ended, even if that has not been
+        reported yet, or the dispatcher has taken the message back."""
         return self.lost_at(self.now())
 
     @property
     def draining(self) -> bool:
-        """Whether the worker is shutting down, so that its handler should stop where it can."""
+        """Whether the worker is shutting down, so that the handler should stop when it can."""
         return self.batch is not None and self.batch.lane.draining
 
     def lost_at(self, now: int) -> bool:
@@ -124,7 +132,11 @@ class Claim:
 
     @property
     def wants_renewal(self) -> bool:
-        """For a canceled job that still runs, the renewal is refused, but keeps the slot of its limit."""
+        """Whether the lease should still be renewed.
+
+        That includes a canceled job that is still running. The queue refuses its renewal, but the
+        request keeps the job's slot in its concurrency limit.
+        """
         if self.canceled:
             return True
         live = self.state in (_HELD, _SETTLING) and not self.refused
@@ -142,23 +154,24 @@ class Claim:
         return True
 
     def hold(self) -> bool:
-        """Get the right to settle it; not if it is lost, settled or held already."""
+        """Acquires the right to settle. Returns False if the message is lost, settled or already
+        being settled."""
         return self._move("hold")
 
     def confirm(self) -> None:
-        """The queue has confirmed its settlement."""
+        """Records that the queue has confirmed the settlement."""
         self._move("confirm")
 
     def unhold(self) -> None:
-        """Its settlement has failed, and may be tried again."""
+        """Records that the settlement has failed and may be retried."""
         self._move("unhold")
 
     def give_up(self) -> None:
-        """Its settlement has failed for good."""
+        """Records that the settlement has failed permanently."""
         self._move("give_up")
 
     def hand_over(self) -> None:
-        """In a child: its outcome goes to the supervisor, which settles it."""
+        """Records, in a child process, that the supervisor will settle the message."""
         self._move("hand_over")
 
     def settled_by_handler(self, outcome: Outcome, *, dead: bool) -> None:
@@ -166,20 +179,21 @@ class Claim:
         self.confirm()
 
     def interrupt(self, interrupted: bool = True) -> None:
-        """Its handler has timed out, and may no longer settle it."""
+        """Forbids the handler to settle the message after a timeout; False allows it again."""
         self.forfeited = interrupted
 
     def cancel(self) -> bool:
-        """Its job was canceled. Returns the result of `lose`."""
+        """Records that the job was canceled. Returns the result of `lose`."""
         self.canceled = True
         return self.lose()
 
     def refuse(self, retry_at: int) -> None:
-        """The queue has refused its renewal."""
+        """Records that the queue has refused the renewal."""
         self.refused, self.renew_at = True, retry_at
 
     def forfeit(self, outcome: Outcome) -> bool:
-        """Take it out of its handler's hands; whether it is held now, to be settled so."""
+        """Takes the message away from its handler. Returns whether the caller may now settle it
+        with `outcome`."""
         if not self.hold():
             return False
         self.forfeited = True
@@ -192,11 +206,12 @@ class Claim:
 
     @property
     def completes(self) -> bool:
-        """Whether its handler has not settled it otherwise."""
+        """False if the handler has already settled the message with another outcome."""
         return not self.settled or isinstance(self.outcome, Complete)
 
     def after_settling(self, then: Callable[[], object]) -> bool:
-        """Have this called when the settlement that is under way has ended; False if there is none."""
+        """Calls `then` when the settlement in progress ends. Returns False if none is in
+        progress."""
         with self._lock:
             if self.state is not ClaimState.SETTLING:
                 return False
@@ -204,8 +219,11 @@ class Claim:
             return True
 
     def lose(self) -> bool:
-        """The lease is gone. False if that was known, or if a settlement is under way, which will find
-        it out."""
+        """Records that the lease is lost.
+
+        Returns False if the message is already lost or settled. Also returns False during a
+        settlement, which will detect the loss itself.
+        """
         if not self._move("lose"):
             return False
         if self.tell_lost is not None:
@@ -213,15 +231,21 @@ class Claim:
         return True
 
     def let_go(self) -> None:
-        """Nothing is left to do. Message and claim refer to each other: without this the body
-        would stay until the cycle collector comes by."""
+        """Drops the references of a finished claim.
+
+        The message and the claim refer to each other, so the body would otherwise stay in memory
+        until the garbage collector runs.
+        """
         self.message = _NOTHING
         self.tell_lost = self.blocked = self.batch = None
 
     @contextmanager
     def settling(self, outcome: Outcome) -> Generator[None]:
-        """For a handler that settles its message itself. Raises LockLost; after another
-        failure it can be tried again."""
+        """Wraps a settlement that the handler makes itself.
+
+        Raises LockLost if the message is lost or already settled. After any other error the handler
+        can retry.
+        """
         if not self.hold():
             raise LockLost(f"{self} {self._why()}")
         try:
@@ -237,12 +261,12 @@ class Claim:
         self.confirm()
 
     def check(self) -> None:
-        """Raises LockLost where the lease is lost."""
+        """Raises LockLost if the lease is lost."""
         if self.lost:
             raise LockLost(f"{self} {self._why()}")
 
     def renewed(self, asked: int, result: RenewResult) -> None:
-        """The lease was renewed, by a request made at `asked`."""
+        """Extends the deadline after a renewal that was requested at the time `asked`."""
         told = int(result.lease_deadline * 1000)
         self.deadline = max(self.deadline, told or asked + self.lease_ms)
 
@@ -257,8 +281,10 @@ class Claim:
 
 
 class Batch:
-    """What one call of a handler is for: a single message, unless it takes several. It waits for a
-    handler since `claimed`, and is with one since `began`."""
+    """The messages for one handler call; a single message unless the handler takes batches.
+
+    `claimed` is when the batch was received, and `began` is when its handler started.
+    """
 
     __slots__ = (
         "began",
@@ -280,17 +306,17 @@ class Batch:
         self.claimed = claimed
         self.began: int | None = None
         self.ended = 0
-        """When its handler returned, if that was in another process."""
+        """When the handler returned. Set only if it ran in a child process."""
         route = claims[0].route if claims else None
         self.timeout_ms = (route and route.timeout_ms) or lane.settings.timeout_ms
         self.once = route is not None and not route.repeatable
         self.max_attempts = route.max_attempts if route else 0
         self.failure: Exception | None = None
-        """What the attempt ends with, whatever its handler returns."""
+        """If set, the attempt fails with this error, whatever the handler returns."""
         self.thread = 0
-        """The thread that calls its plain function."""
+        """The id of the thread that runs the handler, if that is a plain function."""
         self.hung_at: Raised | None = None
-        """Where its handler was when it timed out, if that was in another process."""
+        """Where the handler was when it timed out. Set only if it ran in a child process."""
 
     def timeout_error(self) -> TimeoutError:
         limit = f"{self.timeout_ms / 1000:g} s"
@@ -298,7 +324,7 @@ class Batch:
 
     @property
     def lost(self) -> bool:
-        """Whether all its messages are."""
+        """Whether all messages of the batch are lost."""
         return all(claim.lost for claim in self.claims)
 
 
@@ -358,7 +384,7 @@ def _held(claim: Claim | None) -> Claim:
 
 
 class _Guarded:
-    """Settles and renews the message of a claim for its handler, who must hold it."""
+    """Sends a handler's requests about its message, after checking that it still has the lease."""
 
     def __init__(self, claim: Claim, mq: Doer) -> None:
         self.clock = mq.clock
@@ -370,7 +396,7 @@ class _Guarded:
         if (
             reported := with_report(request, claim.batch, claim.message, claim.now())
         ) is not request:
-            with suppress(Unsupported):  # an older broker keeps no reports
+            with suppress(Unsupported):  # an older broker does not accept reports
                 return cast(T, self._do(reported))
         return self._do(request)
 
@@ -381,7 +407,7 @@ class _Guarded:
 
 
 class _AsyncGuarded:
-    """`_Guarded` for a task."""
+    """The async version of `_Guarded`."""
 
     def __init__(self, claim: Claim, mq: AsyncDoer) -> None:
         self.clock = mq.clock
@@ -405,7 +431,10 @@ class _AsyncGuarded:
 
 @contextmanager
 def _guarding(claim: Claim, request: Request[T]) -> Generator[Callable[[T], T]]:
-    """Yields what is told the answer. Raises LockLost."""
+    """Keeps the claim's state in step with a handler's request. Raises LockLost.
+
+    Yields a function that the caller must pass the response through.
+    """
     if isinstance(request, Settlement) and not isinstance(request, Renew):
         outcome = outcome_of(request)
 
@@ -449,7 +478,7 @@ def give(
     messages: Iterable[BaseMessage],
     claim_type: type[Claim] = Claim,
 ) -> list[Claim]:
-    """Claimed messages as what handlers are given, who settle them through `mq`."""
+    """Wraps received messages as deliveries that settle through `mq`, and returns their claims."""
     clock, fields = mq.clock, msgspec.structs.astuple
     claims: list[Claim] = []
     for message in messages:

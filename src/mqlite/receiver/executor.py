@@ -12,18 +12,18 @@ from mqlite.receiver.outcomes import Outcome
 
 
 class AttemptListener(Protocol):
-    """What an executor reports to, from any thread."""
+    """Receives an executor's events. The methods may be called from any thread."""
 
     def began(self, batch: Batch) -> bool:
-        """A handler is about to be called; False if no message is left for it."""
+        """Called before a handler starts. Returns False if the handler must not be called."""
 
     def ended(self, batch: Batch) -> bool:
-        """Its attempt is over. If this returns True, `settle` follows."""
+        """Called when an attempt ends. If this returns True, the executor calls `settle` next."""
 
     def settle(self, batch: Batch, outcomes: Sequence[tuple[Claim, Outcome]]) -> None: ...
 
     def fail(self, error: BaseException) -> None:
-        """Stop because of this."""
+        """Stops the worker because of this error."""
 
 
 class Executor(Protocol):
@@ -31,38 +31,39 @@ class Executor(Protocol):
 
     @property
     def dies_with_handlers(self) -> bool:
-        """Whether a handler that crashes takes the dispatcher with it."""
+        """Whether a handler that crashes its process also ends the dispatcher."""
 
     def give(self, lane: QueueLane, messages: Sequence[BaseMessage]) -> list[Claim]:
-        """The claims of messages that were just received."""
+        """Wraps newly received messages in claims."""
 
     def start(self, batches: Sequence[Batch]) -> None:
-        """Run the handler for each, as soon as the limits allow. They are of one lane."""
+        """Runs the handler for each batch as soon as the concurrency limits allow. All batches
+        belong to the same queue."""
 
     def report_starts(self) -> None:
-        """Make sure that the dispatcher knows of every handler that has begun."""
+        """Reports every handler start that the dispatcher does not know of yet."""
 
     def take_back(self, batches: Sequence[Batch]) -> list[Batch]:
-        """Those of these that have not begun, and now never will."""
+        """Withdraws the batches that have not started, and returns them."""
 
     def time_out(self, batch: Batch) -> None:
-        """Its handler has taken too long."""
+        """Interrupts a handler that has exceeded its timeout."""
 
     def drain(self) -> None:
         """Let handlers see that the worker is shutting down."""
 
     def cut_off(self, batches: Sequence[Batch]) -> bool:
-        """Ask running handlers to end, at a shutdown; returns whether they can be asked."""
+        """Asks running handlers to end at a shutdown. Returns False if none can be interrupted."""
 
     def children(self) -> Mapping[int, Sequence[Batch]]:
-        """The batches of each child process, by its id."""
+        """Returns the running batches of each child process, by process id."""
 
     @property
     def ending(self) -> bool:
-        """Whether processes still exist that `kill` or `stop` is ending."""
+        """Whether `kill` or `stop` is still waiting for a process to exit."""
 
     def kill(self) -> None:
         """End the handlers that still run, if that is possible."""
 
     def stop(self) -> None:
-        """Nothing will be started any more."""
+        """Shuts the executor down. No further batch will be started."""

@@ -26,17 +26,22 @@ from mqlite.receiver.outcomes import CUT_OFF, RELEASE, Decided
 from mqlite.runtime.threads import daemon
 
 MOST_HANGING: Final = 20
-"""So many threads may be busy with handlers that have timed out; then only a new process helps."""
+"""The worker stops when this many threads are stuck in handlers that have timed out. Only a restart
+frees them."""
 _OWN_THREADS: Final = 16
-"""Up to this many queues have threads to themselves, since a handler may keep something that works
-only in the thread that made it, such as a `sqlite3` connection. More queues share threads."""
+"""Up to this many queues, each queue has its own threads, because a handler may keep an object that
+works only in the thread that created it, such as a `sqlite3` connection. With more queues, all
+share their threads."""
 
 current_batch: Final[ContextVar[Batch | None]] = ContextVar("mqlite batch", default=None)
-"""The batch of the running task."""
+"""The batch that the current asyncio task is handling."""
 
 
 class _Seat:
-    """The batches of one lane: how many are admitted, and those that wait for that."""
+    """The executor's state for one queue.
+
+    A batch is admitted once it is within the concurrency limits; until then it is `waiting`.
+    """
 
     def __init__(self, work: QueueHandler, threads: _Threads) -> None:
         self.work = work
@@ -46,8 +51,11 @@ class _Seat:
 
 
 class LocalExecutor:
-    """The `Executor` for this process. Plain functions get the handle `mq`, and coroutine functions
-    `async_mq`, with which this must be made in their event loop. Set `listener` before `start`."""
+    """The `Executor` that runs handlers in this process. Set `listener` before calling `start`.
+
+    Plain functions get the handle `mq`, and coroutine functions get `async_mq`. With `async_mq`,
+    create the executor in the event loop that will run the handlers.
+    """
 
     dies_with_handlers: Final = True
     ending: Final = False
@@ -75,7 +83,7 @@ class LocalExecutor:
         self._seats = {work.lane: _Seat(work, shared or _Threads(self)) for work in works}
         self._admitted: set[Batch] = set()
         self._blocked: dict[_Seat, None] = {}
-        """The seats that wait only for the bound over all queues."""
+        """The queues whose next batch is held up only by `max_running`."""
         self._hanging: set[Batch] = set()
 
     def work(self, batch: Batch) -> QueueHandler:
@@ -104,7 +112,7 @@ class LocalExecutor:
                 seat.threads.put(batch)
 
     def vacate(self, batch: Batch) -> None:
-        """Under the lock: its place goes to the next batch."""
+        """Frees the batch's place, and admits the next batches. The caller holds the lock."""
         if batch not in self._admitted:
             self._hanging.discard(batch)
             return
@@ -118,7 +126,7 @@ class LocalExecutor:
         self._admit(seat)
 
     def report_starts(self) -> None:
-        """Each is reported as it happens."""
+        """Does nothing, because each start is reported as it happens."""
 
     def take_back(self, batches: Sequence[Batch]) -> list[Batch]:
         wanted = set(batches)
@@ -133,7 +141,7 @@ class LocalExecutor:
         return taken
 
     def end(self, batch: Batch, decided: Sequence[Decided]) -> bool:
-        """Report the end of an attempt; False if that was done before."""
+        """Reports the end of an attempt. Returns False if it was already reported."""
         if not self.listener.ended(batch):
             return False
         if batch.failure is not None:
@@ -141,27 +149,28 @@ class LocalExecutor:
         outcomes = self.work(batch).outcomes(batch, decided)
         for each in decided:
             if not isinstance(each, Exception | asyncio.CancelledError):
-                self.listener.fail(each)  # the handler's thread or task was told to exit
+                self.listener.fail(each)  # such as SystemExit, which stops the worker
         self.listener.settle(batch, outcomes)
         return True
 
     def interrupt(self, batch: Batch) -> None:
-        """Ask its handler to end: its messages are lost, and its task is canceled."""
+        """Asks the handler to end, by marking its messages as lost and canceling its task."""
         for claim in batch.claims:
             claim.interrupt()
         if self._tasks is not None:
             self._tasks.cancel(batch)
 
     def is_starved(self, batch: Batch) -> bool:
-        """Whether it has a task, and the event loop is running another one right now."""
+        """Returns whether the batch's task cannot run because another task occupies the event
+        loop."""
         return self._tasks is not None and self._tasks.is_starved(batch)
 
     def on_loop(self) -> Batch | None:
-        """The batch whose task the event loop is running right now."""
+        """Returns the batch whose task the event loop is running right now."""
         return None if self._tasks is None else self._tasks.current()
 
     def timeout_error(self, batch: Batch) -> TimeoutError:
-        """Its traceback shows where the handler is now."""
+        """Returns a TimeoutError whose traceback shows where the handler is now."""
         if not stacks.can_be_read():
             stack = None
         elif batch.thread or self._tasks is None:
@@ -171,7 +180,8 @@ class LocalExecutor:
         return batch.timeout_error().with_traceback(stack)
 
     def time_out(self, batch: Batch) -> None:
-        """The attempt fails now. A thread cannot be stopped, so another one takes its place."""
+        """Fails the attempt immediately. A thread cannot be stopped, so a new thread replaces the
+        stuck one."""
         threaded = isinstance(batch.claims[0].message, Delivery)
         if not self.end(batch, [self.timeout_error(batch)] * len(batch.claims)):
             return
@@ -205,7 +215,7 @@ class LocalExecutor:
         return {}
 
     def kill(self) -> None:
-        """A thread cannot be ended."""
+        """Does nothing, because a thread cannot be killed."""
 
     def stop(self) -> None:
         with self.lock:
@@ -222,10 +232,11 @@ def _remove(line: deque[Batch], wanted: Collection[Batch]) -> list[Batch]:
 
 
 class _Threads:
-    """Threads that are started as admitted batches need them.
+    """A pool of threads for plain functions, which grows on demand.
 
-    A thread is woken only by one that is about to be busy: short handlers then run one after
-    the other in a single thread, which is several times faster than waking one for each.
+    At most one thread is woken at a time, and it wakes the next only if it leaves batches behind.
+    Short handlers therefore run in sequence on one thread, which is several times faster than
+    waking a thread for each.
     """
 
     def __init__(self, local: LocalExecutor) -> None:
@@ -235,22 +246,23 @@ class _Threads:
         self._threads = 0
         self._idle = 0
         self._coming = 0
-        """How many threads will look at `ready` without being woken again."""
+        """The number of threads that will check `ready` without another wake-up."""
         self._stopped = False
 
     def put(self, batch: Batch) -> None:
-        """Under the lock."""
+        """Queues a batch for a thread. The caller holds the executor's lock."""
         self.ready.append(batch)
         if not self._coming:
             self._wake()
 
     def stop(self) -> None:
-        """Under the lock."""
+        """Lets idle threads exit. The caller holds the executor's lock."""
         self._stopped = True
         self._work.notify_all()
 
     def _wake(self) -> None:
-        """Raises RuntimeError where the system grants not even the first thread."""
+        """Wakes an idle thread or starts a new one. Raises RuntimeError if not even the first
+        thread can be started."""
         if self._idle:
             self._idle -= 1
             self._work.notify()
@@ -260,7 +272,7 @@ class _Threads:
             except RuntimeError:
                 if not self._threads:
                     raise
-                return  # those that run will do, and try again
+                return  # the existing threads take the batch; a later call tries again
             self._threads += 1
         self._coming += 1
 
@@ -275,7 +287,7 @@ class _Threads:
                 local.end(batch, [])
 
     def _next(self, done: Batch | None) -> Batch | None:
-        """The next batch; None when there will be no more."""
+        """Frees the place of `done`, and waits for the next batch. Returns None after `stop`."""
         with self._local.lock:
             if done is not None:
                 self._coming += 1
@@ -294,7 +306,7 @@ class _Threads:
 
 
 class _Tasks:
-    """Tasks of the running event loop, for batches that any thread admits."""
+    """Runs coroutine functions as tasks of the current event loop. Any thread may add batches."""
 
     def __init__(self, local: LocalExecutor) -> None:
         self.ready: deque[Batch] = deque()
@@ -303,13 +315,13 @@ class _Tasks:
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
         self._tasks: dict[Batch, asyncio.Task[None] | None] = {}
-        """None for one whose task is just being made."""
+        """The task of each batch; None while the task is being created."""
         self._coming = False
-        """Whether the loop will look at `ready` without being woken."""
+        """Whether the event loop will check `ready` without another wake-up."""
         self._filling = False
 
     def put(self, batch: Batch) -> None:
-        """Under the lock."""
+        """Queues a batch for the event loop. The caller holds the executor's lock."""
         self.ready.append(batch)
         if not self._coming:
             self._coming = True
@@ -340,7 +352,7 @@ class _Tasks:
         return stacks.of_waiting_task(task)
 
     def _fill(self) -> None:
-        if self._filling:  # by a task that has run at once
+        if self._filling:  # re-entered by a task that ran eagerly
             return
         self._filling = True
         try:
@@ -357,7 +369,7 @@ class _Tasks:
     def _begin(self, batch: Batch) -> None:
         self._tasks[batch] = None
         task = self._loop.create_task(self._call(batch), context=self._local.context.copy())
-        if task.done():  # a loop may run a task at once, as far as it goes
+        if task.done():  # an eager task factory has already run it to its end
             return
         self._tasks[batch] = task
         for claim in batch.claims:
@@ -367,7 +379,8 @@ class _Tasks:
             task.cancel()
 
     async def _call(self, batch: Batch) -> None:
-        # No variable holds the result: a failure's traceback leads to this frame.
+        # The result is not stored in a variable: a failure's traceback refers to this frame, so
+        # that would create a reference cycle.
         if self._local.listener.began(batch):
             current_batch.set(batch)
             failure = partial(self._failure, batch)
@@ -376,7 +389,8 @@ class _Tasks:
             self._end(batch, [])
 
     def _failure(self, batch: Batch, error: BaseException) -> Decided:
-        """Cut off, it was interrupted; canceled by anybody else, it has failed."""
+        """Maps a cancellation by the shutdown to a release, if the job may run again. Any other
+        exception remains a failure."""
         interrupted = self.cutting and isinstance(error, asyncio.CancelledError)
         return CUT_OFF if interrupted and not batch.once else error
 
@@ -389,11 +403,12 @@ class _Tasks:
         self._fill()
 
     def _never_ran(self, batch: Batch, task: asyncio.Task[None]) -> None:
-        """A task that is canceled before its first step runs nothing of its own."""
+        """Releases the batch of a task that was canceled before its first step, and so never ran
+        `_call`."""
         if batch in self._tasks:
             self._end(batch, [RELEASE] * len(batch.claims))
 
     def _lost(self, batch: Batch, claim: Claim) -> None:
-        """One of its messages may be; its task goes on for the others."""
+        """Cancels the task once all messages of its batch are lost."""
         if batch.lost:
             self.cancel(batch)

@@ -1,4 +1,4 @@
-"""Gives log records the job that they are about, as attributes."""
+"""Adds the current job's id, task, queue and attempt number to log records, as attributes."""
 
 from __future__ import annotations
 
@@ -26,28 +26,35 @@ def _attributes(message: BaseMessage) -> dict[str, Any]:
 
 
 def about(message: BaseMessage) -> dict[str, Any]:
-    """The `extra` of a record about this message, for a logger that has the filter `expand`."""
+    """Returns the `extra` for a log record about this message. The logger needs the filter
+    `expand`."""
     return {_ABOUT: _attributes(message)}
 
 
 def expand(record: logging.LogRecord) -> bool:
-    """`extra` cannot set the attributes itself: it raises if a record factory has set one of them."""
+    """A logging filter that turns the result of `about` into attributes of the record.
+
+    Passing them directly in `extra` would raise if a record factory had already set one of the
+    names.
+    """
     vars(record).update(vars(record).pop(_ABOUT, ()))
     return True
 
 
 def note_running(messages: Sequence[BaseMessage]) -> None:
-    """Call it in the context of their handler."""
+    """Records the running job for later log records. Call it in the handler's context."""
     if _annotating:
         first = messages[0]
         _running.set(_attributes(first) if len(messages) == 1 else {"queue": first.queue})
 
 
 def annotate_all_records() -> None:
-    """From now on every record that a handler logs has its job's attributes, unless it has its own.
+    """Adds the job's attributes to every record that a handler logs, unless the record already has
+    them.
 
-    This changes `logging` for the process, so only the command calls it. A record factory would not do:
-    the application could no longer use these names in `extra`."""
+    This patches `logging` for the whole process, so only `mqlite worker` calls it. A record factory
+    is not suitable, because the application could then no longer use these names in `extra`.
+    """
     global _annotating
     if _annotating:
         return

@@ -1,4 +1,8 @@
-"""A dispatcher's state for each queue of each process that runs handlers."""
+"""A dispatcher's state for each queue (a lane) and for each process that runs handlers (a lane
+group).
+
+A slot is a lane's capacity for one batch, which is one handler call.
+"""
 
 from __future__ import annotations
 
@@ -18,14 +22,15 @@ if TYPE_CHECKING:
 
 
 class WorkerStamp(msgspec.Struct, array_like=True):
-    """Who reports attempts. Adding `epoch_ms` to a time of `Clock.elapsed` gives the store's time."""
+    """Identifies the worker in attempt reports. Adding `epoch_ms` to a time of `Clock.elapsed`
+    gives the store's time."""
 
     id: str = ""
     epoch_ms: int = 0
 
 
 class QueueLane:
-    """One queue of one process. `InFlight` changes the counters, under its lock."""
+    """The state of one queue in one process. `InFlight` changes the counters, under its lock."""
 
     group: LaneGroup
 
@@ -39,22 +44,24 @@ class QueueLane:
         self.worker = WorkerStamp()
         self.draining = False
         self.taken = 0
-        """Slots that are reserved for a claim, or hold a batch."""
+        """The number of slots that are reserved for a claim or hold a batch."""
         self.unsettled = 0
         self.lately: deque[int] = deque(maxlen=self.concurrency + settings.prefetch)
-        """When the last handlers ended."""
+        """The times at which the most recent handlers ended, which determine how much is
+        prefetched."""
         self.enough = 0
-        """More is claimed when no more slots than this are taken."""
+        """The lane claims more messages when `taken` has fallen to this number."""
         self.scarce = False
         """No backlog is known, so nothing is prefetched."""
         self.redelivered = False
         """The last claim found a message that had been delivered before."""
         self.rank = 0.0
-        """Of the lanes that have messages and free slots, the lowest claims next."""
+        """Among the lanes that have messages and free slots, the one with the lowest rank claims
+        next."""
         self.filling: Batch | None = None
-        """A batch that waits for more messages."""
+        """A partial batch that waits for more messages."""
         self.must_begin: Batch | None = None
-        """The next claim waits until this has begun."""
+        """A batch that must start before the next claim, because it may be a final delivery."""
 
 
 class LaneGroup:
@@ -69,13 +76,14 @@ class LaneGroup:
         weights = {lane.settings.weight for lane in lanes}
         self.ordered = bool(pool.max_running) and len(lanes) > 1
         self.ordered &= pool.strict_order or len(weights) > 1
-        """If so it does not prefetch, which would overtake the messages of a preferred queue."""
+        """Whether some queues have priority. If so, nothing is prefetched, because prefetched
+        messages would overtake those of a preferred queue."""
         self.batches: dict[Batch, None] = {}
-        """Those that are with handlers, or wait for one."""
+        """The batches that are running or waiting for a handler."""
         self.taken = 0
         self.rank = 0.0
         self.paused = False
         self.problem = ""
-        """Why its executor cannot run jobs, if so."""
+        """Why the executor cannot run jobs; empty if it can."""
         for place, lane in enumerate(lanes):
             lane.group, lane.rank = self, place if pool.strict_order else 0

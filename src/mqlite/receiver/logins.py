@@ -1,4 +1,4 @@
-"""Recognizes that a server refuses a worker's credentials, which no retry with the same ones can fix."""
+"""Detects that a server refuses a worker's credentials, in which case retrying cannot succeed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ _REFUSALS: Final = (
     'FATAL:  role "',
     "refuses the token",
 )
-"""A refused connection has no error code. Any other text may describe an outage, which passes."""
+"""Phrases that identify a refused login, because a failed connection has no error code. Any other
+text is treated as a transient outage."""
 
 
 def is_refusal(error: BaseException) -> bool:
@@ -28,7 +29,8 @@ def is_refusal(error: BaseException) -> bool:
 
 
 class LoginWatch:
-    """Follows the results of a worker's heartbeats. `since` is when the present refusals began."""
+    """Tracks refused logins in a worker's heartbeats. `since` is when the current series of
+    refusals began."""
 
     def __init__(self, patience_ms: int = PATIENCE_MS) -> None:
         self.since: int | None = None
@@ -38,7 +40,7 @@ class LoginWatch:
         self.since = None
 
     def gives_up(self, error: MqliteError, now: int) -> bool:
-        """Note a failed heartbeat; returns whether the worker must end."""
+        """Records a failed heartbeat. Returns whether the worker must exit."""
         if not is_refusal(error):
             self.since = None
             return False

@@ -1,4 +1,4 @@
-"""How a receiver works, checked."""
+"""The options of receivers and workers, and their validation."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ _OFF: Final = ("off", "false", "0", "no")
 MAX_CONCURRENCY: Final = 1000
 LARGEST_BATCH: Final = 10_000
 MAX_PREFETCH: Final = 2 * MAX_BATCH
-"""So that the next claim can be under way while the messages of the last one are handled."""
+"""Two full claims, so that the next claim can run while the messages of the previous one are
+handled."""
 DEFAULT_WAIT: Final = 20
 DEFAULT_DRAIN: Final = 30
 DEFAULT_GRACE: Final = 2
@@ -50,14 +51,15 @@ class RunOptions(TypedDict, total=False):
 
 
 class ReceiverOptions(RunOptions, total=False):
-    """What `receiver` and `worker` take; see `MQ.receiver`."""
+    """The options of `receiver` and `worker`; see `MQ.receiver`."""
 
     type: Any
     batch: int
 
 
 class ReceiverSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """`ReceiverOptions` in the units of the machinery; `batch` is 0 for single messages."""
+    """Validated `ReceiverOptions`, with durations in milliseconds. `batch` is 0 for single
+    messages."""
 
     queue: str
     type: Any
@@ -77,21 +79,23 @@ class ReceiverSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PoolSettings(msgspec.Struct, frozen=True):
-    """What holds over all queues of a worker; a `max_running` of 0 is no bound."""
+    """The settings that apply across all queues of a worker. A `max_running` of 0 means no
+    limit."""
 
     max_running: int = 0
     strict_order: bool = False
 
 
 def read_pool(max_running: int | None, strict_order: bool) -> PoolSettings:
-    """Raises InvalidArgument."""
+    """Validates the settings of `Workers`. Raises InvalidArgument."""
     if max_running is not None:
         checks.integer(max_running, "max_running", 1, MAX_CONCURRENCY)
     return PoolSettings(max_running or 0, checks.flag(strict_order, "strict_order"))
 
 
 def _tracebacks_on() -> bool:
-    """A typo in MQLITE_TRACEBACKS must not store what somebody meant to keep out."""
+    """Reads MQLITE_TRACEBACKS. An unknown value is an error, so that a typo does not store
+    tracebacks that the operator meant to disable."""
     value = unwrapped(os.environ.get("MQLITE_TRACEBACKS", "")).lower()
     if value not in ("", *_ON, *_OFF):
         raise InvalidArgument(f"MQLITE_TRACEBACKS must be on or off, got {value!r}")
@@ -99,7 +103,8 @@ def _tracebacks_on() -> bool:
 
 
 def read_options(queue: str, options: ReceiverOptions) -> ReceiverSettings:
-    """Raises InvalidArgument, naming the option and what it accepts."""
+    """Validates the options and applies defaults. Raises InvalidArgument, naming the option and the
+    values that it accepts."""
     checks.check_known(options, ReceiverOptions, "option")
     concurrency = checks.integer(options.get("concurrency", 1), "concurrency", 1, MAX_CONCURRENCY)
     batch = options.get("batch")

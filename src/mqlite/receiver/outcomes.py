@@ -1,4 +1,4 @@
-"""What is to become of a message: returned or raised by its handler."""
+"""The outcomes that a handler returns or raises to decide how its message is settled."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Abandon(Outcome):
     failure, with `error` as its reason."""
 
     counted_as = "abandoned"
-    delay: Duration = 0  # here too for a subclass that does not call `__init__`
+    delay: Duration = 0  # a default for subclasses that do not call `__init__`
     error: str = ""
 
     def __init__(self, delay: Duration = 0, error: str = "") -> None:
@@ -102,7 +102,8 @@ class Reject(Outcome):
 
 
 class InvalidPayload(Reject):
-    """What becomes of a body that is not of the handler's type; not for handlers."""
+    """Rejects a message whose body does not match the handler's type. Raised by the receiver, not
+    by handlers."""
 
     def __init__(self, problem: str) -> None:
         super().__init__("InvalidPayload", problem)
@@ -132,15 +133,18 @@ class Release(Outcome):
 
 
 def released(reason: str, delay: Duration = 0) -> Release:
-    """A release whose reason goes to the job's attempts."""
+    """Returns a `Release` with a reason, which is recorded in the job's attempts."""
     outcome = Release(delay)
     outcome._reason = reason
     return outcome
 
 
 class Parking(Release):
-    """A job stops at a wait, or for a drain. The process that ran it makes the `request`, after
-    the `rollbacks` of the transactions that the task has left open."""
+    """The outcome of a resumable task that stops at a wait, or because the worker is draining.
+
+    The process that ran the task first calls `rollbacks`, to end the transactions that the task
+    left open, and then sends `request`.
+    """
 
     def __init__(self, request: settling.Release, reason: str) -> None:
         super().__init__()
@@ -150,7 +154,7 @@ class Parking(Release):
 
 
 class Parked(BaseException):
-    """Unwinds a task that waits, or that a draining worker stops. Let it pass."""
+    """Unwinds a task that waits, or that a draining worker stops. Do not catch it."""
 
     def __init__(self, parking: Parking) -> None:
         super().__init__(parking.reason)
@@ -163,12 +167,15 @@ CUT_OFF: Final = released("the worker stopped before the job had finished")
 
 
 Decided = Outcome | BaseException
-"""What a handler has decided of a message; every other exception is its failure."""
+"""A handler's result for one message: an outcome, or any other exception, which is a failure."""
 
 
 def judge(answer: Any) -> Decided:
-    """What is decided by what a handler returns, or raises: an outcome or an exception is that;
-    what shows that the work is still to be done, a failure; everything else, success."""
+    """Interprets a value that a handler returned or raised.
+
+    Outcomes and exceptions are returned as they are. An awaitable or a generator is a failure,
+    because its work was never done. Any other value completes the message.
+    """
     if answer is None:
         return COMPLETE
     if isinstance(answer, BaseException):
@@ -186,7 +193,7 @@ def judge(answer: Any) -> Decided:
 
 
 def outcome_of(request: Settlement[Any]) -> Outcome:
-    """What a handler has decided that asks for this itself."""
+    """Returns the outcome that corresponds to a settlement that the handler requested itself."""
     match request:
         case settling.Abandon():
             delay = request.delay_ms / 1000
@@ -209,11 +216,11 @@ def settle(
     result: Any,
     attempt: AttemptReport | None = None,
 ) -> bool:
-    """Settle one message; answers whether it is a dead letter now. Raises what the operation
-    raises."""
+    """Settles one message, and returns whether it became a dead letter. Errors of the request
+    propagate."""
     held = queue, *lease
     if attempt is not None and (request := _uncounted(queue, lease, outcome, attempt)):
-        with suppress(Unsupported):  # an older broker does not record such starts
+        with suppress(Unsupported):  # an older broker does not record uncounted attempts
             return bool(run(mq, request))
     match outcome:
         case Abandon(delay=delay, error=error):
@@ -235,7 +242,8 @@ def settle(
 def _uncounted(
     queue: str, lease: Lease, outcome: Outcome, attempt: AttemptReport
 ) -> Settlement[Any] | None:
-    """The request for an outcome that ends a start without counting it."""
+    """Returns the request, with its attempt report, for an outcome that is neither a success nor a
+    failure; None for other outcomes."""
     held: Any = {"queue": queue, "seq_number": lease[0], "lock_token": lease[1], "attempt": attempt}
     match outcome:
         case Snooze(delay=delay):
@@ -251,13 +259,14 @@ def _uncounted(
 def _snooze(mq: BaseMQ, held: tuple[str, int, str], delay: Duration) -> bool:
     try:
         return mq.abandon(*held, delay=delay, snooze=True)
-    except Unsupported:  # an older broker only counts deliveries, for which it is the same
+    except Unsupported:  # an older broker only counts deliveries, so abandoning is equivalent
         return mq.abandon(*held, delay=delay)
 
 
 def _release(mq: BaseMQ, held: tuple[str, int, str], delay: Duration) -> bool:
     try:
         mq.release(*held, delay)
-    except Unsupported:  # an older broker: at least nobody waits for the lease to end
+    # On an older broker, abandon the message, so that it need not wait for its lease to end.
+    except Unsupported:
         return _snooze(mq, held, delay) if delay else mq.abandon(*held)
     return False

@@ -1,4 +1,5 @@
-"""Payloads: what a handler is called with, and what its answer says of each message."""
+"""Builds a handler's arguments from messages, and maps its return value to a result for each
+message."""
 
 from __future__ import annotations
 
@@ -26,30 +27,37 @@ from mqlite.serialization.decoders import decoder, misfit
 from mqlite.types.limits import MAX_SEND_BYTES
 
 Prepared = tuple[tuple[Any, ...], Callable[[Any], list[Decided]]]
-"""What a handler is to be called with, nothing if it is not to be called; and what tells from that
-which it returns or raises what is decided of each message."""
+"""The handler's arguments, which are empty if it must not be called, and a function that maps its
+return value or exception to a result for each message."""
 Prepare = Callable[[Sequence[BaseMessage]], Prepared]
 
 
 def body_limit(mq: Any) -> int:
-    """The largest body that a handle, a transaction or an outbox accepts, as far as it knows."""
+    """Returns the largest body that a handle, transaction or outbox accepts, or the default limit
+    if that is unknown."""
     limited = getattr(mq, "core", None) or getattr(mq, "_sender", None)
     return getattr(limited, "max_message_bytes", MAX_SEND_BYTES)
 
 
 def preparing_for(handler: Handler, kind: Any = None, batch: int = 0) -> Prepare:
-    """How to call this handler: with a message; with a `kind`, with the body as that, and the
-    message too if it takes two arguments; for a `batch` with lists of these.
+    """Returns a function that prepares calls of this handler.
 
-    Raises InvalidArgument for a kind that JSON cannot be decoded to, and for a handler that
-    every message would fail with, or none be handled by.
+    Without `kind`, the handler receives the message. With `kind`, it receives the body decoded to
+    that type, followed by the message if it takes two arguments. With `batch`, it receives lists of
+    these.
+
+    Raises InvalidArgument if JSON cannot be decoded to `kind`, or if the handler cannot be called
+    in this way.
     """
     prepare = _preparing_for(handler, kind, batch)
     return partial(_hooked, prepare) if hooks.installed else prepare
 
 
 def _hooked(prepare: Prepare, messages: Sequence[BaseMessage]) -> Prepared:
-    """A handler runs between its preparation and the decision, in the same thread or task."""
+    """Wraps `prepare` to notify tracing hooks of the start and end of a handler call.
+
+    The handler runs between `prepare` and `decide`, in the same thread or task.
+    """
     ended = hooks.handling(messages[0].queue, messages)
     given, decide = prepare(messages)
 
@@ -99,8 +107,12 @@ def _judged(answer: Any) -> list[Decided]:
 
 
 def _decided(number: int, refused: Mapping[int, Decided], answer: Any) -> list[Decided]:
-    """What the answer for so many messages decides: a list has something for each of them, and
-    everything else is for all. The others were `refused`, by their places."""
+    """Maps a batch handler's return value to a result for each message.
+
+    A list has one entry for each of the `number` messages that the handler received; any other
+    value applies to all of them. `refused` has the results of the messages that could not be
+    decoded, by their index in the batch.
+    """
     if isinstance(answer, list) and len(answer) != number:
         answer = InvalidArgument(
             f"the handler returned a list of {len(answer)} for {number} messages; return one"
@@ -113,7 +125,8 @@ def _decided(number: int, refused: Mapping[int, Decided], answer: Any) -> list[D
 
 
 def annotated_payload(handler: Handler) -> type | None:
-    """The class that its first parameter is annotated with, if that is clearly no message."""
+    """Returns the class in the annotation of the handler's first parameter, if that clearly is not
+    a message type."""
     for first in parameters(handler)[:1]:
         kind = resolved(handler, first.annotation)
         if isinstance(kind, type) and kind is not list and not may_be_message(kind):
@@ -138,11 +151,11 @@ def check_takes_message(
 
 
 def _needed(handler: Handler, most: int) -> int:
-    """How many arguments it has to be called with. Raises InvalidArgument where that is none
-    or more than there are."""
+    """Returns how many arguments to pass to the handler. Raises InvalidArgument if it accepts none,
+    or requires more than `most`."""
     try:
         signature = signature_of(handler)
-    except (TypeError, ValueError):  # what is not written in Python may not tell
+    except (TypeError, ValueError):  # a callable that is implemented in C may have no signature
         return 1
     declared = signature.parameters.values()
     needed = max(sum(p.kind in POSITIONAL and p.default is p.empty for p in declared), 1)
@@ -155,7 +168,8 @@ def _needed(handler: Handler, most: int) -> int:
 
 
 def decoded(decode: Callable[[bytes], Any], message: BaseMessage) -> Any:
-    """Raises InvalidPayload, naming the field that does not fit and none of the body."""
+    """Decodes the body. Raises InvalidPayload, which names the invalid field but does not quote the
+    body."""
     try:
         return decode(without_bom(message.body))
     except (msgspec.DecodeError, ValueError, RecursionError) as error:

@@ -1,6 +1,8 @@
-"""Identifies a worker's process, so that another process on its machine can see that it has ended.
+"""Identifies a worker's process by a mark, so that another process on the same machine can detect
+that it has ended.
 
-Host name and process id do not suffice: containers may share the first, and the second is reused.
+The host name and process id are not enough: containers may share a host name, and process ids are
+reused.
 """
 
 from __future__ import annotations
@@ -14,8 +16,8 @@ from pathlib import Path
 
 
 def own_mark() -> str:
-    """Empty where the system does not give the facts."""
-    import psutil  # here, so that importing a handler's module does not wait for it
+    """Returns this process's mark, or "" if the system does not provide the information."""
+    import psutil  # imported late, to keep the import of a handler's module fast
 
     with suppress(psutil.Error, OSError):
         return f"{_scope()}:{_started(os.getpid())}"
@@ -23,7 +25,7 @@ def own_mark() -> str:
 
 
 def has_ended(pid: int, mark: str) -> bool:
-    """True only if that is certain."""
+    """Returns True only if the process with this id and mark has certainly ended."""
     import psutil
 
     scope, _, started = mark.partition(":")
@@ -39,7 +41,8 @@ def has_ended(pid: int, mark: str) -> bool:
 
 
 def _scope() -> str:
-    """Names the set of processes that share ids and a time scale with this one."""
+    """Returns a hash that is equal for processes that share process ids and a clock with this
+    one."""
     facts = [socket.gethostname(), sys.platform]
     if sys.platform == "linux":
         if os.readlink("/proc/self") != str(os.getpid()):
@@ -54,7 +57,10 @@ def _scope() -> str:
 
 
 def _started(pid: int) -> str:
-    """Empty except on Linux. The start time that psutil gives can move when the clock is set."""
+    """Returns the process's start time in ticks since boot on Linux, and "" elsewhere.
+
+    The start time from psutil is not used, because it can change when the system clock is set.
+    """
     if sys.platform == "linux":
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19].decode()
     else:

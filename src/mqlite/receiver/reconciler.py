@@ -12,20 +12,25 @@ from mqlite.requests.schedules import CreateSchedule, DeleteSchedule, UpdateSche
 from mqlite.types.schedules import Schedule, ScheduleConfig
 
 Schedules = Mapping[tuple[str, str], ScheduleConfig]
-"""By queue and name."""
+"""Schedule settings, by queue and schedule name."""
 
 _suspended = False
 
 
 def suspend(suspended: bool) -> None:
-    """For a child that joins a running worker, whose code may be older than the stored schedules. It
-    holds for the process, because the application may call `prepare` when it is imported."""
+    """Turns reconciliation off or on for the whole process.
+
+    A child that joins a running worker suspends it, because its code may be older than the stored
+    schedules. The flag is global because the application may call `prepare` while it is being
+    imported.
+    """
     global _suspended
     _suspended = suspended
 
 
 class DeclaredSchedules(ABC):
-    """The `wanted` schedules of one kind, and the rules of that kind."""
+    """The declared (`wanted`) schedules of one kind, and the rules for updating and deleting
+    them."""
 
     wanted: Schedules
 
@@ -39,11 +44,12 @@ class DeclaredSchedules(ABC):
 
     @abstractmethod
     def updated(self, known: Schedule) -> None:
-        """Log that it was replaced."""
+        """Logs that the stored schedule `known` was updated."""
 
     @abstractmethod
     def is_obsolete(self, undeclared: Schedule) -> bool:
-        """Whether to delete a stored schedule that is not wanted. Logs what an operator should know."""
+        """Returns whether to delete a stored schedule that is not declared. May log a warning for
+        the operator."""
 
 
 def reconcile(declared: DeclaredSchedules) -> Asking[None]:

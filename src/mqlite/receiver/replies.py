@@ -1,4 +1,4 @@
-"""What a handler's answer becomes, where the sender of its message waits for one."""
+"""Sends a handler's return value as a reply to the queue in the message's `reply_to`."""
 
 from __future__ import annotations
 
@@ -19,16 +19,19 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 PREFIX: Final = "replies."
-"""So begin the names of the queues in which answers to calls arrive."""
+"""The prefix of the temporary queues that receive replies to `mq.call`."""
 ERROR: Final = "error"
-"""The property of a reply that says why there is no answer."""
+"""The property of a reply that holds the reason why the call failed."""
 _LONGEST_ERROR: Final = 500
 
 
 def reply_of(asked: BaseMessage, outcome: Complete) -> OutMessage | None:
-    """The reply to the sender. `None` is a reply only for calls: to other senders the handler may
-    have replied itself. A return value that is not JSON does not undo the finished work; it is
-    logged, and a caller gets an error."""
+    """Builds the reply from the handler's return value.
+
+    A result of None is sent only to `mq.call`, because for other senders the handler may have
+    replied itself. A value that cannot be encoded as JSON does not fail the finished work: the
+    error is logged, and `mq.call` receives it.
+    """
     if outcome.answer is None and not asked.reply_to.startswith(PREFIX):
         return None
     try:
@@ -40,15 +43,19 @@ def reply_of(asked: BaseMessage, outcome: Complete) -> OutMessage | None:
 
 
 def failure_of(asked: BaseMessage, why: str) -> OutMessage | None:
-    """What is sent to a caller who gets no return value."""
+    """Builds the error reply for `mq.call`. Returns None for other senders."""
     if not asked.reply_to.startswith(PREFIX):
         return None
     return message(correlation_id=asked.correlation_id, properties={ERROR: why})
 
 
 def send_replies(mq: BaseMQ, claims: Iterable[Claim]) -> None:
-    """Send the replies of these, those to one queue together. Who waits no longer has none. Raises
-    Unavailable and OutcomeUnknown; what is refused is told to the caller in place of the answer."""
+    """Sends the claims' replies, in one batch for each reply queue.
+
+    Replies to a queue that no longer exists are dropped. If the queue refuses a reply, the caller
+    gets an error reply instead. Raises Unavailable and OutcomeUnknown, so that the settlement is
+    retried.
+    """
     by_queue: dict[str, list[Claim]] = {}
     for claim in claims:
         if claim.reply is not None:

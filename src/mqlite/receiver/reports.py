@@ -1,4 +1,4 @@
-"""What a receiver tells: failures, one at a time, and counts."""
+"""Reports a receiver's events to the log or to `on_error`, and counts messages by outcome."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ _OWN_FILTERS: Final = [sanitize, expand]
 
 
 def _only_handler() -> LineHandler | None:
-    """Our own handler, if nothing else would see or change a record of `log`."""
+    """Returns mqlite's own log handler if no other handler, filter or hook would see or change a
+    record of `log`; otherwise None."""
     handlers = logging.root.handlers
     if len(handlers) != 1 or type(handler := handlers[0]) is not LineHandler:
         return None
@@ -62,8 +63,11 @@ class Counts(msgspec.Struct, frozen=True):
 
 
 class Reporter:
-    """Passes failures on to `on_error`, never two at once, or to the log; what else happens is only
-    logged."""
+    """Reports the events of one queue.
+
+    Failures go to `on_error`, one call at a time, or to the log if there is no `on_error`. Other
+    events are only logged.
+    """
 
     def __init__(self, queue: str, on_error: OnError | None) -> None:
         self._queue = queue
@@ -73,12 +77,14 @@ class Reporter:
         self._counts = dict.fromkeys(Counts.__struct_fields__, 0)
 
     def tell_of_message(self, what: str, error: BaseException, message: BaseMessage) -> None:
-        """`what` happened to one message, such as "lease lost"."""
+        """Reports a failure that concerns one message. `what` describes it, such as "lease
+        lost"."""
         trace = error if what == HANDLER_FAILED else None
         self._tell(f"{what}: {self._named(message)}", error, message, trace)
 
     def tell_of_queue(self, what: str, error: BaseException) -> None:
-        """`what` ends in the word before the queue's name, such as "stopped receiving from"."""
+        """Reports a failure of the whole queue. `what` precedes the queue's name, such as "stopped
+        receiving from"."""
         self._tell(f"{what} {self._queue!r}", error, None, None)
 
     def _tell(
@@ -92,7 +98,7 @@ class Reporter:
             self.log(logging.WARNING, "%s: %s", text, error, exc_info=trace, message=message)
 
     def hand_on(self, error: BaseException, message: BaseMessage | None) -> bool:
-        """Whether there is an `on_error`, which is called then."""
+        """Calls `on_error`, and returns False if there is none."""
         if self._on_error is None:
             return False
         with self._telling:
@@ -111,7 +117,8 @@ class Reporter:
         exc_info: Any = None,
         message: BaseMessage | None = None,
     ) -> None:
-        """A log that fails must not end the thread that tells it something."""
+        """Logs a message. Errors in logging are suppressed, so that they cannot end a dispatcher
+        thread."""
         with suppress(Exception):
             extra = None if message is None else about(message)
             log.log(level, text, *values, exc_info=exc_info, extra=extra)
@@ -124,7 +131,11 @@ class Reporter:
         self._note(message, f"{outcome} {self._named(message)} in {ms} ms")
 
     def _note(self, message: BaseMessage, line: str) -> None:
-        """A log record costs more than a quick job, so our own handler is given the line itself."""
+        """Logs a job's start or end.
+
+        Creating a log record costs more than a quick job, so the line goes directly to mqlite's own
+        handler where possible.
+        """
         if handler := _only_handler():
             handler.write_info(line)
         else:

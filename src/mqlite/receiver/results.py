@@ -13,9 +13,11 @@ from mqlite.types.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES
 
 
 def encode_result(message: Any, value: Any) -> msgspec.Raw | None:
-    """Raises InvalidArgument and MessageTooLarge; Unavailable if the broker cannot report its limit.
+    """Encodes a result, and checks its size.
 
-    A worker checks before it settles, because a refused settlement could not fail the job any more.
+    The worker checks before it settles, because it could no longer fail the job after a refused
+    settlement. Raises InvalidArgument and MessageTooLarge, or Unavailable if the broker cannot
+    report its limit.
     """
     encoded = checks.result(value, most=LARGEST_RESULT_BYTES)
     if encoded is not None and len(encoded) > MAX_RESULT_BYTES:

@@ -1,4 +1,5 @@
-"""Routes: how one message is run where a queue carries several kinds of work, as with tasks."""
+"""Routes select the handler and its rules for each message, in a queue that carries several kinds
+of work, such as tasks."""
 
 from __future__ import annotations
 
@@ -15,17 +16,18 @@ class Route(NamedTuple):
 
     handler: Handler
     timeout_ms: int = 0
-    """0 for the timeout of the queue's worker."""
+    """0 means the timeout that is set for the queue."""
     repeatable: bool = True
     """Whether the message may be started again after its process died."""
     failed: Callable[[BaseMessage, BaseException], Outcome] | None = None
     """Decides the outcome of a failed attempt: an exception, a timeout or a crash."""
     max_attempts: int = 0
-    """For display; 0 for that of the queue."""
+    """Only shown in reports. 0 means the queue's limit."""
     scope: Callable[[Any], AbstractContextManager[object]] | None = None
-    """Entered with the message before the `around_job` hooks, if there are any."""
+    """A context manager that encloses the `around_job` hooks. It is used only if there are such
+    hooks."""
     quiet: bool = False
-    """Whether its starts and ends are left out of the log."""
+    """Whether to omit the log lines for the start and end of the attempt."""
 
 
 Router = Callable[[BaseMessage], Route]

@@ -1,4 +1,4 @@
-"""The schedules of functions that are declared in code."""
+"""Creates and updates the schedules of functions that are declared with `workers.cron`."""
 
 from __future__ import annotations
 
@@ -29,19 +29,19 @@ from mqlite.requests.queues import ListQueues, create_queue
 from mqlite.types.schedules import Schedule, ScheduleConfig
 
 PREFIX: Final = "cron."
-"""So begin the names of queues that belong to such functions."""
+"""The prefix of the queues that are dedicated to cron functions."""
 
 _MODULE: Final = "mqlite.module"
 """The property of a schedule's message that records which module declared it."""
 PERIODIC: Final = "mqlite.periodic"
-"""The property that tells the schedule of a periodic task from one that an operator made."""
+"""The property that distinguishes a periodic task's schedule from one that an operator created."""
 _MARGIN_MS: Final = 10_000
 
 _log: Final = logging.getLogger("mqlite.receiver")
 
 
 class CronFunction(NamedTuple):
-    """A declared schedule. `named`: its name was chosen, and is not just the function's."""
+    """A declared schedule. `named` is true if it has an explicit name instead of the function's."""
 
     config: ScheduleConfig
     module: str
@@ -56,7 +56,8 @@ class CronFunction(NamedTuple):
 
 
 def module_of(function: Handler) -> str:
-    """The name of its module, which is the same whether that is imported or run as a script."""
+    """Returns the name of the function's module, which is the same whether the module is imported
+    or run as a script."""
     name: str = getattr(function, "__module__", None) or ""
     if name not in ("__main__", "__mp_main__"):
         return name
@@ -66,8 +67,8 @@ def module_of(function: Handler) -> str:
 
 
 def cron_handler(function: Handler) -> Handler:
-    """The handler that calls a cron function, with the message if it has a parameter for it. Raises
-    InvalidArgument."""
+    """Returns a handler that calls a cron function, passing the message if the function has a
+    parameter for it. Raises InvalidArgument."""
     takes_message = _takes_message(function)
     if takes_message:
         preparing_for(function)
@@ -83,7 +84,8 @@ def cron_handler(function: Handler) -> Handler:
 
 
 def _takes_message(function: Handler) -> bool:
-    """Not if its first parameter is an option, as in `def cleanup(dry_run=False)`."""
+    """Returns whether to pass the message. An optional parameter with another purpose, as in `def
+    cleanup(dry_run=False)`, does not receive it."""
     if is_generator(function) or not inspect.isfunction(function):
         return True
     declared = parameters(function)
@@ -91,7 +93,7 @@ def _takes_message(function: Handler) -> bool:
         check_takes_message(function, required[0])
         return True
     if any(p.kind is p.KEYWORD_ONLY and p.default is p.empty for p in declared):
-        return True  # to be refused as a handler
+        return True  # so that `preparing_for` rejects the function
     if not declared or declared[0].kind not in POSITIONAL:
         return bool(declared) and declared[0].kind is declared[0].VAR_POSITIONAL
     first = declared[0]
@@ -99,9 +101,12 @@ def _takes_message(function: Handler) -> bool:
 
 
 def establish(declared: Sequence[CronFunction]) -> Asking[None]:
-    """Create or update these schedules and their queues. One that is not declared here is only logged:
-    another program on the same database may declare it. Raises InvalidArgument, before it changes
-    anything, if a function would overwrite the schedule of another module."""
+    """Creates or updates these schedules and their queues.
+
+    A stored schedule that is not declared here is only logged, because another program on the same
+    database may declare it. Raises InvalidArgument, before changing anything, if a function would
+    overwrite the schedule of another module.
+    """
     return reconcile(_CronFunctions(declared))
 
 
@@ -137,12 +142,16 @@ class _CronFunctions(DeclaredSchedules):
 
 
 def _owner(schedule: Schedule) -> str:
-    """Empty for a schedule that an earlier version or a person created."""
+    """Returns the module that declared the schedule; "" if an operator or an earlier version
+    created it."""
     return schedule.message.properties.get(_MODULE, "")
 
 
 def _check_owner(known: Schedule, function: CronFunction) -> None:
-    """With the same settings it is taken for a function that has moved."""
+    """Raises InvalidArgument if the stored schedule belongs to a function in another module.
+
+    If the settings are equal or the name is explicit, the function is assumed to have moved.
+    """
     if function.named or _owner(known) in ("", function.module) or _same(known, function.config):
         return
     raise InvalidArgument(
@@ -163,7 +172,11 @@ def _outdated(known: Schedule, function: CronFunction) -> Asking[bool]:
 
 
 def _report_change(known: Schedule, function: CronFunction) -> None:
-    """The same module name may be that of another program, so a change of times is reported too."""
+    """Warns of a change that may mean that two functions share a schedule name.
+
+    A changed cron expression is reported even within one module, because two programs may have
+    modules of the same name.
+    """
     config, owner = function.config, _owner(known)
     if (known.cron, known.timezone) != (config.cron, config.timezone):
         change = (
@@ -181,7 +194,7 @@ def _report_change(known: Schedule, function: CronFunction) -> None:
 
 
 def _same(schedule: Schedule, config: ScheduleConfig) -> bool:
-    """Whether the settings are equal, whichever module is recorded."""
+    """Returns whether the settings are equal, ignoring the recorded module."""
     properties = {k: v for k, v in schedule.message.properties.items() if k != _MODULE}
     stored = replace(schedule, message=replace(schedule.message, properties=properties))
     return same(stored, config)

@@ -1,4 +1,4 @@
-"""What the parameters and annotations of a handler say."""
+"""Inspects the parameters and annotations of handlers, looking through their decorators."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ if sys.version_info >= (3, 14):
 
 
 def _inner(handler: Any) -> Any:
-    """What a partial, a method, a wrapper or a callable object calls; None for anything else."""
+    """Returns the callable inside a partial, method, wrapper or callable object; None for anything
+    else."""
     if isinstance(handler, partial):
         return handler.func
     if type(handler) is MethodType:
@@ -39,12 +40,14 @@ def _inner(handler: Any) -> Any:
 
 
 def is_wrapped(handler: Any) -> bool:
-    """Whether a decorator sees its arguments, and so how they are passed."""
+    """Returns whether the handler has a decorator, which can observe whether arguments are passed
+    by position or by keyword."""
     return handler is not None and (hasattr(handler, "__wrapped__") or is_wrapped(_inner(handler)))
 
 
 def _returns(handler: Any, test: Callable[[Any], bool]) -> bool:
-    """Whether a call returns the result of a function for which `test` is true."""
+    """Returns whether the handler satisfies `test`, or wraps a function that does and returns that
+    function's result."""
     if test(handler) or (callable(handler) and test(type(handler).__call__)):
         return True
     if (inner := _inner(handler)) is None or not _returns(inner, test):
@@ -57,21 +60,24 @@ def _returns(handler: Any, test: Callable[[Any], bool]) -> bool:
 
 
 def is_async(handler: Handler) -> bool:
-    """Whether its result must be awaited."""
+    """Returns whether the handler's result must be awaited."""
     return _returns(handler, inspect.iscoroutinefunction)
 
 
 def is_generator(handler: Handler) -> bool:
-    """Whether a call only creates a generator, sync or async."""
+    """Returns whether calling the handler only creates a generator, sync or async."""
     return _returns(handler, inspect.isgeneratorfunction) or _returns(
         handler, inspect.isasyncgenfunction
     )
 
 
 def signature_of(handler: Any, *, lenient: bool = False) -> Signature:
-    """The parameters that a caller fills, after what its decorators supply or consume. With
-    `lenient`, all are optional under a decorator that may supply any of them. Raises TypeError and
-    ValueError, as `inspect.signature` does."""
+    """Returns the signature that a caller sees, allowing for arguments that decorators supply or
+    consume.
+
+    With `lenient`, all parameters become optional if it is unclear which ones a decorator supplies.
+    Raises TypeError and ValueError, as `inspect.signature` does.
+    """
     declared = declared_signature(handler)
     if not is_wrapped(handler):
         return declared
@@ -93,7 +99,8 @@ def signature_of(handler: Any, *, lenient: bool = False) -> Signature:
 
 
 def _through(wrapper: Any, inner: Signature, lenient: bool) -> Signature:
-    """The signature of a wrapper whose `__wrapped__` has the signature `inner`."""
+    """Returns the effective signature of a wrapper whose `__wrapped__` has the signature
+    `inner`."""
     from mqlite.receiver.wrappers import Forwarding, code_of, forwarding
 
     code = code_of(wrapper)
@@ -105,7 +112,8 @@ def _through(wrapper: Any, inner: Signature, lenient: bool) -> Signature:
     slots = [each.name for each in inner.parameters.values() if each.kind in POSITIONAL]
     filled = dict(zip(slots, passed.positional, strict=False)) | dict(passed.keywords)
 
-    # `wraps` has replaced the wrapper's annotations, so a parameter gets that of the one it fills.
+    # `functools.wraps` has overwritten the wrapper's annotations, so each of its parameters takes
+    # the annotation of the inner parameter to which it is passed.
     fills = {variable: name for name, variable in filled.items()}
     found: dict[str, Parameter] = {}
     for each in named:
@@ -115,7 +123,7 @@ def _through(wrapper: Any, inner: Signature, lenient: bool) -> Signature:
     takes_args, takes_kwargs = Parameter.VAR_POSITIONAL in kinds, Parameter.VAR_KEYWORD in kinds
     for each in inner.parameters.values():
         if each.name in filled or each.name in found:
-            # What follows a parameter that is passed by keyword must be passed by keyword too.
+            # Once a parameter is passed by keyword, all later ones must be passed by keyword too.
             takes_args &= each.name in slots[: len(passed.positional)] or each.name not in slots
             continue
         kind = each.kind
@@ -125,13 +133,14 @@ def _through(wrapper: Any, inner: Signature, lenient: bool) -> Signature:
             supplied = each.name in passed.optional or (lenient and not passed.certain)
             found[each.name] = (_optional(each) if supplied else each).replace(kind=kind)
     for name in passed.consumed:
-        with suppress(ValueError):  # a key that is no identifier
+        with suppress(ValueError):  # the key is not a valid identifier
             found.setdefault(name, Parameter(name, Parameter.KEYWORD_ONLY, default=SUPPLIED))
 
     ordered = sorted(found.values(), key=lambda each: each.kind)
     for place, each in enumerate(ordered[1:], 1):
         if each.kind in POSITIONAL and ordered[place - 1].default is not each.empty:
-            ordered[place] = _optional(each)  # Python allows no required one after a default
+            # Python allows no required parameter after one with a default.
+            ordered[place] = _optional(each)
     return inner.replace(parameters=ordered)
 
 
@@ -146,7 +155,8 @@ def _optional(parameter: Parameter) -> Parameter:
 
 
 def parameters(handler: Handler) -> list[Parameter]:
-    """Its parameters; none for a callable without a signature, as some builtins are."""
+    """Returns the handler's parameters; none for a callable without a signature, such as some
+    builtins."""
     try:
         return [*signature_of(handler).parameters.values()]
     except (TypeError, ValueError):
@@ -154,8 +164,11 @@ def parameters(handler: Handler) -> list[Parameter]:
 
 
 def resolved(handler: Handler, annotation: Any, *, extras: bool = False) -> Any:
-    """The type that one annotation of the handler names; `Any` if it is missing or unknown at run
-    time. The handler's other annotations need not resolve. `extras` keeps `Annotated`."""
+    """Resolves one annotation of the handler to a type; `Any` if it is missing or undefined at run
+    time.
+
+    The handler's other annotations need not be resolvable. `extras` keeps `Annotated` metadata.
+    """
     if annotation is Parameter.empty:
         return Any
     while (inner := _inner(handler)) is not None:
@@ -164,12 +177,12 @@ def resolved(handler: Handler, annotation: Any, *, extras: bool = False) -> Any:
     try:
         holder = SimpleNamespace(__annotations__={"it": annotation})
         return get_type_hints(holder, names, include_extras=extras)["it"]
-    except Exception:  # an annotation is any expression
+    except Exception:  # an annotation can be any expression
         return Any
 
 
 def returned(handler: Handler) -> Any:
-    """The type that it is declared to return; `Any` if that is unknown."""
+    """Returns the handler's declared return type; `Any` if that is unknown."""
     try:
         return resolved(handler, declared_signature(handler).return_annotation)
     except (TypeError, ValueError):
@@ -177,7 +190,8 @@ def returned(handler: Handler) -> Any:
 
 
 def may_be_message(kind: Any, *, batch: bool = False) -> bool:
-    """Whether a parameter of this type can take a message, or the list of a `batch`."""
+    """Returns whether a parameter of this type accepts a message or, with `batch`, a list of
+    messages."""
     origin, arguments = get_origin(kind) or kind, get_args(kind)
     if origin in (Union, UnionType):
         return any(may_be_message(each, batch=batch) for each in arguments)

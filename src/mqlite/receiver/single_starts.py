@@ -1,7 +1,8 @@
-"""Makes the claim of a job that must not start twice durable, before it starts.
+"""Makes the claim of a job durable before the job starts, if it must never start twice.
 
-On PostgreSQL a claim does not wait for the disk, so a crash of the server may undo it and deliver the job
-again. A renewal that does wait flushes the claim too, and fails if the claim is gone already.
+On PostgreSQL a claim is committed without waiting for the disk, so a server crash can undo it and
+the job is delivered again. A durable renewal flushes the claim too, and fails if the claim has
+already been undone.
 """
 
 from __future__ import annotations
@@ -15,7 +16,8 @@ from mqlite.requests.settling import Renew
 
 
 def secure_claim(message: Any) -> Asking[Release | None]:
-    """Returns the outcome of a job that must not start now."""
+    """Renews the lease durably. Returns None if the job may start, and a `Release` if it must
+    not."""
     mq = message.mq
     if not mq.remote and mq.opened.location.backend != "postgresql":
         return None

@@ -15,12 +15,14 @@ _CALLERS: Final = (QueueHandler.call.__code__, QueueHandler.call_async.__code__)
 
 
 def can_be_read() -> bool:
-    """Without the GIL, reading another thread's frames can crash the interpreter."""
+    """Returns whether stacks can be read safely. Without the GIL, reading another thread's frames
+    can crash the interpreter."""
     return bool(getattr(sys, "_is_gil_enabled", lambda: True)())
 
 
 def of_thread(thread: int) -> TracebackType | None:
-    """None if it runs no handler, or is a greenlet."""
+    """Returns the stack of the handler that a thread is running; None if it runs no handler or is a
+    greenlet."""
     collects = gc.isenabled()
     gc.disable()  # in Python 3.11 a collection during this call can deadlock (gh-106883)
     try:
@@ -32,7 +34,8 @@ def of_thread(thread: int) -> TracebackType | None:
 
 
 def of_waiting_task(task: asyncio.Task[Any]) -> TracebackType | None:
-    """`Task.get_stack` gives only the outermost frame."""
+    """Returns the stack of a suspended task. This follows the chain of awaits, because
+    `Task.get_stack` returns only the outermost frame."""
     frames: list[FrameType] = []
     awaited: Any = task.get_coro()
     while frame := getattr(awaited, "cr_frame", None) or getattr(awaited, "gi_frame", None):

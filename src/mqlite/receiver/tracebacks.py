@@ -26,13 +26,17 @@ class Raised(NamedTuple):
 
 
 def raised(decided: Decided, *, with_traceback: bool) -> Raised | None:
-    """None unless it is a failure. An `Abandon` or `Reject` stands for the exception that it was raised
-    from. A traceback has source lines, but no local variables."""
+    """Describes a failure; returns None for any other result.
+
+    For `Abandon` and `Reject`, it describes the exception that they were raised from. The traceback
+    has source lines, but no local variables.
+    """
     error: BaseException = decided
     if isinstance(decided, Outcome):
         if not isinstance(decided, Abandon | Reject) or isinstance(decided, InvalidPayload):
             return None
-        error = _behind(_behind(decided))  # a task's own `Abandon` is raised again as another
+        # Twice, because the task layer wraps a task's `Abandon` in another one.
+        error = _behind(_behind(decided))
         if not location_of(error):
             return None
     shown = error
@@ -68,12 +72,15 @@ def _is_library(file: str) -> bool:
 
 
 def location_of(error: BaseException) -> str:
-    """The innermost line of the application. In a library, unrelated failures would share one line."""
+    """Returns the innermost location in the application's own code.
+
+    Library frames are skipped, because unrelated failures would otherwise share one location.
+    """
     frames = [each for each in walk_tb(error.__traceback__) if _package(each[0]) != "mqlite"]
     if not frames:
         return ""
     own = [each for each in frames if not _is_library(each[0].f_code.co_filename)]
-    # An installed application is known by the package of its handler.
+    # If the application is itself installed as a package, use the frames of the handler's package.
     frame, line = (own or [each for each in frames if _package(each[0]) == _package(frames[0][0])])[
         -1
     ]
@@ -83,7 +90,7 @@ def location_of(error: BaseException) -> str:
 
 
 def _formatted(error: BaseException) -> str:
-    """Starts at the handler. Of a long text, the start and the end are kept."""
+    """Formats the traceback from the handler's frame on. A long text is cut in the middle."""
     start = error.__traceback__
     while start is not None and start.tb_next and _package(start.tb_frame) == "mqlite":
         start = start.tb_next
@@ -103,5 +110,5 @@ def _formatted(error: BaseException) -> str:
 
 
 def _storable(text: str) -> str:
-    """Without lone surrogates, which a file's name may have."""
+    """Replaces lone surrogates, which a file name may contain but the database cannot store."""
     return text.encode(errors="replace").decode()

@@ -1,7 +1,8 @@
-"""Reads how a decorator's wrapper calls the function that it wraps.
+"""Analyzes how a decorator's wrapper calls the function that it wraps.
 
 `functools.wraps` makes a wrapper report the signature of the wrapped function, even if the wrapper
-supplies or consumes arguments. Only its source shows that without running it.
+supplies or consumes arguments. The only way to find out without calling the wrapper is to parse its
+source.
 """
 
 from __future__ import annotations
@@ -25,19 +26,21 @@ class Forwarding(NamedTuple):
     positional: tuple[str, ...] = ()
     """The arguments before `*args`: a variable's name, or empty for any other expression."""
     keywords: tuple[tuple[str, str], ...] = ()
-    """Each keyword with its variable, likewise."""
+    """The keyword arguments: each keyword with a variable's name, or with "" for any other
+    expression."""
     consumed: tuple[str, ...] = ()
-    """The keywords that it removes from `**kwargs`."""
+    """The keywords that the wrapper removes from `**kwargs`."""
     optional: tuple[str, ...] = ()
-    """The keywords that it sets in `**kwargs`."""
+    """The keywords that the wrapper sets in `**kwargs`, or passes in only some of its calls."""
     certain: bool = False
-    """False if it may supply further arguments."""
+    """False if the wrapper may supply arguments other than those listed here."""
     returns_result: bool = False
-    """Whether it returns the function's result as it is, which may be a coroutine."""
+    """Whether the wrapper returns the function's result unchanged, which may be a coroutine."""
 
 
 def code_of(wrapper: Any) -> Any:
-    """What runs when the wrapper is called: itself, or the bound `__call__` of an object."""
+    """Returns the Python function that runs when the wrapper is called: the wrapper itself, or its
+    bound `__call__`. None if that is not written in Python."""
     if type(wrapper) is FunctionType:
         return wrapper
     call = type(wrapper).__call__
@@ -45,7 +48,8 @@ def code_of(wrapper: Any) -> Any:
 
 
 def forwarding(wrapper: Any) -> Forwarding | None:
-    """None if the wrapper has no source, or no recognizable call of its `__wrapped__`."""
+    """Returns what the wrapper passes on; None if it has no source or no recognizable call of its
+    `__wrapped__`."""
     function = code_of(wrapper)
     definition = function and _definition(function.__code__)
     if not definition:
@@ -58,7 +62,8 @@ def forwarding(wrapper: Any) -> Forwarding | None:
     ]
     if not calls:
         return None
-    # Of several calls, as in `if "session" in kwargs`, the fullest shows what callers may omit.
+    # If there are several calls, as under `if "session" in kwargs`, the one with the most arguments
+    # shows what callers may omit.
     call, arguments = max(calls, key=lambda each: len(each[1]) + len(each[0].keywords))
     always = set.intersection(*({each.arg for each in node.keywords} for node, _ in calls))
     stars = [n for n, each in enumerate(arguments) if isinstance(each, ast.Starred)]
@@ -104,11 +109,12 @@ def _parsed(code: CodeType, file: str) -> _Definition | None:
 
 
 def _definition(code: CodeType) -> _Definition | None:
-    return _parsed(code, code.co_filename)  # equal code objects may come from different files
+    # The file is part of the cache key, because equal code objects may come from different files.
+    return _parsed(code, code.co_filename)
 
 
 def _names_of_wrapped(wrapper: Any, function: Any) -> set[str]:
-    """The expressions by which the wrapper's code can refer to the wrapped function."""
+    """Returns the expressions by which the wrapper's code can refer to the wrapped function."""
     code: CodeType = function.__code__
     visible = {name: function.__globals__.get(name) for name in code.co_names}
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
@@ -121,7 +127,8 @@ def _names_of_wrapped(wrapper: Any, function: Any) -> set[str]:
 
 
 def _forwarded(call: ast.Call, names: set[str]) -> list[ast.expr] | None:
-    """The positional arguments in `f(...)`, or in a call such as `to_thread(f, *args)`."""
+    """Returns the positional arguments that `f(...)` or a call such as `to_thread(f, *args)` passes
+    to the wrapped function; None for an unrelated call."""
     if ast.unparse(call.func) in names:
         return call.args
     for place, argument in enumerate(call.args):
@@ -163,7 +170,7 @@ def _is_returned(definition: _Definition, call: ast.Call) -> bool:
 
 
 def _statements(node: ast.AST) -> Iterator[ast.AST]:
-    """The nodes of a function, without those of the functions that it defines."""
+    """Yields the nodes of a function, skipping nested functions."""
     for child in ast.iter_child_nodes(node):
         if not isinstance(child, _Definition):
             yield child
@@ -171,8 +178,11 @@ def _statements(node: ast.AST) -> Iterator[ast.AST]:
 
 
 def _uses(definition: _Definition, kwargs: str) -> tuple[tuple[str, ...], tuple[str, ...], bool]:
-    """The keys of `**kwargs` that it removes, those that it sets, and whether it
-    certainly sets no others."""
+    """Analyzes how a wrapper uses its `**kwargs`.
+
+    Returns the keys that it removes, the keys that it sets, and whether it certainly sets no
+    others.
+    """
     consumed, optional, unchanged = [], [], True
     parents = {child: node for node in ast.walk(definition) for child in ast.iter_child_nodes(node)}
     for node, parent in parents.items():

@@ -1,6 +1,11 @@
-"""`mqlite worker`: a supervisor that claims, renews and settles, and child processes that run handlers.
+"""`mqlite worker`: a supervisor that claims, renews and settles, and child processes that run
+handlers.
 
-In the supervisor, `supervise` runs one dispatcher for each of `--processes`. Its executor is a `ChildPool` of
-`children`, which `processes` starts and kills; `crashes` decides about the jobs of one that died. In a child,
-`child` runs the handlers. The two sides exchange the messages of `protocol`, and share the memory of `slots`.
+- `supervise` runs the dispatcher, with one executor (`pool`) for each of `--processes`.
+- `monitor` starts, checks and ends a pool's children. `children` and `child_state` hold their
+  state, and `processes` has the platform code.
+- `crashes` decides what happens to the jobs of a child that died.
+- `child` runs the handlers in a child process.
+
+The two sides exchange the messages in `protocol`, and share the memory in `slots`.
 """

@@ -1,4 +1,8 @@
-"""A child of the supervisor: runs the handlers for the messages that it is sent, and reports each outcome."""
+"""The code of a child process, which runs handlers for the messages that the supervisor sends and
+reports each outcome.
+
+Both sides identify a batch (one handler call) by a number, its ticket.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,11 @@ _clock: Final = SystemClock()
 
 
 class Link:
-    """The child's end of the socket. Without the supervisor nobody renews or settles, so the child ends."""
+    """The child's end of the socket to the supervisor.
+
+    If the socket closes, the child kills itself, because its leases would no longer be renewed or
+    settled.
+    """
 
     def __init__(self) -> None:
         self._socket = socket.socket(fileno=int(os.environ.pop(processes.SOCKET_VARIABLE)))
@@ -52,11 +60,14 @@ class Link:
         self._sending = threading.Lock()
         self.messages = self._read()
         self.launch = cast(protocol.Launch, next(self.messages))
-        if sys.platform != "win32":  # or a job's fork would hide this process's end
+        # If a job forks, the fork must close the socket, or the supervisor would not see it close
+        # when this process ends.
+        if sys.platform != "win32":
             os.register_at_fork(after_in_child=lambda: self._socket.close())
 
     def reopen(self) -> None:
-        """After the application was imported: gevent may have patched sockets and locks."""
+        """Recreates the socket and lock after the application was imported, because gevent may have
+        patched their classes."""
         self._socket = socket.socket(fileno=self._socket.detach())
         self._socket.settimeout(None)
         self._sending = threading.Lock()
@@ -66,7 +77,11 @@ class Link:
         return os.getpid() != self._pid
 
     def send(self, message: ToSupervisor) -> None:
-        """Written immediately: the next job may crash, or keep the GIL from a thread that would batch."""
+        """Sends a message immediately.
+
+        Buffering is not safe: the next job may crash the process, or hold the GIL so that no other
+        thread could flush the buffer.
+        """
         if self.forked:
             return
         data = protocol.frame(message)
@@ -85,7 +100,8 @@ class Link:
 
 
 class _Job(Batch):
-    """A batch with its ticket. `threads`: how many the process had when it began."""
+    """A batch with its ticket. `threads` is the process's thread count when the handler started,
+    and `futures` are its unfinished `to_thread` calls."""
 
     __slots__ = ("futures", "threads", "ticket")
 
@@ -95,7 +111,8 @@ class _Job(Batch):
 
 
 class _ChildClaim(Claim):
-    """Its lease is the supervisor's, who must know when the handler settles the message itself."""
+    """A claim whose lease the supervisor holds. It notifies the supervisor when the handler settles
+    the message itself."""
 
     child: Child
     ticket: int
@@ -131,15 +148,17 @@ class _ChildExecutor(LocalExecutor):
     listener: Child
 
     def end(self, batch: Batch, decided: Sequence[Decided]) -> bool:
-        if self.listener.link.forked:  # the handler has forked, and ended in the new process too
+        # the handler forked, and has now returned in the forked process
+        if self.listener.link.forked:
             os._exit(_exit_status(decided[0]))
         if decided and isinstance(decided[0], Unavailable) and is_refusal(decided[0]):
-            self.listener.fail(decided[0])  # a new child reads the login again
+            self.listener.fail(decided[0])  # a new child will read the current credentials
         return super().end(batch, decided)
 
 
 def _exit_status(decided: Decided) -> int:
-    """The status of a Python program that ends this way. The handler may be waiting for it."""
+    """Returns the exit status that a Python program would have with this result. The handler in the
+    parent process may be waiting for it."""
     if isinstance(decided, Outcome):
         return 0
     if isinstance(decided, SystemExit) and isinstance(decided.code, int | None):
@@ -153,7 +172,11 @@ def _result_of(claim: Claim) -> bytes | None:
 
 
 class _TrackingExecutor(ThreadPoolExecutor):
-    """The loop's default executor. A canceled task cannot stop what it has passed to `to_thread`."""
+    """The event loop's default executor, which records the calls that each job submits.
+
+    Canceling a task does not stop what it passed to `to_thread`, so the supervisor must learn that
+    such work is still running.
+    """
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future = super().submit(fn, *args, **kwargs)
@@ -164,7 +187,10 @@ class _TrackingExecutor(ThreadPoolExecutor):
 
 
 class Child:
-    """The `AttemptListener` of the executor in this process. `store` goes to the supervisor."""
+    """Connects this process's executor to the supervisor, as the executor's `AttemptListener`.
+
+    `store` describes how to open the queue, and is sent to the supervisor.
+    """
 
     def __init__(self, link: Link, workers: Workers, store: Any) -> None:
         self.link = link
@@ -191,7 +217,7 @@ class Child:
                 pass
 
     async def serve_async(self, mq: Any) -> None:
-        """`serve` with an event loop."""
+        """Like `serve`, but with an event loop for coroutine functions."""
         loop, ended = asyncio.get_running_loop(), asyncio.Event()
         loop.set_default_executor(_TrackingExecutor(thread_name_prefix="asyncio"))
         async with self._workers.hooks.started_async():
@@ -227,12 +253,15 @@ class Child:
                     exit_()
                 else:
                     self._obey(message)
-        except BaseException:  # no thread could be started, for one
+        except BaseException:  # for example, a thread could not be started
             log.exception("cannot take work from the supervisor")
             os._exit(1)
 
     def _write_logs(self) -> None:
-        """In a thread of its own: a log handler may be slow, or locked by a job that hangs."""
+        """Logs the records that the supervisor relays.
+
+        This has its own thread, because a log handler may be slow, or locked by a job that hangs.
+        """
         while True:
             self.link.send(protocol.Logged(write_offer(self._offers.get())))
 
@@ -284,7 +313,8 @@ class Child:
         return f"{other.claims[0]} at {location_of(self._local.timeout_error(other))}"
 
     def _call_back(self, call: Callable[[], object]) -> None:
-        """The application's callbacks may be slow, and must not hold up the next order."""
+        """Runs an application callback in a new thread, so that it cannot delay the supervisor's
+        next message."""
         daemon(call, "mqlite callback").start()
 
     def _job(self, queue: str, ticket: int, messages: list[protocol.FieldValues]) -> _Job:
@@ -328,7 +358,7 @@ class Child:
             job.lane.reporter.add((claim.outcome if claim.settled else outcome).counted_as)
         for claim in job.claims:
             claim.interrupt(job.failure is not None)
-            claim.hand_over()  # the ticket will be another batch's
+            claim.hand_over()  # the ticket will be reused for another batch
         bare = type(report) is protocol.Completed and report.result is None
         if not (bare and self.slots.finish(job.ticket, job.ended)):
             self.link.send(report)
@@ -352,7 +382,7 @@ class Child:
             )
             for claim, outcome in outcomes
         ]
-        # Next to other jobs, a new thread may as well be theirs.
+        # While other jobs are running, an additional thread may belong to one of them.
         more_threads = not self._jobs and threading.active_count() > job.threads
         return protocol.DoneFrame(job.ticket, job.ended, results, bool(job.futures or more_threads))
 
@@ -365,7 +395,7 @@ class Child:
             self.link.send(protocol.Retire(reason))
 
     def _signaled(self) -> None:
-        # Not here: the interrupted thread may be sending.
+        # Use a new thread, because the thread that the signal interrupted may hold the send lock.
         _thread.start_new_thread(self._retire, ("it was sent a signal to stop",))
 
     @property

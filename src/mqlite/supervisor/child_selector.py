@@ -1,4 +1,5 @@
-"""Lets the dispatcher's loop wait for its timers and for the reports of all children at once."""
+"""Lets the dispatcher's loop wait for its timers and for the sockets of all child processes at the
+same time."""
 
 from __future__ import annotations
 
@@ -16,14 +17,18 @@ _GATHER_S: Final = 0.001
 
 
 class ChildSelector(ThreadBell):
-    """Calls a child's reader, on the loop's thread, when its socket is ready. Only that thread touches the
-    selector, because changing one during a wait is not safe on every system."""
+    """The loop's wake-up event, which also calls a child's reader whenever its socket is ready.
+
+    Only the loop's thread uses the selector, because changing a selector during a wait is not safe
+    on every system.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.readers: dict[ChildHandle, Callable[[ChildHandle], object]] = {}
         self.polled: set[ChildHandle] = set()
-        """Children with prefetched jobs. Reading their reports one by one would cost more than the jobs."""
+        """The children that have prefetched jobs. They are polled at a short interval, because
+        waking up for each report would cost more than the jobs themselves."""
         self._selector = selectors.DefaultSelector()
         self._wakes, self._waker = socket.socketpair()
         self._waker.setblocking(False)
@@ -42,7 +47,8 @@ class ChildSelector(ThreadBell):
         self._set = False
 
     def changed(self) -> None:
-        """Call it after a change of `readers`, or of whether a child is connected or has unsent data."""
+        """Updates the selector before the next wait. Call it when `readers` has changed, or a
+        child's `connected` or `unsent`."""
         self._changed = True
         self.set()
 
@@ -67,7 +73,8 @@ class ChildSelector(ThreadBell):
                 read(child)
 
     def _register(self) -> None:
-        """Old sockets go first, because a new one may have the same descriptor."""
+        """Updates the registered sockets. Old ones are removed first, because a new socket may
+        reuse a descriptor."""
         wanted = {
             child: selectors.EVENT_READ | (selectors.EVENT_WRITE if child.unsent else 0)
             for child in [*self.readers]

@@ -1,7 +1,7 @@
-"""The life of a child process: its states, their transitions, and when the supervisor ends it.
+"""The state machine of a child process, which also decides when the supervisor ends the child.
 
-Nothing here reads a clock or touches a process. The caller passes the time and what it has observed, and
-carries out the orders.
+This module reads no clock and touches no process. The caller passes in the time and its
+observations, and carries out the result of `next_order`.
 """
 
 from __future__ import annotations
@@ -13,21 +13,23 @@ from mqlite.receiver.backoff import NEVER
 
 UNRESPONSIVE_MS: Final = 10_000
 DISCONNECTED_MS: Final = 3000
-"""A child that dies closes its socket a moment before it can be waited for."""
+"""How long a child may live after closing its socket. A dying process closes it shortly before its
+exit status is available."""
 EXIT_MS: Final = 10_000
-"""For stop hooks, exit handlers, and threads that jobs have left behind."""
+"""How long an exiting child has for its stop hooks, exit handlers, and threads that jobs left
+running."""
 
 
 class ChildState(StrEnum):
     STARTING = "starting"
-    """It loads the application."""
+    """The child is loading the application."""
     READY = "ready"
     STALLED = "stalled"
-    """It has let work wait, and has not responded since."""
+    """The child failed to start a job in time, and has sent nothing since."""
     RETIRED = "retired"
-    """It gets no more work, and finishes what it has."""
+    """The child gets no more work, but finishes its current jobs."""
     EXITING = "exiting"
-    """It was told to exit."""
+    """The child was ordered to exit."""
     KILLED = "killed"
 
 
@@ -44,11 +46,12 @@ TRANSITIONS: Final = {
     (_RETIRED, "kill"): _KILLED,
     (_EXITING, "kill"): _KILLED,
 }
-"""The state after each event. In any other state the event has no effect, and in each the process may die."""
+"""Maps a state and an event to the next state. Other combinations have no effect. The process may
+die in any state."""
 
 
 class ChildLife:
-    """Times are milliseconds of `Clock.elapsed`."""
+    """The state of one child process. Times are milliseconds of `Clock.elapsed`."""
 
     def __init__(self, now: int) -> None:
         self.state = _STARTING
@@ -58,12 +61,13 @@ class ChildLife:
         self.kill_at = NEVER
         self.killed_for = ""
         self.suspicious = False
-        """It is killed for something that any of its running jobs may have done."""
+        """Whether the child is killed for something that any of its running jobs may have
+        caused."""
         self.over_memory = False
         self.has_overdue = False
-        """A handler in it has not stopped within its grace period."""
+        """Whether a handler has failed to stop within its grace period."""
         self.had_bystanders = False
-        """Other jobs were running when one did not stop."""
+        """Whether other jobs were running when a handler failed to stop."""
 
     @property
     def available(self) -> bool:
@@ -75,7 +79,7 @@ class ChildLife:
 
     @property
     def dismissed(self) -> bool:
-        """Whether its end is the supervisor's doing."""
+        """Whether the supervisor has killed the child or ordered it to exit."""
         return self.state in (_EXITING, _KILLED)
 
     @property
@@ -100,7 +104,7 @@ class ChildLife:
         self._move("stall")
 
     def retire(self) -> bool:
-        """Returns whether it was not retired before."""
+        """Retires the child. Returns False if it was already retired."""
         return self._move("retire")
 
     def kill_by(self, at: int, reason: str) -> None:
@@ -109,14 +113,17 @@ class ChildLife:
             self.kill_at, self.killed_for = at, reason
 
     def note_overdue(self, overdue: bool, *, may_spare: bool) -> None:
-        """If the handler has stopped after all, the other jobs need not be killed."""
+        """Records whether a handler is overdue. If it has stopped after all, the planned kill is
+        canceled to spare the other jobs."""
         if self.has_overdue and not overdue and may_spare and not self.dismissed:
             self.kill_at = NEVER
         self.has_overdue = overdue
 
     def exceed_memory(self, now: int, used: int, needed: int, cap: int, grace_ms: int) -> None:
-        """It is killed only if its present jobs would exceed the cap in a new child too, where they would
-        have `needed` so many bytes."""
+        """Schedules a kill if the running jobs would exceed the memory `cap` even in a new child.
+
+        `needed` is the estimated number of bytes that they would use there.
+        """
         if needed > cap:
             self.suspicious = self.over_memory = True
             self.kill_by(
@@ -126,7 +133,11 @@ class ChildLife:
             )
 
     def next_order(self, now: int, *, running: bool, needed: bool) -> Literal["exit", "kill", None]:
-        """What the caller must do now. It is `needed` while it has work or log records to write."""
+        """Returns what the caller must do with the process now, if anything.
+
+        `running` says whether a handler is running, and `needed` whether the child still has jobs
+        or log records to process.
+        """
         if self.state is _STALLED and not running and now - self.heard > UNRESPONSIVE_MS:
             self.kill_by(now, "it does not respond")
         if not (self.connected or self.dismissed):

@@ -18,9 +18,12 @@ from mqlite.supervisor.slots import Slots
 
 
 class ChildOptions(NamedTuple):
-    """How children are started: `main` of the module `entry` gets `arguments`. A limit of 0 is none.
+    """How to start a child: it calls `main` of the module `entry`, which receives `arguments`. A
+    limit of 0 means no limit.
 
-    `environment` is the command's original one, so that each child reads the application's settings anew."""
+    `environment` is the command's original environment, so that each child reads the application's
+    settings afresh.
+    """
 
     entry: str
     arguments: Any
@@ -30,7 +33,11 @@ class ChildOptions(NamedTuple):
 
 
 class Assignment:
-    """A batch in a child. With a `verdict` the child only decides what that failure leads to."""
+    """A batch that was sent to a child, where its `ticket` identifies it.
+
+    If `verdict` is set, the attempt has already failed with that error in another child. This child
+    does not run the handler, and only decides the outcome.
+    """
 
     __slots__ = ("batch", "child", "end_by", "report", "respond_by", "sent", "ticket", "verdict")
 
@@ -41,14 +48,17 @@ class Assignment:
         self.sent = now
         self.verdict: Exception | None = None
         self.end_by = NEVER
-        """When the grace period ends, once its handler has been asked to stop."""
+        """When the grace period ends, once the handler has been asked to stop."""
         self.respond_by = NEVER
-        """Set while the child has not responded to its timeout. If that passes, a job keeps the GIL."""
+        """When the child must have responded to the timeout message. If it has not, a job is
+        assumed to hold the GIL."""
         self.report: protocol.DoneFrame | None = None
-        """Held back until the child has ended, because the handler has left work running."""
+        """The handler's report, if it left threads or processes running. It is applied only after
+        the child has ended."""
 
     def is_overdue(self, now: int) -> bool:
-        """However short the grace period, a child has time to say where its handler is."""
+        """Returns whether the grace period is over. However short that is, the child first gets
+        time to report where the handler is."""
         return self.end_by <= now and not now < self.respond_by < NEVER
 
 
@@ -58,8 +68,10 @@ def lease_deadline(batch: Batch) -> int:
 
 
 class ChildHandle(ChildLife):
-    """Starts a child. One that is `isolated` runs one batch at a time; for `joins` see `Launch`. Raises
-    OSError."""
+    """Starts a child process, and communicates with it. Raises OSError.
+
+    An `isolated` child runs one batch at a time. `protocol.Launch` explains `joins`.
+    """
 
     def __init__(
         self, options: ChildOptions, now: int, *, isolated: bool = False, joins: bool = True
@@ -74,14 +86,14 @@ class ChildHandle(ChildLife):
         self.isolated = isolated
         self.hello: protocol.Hello | None = None
         self.failure: protocol.Failed | None = None
-        """Why it could not start."""
+        """Why the child could not start."""
         self.assignments: dict[int, Assignment] = {}
         self.settling: dict[str, Claim] = {}
-        """By token, the messages that handlers are settling themselves."""
+        """The claims that handlers are settling themselves, by lock token."""
         self.quota = options.max_jobs or NEVER
         self.first_memory = 0
         self.last_ended = 0
-        """When a job last ended in it."""
+        """When the child's most recent job ended."""
         self.unsent = bytearray()
         self._frames: Frames[ToSupervisor] = Frames(ToSupervisor)
         self.send(protocol.Launch(options.arguments, self.slots.name, options.max_memory, joins))
@@ -90,7 +102,8 @@ class ChildHandle(ChildLife):
         return [each for each in self.assignments.values() if self.slots.began(each.ticket)]
 
     def send(self, message: ToChild) -> None:
-        """Never waits: a child in a long C call reads nothing. What is `unsent` needs `flush`."""
+        """Sends a message without blocking, because a child in a long C call does not read. Data
+        that does not fit stays in `unsent` until `flush` is called."""
         if self.connected:
             self.unsent += protocol.frame(message)
             self.flush()
@@ -101,17 +114,19 @@ class ChildHandle(ChildLife):
                 del self.unsent[: self.process.socket.send(self.unsent)]
         except BlockingIOError:
             pass
-        except OSError:  # it has ended, which reading finds out
+        except OSError:  # the child has ended, which `read` will detect
             self.unsent.clear()
 
     def read(self, *, to_the_end: bool = True) -> Iterator[ToSupervisor]:
-        """The messages that have arrived. Reading `to_the_end` costs one more system call."""
+        """Yields the messages that have arrived. `to_the_end` also detects a closed socket, at the
+        cost of one more system call."""
         with suppress(BlockingIOError):
             try:
                 while self.connected and (data := self.process.socket.recv(protocol.READ_BYTES)):
                     yield from self._frames.feed(data)
                     if len(data) < protocol.READ_BYTES and not to_the_end:
                         return
-            except (ConnectionError, msgspec.DecodeError):  # a job may write to any descriptor
+            # The data can be invalid, because a job may write to any file descriptor.
+            except (ConnectionError, msgspec.DecodeError):
                 pass
             self.connected = False

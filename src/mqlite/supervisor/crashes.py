@@ -1,4 +1,8 @@
-"""Decides what becomes of the jobs that a child was running when it ended."""
+"""Decides what happens to the jobs that a child process was running when it died or was killed.
+
+A job that caused the end fails. The others are released, or are rerun in isolation if the cause is
+unknown.
+"""
 
 from __future__ import annotations
 
@@ -24,15 +28,19 @@ _KEEPS_GIL: Final = "it or another job in its process kept the GIL"
 
 
 class Interrupted(NamedTuple):
-    """A batch that did not cause the end of its child, or may not have. If it must not be started again
-    it fails with `error`."""
+    """A batch that is not known to have caused the end of its child. If it may not be started
+    again, it fails with `error`."""
 
     batch: Batch
     error: Exception
 
 
 class Findings(NamedTuple):
-    """`suspects`: one of the `interrupted` has caused it. `cause` says how the process has ended."""
+    """The batches of a dead child, by what happens to them.
+
+    The `guilty` ones fail with their error. `suspects` is true if one of the `interrupted` batches
+    may have caused the end. `cause` describes how the process ended.
+    """
 
     guilty: list[tuple[Batch, Exception]]
     canceled: list[Batch]
@@ -44,9 +52,11 @@ class Findings(NamedTuple):
 def examine(child: ChildHandle, code: int, now: int) -> Findings:
     running = [each for each in child.running() if each.report is None]
     cause = f"was killed: {child.killed_for}" if child.killed else describe_exit(code)
-    # A task cannot stop while another job blocks the event loop, so its timeout proves nothing.
+    # A task cannot stop while another job blocks the event loop, so its timeout does not prove it
+    # guilty.
     starved = [each for each in running if child.slots.starved(each.ticket) and len(running) > 1]
-    # Nor can any job while one keeps the GIL. If only one has timed out, it is taken to be that one.
+    # Likewise, no job can stop while one holds the GIL. If only one job has timed out, it is
+    # assumed to be the one that holds it.
     silent = [each for each in running if each.respond_by <= now]
     frozen = silent if len(silent) > 1 else []
     child.had_bystanders |= bool(starved or frozen)
@@ -73,7 +83,8 @@ def examine(child: ChildHandle, code: int, now: int) -> Findings:
 
 
 def describe_overdue(child: ChildHandle, overdue: Sequence[Assignment], now: int) -> str:
-    """Why a child is ended. Names a job that could have stopped, if there is one."""
+    """Returns the reason for ending a child, for the log. It preferably names a job that was not
+    blocked by another."""
     first = min(overdue, key=lambda each: child.slots.starved(each.ticket))
     claim = first.batch.claims[0]
     lost = "its cancellation" if claim.canceled else "the loss of its lease"
@@ -86,13 +97,17 @@ def describe_overdue(child: ChildHandle, overdue: Sequence[Assignment], now: int
 
 
 def _shared_memory(child: ChildHandle, batch: Batch) -> bool:
-    """Whether a job that has ended meanwhile may have taken the memory."""
+    """Returns whether the excess memory may be due to another job that ended after this one
+    started."""
     return child.over_memory and child.last_ended > (batch.began or 0)
 
 
 def single_attempt(mq: BaseMQ, queues: Collection[str]) -> Collection[str]:
-    """Those of these queues that never deliver a message twice. If that cannot be found out, all: then
-    the attempt counts, and the queue decides."""
+    """Returns those of the queues that never deliver a message twice.
+
+    If the request fails, it returns all of them. The interrupted attempt then counts as a failure,
+    and the queue decides whether to retry.
+    """
     try:
         return mq.do(WaitForMessages(queues=[*queues])).single_attempt
     except MqliteError:
@@ -100,8 +115,8 @@ def single_attempt(mq: BaseMQ, queues: Collection[str]) -> Collection[str]:
 
 
 def still_held(renewer: Renewer, batches: Sequence[Batch]) -> bool:
-    """Find out which leases are gone, as when a handler has settled in its own transaction. Returns
-    whether the queue has responded."""
+    """Renews the leases to detect those that are gone, for example because a handler settled its
+    message in its own transaction. Returns whether the queue responded."""
     by_queue: dict[str, list[Claim]] = defaultdict(list)
     for batch in batches:
         by_queue[batch.lane.queue] += live(batch)
@@ -113,8 +128,8 @@ def still_held(renewer: Renewer, batches: Sequence[Batch]) -> bool:
 
 
 def record_interrupted(mq: BaseMQ, batches: Sequence[Batch], reason: str) -> None:
-    """Add these starts to the history of their jobs, which start again under the same lease. A
-    failure to do so must not keep them from that."""
+    """Adds the interrupted attempts to the history of their jobs, which will rerun under the same
+    lease. Errors are ignored, so that they cannot prevent the rerun."""
     with suppress(MqliteError):
         for batch in batches:
             for claim in [claim for claim in live(batch) if claim.message.job_id]:
@@ -127,8 +142,11 @@ def record_interrupted(mq: BaseMQ, batches: Sequence[Batch], reason: str) -> Non
 
 
 def is_void(batch: Batch) -> bool:
-    """Whether its handler must stop, because it was canceled or another attempt may begin. A lease whose
-    renewal was refused is not meant: the handler may have settled it in its own transaction."""
+    """Returns whether the handler must stop, because its job was canceled or its lease has expired.
+
+    A refused renewal does not count: the handler may have settled the message in its own
+    transaction.
+    """
     renewed = batch.lane.settings.auto_renew
     return all(
         claim.canceled or (renewed and claim.state is ClaimState.LOST and not claim.refused)

@@ -1,7 +1,8 @@
-"""Passes the supervisor's log records to a child, because only children have the application's logging.
+"""Passes the supervisor's log records to a child, because only children have the application's
+logging configuration.
 
-Warnings arise just when children hang or die. So nothing here waits: a record that no child
-acknowledges goes to another child, and in the end to standard error.
+The supervisor logs most when children hang or die, so nothing here blocks. A record that a child
+does not acknowledge is offered to another child, and is finally written to standard error.
 """
 
 from __future__ import annotations
@@ -40,8 +41,10 @@ class _HeldRecord:
 
 
 class LogRelay(logging.Handler):
-    """Holds records until `pump` finds a child for them. `wakers` are called when there is one to pump.
-    Any thread may use it."""
+    """A thread-safe log handler that holds records until `pump` finds a child for them.
+
+    The callbacks in `wakers` are called when a record arrives and none was held.
+    """
 
     def __init__(self, fallback: logging.Handler) -> None:
         super().__init__()
@@ -50,7 +53,8 @@ class LogRelay(logging.Handler):
         self._held: deque[_HeldRecord] = deque()
         self._guard = threading.RLock()
         self._offers: dict[ChildHandle, list[_HeldRecord]] = {}
-        """What each child has not responded to. It is offered nothing more until it does."""
+        """The records that each child has not acknowledged yet. It is offered no more until it
+        does."""
         self._awaited: ChildHandle | None = None
         self._awaited_until = 0
 
@@ -68,8 +72,8 @@ class LogRelay(logging.Handler):
                 wake()
 
     def pump(self, children: Iterable[ChildHandle], now: int) -> None:
-        """Offer the oldest records to the first of these children that can take them. One offer at a time
-        keeps the order."""
+        """Offers the oldest records to the first of these children that can take them. Only one
+        offer is awaited at a time, which preserves the order."""
         if not self._held:
             return
         with self._guard:
@@ -88,13 +92,14 @@ class LogRelay(logging.Handler):
         return ready and not (child.dismissed or child in self._offers)
 
     def needs(self, child: ChildHandle, now: int, *, last: bool) -> bool:
-        """Whether the child should not exit yet. It is among the `last` if none will replace it."""
+        """Returns whether the child must stay alive to write records. `last` means that no other
+        child will replace it."""
         if last and self._held and self._can_take(child):
             return True
         return child is self._awaited and now < self._awaited_until
 
     def responded(self, child: ChildHandle, written: int) -> None:
-        """The child has written this many of the records that it was offered, or has ended."""
+        """Records how many of the offered records the child has written; 0 if it has ended."""
         with self._guard:
             for each in self._offers.pop(child, [])[:written]:
                 each.written = True
@@ -104,7 +109,8 @@ class LogRelay(logging.Handler):
                 self._awaited, self._awaited_until = None, 0
 
     def hurry(self, now: int) -> None:
-        """A child has failed to start, so only those that are ready now can take what is held."""
+        """Shortens the wait of the held records, because a child failed to start and no replacement
+        is expected soon."""
         for each in self._held.copy():
             each.until = min(each.until, now + _HURRIED_MS)
 
@@ -142,7 +148,7 @@ def _plain(value: Any) -> Any:
 
 
 def write_offer(offer: protocol.LogRecords) -> int:
-    """In a child: log the records until the offer expires, and return how many that were."""
+    """Runs in a child: logs the records until the offer expires, and returns how many it logged."""
     for written, each in enumerate(offer.records):
         if _now() >= offer.until:
             return written

@@ -1,7 +1,8 @@
-"""Looks after a pool's children: starts them, reads their reports, and ends them.
+"""Monitors a pool's child processes: starts them, reads their reports, and ends them.
 
-The loop reads reports as they arrive. The watchdog makes all checks, and reads too, so that timeouts,
-kills and crashes are handled while the loop waits for the database.
+The dispatcher's loop thread reads reports as they arrive. Its watchdog thread makes all checks, and
+also reads reports, so that timeouts, kills and crashes are handled while the loop waits for the
+database.
 """
 
 from __future__ import annotations
@@ -23,25 +24,32 @@ if TYPE_CHECKING:
     from mqlite.supervisor.pool import ChildPool
 
 _BUSY_MS: Final = 25
-"""Between two checks of children that have work."""
+"""The interval between checks while a child has work."""
 _RECENT_MS: Final = 100
-"""The same while short jobs come and go, which must not wake the watchdog."""
+"""The interval shortly after a job has ended. While a check is this close, sending a job need not
+wake the watchdog."""
 _IDLE_MS: Final = 1000
 _STALLED_MS: Final = 1000
-"""A batch that a child has not begun for so long goes back to the queue."""
+"""A batch that a child has not started within this time is released to the queue."""
 _NEW_LOGIN_MS: Final = 3000
-"""While the database refuses the login, a child of this age is replaced to read it again."""
+"""While the database refuses the login, a child is replaced at this age, so that the new one reads
+the current credentials."""
 _MOST_ISOLATED: Final = 4
 _MOST_STARTING: Final = 2
 _ISOLATED_IDLE_MS: Final = 1000
 
 
 class Redeclared(Exception):
-    """A new child has other handlers, options or another database than the first. The text says which."""
+    """A new child has different handlers, options or database than the first child. The message
+    says which."""
 
 
 class Monitor:
-    """All methods but `wake` and those that the loop and the watchdog call need the pool's lock."""
+    """Manages the children of one pool. `main` is the child that gets new work.
+
+    Callers must hold the pool's lock, except for `wake`, `ending` and `close`. The callbacks
+    `_on_timer`, `_on_readable` and `_kill_if_locking` take it themselves.
+    """
 
     def __init__(
         self, pool: ChildPool, options: ChildOptions, clock: Clock, first: ChildHandle | None
@@ -57,9 +65,10 @@ class Monitor:
         self._now = clock.elapsed
         self._timer = pool.run.watchdog.add(self._on_timer)
         self.wake = self._timer.wake
-        """Has the children checked now."""
+        """Makes the watchdog check the children now."""
         self._replacing = False
-        """Whether a child has been ready, so that further ones may load changed settings."""
+        """Whether a child has been ready before, so that later ones may have loaded different
+        settings."""
         self._relay.wakers.append(self.wake)
         if first is not None:
             self._add(first)
@@ -75,7 +84,8 @@ class Monitor:
             self._timer.due(now + _BUSY_MS)
 
     def retire(self, child: ChildHandle, reason: str, *, keep_work: bool = False) -> None:
-        """It gets no more work. Unless it is to `keep_work`, it begins none either."""
+        """Stops sending work to a child. Unless `keep_work` is set, its batches that have not
+        started go to another child."""
         if child.retire() and not self._pool.run.stopping:
             log.info("replacing process %d: %s", child.process.pid, reason)
         if not keep_work:
@@ -97,7 +107,7 @@ class Monitor:
         return any(self.stopped or (self.killing_all and c.assignments) for c in self.children)
 
     def close(self) -> None:
-        """Children are left only after a failure of the supervisor."""
+        """Kills any remaining children. Some remain only if the supervisor has failed."""
         self._relay.wakers.remove(self.wake)
         while self.children:
             child = self.children.pop()
@@ -116,7 +126,8 @@ class Monitor:
                 self._pool.run.abandon()
                 raise
             pause_ms = self._pause_ms(now)
-        return (now // pause_ms + 1) * pause_ms  # so the checks of all pools share a wake-up
+        # Align the time, so that the checks of all pools share one wake-up.
+        return (now // pause_ms + 1) * pause_ms
 
     def _on_readable(self, child: ChildHandle) -> None:
         with self._pool.lock:
@@ -129,7 +140,7 @@ class Monitor:
     def _carry_on(self) -> None:
         if self._relay.busy:
             self._relay.pump(sorted(self.children, key=lambda c: c is not self.main), self._now())
-            self._selector.changed()  # the records may not all have been sent
+            self._selector.changed()  # some of the records may be unsent
         self._pool.assign()
         self._pause_claims()
         self.poll_if_prefetched()
@@ -141,7 +152,8 @@ class Monitor:
                 child.slots.set_polled(wanted)
                 polled.add(child) if wanted else polled.discard(child)
                 self._selector.set()
-                self._timer.due(self._now() + _BUSY_MS)  # it may be using the ring right now
+                # The child may be reporting through shared memory right now, so check again soon.
+                self._timer.due(self._now() + _BUSY_MS)
 
     def _pause_claims(self) -> None:
         if (paused := self.main is None or not self.main.available) != self._pool.group.paused:
@@ -152,7 +164,8 @@ class Monitor:
         now, was_connected = self._now(), child.connected
         completed = [protocol.Completed(*each) for each in child.slots.finished()]
         for message in child.read(to_the_end=to_the_end):
-            if isinstance(message, protocol.Logged):  # no sign that it can begin a job
+            # Logging has its own thread, so this does not show that the child can start jobs.
+            if isinstance(message, protocol.Logged):
                 self._relay.responded(child, message.count)
                 continue
             child.respond(now)
@@ -220,7 +233,9 @@ class Monitor:
         if (each := child.assignments.get(report.ticket)) is not None:
             interrupted = each.batch.failure is not None or is_void(each.batch)
             if interrupted and each.verdict is None and self._left_work(each, report):
-                each.report, each.end_by = report, 0  # nobody is left to ask
+                # No grace period: the handler has returned, so only a kill stops what it left
+                # running.
+                each.report, each.end_by = report, 0
                 self.wake()
                 return
             self._pool.done(each, report)
@@ -229,7 +244,7 @@ class Monitor:
             self.wake()
 
     def _left_work(self, each: Assignment, report: protocol.DoneFrame) -> bool:
-        """Whether threads or processes of an interrupted handler may still run."""
+        """Returns whether an interrupted handler may have left threads or processes running."""
         child = each.child
         took_s = (self._now() - child.slots.began(each.ticket)) / 1000
         alone = len(child.running()) == 1
@@ -245,7 +260,7 @@ class Monitor:
         self._check_login(now)
         if self.main is not None and self.main.retired:
             self.main = None
-        self._pause_claims()  # starting a process takes a while
+        self._pause_claims()  # pause first, because starting a process takes a while
         self._check_starts(now)
         self._pool.judge_overdue(now)
         if not self.stopped and now >= self._starts.next_at:
@@ -267,7 +282,8 @@ class Monitor:
             self._pool.group.problem = self._starts.problem(now)
 
     def _check_login(self, now: int) -> None:
-        """Only a new child can read new credentials, and the old one needs them too."""
+        """Replaces the main child while the login is refused, because only a new child reads new
+        credentials."""
         main = self.main
         if self._pool.shared.login.since is None or main is None or main.ready_at is None:
             return
@@ -276,7 +292,7 @@ class Monitor:
 
     def _check(self, child: ChildHandle, now: int) -> None:
         self._read(child)
-        # Most quick jobs end before they are this old, and need no look.
+        # Check only batches that were sent a while ago. Most quick jobs end before that.
         aged = [*takewhile(lambda each: now - each.sent >= _BUSY_MS, child.assignments.values())]
         for each in aged:
             self._pool.note_start(each)
@@ -305,7 +321,8 @@ class Monitor:
     def _end_overdue(
         self, child: ChildHandle, overdue: list[Assignment], others: list[Assignment], now: int
     ) -> None:
-        """A handler has not stopped within its grace period. The other jobs may finish, as at a shutdown."""
+        """Retires a child in which a handler has not stopped within its grace period, and schedules
+        its kill. The other jobs get their drain timeout to finish, as at a shutdown."""
         reason = describe_overdue(child, overdue, now)
         if not child.retired or len(child.assignments) > len(overdue) + len(others):
             self.retire(child, reason)
@@ -317,7 +334,8 @@ class Monitor:
             child.kill_by(now + wait_ms, reason)
 
     def _kill_if_locking(self, child: ChildHandle, reason: str) -> None:
-        """A job that hangs in a transaction blocks every writer of the file, its neighbors included."""
+        """Kills the child immediately if the database is locked. A job that hangs in a transaction
+        blocks every writer of the file, including the other jobs in its process."""
         if self._pool.is_write_locked():
             with self._pool.lock:
                 if child.has_overdue:
@@ -335,7 +353,8 @@ class Monitor:
         child.exceed_memory(now, memory, needed, cap, grace_ms)
 
     def _take_back_late(self, child: ChildHandle, aged: list[Assignment], now: int) -> None:
-        """A job may keep the GIL, so that others cannot begin. Other workers can have those."""
+        """Releases the batches that the child has not started in time, for example because a job
+        holds the GIL. Other workers can then run them."""
         late = [e for e in aged if now - e.sent > _STALLED_MS and e.ticket in child.assignments]
         if batches := self._pool.revoke(late):
             child.stall(now)
@@ -408,7 +427,7 @@ def _has_prefetched(child: ChildHandle) -> bool:
 
 
 def _goes_on(assignment: Assignment, now: int) -> bool:
-    """Whether it is neither interrupted nor about to be."""
+    """Returns whether the job is neither interrupted nor about to time out."""
     batch = assignment.batch
     left_ms = (batch.began or now) + (batch.timeout_ms or NEVER) - now
     return assignment.end_by == NEVER and left_ms > _STALLED_MS

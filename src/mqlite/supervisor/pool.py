@@ -1,7 +1,10 @@
-"""The executor that runs one lane group's handlers in child processes: which batch goes to which child.
+"""The executor that runs handlers in child processes, and decides which batch goes to which child.
 
-One child, the main one, gets the work. There are more only for a while: a retired child that finishes its
-jobs next to its replacement, and isolated children for jobs that may end their process.
+A pool normally has one child, the main child. It temporarily has more: a retired child finishes its
+jobs while its replacement starts, and jobs that may crash their process run in isolated children.
+
+When a crash or kill fails an attempt, the application's retry rules decide the outcome. Only
+children load the application, so the pool requests that decision (a verdict) from the main child.
 """
 
 from __future__ import annotations
@@ -38,18 +41,24 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _VERDICT_MS: Final = 15_000
-"""So long a failure waits for a child that calls the application's `on_error` and `retry_delay`."""
+"""How long a failed attempt waits for a child to call the application's `on_error` and
+`retry_delay`."""
 _RESPONSE_MS: Final = 1000
-"""A child that does not respond to a timeout for so long is taken to be in a C call."""
+"""A child that does not respond to a timeout message within this time is assumed to be in a C
+call."""
 _MOST_OFFENDERS: Final = 10_000
 
 Offenders = dict[tuple[str, int], None]
-"""The queues and numbers of messages that have ended a child. They run in isolation from then on."""
+"""The queue and sequence number of each message that has caused a child's end. Such messages run in
+isolation from then on."""
 
 
 class SharedByPools(NamedTuple):
-    """`follow` takes over the login of a new child's `Hello.store`; it returns False if that child uses
-    another database. `start_ms` is how long the first child took to start."""
+    """The objects that all pools of a supervisor share.
+
+    `follow` adopts the credentials in a new child's `Hello.store`, and returns False if that child
+    uses another database. `start_ms` is how long the first child took to start.
+    """
 
     offenders: Offenders
     stop_worker: Callable[[bool], object]
@@ -61,7 +70,8 @@ class SharedByPools(NamedTuple):
 
 
 class ChildPool:
-    """The `Executor` of its `group`. Call `begin` before the dispatcher starts."""
+    """The `Executor` for one of the worker's `--processes`. Call `begin` before the dispatcher
+    starts."""
 
     dies_with_handlers: Final = False
 
@@ -70,11 +80,11 @@ class ChildPool:
         self.shared = shared
         self.lock = threading.RLock()
         self.waiting: deque[Batch] = deque()
-        """For the main child."""
+        """The batches that wait for the main child."""
         self.suspects: deque[Batch] = deque()
-        """For an isolated child."""
+        """The batches that wait for an isolated child."""
         self.verdicts: dict[Batch, tuple[Exception, int]] = {}
-        """Failed attempts that no child has judged yet, and until when one may."""
+        """The failed attempts that wait for a verdict, each with its error and deadline."""
         self._mq = mq
         self._now = mq.clock.elapsed
         self._offenders = shared.offenders
@@ -84,7 +94,8 @@ class ChildPool:
         self.group = LaneGroup([self._lane(each) for each in hello.queues], hello.pool, self)
 
     def begin(self, run: Run, options: ChildOptions, first: ChildHandle | None) -> None:
-        """`first` is a child that has said `hello`, if there is one."""
+        """Starts monitoring. `first` is a child that is already running and ready, if there is
+        one."""
         self.run = run
         self.monitor = Monitor(self, options, self._mq.clock, first)
 
@@ -94,7 +105,8 @@ class ChildPool:
         return QueueLane(settings, self.hello.pool)
 
     def _report(self, queue: str, error: BaseException, message: BaseMessage | None) -> None:
-        """The `on_error` of the supervisor: the application's is in the children."""
+        """Forwards an error to the application's `on_error` in the main child, or logs it if no
+        child is ready."""
         with self.lock:
             if (child := self.monitor.main) is not None and child.hello is not None:
                 fields = None if message is None else protocol.fields_of(message)
@@ -125,9 +137,11 @@ class ChildPool:
         return any((c.queue, c.lease[0]) in self._offenders for c in batch.claims)
 
     def assign(self) -> None:
-        """Under the lock: send what the children can take.
+        """Sends waiting batches to the children. The caller holds the lock.
 
-        A single child keeps the limits by itself, so it gets what was prefetched, too."""
+        While only one child has work, it enforces the concurrency limits itself, so it also gets
+        the prefetched batches. Otherwise the pool enforces them.
+        """
         main = self.monitor.main
         if main is not None and not main.available:
             main = None
@@ -146,7 +160,7 @@ class ChildPool:
             if child.isolated and child.available and not child.assignments:
                 self._send(child, self._within_limits(self.suspects, busy, 1))
         if main is not None:
-            busy.update(batch.lane for batch in self.suspects)  # they keep their places
+            busy.update(batch.lane for batch in self.suspects)  # reserve capacity for the suspects
             self._send(main, self._within_limits(self.waiting, busy, main.quota))
 
     def _within_limits(
@@ -167,7 +181,7 @@ class ChildPool:
         jobs: dict[str, list[tuple[int, list[protocol.FieldValues]]]] = defaultdict(list)
         for batch in batches:
             messages = []
-            for claim in batch.claims:  # a comprehension would cost a call for each
+            for claim in batch.claims:  # a comprehension would cost a function call per batch
                 if claim.state is held:
                     messages.append(fields_of(claim.message))
             if messages:
@@ -200,7 +214,7 @@ class ChildPool:
         del self._assigned[assignment.batch]
 
     def note_start(self, assignment: Assignment) -> None:
-        """Tell the dispatcher if its handler has begun."""
+        """Notifies the dispatcher if shared memory shows that the handler has started."""
         slots, batch = assignment.child.slots, assignment.batch
         if batch.began is None and (began := slots.began(assignment.ticket)):
             batch.timeout_ms = slots.timeout_ms(assignment.ticket)
@@ -226,7 +240,8 @@ class ChildPool:
         return taken
 
     def revoke(self, assignments: Iterable[Assignment]) -> list[Batch]:
-        """Under the lock: the batches of those that have not begun, and are no child's any more."""
+        """Withdraws the assignments that have not started, and returns their batches. The caller
+        holds the lock."""
         by_child: dict[ChildHandle, list[int]] = defaultdict(list)
         for each in assignments:
             if each.verdict is None and not each.child.slots.began(each.ticket):
@@ -241,7 +256,8 @@ class ChildPool:
         return taken
 
     def put_back(self, batches: Sequence[Batch], *, isolated: bool) -> None:
-        """Under the lock: these have not begun, and go to the next child."""
+        """Queues batches again for the next child, or releases them during a shutdown. The caller
+        holds the lock."""
         for batch in batches:
             batch.began = batch.failure = batch.hung_at = None
             batch.ended = 0
@@ -254,16 +270,17 @@ class ChildPool:
         with self.lock:
             each = self._assigned.get(batch)
             began = each.child.slots.began(each.ticket) if each else 0
-            if each and began and began + batch.timeout_ms <= self._now():  # not of a run before
+            # Ignore a timeout that belongs to an earlier start of this batch.
+            if each and began and began + batch.timeout_ms <= self._now():
                 batch.failure = batch.timeout_error()
                 each.end_by = min(each.end_by, self._now() + batch.lane.settings.grace_ms)
                 each.respond_by = min(each.respond_by, self._now() + _RESPONSE_MS)
                 self.monitor.send(each.child, protocol.TimeOut(each.ticket))
 
     def hung(self, assignment: Assignment, report: protocol.HungAt) -> None:
-        """Under the lock: a child has responded to a timeout."""
+        """Handles a child's response to a timeout message. The caller holds the lock."""
         batch = assignment.batch
-        if batch.failure is None:  # it has ended meanwhile, and the ticket is another batch's
+        if batch.failure is None:  # the handler has ended meanwhile, and the ticket was reused
             return
         assignment.respond_by, batch.hung_at = NEVER, report.raised
         if report.raised is not None and report.raised.location:
@@ -274,7 +291,7 @@ class ChildPool:
             )
 
     def completed(self, child: ChildHandle, reports: Iterable[protocol.Completed]) -> None:
-        """Under the lock: a child has reported plain completions."""
+        """Handles a child's reports of plain completions. The caller holds the lock."""
         batches, slots = [], child.slots
         for report in reports:
             ticket = report.ticket
@@ -289,7 +306,7 @@ class ChildPool:
         self.run.completed(batches)
 
     def done(self, assignment: Assignment, report: protocol.DoneFrame) -> None:
-        """Under the lock: a child has reported the end of an attempt."""
+        """Handles a child's report of any other end of an attempt. The caller holds the lock."""
         batch = assignment.batch
         self.note_start(assignment)
         self.unassign(assignment)
@@ -315,7 +332,10 @@ class ChildPool:
             self.run.settle(batch, [(c, outcomes.get(c, RELEASE)) for c in batch.claims])
 
     def child_ended(self, child: ChildHandle, code: int) -> None:
-        """Under the lock: it is dead with all its descendants, and all that it has sent was read."""
+        """Fails, reruns or releases the batches of a dead child. The caller holds the lock.
+
+        The child's descendants must be dead too, and all its messages must have been read.
+        """
         for claim in child.settling.values():
             claim.unhold()
         for each in child.assignments.values():
@@ -324,7 +344,7 @@ class ChildPool:
         unstarted = []
         for each in [*child.assignments.values()]:
             if each.report is not None:
-                each.report.ended = self._now()  # what it left running has ended only now
+                each.report.ended = self._now()  # the work that it left running has ended only now
                 self._remember(each.batch, child)
                 self.done(each, each.report)
                 continue
@@ -343,7 +363,8 @@ class ChildPool:
             self.run.loop.call_soon(partial(self._resume, found))
 
     def _remember(self, batch: Batch, child: ChildHandle) -> None:
-        """A job that had to be killed is isolated only if that has affected others."""
+        """Marks the messages to run in isolation from now on. A job that was killed for its timeout
+        is marked only if that affected other jobs."""
         if batch.failure is not None and not child.had_bystanders:
             return
         for claim in batch.claims:
@@ -352,7 +373,8 @@ class ChildPool:
             self._offenders.pop(key, None)
 
     def _resume(self, found: crashes.Findings) -> None:
-        """Rerun suspects in isolation, and release the others. On the loop, because it asks the queue."""
+        """Reruns suspects in isolation, and releases other interrupted batches. This calls the
+        queue, so it runs on the loop's thread."""
         single = crashes.single_attempt(self._mq, {e.batch.lane.queue for e in found.interrupted})
         again = [b for b, _ in found.interrupted if not (b.once or b.lane.queue in single)]
         rerun = found.suspects and again and crashes.still_held(self.run.renewer, again)
@@ -391,7 +413,8 @@ class ChildPool:
                 self.monitor.send(child, judge)
 
     def judge_overdue(self, now: int) -> None:
-        """Under the lock: no child has judged these failures in time."""
+        """Decides, in the supervisor, the failures for which no child gave a verdict in time. The
+        caller holds the lock."""
         for batch, (error, until) in [*self.verdicts.items()]:
             if now >= until:
                 del self.verdicts[batch]
@@ -407,7 +430,8 @@ class ChildPool:
         self.finish(batch, outcomes)
 
     def is_write_locked(self) -> bool:
-        """Whether a transaction keeps others from writing to the file. Waits some seconds for it to end."""
+        """Returns whether a transaction blocks other writers of the file. Waits a few seconds for
+        it to end."""
         try:
             with getattr(self._mq, "transaction", nullcontext)():
                 return False

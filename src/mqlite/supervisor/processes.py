@@ -1,7 +1,8 @@
-"""Starts, measures and kills a child with its descendants, on each platform.
+"""Starts, measures and kills a child process and its descendants, on each platform.
 
-A child leads a process group, or on Windows is in a job object. Where the system can, it ends that group
-when the supervisor dies, even if the child is in a C call. Elsewhere the child does when its socket closes.
+A child leads a process group, or on Windows belongs to a job object. On Linux and Windows the
+system kills that group when the supervisor dies, even if the child is in a C call. Elsewhere the
+child kills the group itself when its socket closes.
 """
 
 from __future__ import annotations
@@ -29,13 +30,14 @@ _BOOTSTRAP: Final = (
 
 
 _own: Final[set[int]] = set()
-"""The children whose exit codes their `Process` needs."""
+"""The ids of our children. `reap_orphans` must not reap them, because their `Process` needs the
+exit code."""
 _starting: Final = threading.Lock()
 
 
 class Process:
-    """A new interpreter that calls `main` of the module `entry`. It shares no state with this one, as with
-    `spawn`. Raises OSError."""
+    """A new interpreter that calls `main` of the module `entry`. As with multiprocessing's `spawn`,
+    it inherits no Python state. Raises OSError."""
 
     def __init__(self, entry: str, memory: int | str, variables: Mapping[str, str]) -> None:
         self.socket, theirs = socket.socketpair()
@@ -53,10 +55,11 @@ class Process:
             self.socket.close()
             raise
         self.pid = self._popen.pid
-        """The interpreter's, once the child has said it: on Windows a launcher may stand before it."""
+        """Replaced by the id that the child reports, because on Windows this may be a launcher's
+        id."""
 
     def poll(self) -> int | None:
-        """Its exit code, if it has ended."""
+        """Returns the exit code, or None while the process runs."""
         return self._popen.poll()
 
     def memory(self) -> int:
@@ -74,7 +77,7 @@ class Process:
         return []
 
     def kill(self) -> None:
-        """End it and all its descendants, also those that have left its group."""
+        """Kills the process and all its descendants, including those that have left its group."""
         descendants = self._descendants() if self.poll() is None else []
         self._popen.kill()
         for each in descendants:
@@ -82,7 +85,7 @@ class Process:
                 each.kill()
 
     def close(self) -> None:
-        """Wait for its end, and end what is left of its group."""
+        """Waits for the process to exit, and kills the rest of its group."""
         self._popen.wait()
         _own.discard(self._popen.pid)
         self.socket.close()
@@ -90,24 +93,25 @@ class Process:
 
 
 def reap_orphans() -> None:
-    """Process 1 of a container inherits what jobs leave behind, and nothing else would reap that."""
+    """Reaps orphaned processes if this is process 1, which in a container inherits those that jobs
+    leave behind."""
     if sys.platform == "linux" and os.getpid() == 1:
         with _starting, suppress(ChildProcessError):
             while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-                if ended.si_pid in _own:  # the next call finds the others
+                if ended.si_pid in _own:  # leave it to its `Process`; a later call continues
                     return
                 os.waitpid(ended.si_pid, os.WNOHANG)
 
 
 def memory_of(pid: int) -> int:
-    """The resident bytes of a process; 0 if it has ended."""
+    """Returns the resident memory of a process in bytes, or 0 if it has ended."""
     with suppress(psutil.Error):
         return int(psutil.Process(pid).memory_info().rss)
     return 0
 
 
 def describe_exit(code: int) -> str:
-    """How a process has ended, such as "was killed by SIGSEGV"."""
+    """Describes an exit code, such as "was killed by SIGSEGV"."""
     if code < 0:
         with suppress(ValueError):
             name = signal.Signals(-code).name
@@ -133,13 +137,15 @@ if sys.platform == "win32":
     def _spawn(
         command: list[str], environment: dict[str, str], theirs: socket.socket, memory: int | str
     ) -> tuple[subprocess.Popen[bytes], Any]:
-        # Winsock does not support inherited sockets everywhere. A shared one is valid for one process
-        # id, so skip the launcher of a virtual environment, as multiprocessing does.
+        # Winsock does not support inherited sockets everywhere, so the socket is shared instead. A
+        # shared socket is valid for only one process id, so bypass the launcher of a virtual
+        # environment, as multiprocessing does.
         if (interpreter := getattr(sys, "_base_executable", command[0])) != command[0]:
             environment["__PYVENV_LAUNCHER__"], command[0] = command[0], interpreter
-        # With standard streams named, Popen adds them to the handles that are inherited.
+        # If the standard streams are passed explicitly, Popen adds them to the inherited handles.
         streams: list[Any] = [
-            subprocess.DEVNULL if stream is None or stream.closed else stream  # as under --reload
+            # A stream can be closed, for example with --reload.
+            subprocess.DEVNULL if stream is None or stream.closed else stream
             for stream in (sys.__stdin__, sys.__stdout__, sys.__stderr__)
         ]
         reading, writing = os.pipe()
@@ -169,7 +175,8 @@ if sys.platform == "win32":
         return popen, job
 
     def adopt_socket() -> None:
-        """In a child: replace the pipe in `SOCKET_VARIABLE` by the socket that it delivers."""
+        """Runs in a child: reads the shared socket from the pipe in `SOCKET_VARIABLE`, and stores
+        the socket's handle there instead."""
         handle = int(os.environ[SOCKET_VARIABLE])
         with open(msvcrt.open_osfhandle(handle, os.O_RDONLY), "rb") as pipe:
             os.environ[SOCKET_VARIABLE] = str(socket.fromshare(pipe.read()).detach())
@@ -208,10 +215,10 @@ else:
         with suppress(OSError):
             os.killpg(pid, signal.SIGKILL)
         os.close(tether)
-        with suppress(ChildProcessError):  # as process 1 of a container we inherit its orphans
+        with suppress(ChildProcessError):  # as process 1 of a container, reap the group's orphans
             while os.getpid() == 1:
                 os.waitpid(-pid, 0)
 
     def end_own_group() -> None:
-        """For a child whose supervisor is gone."""
+        """Runs in a child whose supervisor is gone: kills the child and its process group."""
         os.killpg(0, signal.SIGKILL)

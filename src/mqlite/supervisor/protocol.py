@@ -1,6 +1,7 @@
-"""The messages between a supervisor and a child: MessagePack, each after its length.
+"""The messages between a supervisor and a child. Each is MessagePack, prefixed with its length.
 
-The supervisor never imports the application, so only plain data crosses.
+The supervisor never imports the application, so messages hold only plain data. A `ticket` is the
+number that identifies a batch (one handler call), and a `token` is a message's lock token.
 """
 
 from __future__ import annotations
@@ -30,8 +31,12 @@ class _Frame(msgspec.Struct, tag=True, array_like=True, gc=False):
 
 
 class Launch(_Frame):
-    """The first message. `arguments` say what to load; `memory` names the shared memory. A child that
-    `joins` a running worker leaves the stored schedules as they are."""
+    """The first message to a child. `arguments` say what to load, and `memory` names the shared
+    memory.
+
+    `joins` is true if the worker is already running; the child then leaves the stored schedules
+    unchanged.
+    """
 
     arguments: Any
     memory: int | str
@@ -48,7 +53,7 @@ class StartJobs(_Frame):
 
 
 class JudgeFrame(_Frame):
-    """Decide the outcome of an attempt that ended with another child."""
+    """Decide the outcome of an attempt that failed when another child died."""
 
     queue: str
     ticket: int
@@ -57,7 +62,7 @@ class JudgeFrame(_Frame):
 
 
 class Revoke(_Frame):
-    """These will not begin: report them as `Skipped` now."""
+    """These batches were withdrawn and must not start. Report them as `Skipped` now."""
 
     tickets: list[int]
 
@@ -73,7 +78,7 @@ class TimeOut(_Frame):
 
 
 class Report(_Frame):
-    """For the `on_error` of this queue."""
+    """Pass this error to the `on_error` of the queue."""
 
     queue: str
     error: tuple[str, str]
@@ -81,7 +86,7 @@ class Report(_Frame):
 
 
 class CutOff(_Frame):
-    """The shutdown waits no longer: cancel all tasks."""
+    """The drain timeout has expired: cancel all asyncio tasks."""
 
 
 class RecordFields(msgspec.Struct, array_like=True):
@@ -95,7 +100,8 @@ class RecordFields(msgspec.Struct, array_like=True):
 
 
 class LogRecords(_Frame):
-    """For the application's logging. From `until` on, on the monotonic clock, they go elsewhere."""
+    """Log these records with the application's logging. Stop at `until`, a time of the monotonic
+    clock, when the supervisor sends them elsewhere."""
 
     records: list[RecordFields]
     until: int
@@ -120,8 +126,12 @@ ToChild = (
 
 
 class Declared(msgspec.Struct):
-    """A queue's handler. `settings` are those that are plain data; for the others the supervisor needs a
-    child: to decide about a failure if it `judges`, to report an error if it `reports`."""
+    """Describes a queue's handler to the supervisor. `settings` omits types and callbacks, which
+    only a child can use.
+
+    If `judges` is true, a child must decide the outcome of a failure. If `reports` is true, the
+    handler has an `on_error`, to which errors are forwarded.
+    """
 
     name: str
     settings: dict[str, Any]
@@ -153,7 +163,7 @@ class Hello(_Frame):
 
 
 class Failed(_Frame):
-    """The child cannot start. `unavailable` is the reason of that error, if it was one."""
+    """The child cannot start. If the error was Unavailable, `unavailable` holds its `reason`."""
 
     reason: str
     unavailable: str = ""
@@ -172,7 +182,8 @@ class Result(msgspec.Struct, array_like=True):
 
 
 class Completed(_Frame):
-    """An attempt has completed its only message at `ended`, with at most a job's `result` to keep."""
+    """An attempt completed its only message at the time `ended`. `result` is the job's result, if
+    any."""
 
     ticket: int
     ended: int
@@ -180,7 +191,8 @@ class Completed(_Frame):
 
 
 class DoneFrame(_Frame):
-    """Any other end of an attempt. `leftover`: threads that the handler may have started still run."""
+    """An attempt has ended in a way that `Completed` cannot describe. `leftover` is true if threads
+    that the handler may have started are still running."""
 
     ticket: int
     ended: int
@@ -189,8 +201,11 @@ class DoneFrame(_Frame):
 
 
 class HungAt(_Frame):
-    """The response to `TimeOut`: where the handler is. The child may be killed before it can report more.
-    `blocker` describes another job that the event loop is running."""
+    """The response to `TimeOut`, which says where the handler is. It is sent immediately, because
+    the child may soon be killed.
+
+    `blocker` describes another job that occupies the event loop, if there is one.
+    """
 
     ticket: int
     raised: Raised | None
@@ -209,7 +224,7 @@ class SettlingFrame(_Frame):
 
 
 class SettledFrame(_Frame):
-    """It has, or without an `outcome` has failed to."""
+    """A handler has settled its message itself. If `outcome` is None, the settlement failed."""
 
     token: str
     outcome: Decision | None
@@ -268,7 +283,7 @@ class Frames(Generic[T]):
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> Iterator[T]:
-        """The messages that are complete now. Raises msgspec.DecodeError."""
+        """Adds data, and yields the messages that are now complete. Raises msgspec.DecodeError."""
         buffer = self._buffer
         buffer += data
         while len(buffer) >= (end := _HEADER + int.from_bytes(buffer[:_HEADER])):
@@ -300,7 +315,8 @@ _ATTRIBUTES: Final = {
 
 
 def decision_of(outcome: Outcome) -> Decision:
-    """An application's subclass crosses as the outcome that it derives from."""
+    """Encodes an outcome. An application's subclass is encoded as the built-in outcome that it
+    derives from."""
     name = next(name for name, kind in _OUTCOMES.items() if isinstance(outcome, kind))
     values = {attribute: getattr(outcome, attribute) for attribute in _ATTRIBUTES[name]}
     if "delay" in values:
@@ -320,7 +336,8 @@ def error_fields(error: BaseException) -> tuple[str, str]:
 
 
 def error_of(fields: tuple[str, str]) -> Exception:
-    """One of mqlite's errors or a TimeoutError, as far as its class and text go."""
+    """Rebuilds one of mqlite's errors or a TimeoutError from its class name and text. Other errors
+    become MqliteError."""
     name, text = fields
     if name == "TimeoutError":
         return TimeoutError(text)

@@ -1,6 +1,8 @@
-"""Memory that a supervisor shares with one child, with a slot for each batch that the child was sent.
+"""Memory that a supervisor shares with one child.
 
-It works while the child is in a long C call, and after it was killed. A slot's number is the batch's ticket.
+It has a slot of a few integers for each batch (one handler call) that was sent to the child. The
+slot's index is called the batch's ticket. Unlike the socket, this memory stays usable while the
+child is in a long C call, and after the child was killed.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from typing import Final
 CAPACITY: Final = 32_768
 
 _BEGAN: Final = 0
-"""When the handler began, on the monotonic clock, which all processes share; 0 before."""
+"""When the handler started, on the monotonic clock that all processes share; 0 until then."""
 _TIMEOUT: Final = 1
 _ONCE: Final = 2
 _REVOKED: Final = 3
@@ -28,7 +30,8 @@ _MEMORY: Final = 6
 _STARVED: Final = 7
 _WIDTH: Final = 8
 _RING: Final = _WIDTH * CAPACITY
-"""Plain completions, each in one number so that it is seen whole: its time, and its ticket plus 1."""
+"""The offset of a ring buffer of plain completions. Each entry packs the end time and the ticket
+plus 1 into one integer, so that it is written atomically."""
 _TICKET_BITS: Final = 16
 _POLLED: Final = _RING + CAPACITY
 _DRAINING: Final = _POLLED + 1
@@ -37,7 +40,8 @@ _VISIBLE_S: Final = 0.001
 
 
 class Slots:
-    """`name` is what the child opens it by: a file descriptor to inherit, or on Windows a tag."""
+    """Creates the shared memory, or opens it by `name`: an inherited file descriptor, or a tag on
+    Windows."""
 
     def __init__(self, name: int | str | None = None) -> None:
         self.name = _create() if name is None else name
@@ -52,7 +56,8 @@ class Slots:
         self._finishing = threading.Lock()
 
     def close_name(self) -> None:
-        """Nobody will open it any more."""
+        """Closes the file descriptor once it is no longer needed to open the memory. The mapping
+        stays valid."""
         if isinstance(self.name, int):
             os.close(self.name)
 
@@ -61,7 +66,8 @@ class Slots:
         return CAPACITY - self._used + len(self._free)
 
     def take(self, deadline: int) -> int:
-        """A ticket. It is the child's until that reports on it."""
+        """Allocates a slot and returns its ticket, which stays in use until the child has reported
+        on it."""
         if self._free:
             ticket = self._free.pop()
         else:
@@ -76,7 +82,8 @@ class Slots:
         self._free.append(ticket)
 
     def begin(self, ticket: int, now: int, timeout_ms: int, once: bool, max_attempts: int) -> bool:
-        """For the child, right before it calls the handler; False if it must not."""
+        """Records the start, in the child, right before it calls the handler. Returns False if the
+        batch was revoked."""
         numbers, at = self._numbers, ticket * _WIDTH
         numbers[at + _TIMEOUT], numbers[at + _ONCE] = timeout_ms, once
         numbers[at + _MAX_ATTEMPTS] = min(max_attempts, 2**53)
@@ -87,8 +94,8 @@ class Slots:
         return True
 
     def finish(self, ticket: int, ended: int) -> bool:
-        """For the child: report a plain completion without a system call. False if the supervisor is not
-        polling for that."""
+        """Reports a plain completion from the child, without a system call. Returns False if the
+        supervisor is not polling the ring buffer."""
         if not self._numbers[_POLLED]:
             return False
         with self._finishing:
@@ -107,7 +114,7 @@ class Slots:
         self._numbers[_DRAINING] = 1
 
     def finished(self) -> Iterator[tuple[int, int]]:
-        """For the supervisor: the tickets and times of new completions."""
+        """Yields the ticket and end time of each new completion, in the supervisor."""
         numbers = self._numbers
         while number := numbers[_RING + self._cursor]:
             numbers[_RING + self._cursor] = 0
@@ -116,10 +123,12 @@ class Slots:
             yield ticket - 1, ended
 
     def revoke(self, tickets: list[int]) -> list[int]:
-        """Those that have not begun, and now never will.
+        """Revokes batches, and returns the tickets of those that have not started and now never
+        will.
 
-        Each side writes its own number and then reads the other's, so at least one sees both. The pause
-        stands in for a memory barrier, which Python lacks."""
+        This method and `begin` each write their own flag and then read the other's, so at least one
+        of them sees both. The sleep substitutes for a memory barrier, which Python lacks.
+        """
         for ticket in tickets:
             self._numbers[ticket * _WIDTH + _REVOKED] = 1
         if tickets:
@@ -133,19 +142,21 @@ class Slots:
         return self._numbers[ticket * _WIDTH + _TIMEOUT]
 
     def once(self, ticket: int) -> bool:
-        """Whether its route forbids starting it again."""
+        """Returns whether the job must never be started twice."""
         return bool(self._numbers[ticket * _WIDTH + _ONCE])
 
     def note_memory(self, ticket: int, size: int) -> None:
-        """For the child, before `begin`."""
+        """Records the child's memory use. The child calls this before `begin`."""
         self._numbers[ticket * _WIDTH + _MEMORY] = size
 
     def memory(self, ticket: int) -> int:
-        """What the child used before the handler began, if it has a limit."""
+        """Returns the child's memory use before the handler started. It is recorded only with a
+        memory limit."""
         return self._numbers[ticket * _WIDTH + _MEMORY]
 
     def note_starved(self, ticket: int) -> None:
-        """For the child: when the handler timed out, another task occupied the event loop."""
+        """Records, in the child, that another task occupied the event loop when the handler timed
+        out."""
         self._numbers[ticket * _WIDTH + _STARVED] = 1
 
     def starved(self, ticket: int) -> bool:
@@ -155,7 +166,7 @@ class Slots:
         return self._numbers[ticket * _WIDTH + _MAX_ATTEMPTS]
 
     def deadline(self, ticket: int) -> int:
-        """Until when the supervisor is sure of the lease."""
+        """Returns the time until which the lease is known to be valid."""
         return self._numbers[ticket * _WIDTH + _DEADLINE]
 
     def extend(self, ticket: int, deadline: int) -> None:

@@ -13,7 +13,10 @@ _OUTAGE_PAUSE_MS: Final = 2000
 
 
 class StartWatch:
-    """`usual_ms` is how long the worker's first child took to start. No child is started before `next_at`."""
+    """Tracks failed starts and crashes, and backs off: no child may be started before `next_at`.
+
+    `usual_ms` is how long the worker's first child took to start.
+    """
 
     def __init__(self, usual_ms: int) -> None:
         self.next_at = self._pause_ms = 0
@@ -26,8 +29,10 @@ class StartWatch:
         self._missing_since, self._failures = None, 0
 
     def failed(self, reason: str, now: int, *, outage: bool) -> int:
-        """A child has ended before it was ready. Returns the pause, which is short during an `outage` of
-        the database, so that the worker is back soon after it."""
+        """Records that a child ended before it was ready, and returns the backoff.
+
+        During a database `outage` the backoff stays short, so that the worker recovers quickly.
+        """
         self._failures += 1
         self._reason = reason
         if outage:
@@ -35,7 +40,7 @@ class StartWatch:
         return self._back_off(now)
 
     def crashed(self, now: int, started: int, *, worked: bool) -> int:
-        """A child has ended by itself after it was ready. Returns the pause."""
+        """Records that a ready child ended unexpectedly, and returns the backoff."""
         if worked or now - started > _HEALTHY_MS:
             self._pause_ms = 0
             return 0
@@ -47,7 +52,8 @@ class StartWatch:
         return self._pause_ms
 
     def problem(self, now: int) -> str:
-        """Call it while no child is ready. Empty as long as that may be an ordinary replacement."""
+        """Returns why the pool cannot run jobs, or "" while this may still be an ordinary
+        replacement. Call it only while no child is ready."""
         if self._missing_since is None:
             self._missing_since = now
         overdue = now - self._missing_since >= self._limit_ms

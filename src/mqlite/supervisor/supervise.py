@@ -1,4 +1,5 @@
-"""Starts a worker's first child, which says what there is to do, and runs the dispatcher."""
+"""The supervisor's entry points: starts the first child, which reports the application's queues,
+and runs the dispatcher."""
 
 from __future__ import annotations
 
@@ -38,7 +39,8 @@ class StartFailed(MqliteError):
 
 
 def start_child(options: ChildOptions, relay: LogRelay, *, joins: bool) -> ChildHandle:
-    """A child that has said `hello`. Waits while the database is locked. Raises StartFailed."""
+    """Starts a child and waits until it is ready. Retries while the database is locked. Raises
+    StartFailed."""
     while True:
         try:
             return _start_child(options, relay, joins)
@@ -95,8 +97,11 @@ def dismiss(child: ChildHandle) -> None:
 
 
 class Supervisor:
-    """Keeps `processes` children at work. If that is None there is one, and a handler that calls
-    `workers.stop()` stops the worker, not just its process."""
+    """Keeps `processes` children running.
+
+    If `processes` is None there is one child, and a handler that calls `workers.stop()` stops the
+    whole worker. Otherwise it stops only its own process.
+    """
 
     def __init__(self, options: ChildOptions, processes: int | None, relay: LogRelay) -> None:
         self._relay = relay
@@ -112,12 +117,16 @@ class Supervisor:
         follow: Callable[[Any], bool],
         show: Callable[[], float] | None = None,
     ) -> bool:
-        """Until a signal or a permanent error, which it raises; returns whether every handler could
-        finish. After Redeclared it can be run again, with a new child. For `follow` see `SharedByPools`.
-        `show` is called again after the seconds that it returns."""
+        """Runs until a signal or a permanent error. Returns whether every handler finished, or
+        raises the error.
+
+        After Redeclared, it can be called again with a new child. `SharedByPools` explains
+        `follow`. `show` is called periodically, and returns the seconds until its next call.
+        """
         assert first.hello is not None
         assert first.ready_at is not None
-        # Only our own objects live here, and few are in cycles: collections would be a sixth of a drain.
+        # The supervisor holds only mqlite's own objects, which form few cycles. With the default
+        # settings, garbage collection would take a sixth of the time to drain a queue.
         gc.freeze()
         gc.set_threshold(_GC_THRESHOLD)
         start_ms = first.ready_at - first.started
@@ -147,7 +156,7 @@ class Supervisor:
 
     @property
     def counts(self) -> dict[str, Counts]:
-        """What became of the messages so far, by queue."""
+        """The number of messages so far, by queue and outcome."""
         totals: dict[str, Counter[str]] = {}
         for group in [group for run in self._runs for group in run.groups]:
             for queue, lane in group.lanes.items():

@@ -1,1 +1,1 @@
-"""The dispatcher: claims, renews and settles messages, on three threads. `run_loop` assembles it."""
+"""The dispatcher, which claims, renews and settles messages. Start reading in `run_loop`."""

@@ -1,4 +1,8 @@
-"""Claims messages for all queues of a dispatcher, whenever one has a free slot and may have messages."""
+"""Claims (receives) messages for all queues of a dispatcher.
+
+A claim is made whenever a queue has a free slot and may have messages. A slot is the capacity for
+one handler call, and a lane is the dispatcher's state for one queue.
+"""
 
 from __future__ import annotations
 
@@ -25,12 +29,15 @@ if TYPE_CHECKING:
 
 _GRACE_S: Final = 0.2
 _MOST_NAMED: Final = 100
-"""A claim over HTTP names the worker's queues, unless there are more."""
+"""A claim over HTTP lists the worker's queues only if there are at most this many."""
 
 
 class _PendingClaim:
-    """A claim for reserved slots, of which `last` may be on their last delivery. Its retries have the same
-    `id`, so a broker returns what it had claimed for a lost response."""
+    """A receive request for reserved slots, kept until it succeeds.
+
+    It requests `most` messages, of which at most `last` may be on their final delivery. Retries use
+    the same `id`, so that after a lost response the broker returns the same messages.
+    """
 
     def __init__(self, reservation: SlotReservation, now: int, *, remote: bool) -> None:
         self.reservation = reservation
@@ -39,8 +46,9 @@ class _PendingClaim:
         self.id = secrets.token_hex(16) if remote else ""
         self.failures = self.retry_at = 0
         size, idle = lane.settings.batch, reservation.idle
-        # A message on its last delivery needs a free handler: if this process were killed while the
-        # message waits, it would become a dead letter that no handler has started.
+        # A message on its final delivery is claimed only for an idle handler. If it were prefetched
+        # and this process were killed, it would become a dead letter without ever having been
+        # started.
         self.singly = lane.group.executor.dies_with_handlers and not size
         if self.filling is None:
             self.most = min(size or reservation.slots, MAX_BATCH)
@@ -52,8 +60,10 @@ class _PendingClaim:
 
 
 class Claimer:
-    """Makes one claim each time that `timer` is due. `look_after` gets the new claims, and `begin` each
-    batch that is ready for a handler."""
+    """Makes one claim each time that `timer` is due.
+
+    It passes the new claims to `look_after`, and each batch that is ready for a handler to `begin`.
+    """
 
     def __init__(
         self,
@@ -91,7 +101,7 @@ class Claimer:
         return self._pending is not None
 
     def stop(self) -> None:
-        """Begin no other claim, and end the long poll that is under way. Returns immediately."""
+        """Stops claiming, and interrupts a long poll in progress. Returns immediately."""
         if self._stopped:
             return
         self._stopped = True
@@ -101,8 +111,12 @@ class Claimer:
             daemon(self._break_off, "mqlite closing").start()
 
     def _break_off(self) -> None:
-        """Closing may wait for an attempt to connect, so it has a thread. The broker must have seen the
-        poll first, or the request for what that had claimed could overtake it."""
+        """Interrupts the long poll by closing its handle.
+
+        This runs in its own thread, because closing may wait for a connection attempt. It first
+        gives the poll time to reach the broker. Otherwise the request in `_left_behind` could
+        overtake the poll and miss its messages.
+        """
         self._responded.wait(max(self._began_s + _GRACE_S - time.monotonic(), 0))
         self._hints.claims.close()
 
@@ -116,11 +130,11 @@ class Claimer:
         if self._pending is not None:
             return 0 if self._stopped else self._pending.retry_at
         if self._stopped:
-            self._begin(self._inflight.take_unfilled())  # which hands them back
+            self._begin(self._inflight.take_unfilled())  # `begin` releases them, as we are stopping
         return 0 if claimed and self._inflight.has_ready else self._inflight.fill_deadline()
 
     def _claim(self, pending: _PendingClaim) -> bool:
-        """Returns False if it is to be retried."""
+        """Receives messages for the reserved slots. Returns False if the claim must be retried."""
         lane, claims = pending.lane, []
         try:
             if (messages := self._receive(pending)) is None:
@@ -138,7 +152,8 @@ class Claimer:
     def _admit(self, pending: _PendingClaim, claims: list[Claim]) -> None:
         lane, batch, now = pending.lane, pending.filling, self._now()
         size, batches = lane.settings.batch, []
-        if batch is None or not self._inflight.add(batch, claims):  # a shutdown may have taken it
+        # A shutdown may have released the batch that was being filled.
+        if batch is None or not self._inflight.add(batch, claims):
             parts = [claims] if size and claims else [[claim] for claim in claims]
             batches = [Batch(lane, part, now) for part in parts]
             self._inflight.admit(pending.reservation, batches, singly=pending.singly)
@@ -155,7 +170,7 @@ class Claimer:
         self._begin(batches)
 
     def _receive(self, pending: _PendingClaim) -> list[Message] | None:
-        """None after a transient error. Raises a permanent one."""
+        """Returns the messages, or None after a transient error. Raises permanent errors."""
         lane = pending.lane
         self._began_s = time.monotonic()
         if self._stopped:
@@ -177,7 +192,9 @@ class Claimer:
             self._failing = False
             lane.reporter.log(logging.WARNING, "receiving from %r again", lane.queue)
         self._hints.found(lane)
-        # A store gives a hint if a claim leaves messages, so a single job is followed by no empty claim.
+        # Decide whether to claim again without waiting for a hint. A local store sends a hint
+        # whenever a claim leaves messages behind, so claiming a single job need not be followed by
+        # an empty claim.
         full = len(messages) == pending.most and (self._remote or pending.most > 1)
         if self._long_polls or full or not pending.last:
             self._inflight.may_have_messages([lane.queue])
@@ -186,7 +203,8 @@ class Claimer:
         return messages
 
     def _request(self, pending: _PendingClaim) -> list[Message]:
-        # After an outage it does not wait, so that the end of the outage is logged immediately.
+        # During an outage the request does not long-poll, so that the recovery is logged
+        # immediately.
         request = Receive(
             queue=pending.lane.queue,
             max_messages=pending.most,
@@ -208,7 +226,11 @@ class Claimer:
             return self._request(pending)
 
     def _failed(self, pending: _PendingClaim, error: MqliteError) -> None:
-        """A store's first failure is retried immediately; a client has done that already."""
+        """Schedules a retry, or raises a permanent error.
+
+        A local store's first failure is retried immediately. An HTTP client has already done that
+        itself.
+        """
         pending.failures += 1
         if self._stopped:
             return
@@ -220,7 +242,8 @@ class Claimer:
             pending.lane.reporter.tell_of_queue("cannot receive from", error)
 
     def _left_behind(self, pending: _PendingClaim) -> list[Message]:
-        """What the interrupted poll had claimed, if anything."""
+        """Fetches any messages that the interrupted poll had claimed, so that they can be
+        released."""
         lane = pending.lane
         try:
             return self._mq.receive(lane.queue, max_messages=pending.most, attempt_id=pending.id)

@@ -1,6 +1,7 @@
-"""Reports a worker to its queue: that it is alive, what it runs, and how its attempts went.
+"""Sends a worker's heartbeats, which report that it is alive, its running jobs and its statistics.
 
-Attempts are summed up in memory and written with the next heartbeat, so a job costs no write of its own.
+Attempts are aggregated in memory and written with a later heartbeat, so the statistics cost no
+write per job.
 """
 
 from __future__ import annotations
@@ -43,16 +44,19 @@ if TYPE_CHECKING:
     from mqlite.receiver.dispatcher.run_loop import Run
 
 _NEWS_S: Final = 1.0
-"""How often it checks whether there is anything new to report."""
+"""The interval between checks for changes that are worth a heartbeat."""
 _FAILED: Final = {"completed": False, "abandoned": True, "rejected": True}
-"""The outcomes that end an attempt."""
+"""The outcomes that count in the statistics, and whether each is a failure."""
 _MAX_PROBLEM_CHARS: Final = 500
 _LAST_BUCKET: Final = len(BOUNDS_MS) - 1
 
 
 class Heartbeats:
-    """Stops `run` when a drain is requested. A heartbeat that fails ends the
-    worker only if `login` gives up."""
+    """Sends the heartbeats of `run`, and stops it if a response requests a drain.
+
+    A failed heartbeat ends the worker only if `login` finds that the credentials have been refused
+    for too long.
+    """
 
     def __init__(
         self, mq: BaseMQ, run: Run, scheduler: Scheduler, login: LoginWatch | None
@@ -68,7 +72,7 @@ class Heartbeats:
                 lane.worker = self._worker
         self._supported = not all(
             q.startswith(REPLIES) for q in run.lanes
-        )  # `mq.call` is no worker
+        )  # The receiver of `mq.call` replies is not a worker.
         self._mark = ""
         self._ended: deque[tuple[str, str, bool, int | None, int | None]] = deque()
         self._samples: dict[tuple[str, str], TaskSample] = {}
@@ -90,12 +94,13 @@ class Heartbeats:
             self._report(last=True)
 
     def record(self, batch: Batch, claim: Claim) -> None:
-        """Note an attempt that has ended with `claim.outcome`, and give the claim its report."""
+        """Records an attempt that ended with `claim.outcome`, and attaches its report to the
+        claim."""
         failed = _FAILED.get(claim.outcome.counted_as)
         if batch.began is None or not self._supported:
             return
         message, ended = claim.message, batch.ended or self._clock.elapsed()
-        if failed is None:  # it is in a job's history, but in no statistics
+        if failed is None:  # recorded in a job's history, but not in the statistics
             if message.job_id:
                 claim.attempt = report_of(batch, message, ended, None)
             return
@@ -117,7 +122,8 @@ class Heartbeats:
         running, draining = self._running(), self._run.stopping
         news = [(job.seq_number, job.delivery_count) for job in running], draining, self._problem()
         now_s, period_s = time.monotonic(), HEARTBEAT_MS / 1000 - _NEWS_S
-        # Samples take a dozen statements and the rest only one, so they go less often.
+        # Writing samples takes a dozen statements and the rest only one, so samples are sent less
+        # often.
         if sampled := bool(self._samples) and (last or now_s >= self._samples_due_s):
             self._samples_due_s = now_s + period_s
         if not (last or sampled or news != self._reported or now_s >= self._due_s):
@@ -125,11 +131,12 @@ class Heartbeats:
         try:
             if last and self._unconfirmed:
                 self._send(running, draining=True, stopped=False)
-            if sampled and not self._unconfirmed:  # otherwise that batch again, counted once
+            # An unconfirmed batch is resent under the same number, so that it counts only once.
+            if sampled and not self._unconfirmed:
                 self._unconfirmed, self._samples = [*self._samples.values()], {}
                 self._batch += 1
             self._send(running, draining=draining, stopped=last)
-        except (Unsupported, Closed):  # an older broker, or the end
+        except (Unsupported, Closed):  # an older broker, or the handle was closed
             self._supported = False
         except MqliteError as error:
             self._failed(error)
@@ -140,10 +147,11 @@ class Heartbeats:
                 self._login.accepted()
 
     def _failed(self, error: MqliteError) -> None:
-        if not self._failing:  # claims report an outage already
+        if not self._failing:  # debug level, because failed claims already report an outage
             log.debug("cannot send a heartbeat: %s", error)
         if isinstance(error, PermissionDenied):
-            self._worker.id = self._new_id()  # after a key rotation, the id is another credential's
+            # After a key rotation, the old id belongs to another credential.
+            self._worker.id = self._new_id()
         self._reported, self._failing = None, True
         if self._login and self._login.gives_up(error, self._clock.elapsed()):
             self._run.fail(error)
@@ -181,13 +189,13 @@ class Heartbeats:
             self._run.stop()
 
     def _problem(self) -> str:
-        """Empty while any process can run jobs."""
+        """Returns why the worker cannot run jobs, or "" if any of its processes can."""
         problems = [group.problem for group in self._run.groups]
         return problems[0][:_MAX_PROBLEM_CHARS] if all(problems) else ""
 
     def _sum_up(self) -> None:
         samples, take = self._samples, self._ended.popleft
-        # In a busy second most attempts have the same times as others.
+        # Count equal entries first: under load, most attempts have identical timings.
         ended = Counter([take() for _ in range(len(self._ended))])
         for (queue, task, failed, waited, ran), number in ended.items():
             if (sample := samples.get((queue, task))) is None:
@@ -199,7 +207,7 @@ class Heartbeats:
             _count(sample.waiting, waited, number)
 
     def _running(self) -> list[RunningJob]:
-        """Those that have run longest, if there are too many."""
+        """Returns the running jobs, oldest first, up to MAX_RUNNING."""
         found = [
             (began, pid, batch, message)
             for pid, batches in self._run.processes().items()
@@ -226,7 +234,7 @@ class Heartbeats:
         ]
 
     def _memory(self) -> int:
-        import psutil  # here, so that importing a handler's module does not wait for it
+        import psutil  # imported late, to keep the import of a handler's module fast
 
         total = 0
         for pid in {os.getpid(), *self._run.processes()}:

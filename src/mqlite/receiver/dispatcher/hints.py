@@ -1,6 +1,7 @@
-"""Learns which queues may have messages, and which running jobs were canceled.
+"""Gives the dispatcher hints: which queues may have messages, and which running jobs were canceled.
 
-A store in this process calls back, so the loop needs no other thread. A broker is asked by long polls.
+A store in this process sends them through a callback, so no extra thread is needed. A broker is
+long-polled from background threads.
 """
 
 from __future__ import annotations
@@ -28,16 +29,21 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _RECHECK_MS: Final = 1000
-"""Creating a queue wakes no receiver, and a released message can look like one that was seen before."""
+"""The polling interval for two changes that wake no receiver: a missing queue is created, or a
+released message is ready again in a queue that was already reported as ready."""
 _POLL_MS: Final = 50
 _OLD_BROKER_MS: Final = 250
 _FEW: Final = 2
-"""For more queues than this, one statement finds out which are worth a claim."""
+"""If more queues than this were woken, one query first finds those that have messages."""
 
 
 class QueueHints(ABC):
-    """`claims` is the handle to claim with. Cancellations only spare work, since a canceled job can be
-    neither renewed nor settled; so failures to read them are left to claims and renewals to report."""
+    """The base class of both sources of hints. `claims` is the handle to claim messages with.
+
+    Detecting a cancellation only saves work, because a canceled job can be neither renewed nor
+    settled. Errors in reading cancellations are therefore ignored; claims and renewals report an
+    outage.
+    """
 
     claims: BaseMQ
 
@@ -52,7 +58,7 @@ class QueueHints(ABC):
         self._stopped = False
 
     def missing(self, lane: QueueLane) -> None:
-        """A claim has not found its queue."""
+        """Records that a claim failed because the lane's queue does not exist."""
         if lane.queue not in self._missing:
             self._missing.add(lane.queue)
             text = "waiting for queue %r, which does not exist; 'mqlite create-queue' creates it"
@@ -60,13 +66,14 @@ class QueueHints(ABC):
         self.emptied()
 
     def found(self, lane: QueueLane) -> None:
-        """A claim has found its queue."""
+        """Records that the lane's queue exists."""
         if lane.queue in self._missing:
             self._missing.discard(lane.queue)
             lane.reporter.log(logging.WARNING, "queue %r exists now", lane.queue)
 
     def claimed(self, claims: Iterable[Claim]) -> None:
-        """These are held from now on. Their cancellation may already be known."""
+        """Starts watching new claims for cancellation, and applies cancellations that are already
+        known."""
         if self._canceled:
             self._cancel(claims)
         if not self._has_jobs and any(claim.message.job_id for claim in claims):
@@ -81,7 +88,7 @@ class QueueHints(ABC):
 
     def _read_cancellations(self, mq: BaseMQ, wait_ms: int) -> None:
         request = CanceledJobs(known=[*self._canceled], wait_time_ms=wait_ms)
-        if len(self._lanes) == 1 and mq.remote:  # as an older broker needs it
+        if len(self._lanes) == 1 and mq.remote:  # the only form that an older broker accepts
             [request.queue] = self._lanes
         else:
             request.queues = [*self._lanes]
@@ -92,10 +99,11 @@ class QueueHints(ABC):
 
     @abstractmethod
     def emptied(self) -> None:
-        """A claim has left its queue empty."""
+        """Called after a claim has left its queue empty."""
 
     def pass_on(self) -> None:  # noqa: B027
-        """No claim follows immediately, so other receivers should have the messages."""
+        """Passes unused wake-ups on to other receivers, which may have capacity for the
+        messages."""
 
     @abstractmethod
     def stop_claiming(self) -> None: ...
@@ -105,7 +113,7 @@ class QueueHints(ABC):
 
 
 class StoreHints(QueueHints):
-    """All of it runs on the thread that `claims`."""
+    """Hints from a store in this process. Its timers all run on the scheduler `claims`."""
 
     def __init__(self, mq: BaseMQ, inflight: InFlight, claims: Scheduler) -> None:
         super().__init__(mq, inflight)
@@ -127,7 +135,8 @@ class StoreHints(QueueHints):
             with suppress(MqliteError):
                 self._must_read_cancellations |= self._subscription.take_cancellations(self._lanes)
                 if self._must_read_cancellations:
-                    # Claims are made on this thread too, so only held jobs can be meant.
+                    # Claims are made on this thread too, so a cancellation can only concern a job
+                    # that is already held. Earlier results need not be kept.
                     self._canceled = frozenset()
                     if held := self._inflight.held():
                         self._read_cancellations(self._mq, 0)
@@ -136,9 +145,9 @@ class StoreHints(QueueHints):
 
     def _check(self, queues: Collection[str], few: int = _FEW) -> None:
         if len(queues) > few:
-            with suppress(MqliteError):  # the claims will report it
+            with suppress(MqliteError):  # the claims will report the error
                 states = self._subscription.states(queues)
-                # A claim reports each queue that has gone or come.
+                # Also claim from queues that were deleted or created, so that the change is logged.
                 queues = [
                     q for q in queues if states.get(q) or (q in states) == (q in self._missing)
                 ]
@@ -150,7 +159,7 @@ class StoreHints(QueueHints):
             self._check([*self._missing], few=0)
 
     def _check_all(self, now: int) -> int:
-        """In case a wake-up was lost, or there are none."""
+        """Checks all queues periodically, in case a wake-up was lost or the store sends none."""
         self._must_read_cancellations = True
         self._timer.wake()
         if not self._stopped:
@@ -176,7 +185,8 @@ class StoreHints(QueueHints):
 
 
 class _LongPolls:
-    """A thread that calls `poll` again and again, with a handle of its own that is closed to end it."""
+    """A thread that calls `poll` repeatedly. It has its own handle, which `stop` closes to
+    interrupt the poll."""
 
     def __init__(self, name: str, mq: BaseMQ, poll: Callable[[BaseMQ], object]) -> None:
         self.stopped = False
@@ -195,7 +205,7 @@ class _LongPolls:
         self._poke.set()
         polls, self._polls = self._polls, None
         if polls is not None:
-            # Closing waits for the end of what it interrupts, such as an attempt to connect.
+            # Close in another thread, because closing may wait for a connection attempt.
             daemon(polls.close, "mqlite closing").start()
             self._thread.join(timeout)
 
@@ -211,7 +221,11 @@ class _LongPolls:
 
 
 class BrokerHints(QueueHints):
-    """With one queue the claims are long polls, so it watches that queue only while it is missing."""
+    """Hints from a broker.
+
+    With a single queue, the claims themselves are long polls, so the queue is watched only while it
+    does not exist.
+    """
 
     def __init__(
         self, mq: BaseMQ, inflight: InFlight, fail: Callable[[BaseException], None]
@@ -233,7 +247,7 @@ class BrokerHints(QueueHints):
         try:
             self._wait_for_messages(polls, self._seen)
             self._queues.failures = 0
-        except Unsupported:  # with an older broker, claims have to find out
+        except Unsupported:  # an older broker cannot report readiness, so poll with claims
             threading.Event().wait(_OLD_BROKER_MS / 1000)
             self._inflight.may_have_messages(self._lanes)
         except MqliteError as error:
@@ -287,7 +301,7 @@ class BrokerHints(QueueHints):
     def _wait_for_cancellations(self, polls: BaseMQ) -> None:
         try:
             self._read_cancellations(polls, MAX_WAIT_MS)
-        except Unsupported:  # an older broker is asked about one queue at a time
+        except Unsupported:  # an older broker takes only one queue per request
             if len(self._lanes) == 1:
                 raise
             self._jobs.pause(_RECHECK_MS)

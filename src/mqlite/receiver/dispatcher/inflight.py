@@ -1,4 +1,8 @@
-"""Every message that a dispatcher holds, and from which queue it may claim how many more."""
+"""Tracks the messages that a dispatcher holds, and decides from which queue to claim how many more.
+
+A lane is the state of one queue in one process, a group has all lanes of a process, and a slot is a
+lane's capacity for one batch (one handler call).
+"""
 
 from __future__ import annotations
 
@@ -17,14 +21,17 @@ from mqlite.types.limits import MAX_BATCH
 UNSETTLED: Final = 2 * MAX_BATCH
 """How many finished messages of a queue may wait to be settled before claims pause."""
 AHEAD_MS: Final = 50
-"""As many messages are prefetched as were handled in this time."""
+"""A lane prefetches as many messages as its handlers finished within this period."""
 _RANK: Final = attrgetter("rank")
 _TAKEN: Final = attrgetter("taken")
 
 
 class SlotReservation(NamedTuple):
-    """Slots for one claim, of which `idle` have a handler that could begin immediately. A lane that is
-    `filling` a batch gets none."""
+    """The slots reserved for one claim, of which `idle` have a handler that could start
+    immediately.
+
+    A claim that adds to a partial batch needs no new slot.
+    """
 
     lane: QueueLane
     slots: int
@@ -32,22 +39,24 @@ class SlotReservation(NamedTuple):
 
 
 class InFlight:
-    """A batch has a slot from the claim to the end of its handler; then its messages wait to be settled.
+    """Allocates slots. A batch occupies one from the claim until its handler ends; its messages
+    then wait to be settled.
 
-    There is a slot for each handler. Quick handlers get more, so that messages are prefetched: half of
-    the slots at a time, and only while messages wait in the queue.
+    A lane has one slot for each concurrent handler. While its handlers are fast and the queue has a
+    backlog, it gets extra slots for prefetching, which are refilled when half of them are free.
 
-    A redelivered message may have ended the process the last time, with everything that was held next
-    to it. So then no more is held than there are handlers, finished messages included.
+    A redelivered message may have crashed the process last time, and would take all other held
+    messages with it again. So after a redelivery a lane holds no more messages than it has
+    handlers, including finished messages that are not settled yet.
     """
 
     may_claim: Callable[[], object]
-    """Called when `reserve` may have a result again."""
+    """Called when `reserve` may succeed again."""
 
     def __init__(
         self, groups: Sequence[LaneGroup], clock: Clock, draining: Callable[[], object]
     ) -> None:
-        """`draining` is called at each change after `stop`."""
+        """After `stop`, the callback `draining` is called whenever the held messages change."""
         self.groups = groups
         self.strict_order = groups[0].strict_order
         self.stopped = False
@@ -61,7 +70,8 @@ class InFlight:
         self._unsettled: dict[Claim, None] = {}
 
     def reserve(self) -> SlotReservation | None:
-        """The slots for the next claim, if any lane may claim. The least busy process goes first."""
+        """Reserves slots for the next claim, or returns None if no lane may claim. The least busy
+        process is preferred."""
         with self._lock:
             if self.stopped:
                 return None
@@ -81,19 +91,22 @@ class InFlight:
         return bool(self._ready)
 
     def fill_deadline(self) -> int:
-        """When the first open batch begins, however few messages it has."""
+        """Returns the earliest time at which a partial batch must start."""
         return min(map(fill_deadline, self._filling), default=NEVER)
 
     def _choose(self, group: LaneGroup) -> SlotReservation | None:
         for lane in sorted([group.lanes[queue] for queue in self._ready], key=_RANK):
             if slots := min(self._free(lane), 1 if lane.settings.batch else MAX_BATCH):
                 idle = min(self._idle(lane), slots)
-                del self._ready[lane.queue]  # now, so that a hint during the claim is not lost
+                # Cleared before the claim, so that a hint that arrives during it is not lost.
+                del self._ready[lane.queue]
                 group.rank = lane.rank
                 self._take(lane, slots)
                 return SlotReservation(lane, slots, idle)
             if lane.taken < lane.concurrency and group.taken >= group.most:
-                break  # it waits for the pool, which others must not keep full by prefetching
+                # This lane waits for `max_running`, so later lanes must not prefetch and keep the
+                # pool full.
+                break
         return None
 
     def _idle(self, lane: QueueLane) -> int:
@@ -121,8 +134,10 @@ class InFlight:
     def admit(
         self, reservation: SlotReservation, batches: Sequence[Batch], *, singly: bool
     ) -> None:
-        """The slots are used for these; those left over are free again. `singly`: a last delivery must
-        begin before the next is claimed."""
+        """Assigns the reserved slots to these batches, and frees the remaining slots.
+
+        With `singly`, a message that may be on its final delivery must start before the next claim.
+        """
         lane, slots, idle = reservation
         with self._lock:
             lane.group.batches.update(dict.fromkeys(batches))
@@ -130,7 +145,7 @@ class InFlight:
             lane.scarce = len(batches) < slots or slots <= idle
             counts = [c.message.delivery_count for b in batches for c in b.claims]
             lane.redelivered = max(counts, default=0) > 1
-            # A claim holds one last delivery at most, and ends before a second.
+            # A claim returns at most one final delivery, and stops before a second one.
             maybe_last = singly and (len(batches) == 1 or lane.redelivered)
             lane.must_begin = batches[-1] if maybe_last else None
             if not self.strict_order:
@@ -143,7 +158,7 @@ class InFlight:
             self.may_claim()
 
     def fill(self, lane: QueueLane, batch: Batch | None) -> None:
-        """This batch waits for more messages; None when it no longer does."""
+        """Sets the partial batch that waits for more messages, or clears it with None."""
         with self._lock:
             lane.filling = batch
             if batch is None:
@@ -152,34 +167,36 @@ class InFlight:
                 self._filling[lane] = None
 
     def take_unfilled(self) -> list[Batch]:
-        """The open batches, which get no more messages."""
+        """Returns the partial batches, and stops filling them."""
         batches = [lane.filling for lane in self._filling if lane.filling]
         for batch in batches:
             self.fill(batch.lane, None)
         return batches
 
     def add(self, batch: Batch, claims: Sequence[Claim]) -> bool:
-        """The batch has these, too; not if it was handed back meanwhile."""
+        """Adds claims to a partial batch. Returns False if the batch was released meanwhile."""
         with self._lock:
             if held := batch in batch.lane.group.batches:
                 batch.claims += claims
             return held
 
     def may_have_messages(self, queues: Iterable[str]) -> bool:
-        """Returns whether that is new for any of them."""
+        """Marks the queues as worth a claim. Returns whether any was not marked before."""
         with self._lock:
             new = [queue for queue in queues if queue not in self._ready]
             for queue in new:
                 self._ready[queue] = None
                 for group in () if self.strict_order else self.groups:
                     lane = group.lanes[queue]
-                    lane.rank = max(lane.rank, group.rank)  # an empty queue saves up no turns
+                    # A queue must not accumulate priority while it is empty.
+                    lane.rank = max(lane.rank, group.rank)
             if self._ready:
                 self.may_claim()
         return bool(new)
 
     def ended(self, batches: Iterable[Batch]) -> list[Batch]:
-        """Their slots are free, and their messages are to be settled. Returns those that had not ended."""
+        """Frees the batches' slots, and marks their messages as waiting to be settled. Returns the
+        batches that had not ended before."""
         ended, changed, now = [], False, self._clock.elapsed()
         with self._lock:
             for batch in batches:
@@ -195,7 +212,8 @@ class InFlight:
                 group.taken -= 1
                 if lane.must_begin is batch:
                     lane.must_begin = None
-                if batch.began is None:  # handed back: handlers are not as quick as they were
+                # Released without starting: the handlers have slowed down, so stop prefetching.
+                if batch.began is None:
                     lane.lately.clear()
                 else:
                     lane.lately.append(now)
@@ -207,7 +225,7 @@ class InFlight:
         return ended
 
     def settled(self, claims: Iterable[Claim]) -> None:
-        """Nothing is left to do for these."""
+        """Forgets claims that need no further work."""
         with self._lock:
             for claim in claims:
                 if claim in self._unsettled:
@@ -217,7 +235,7 @@ class InFlight:
             self._changed()
 
     def stop(self) -> None:
-        """No more slots."""
+        """Makes all further reservations fail."""
         with self._lock:
             self.stopped = True
 
@@ -227,12 +245,12 @@ class InFlight:
             return [*running, *self._unsettled]
 
     def batches(self) -> list[Batch]:
-        """Those that are with handlers, or wait for one."""
+        """Returns the batches that are running or waiting for a handler."""
         with self._lock:
             return [batch for group in self.groups for batch in group.batches]
 
     def prefetched(self) -> list[Batch]:
-        """The batches for which there is no handler, newest first."""
+        """Returns the batches for which no handler is free, newest first."""
         batches, found = self.batches(), []
         held = Counter(batch.lane for batch in batches)
         totals = Counter(batch.lane.group for batch in batches)
@@ -246,7 +264,10 @@ class InFlight:
         return found
 
     def has_prefetched(self, lane: QueueLane) -> bool:
-        """Slots that a long poll has reserved hold nothing yet."""
+        """Returns whether the lane has batches that wait for a handler.
+
+        Taken slots alone do not prove that, because those reserved by a long poll are still empty.
+        """
         group = lane.group
         return len(group.batches) > min(lane.concurrency, group.most) and (
             lane.taken > lane.concurrency or group.taken > group.most
@@ -265,5 +286,5 @@ class InFlight:
 
 
 def fill_deadline(lane: QueueLane) -> int:
-    """When its open batch begins, however few messages it has."""
+    """Returns when the lane's partial batch must start, however few messages it has."""
     return lane.filling.claimed + lane.settings.batch_wait_ms if lane.filling else NEVER

@@ -1,4 +1,5 @@
-"""Renews leases in the background. Its thread runs no handler, so one may block its event loop or the CPU."""
+"""Renews leases on a dedicated thread, so that a handler that blocks its event loop or is busy
+computing does not lose its lease."""
 
 from __future__ import annotations
 
@@ -23,23 +24,24 @@ if TYPE_CHECKING:
     from mqlite.api.operations import AsyncBaseMQ, BaseMQ
 
 _EARLY: Final = (0.25, 0.33)
-"""Renewed when between a quarter and a third of what was left of the lease has passed."""
+"""A lease is renewed after a random fraction of its duration in this range."""
 _TOGETHER: Final = 0.1
-"""Renewals due within this share of the lease travel in one request."""
+"""Renewals that are due within this fraction of the remaining lease are sent in the same
+request."""
 _RETRY_MS: Final = 100
 _POSTPONED_MS: Final = 500
 _SLEEP_CHECK_MS: Final = 1000
 _UNTOLD_MS: Final = 3000
-"""Taken for the length of a lease of which the broker tells neither length nor end."""
+"""The assumed duration of a lease if the broker reports neither its length nor its end."""
 
 Held = Callable[[], Sequence[Claim]]
 """Returns the messages that are held now."""
 ReportLost = Callable[[Sequence[Claim], str], None]
-"""Gets the claims whose leases are gone, and what has become of those."""
+"""Receives the claims whose leases are gone, and a phrase for the log, such as "expired"."""
 
 
 class Renewer:
-    """Renews leases well before they end, many in one request. Start its `scheduler`."""
+    """Renews leases in batches, well before they end. The caller must start `scheduler`."""
 
     def __init__(
         self,
@@ -64,7 +66,7 @@ class Renewer:
         self._sleep = SleepWatch(mq.clock)
 
     def keep(self, claims: Sequence[Claim]) -> None:
-        """Plan the next renewal of these, which were claimed or renewed together."""
+        """Schedules the next renewal of claims that were received or renewed together."""
         now, early, first = self._clock.elapsed(), random.uniform(*_EARLY), NEVER
         for claim in claims:
             lease_ms = claim.lease_ms or claim.deadline - now
@@ -74,7 +76,8 @@ class Renewer:
 
     def _renew_due(self, now: int) -> int:
         live = [claim for claim in self._held() if claim.wants_renewal]
-        if self._sleep.has_slept():  # by the queue's clock they have run out
+        # After a system suspend, the leases may have expired by the queue's clock.
+        if self._sleep.has_slept():
             for claim in live:
                 claim.renew_at = min(claim.renew_at, now)
         queues = {claim.queue for claim in live if claim.renew_at <= now}
@@ -90,19 +93,24 @@ class Renewer:
         return min(first, now + _SLEEP_CHECK_MS) if live and self._sleep.applies else first
 
     def _retry_postponed(self, now: int) -> None:
-        """A lock on the database ends in real time, also if the queue's clock stands still."""
+        """Retries the renewals that a locked database has postponed.
+
+        This timer uses real time, because the lock is released even if the queue's clock stands
+        still, as in a test.
+        """
         while self._postponed:
             claim = self._postponed.pop()
             claim.renew_at = min(claim.renew_at, now)
         self._timer.wake()
 
     def renew(self, claims: Sequence[Claim]) -> bool:
-        """Renew these, of one queue, now and on whatever thread; returns whether the queue responded."""
+        """Renews claims of one queue immediately, on the calling thread. Returns whether the queue
+        responded."""
         asked = self._clock.elapsed()
         try:
             results = self._results(claims[0].queue, [claim.lease for claim in claims])
         except Exception as error:
-            if not self.scheduler.stopped:  # else closing has interrupted it
+            if not self.scheduler.stopped:  # otherwise the shutdown caused the error
                 self._not_renewed(claims, error)
             return False
         self._told.clear()
@@ -113,7 +121,8 @@ class Renewer:
                 refused.append(claim)
                 continue
             claim.renewed(asked, result)
-            if 0 < result.lease_ms < claim.lease_ms * (1 - _EARLY[0]):  # the database is locked
+            # The lease was not fully extended, because the database is locked. Retry soon.
+            if 0 < result.lease_ms < claim.lease_ms * (1 - _EARLY[0]):
                 pause = min(_POSTPONED_MS, result.lease_ms // 4)
                 claim.renew_at = asked + pause
                 self._postponed.append(claim)
@@ -122,11 +131,11 @@ class Renewer:
             else:
                 renewed.append(claim)
         self.keep(renewed)
-        self._lost(refused, "was lost")  # this ignores one that is being settled
+        self._lost(refused, "was lost")  # this skips claims that are being settled
         return True
 
     def _results(self, queue: str, leases: list[Lease]) -> list[RenewResult]:
-        """What the queue answers; an older broker is asked for one after the other."""
+        """Renews the leases in one request, or one at a time on an older broker."""
         if self._batches:
             try:
                 return self._mq.renew_batch(queue, leases)
@@ -144,7 +153,11 @@ class Renewer:
             return RenewResult(lease[0], False)
 
     def _not_renewed(self, claims: Sequence[Claim], error: Exception) -> None:
-        """Tell once of what passes, and once of what lasts; try again while the leases last."""
+        """Handles a failed renewal, and schedules retries until the leases end.
+
+        During an outage, only the first transient and the first permanent error are reported. A
+        permanent error also stops the receiver.
+        """
         over = lasting(error)
         if over not in self._told:
             self._reporter(claims[0].queue).tell_of_queue("cannot renew leases of", error)
@@ -177,13 +190,13 @@ def keeping_async(
         with _keeping(calls, claims, on_error) as deliveries:
             yield deliveries
     finally:
-        # In a thread: closing waits for calls under way.
+        # Close in another thread, because closing waits for calls in progress.
         daemon(calls.close, "mqlite closing").start()
 
 
 @contextmanager
 def _keeping(mq: BaseMQ, claims: list[Claim], on_error: OnError | None) -> Generator[list[Any]]:
-    """Keep the leases of these until the block ends; yields their messages."""
+    """Renews the claims' leases until the block ends, and yields their messages."""
     clock = mq.clock
     queues = sorted({claim.queue for claim in claims})
     if len(queues) > 1:
@@ -194,7 +207,8 @@ def _keeping(mq: BaseMQ, claims: list[Claim], on_error: OnError | None) -> Gener
         raise InvalidArgument("messages must be locked; receive_and_delete locks none")
 
     def lost(gone: Sequence[Claim], how: str) -> None:
-        """Not reported: they may have been settled by their tokens."""
+        """Marks the claims as lost, but reports nothing: the application may have settled them
+        directly, with their lock tokens."""
         for claim in gone:
             claim.lose()
 
@@ -211,6 +225,6 @@ def _keeping(mq: BaseMQ, claims: list[Claim], on_error: OnError | None) -> Gener
     finally:
         renewer.scheduler.stop(
             0
-        )  # waits for nothing: a renewal under way may hang until `mq` closes
+        )  # Do not wait for the thread: a renewal in progress may hang until `mq` is closed.
         for claim in claims:
             claim.let_go()

@@ -1,13 +1,15 @@
-"""Assembles a dispatcher, and takes it from its start to the end of its shutdown.
+"""Assembles a dispatcher, and runs it from its start to the end of its shutdown.
 
-It has three threads, however many queues and child processes there are:
+A dispatcher has three threads, however many queues and child processes there are:
 
-- The *loop* takes hints, claims, hands over, reads children's reports, settles and sends heartbeats.
-- The *watchdog* never calls the queue. It enforces deadlines, checks children and conducts the shutdown.
-- The *renewer* keeps leases, also while the loop waits for a lock.
+- The *loop* reads hints about ready queues, claims messages, passes them to the executors, reads
+  the reports of child processes, settles, and sends heartbeats.
+- The *watchdog* enforces deadlines, checks the children and drives the shutdown. It never calls the
+  queue, so a slow database cannot delay it.
+- The *renewer* renews leases, even while the loop waits for a database lock.
 
-A server or broker works on several requests at once, and each takes a round trip. So there claims and
-heartbeats have threads of their own, as have a broker's long polls.
+With a database server or a broker, each request costs a round trip and requests can overlap. Claims
+and heartbeats then get threads of their own, as do a broker's long polls.
 """
 
 from __future__ import annotations
@@ -39,18 +41,21 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 HARD_STOP_MS: Final = 1000
-"""How long a canceled handler has to end, and after that the last settlements have."""
+"""At a shutdown, the time allowed for canceled handlers to end, and then again for the last
+settlements."""
 _KILLED_S: Final = 10
 """How long the shutdown waits for killed processes to end."""
 _INTERRUPTED: Final = Reject("Interrupted", "the worker stopped, and the job has only one attempt")
 
 
 class Run:
-    """A dispatcher for `groups`, one for each process that runs handlers. Call `start`, and then `watch` on
-    the thread that is to be the watchdog. The loop sleeps on `bell`.
+    """A running dispatcher. `groups` has one entry for each process that runs handlers.
 
-    Safe to use from any thread. `stop` begins the drain, `abandon` cuts it short. Unless it is to
-    `wait_for_queues`, a missing queue ends it with NotFound.
+    Call `start`, and then `watch` on the thread that will be the watchdog. The other methods are
+    thread-safe. `stop` begins a graceful shutdown (the drain), and `abandon` cuts it short.
+
+    A missing queue ends the run with NotFound, unless `wait_for_queues` is set. `bell` is the event
+    on which the loop sleeps.
     """
 
     def __init__(
@@ -113,11 +118,11 @@ class Run:
             self._reports.start("heartbeats", self._heartbeats.leave)
 
     def watch(self) -> None:
-        """Be the watchdog, until the run has been stopped and has shut down."""
+        """Runs the watchdog on this thread, until the run has been stopped and has shut down."""
         try:
             self.watchdog.run_until(lambda: self.stopping)
             self._drain()
-        except BaseException:  # from a signal handler of the application
+        except BaseException:  # raised by one of the application's signal handlers
             self.abandon()
             self._drain()
             raise
@@ -125,7 +130,7 @@ class Run:
             self._close()
 
     def stop(self) -> None:
-        """Claim nothing more; what is running may finish."""
+        """Stops claiming, and lets running handlers finish."""
         if not self.stopping:
             self._stopped_at = self._clock.elapsed()
         self._inflight.stop()
@@ -133,12 +138,12 @@ class Run:
         self.watchdog.bell.set()
 
     def abandon(self) -> None:
-        """Hand everything back at once."""
+        """Stops, and releases all messages without waiting for their handlers."""
         self._hurried = True
         self.stop()
 
     def pause(self, group: LaneGroup, paused: bool) -> None:
-        """Claim nothing for it while its executor cannot start handlers."""
+        """Pauses or resumes claims for a group whose executor cannot start handlers."""
         group.paused = paused
         self._claimer.timer.wake()
 
@@ -154,12 +159,12 @@ class Run:
         return Counter(b.lane.queue for b in self._inflight.batches() if b.began is not None)
 
     def processes(self) -> Mapping[int, Sequence[Batch]]:
-        """The batches of each process that runs handlers, by its id."""
+        """Returns the batches of each process that runs handlers, by process id."""
         children = {p: b for g in self.groups for p, b in g.executor.children().items()}
         return children or {os.getpid(): self._inflight.batches()}
 
     def fail(self, error: BaseException) -> None:
-        """Stop because of this; the first one is what the run ends with."""
+        """Stops the run because of an error. The first error is kept in `error`."""
         if self._wait_for_queues and isinstance(error, NotFound):
             return
         with self._failing:
@@ -172,7 +177,7 @@ class Run:
         self.fail(error)
 
     def closed(self) -> None:
-        """The queue's handle is being closed under it."""
+        """Fails the run because its queue handle is being closed."""
         if not self.stopping:
             error = Closed()
             for lane in self.lanes.values():
@@ -188,7 +193,7 @@ class Run:
         return bool(batch.claims)
 
     def began_at(self, batch: Batch, at: int) -> None:
-        """Its timeout counts from then."""
+        """Records that the batch's handler started at `at`, from which its timeout counts."""
         batch.began = at
         self._inflight.began(batch)
         if batch.timeout_ms:
@@ -198,7 +203,8 @@ class Run:
         return bool(self._inflight.ended((batch,)))
 
     def completed(self, batches: Sequence[Batch]) -> None:
-        """`ended` and `settle` for many batches of one message, whose handlers have succeeded."""
+        """A fast path for `ended` and `settle`, for single-message batches whose handlers
+        succeeded."""
         held = []
         for batch in self._inflight.ended(batches):
             claim = batch.claims[0]
@@ -210,7 +216,8 @@ class Run:
         self._settler.put(held)
 
     def settle(self, batch: Batch, outcomes: Iterable[tuple[Claim, Outcome]]) -> None:
-        """Have the messages settled that their handlers have not settled themselves."""
+        """Passes the messages to the settler, except those that their handler has settled
+        itself."""
         left = []
         for claim, outcome in outcomes:
             if claim.settled:
@@ -220,13 +227,14 @@ class Run:
                 self._heartbeats.record(batch, claim)
                 left.append(claim)
             elif claim.settled and claim.reply is not None:
-                left.append(claim)  # for the reply; to complete it once more does nothing
+                left.append(claim)  # to send the reply; completing it again has no effect
             elif claim.settled and claim.dead and claim.message.reply_to:
                 left.append(claim)  # so that the caller is notified
             elif claim.settled:
                 batch.lane.reporter.add(claim.outcome.counted_as)
                 self._inflight.settled([claim])
-            # Another thread or task of the handler's may be about to settle it.
+            # Another thread or task of the handler may be settling the message right now. If so,
+            # decide again when it has finished.
             elif not claim.after_settling(partial(self.settle, batch, [(claim, outcome)])):
                 self._lost([claim], "expired")
                 self._settler.forget(claim)
@@ -245,8 +253,12 @@ class Run:
             self._settler.put(held)
 
     def _lost(self, claims: Sequence[Claim], how: str) -> None:
-        """All their handlers learn it first, because `on_error` may take long."""
-        messages = {claim: claim.message for claim in claims}  # a handler that ends drops its own
+        """Marks the claims as lost, and reports them.
+
+        All are marked before any is reported, because `on_error` may be slow.
+        """
+        # Keep the messages now, because a claim drops its message when its handler ends.
+        messages = {claim: claim.message for claim in claims}
         lost = [claim for claim in claims if claim.lose()]
         for claim in lost:
             claim.lane.reporter.add("lost")
@@ -256,12 +268,14 @@ class Run:
             )
 
     def _look_after(self, claims: Sequence[Claim]) -> None:
-        """Have the leases of one claim renewed and watched."""
+        """Starts renewing and watching the leases that one receive request returned."""
         if not claims or self.stopping:
             return
         now = self._clock.elapsed()
         if late := [claim for claim in claims if claim.deadline - now < claim.lease_ms // 4]:
-            self.renewer.renew(late)  # a long poll may have used up the time that is certain
+            # The lease is counted from the start of the request, so a long poll may have used up
+            # most of it.
+            self.renewer.renew(late)
         if claims[0].lane.settings.auto_renew:
             self.renewer.keep(claims)
         else:
@@ -281,11 +295,11 @@ class Run:
         lane.group.executor.start(batches)
         if self._inflight.has_prefetched(lane):
             self._deadlines.handlers.due(batches[0].claimed + PREFETCH_WAIT_MS)
-        if self._inflight.stopped:  # meanwhile
+        if self._inflight.stopped:  # stopped since the check above
             self._take_back(batches)
 
     def _take_back(self, batches: Sequence[Batch]) -> None:
-        """Release those that have not begun."""
+        """Releases those of the batches whose handlers have not started."""
         for group in {batch.lane.group for batch in batches}:
             self.hand_back(group.executor.take_back([b for b in batches if b.lane.group is group]))
 
@@ -306,7 +320,8 @@ class Run:
         self._wait_briefly()
 
     def _drain_deadline(self) -> int:
-        """The longest `drain_timeout` of the queues that still hold messages."""
+        """Returns when the drain ends, by the longest `drain_timeout` of the queues that still hold
+        messages."""
         if self._hurried:
             return 0
         queues = {claim.queue for claim in self._inflight.held()} or self.lanes
@@ -317,7 +332,7 @@ class Run:
         self._wait(lambda: until)
 
     def _wait(self, deadline: Callable[[], int]) -> None:
-        """Until nothing is held any more, at most until the deadline."""
+        """Waits until no message is held, or until the deadline."""
 
         def done() -> bool:
             self._alarm.due(until := deadline())
@@ -343,7 +358,8 @@ class Run:
         self._hints.stop(wait_s)
 
     def _give_up(self) -> None:
-        """The queue has not responded about what is still held now."""
+        """Reports the claims and settlements that the queue has not confirmed by the end of the
+        shutdown."""
         self._settler.given_up = True
         if self._claimer.waits_for_response:
             unknown = OutcomeUnknown("the receiver stopped before its last receive returned")

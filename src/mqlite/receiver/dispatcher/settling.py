@@ -35,18 +35,19 @@ if TYPE_CHECKING:
 
 
 _GATHER_S: Final = 0.005
-"""How long the first finished message waits for others, while more are at hand."""
+"""How long a finished message waits to be batched with others, if more are prefetched."""
 _ENOUGH: Final = 3 * MAX_BATCH // 4
-"""So many wait no longer: unsettled messages hold up claims."""
+"""This many finished messages are settled without waiting, because unsettled messages hold up
+claims."""
 _TURN_S: Final = 0.005
-"""After settling for this long, the loop claims and reads reports before it goes on."""
+"""After settling for this long, the loop runs its other duties before it continues."""
 
 
 class Settler:
-    """Settles messages on the `loop`.
+    """Settles messages on the dispatcher's `loop` thread.
 
-    After a transient error or an unknown outcome it sends the same request again, until the lease has
-    ended. A message counts as settled only when the queue has confirmed that.
+    After a transient error or an unknown outcome, it retries the request until the lease ends. A
+    message counts as settled only when the queue has confirmed it.
     """
 
     def __init__(
@@ -66,18 +67,19 @@ class Settler:
         """Set when the shutdown has reported what is still unsettled."""
 
     def stop(self) -> None:
-        """Try what is left once more, and give up what fails then."""
+        """Tries the remaining settlements once more, without further retries."""
         self._stopped = True
         self._timer.wake()
 
     def put(self, claims: Sequence[Claim]) -> None:
-        """Settle each by its `outcome`; they are held for that."""
+        """Queues claims to be settled with their `outcome`. The caller must have called `hold` on
+        each."""
         self._new.extend(claims)
         if claims and (not self._gather_until_s or len(self._new) >= _ENOUGH):
             self._timer.wake()
 
     def forget(self, claim: Claim) -> None:
-        """Its attempt is over, and there is nothing to settle."""
+        """Drops a claim whose attempt has ended with nothing to settle."""
         if claim.canceled:
             self._requests.append(partial(self._free_limit, claim))
             self._timer.wake()
@@ -85,7 +87,8 @@ class Settler:
             self._inflight.settled([claim])
 
     def _free_limit(self, claim: Claim) -> None:
-        """A canceled job keeps the slot of its limit until it is released, or its lease would end."""
+        """Releases a canceled job, which otherwise keeps its slot in a concurrency limit until its
+        lease would have ended."""
         with suppress(MqliteError):
             self._release([claim])
         self._inflight.settled([claim])
@@ -107,7 +110,7 @@ class Settler:
         return min(retries, default=NEVER)
 
     def _gathers(self, now_s: float) -> bool:
-        """Whether to wait for the messages that are about to finish."""
+        """Returns whether to wait for messages that are about to finish, to batch them."""
         until_s, new = self._gather_until_s, self._new
         if not until_s and new and self._inflight.has_prefetched(new[0].lane):
             until_s = now_s + _GATHER_S
@@ -158,7 +161,7 @@ class Settler:
                 claim.attempt.reason = claim.outcome._reason
         attempts = [None if claim.canceled else claim.attempt for claim in claims]
         if any(attempts) and isinstance(request, ReleaseBatch):
-            with suppress(Unsupported):  # an older broker does not record such starts
+            with suppress(Unsupported):  # an older broker does not record released attempts
                 return run(self._mq, replace(request, attempts=attempts))
         return run(self._mq, request)
 
@@ -168,13 +171,15 @@ class Settler:
         try:
             send_replies(self._mq, claims)
             results = settle_all(claims)
-        except Unsupported:  # an older broker releases them one after the other
+        except Unsupported:  # an older broker has no batch release
             for claim in claims:
                 self._settle_one(claim)
             return
         except Exception as error:
             held = isinstance(error, Unavailable) and error.reason == "open_transaction"
-            if held and len(claims) > 1:  # such as one that cancels a job: the others go on
+            # An application's open transaction has locked one of the messages, for example to
+            # cancel its job. Settle them individually, so that it does not block the others.
+            if held and len(claims) > 1:
                 for claim in claims:
                     self._settle_together([claim], settle_all)
             else:
@@ -195,7 +200,7 @@ class Settler:
             self._lost(claim, error)
         except Exception as error:
             if isinstance(error, Unsupported) and claim.attempt is not None:
-                claim.attempt = None  # an older broker keeps no reports
+                claim.attempt = None  # an older broker does not accept reports
                 return self._settle_one(claim)
             self._not_settled([claim], error)
         else:
@@ -204,7 +209,7 @@ class Settler:
             self._settled([claim])
 
     def _bury(self, claim: Claim) -> None:
-        """It has become a dead letter, which is told."""
+        """Logs a new dead letter, and notifies a caller that waits for its reply."""
         why = claim.outcome.why
         claim.lane.reporter.dead_lettered(claim.message, why)
         claim.reply = failure_of(claim.message, why[:MAX_TEXT_BYTES])
@@ -224,7 +229,7 @@ class Settler:
         claim.give_up()
         claim.lane.reporter.add("lost")
         claim.lane.reporter.tell_of_message("lease lost", error, claim.message)
-        if claim.message.job_id:  # it may have been canceled just now
+        if claim.message.job_id:  # the job may just have been canceled
             self._free_limit(claim)
         else:
             self._inflight.settled([claim])
@@ -244,6 +249,7 @@ class Settler:
             claim.give_up()
             claim.lane.reporter.tell_of_message(what, error, claim.message)
         claims[0].lane.reporter.add("unsettled", len(given_up))
-        if over and not isinstance(error, InvalidArgument):  # that is the handler's mistake
+        # InvalidArgument is the handler's mistake, and no reason to stop the worker.
+        if over and not isinstance(error, InvalidArgument):
             self._fail(error)
         self._inflight.settled(given_up)

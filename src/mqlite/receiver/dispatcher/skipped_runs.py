@@ -32,8 +32,12 @@ def _schedule_of(claim: Claim) -> _Key | None:
 
 
 class SkippedRuns:
-    """Any process may have skipped the run, so the worker that has the function reads its history: while
-    the function runs, and once after that."""
+    """Finds skipped runs in the history of schedules.
+
+    Any process may have skipped a run, but the warning belongs in the log of the worker that runs
+    the function. So that worker polls the history while the function runs, and once more
+    afterwards.
+    """
 
     def __init__(self, mq: BaseMQ, held: Held, scheduler: Scheduler) -> None:
         self._timer = scheduler.add(self._check)
@@ -55,7 +59,7 @@ class SkippedRuns:
         for key, since in watched.items():
             if key not in running:
                 del self._since[key]
-            with suppress(MqliteError):  # claims report what is wrong
+            with suppress(MqliteError):  # failed claims already report an outage
                 self._log(key, since)
         return now + _EVERY_MS if self._since else NEVER
 

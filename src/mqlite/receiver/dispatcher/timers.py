@@ -1,4 +1,4 @@
-"""Runs several duties on one thread, each when it is due."""
+"""Runs several recurring functions (duties) on one thread, each when its timer is due."""
 
 from __future__ import annotations
 
@@ -14,11 +14,14 @@ from mqlite.runtime.interrupts import InterruptibleEvent
 from mqlite.runtime.threads import daemon
 
 Duty = Callable[[int], int | None]
-"""Gets the time of `Clock.elapsed`, and returns when it is due again, if at all."""
+"""Receives the current `Clock.elapsed`, and returns when it is next due, or None."""
 
 
 class ThreadBell(InterruptibleEvent):
-    """What a thread sleeps on. No wait lasts beyond `until_s` of real time, even on a manual clock."""
+    """The event on which a scheduler's thread sleeps.
+
+    Every wait ends by `until_s`, a time of `monotonic`, even if the queue uses a manual clock.
+    """
 
     until_s = inf
 
@@ -31,11 +34,12 @@ class ThreadBell(InterruptibleEvent):
         super().wait(timeout)
 
     def close(self) -> None:
-        """Its thread has ended."""
+        """Called when the thread has ended, so that a subclass can free its resources."""
 
 
 class Timer:
-    """Says when a duty is due. Any thread may set it, and each run of the duty resets it."""
+    """Holds the time at which a duty is due. Any thread may set it, and each run of the duty resets
+    it."""
 
     def __init__(self, duty: Duty, bell: ThreadBell) -> None:
         self.duty = duty
@@ -46,20 +50,23 @@ class Timer:
         self._lock = threading.Lock()
 
     def wake(self) -> None:
-        """It is due now. This takes no lock, so a signal handler may call it."""
+        """Makes the duty due now. This takes no lock, so a signal handler may call it."""
         self.woken = True
         self._bell.set()
 
     def due(self, at: int) -> None:
-        """It is due no later than this. Only a time before the present one wakes the thread, so a stream
-        of short jobs does not."""
+        """Makes the duty due no later than `at`.
+
+        The thread is woken only if that is earlier than the current setting, so a stream of short
+        jobs does not keep waking it.
+        """
         if at < self.at:
             with self._lock:
                 self.at = min(self.at, at)
             self._bell.set()
 
     def due_in(self, seconds: float) -> None:
-        """`due` in real time, for what does not depend on the queue's clock."""
+        """Like `due`, but in real time, for duties that do not depend on the queue's clock."""
         with self._lock:
             self.at_s = min(self.at_s, monotonic() + seconds)
         self._bell.set()
@@ -72,7 +79,8 @@ class Timer:
 
 
 class Scheduler:
-    """The timers of one thread, which runs them in the order of `add`. `fail` gets what a duty raises."""
+    """Runs the timers of one thread, in the order in which they were added. An exception from a
+    duty is passed to `fail`."""
 
     def __init__(
         self, clock: Clock, fail: Callable[[Exception], object], bell: ThreadBell | None = None
@@ -107,12 +115,12 @@ class Scheduler:
             self._thread.join(timeout)
 
     def call_soon(self, call: Callable[[], object]) -> None:
-        """Have the thread make this call before its next duty."""
+        """Schedules a call on the scheduler's thread, before its next duty."""
         self._calls.append(call)
         self.bell.set()
 
     def run_due(self) -> bool:
-        """Run each timer that is due once. Returns whether there was any."""
+        """Runs each due timer once. Returns whether anything ran."""
         now, now_s, ran = self._clock.elapsed(), monotonic(), False
         for timer in self._timers:
             if self._calls or timer.woken or timer.at <= now or timer.at_s <= now_s:
@@ -127,7 +135,10 @@ class Scheduler:
         return ran
 
     def run_until(self, done: Callable[[], bool], within_s: float = inf) -> None:
-        """Run the timers on this thread. Whatever makes `done` true must set the bell or a timer."""
+        """Runs the timers on this thread until `done` returns true, for at most `within_s` seconds.
+
+        Code that makes `done` true must also set the bell or a timer, to wake this thread.
+        """
         bell, end_s = self.bell, monotonic() + within_s
         while True:
             self.run_due()
@@ -141,6 +152,7 @@ class Scheduler:
             if at == NEVER:
                 bell.wait()
             elif at <= self._clock.elapsed():
-                bell.sleep(0)  # a supervisor's bell also reads the reports of children
+                # does not block, but lets a supervisor's bell read its children's reports
+                bell.sleep(0)
             else:
                 wait_until(self._clock, at, bell)

@@ -1,4 +1,7 @@
-"""Enforces the deadlines of leases and handlers. It never calls the queue, so a slow one cannot delay it."""
+"""Enforces the deadlines of leases and handlers.
+
+This code never calls the queue, so a slow database cannot delay it.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +15,16 @@ from mqlite.receiver.dispatcher.lease_renewal import ReportLost
 from mqlite.receiver.dispatcher.timers import Scheduler
 
 PREFETCH_WAIT_MS: Final = 100
-"""How long a prefetched message waits for a handler before other workers may have it."""
+"""How long a prefetched message may wait for a handler before it is released to other workers."""
 
 
 class DeadlineWatch:
-    """Set `leases` to the end of each new lease, and `handlers` to each new timeout."""
+    """Detects expired leases, handlers that have timed out, and prefetched messages that wait too
+    long.
+
+    The caller sets the timer `leases` to the end of each new lease, and the timer `handlers` to
+    each new timeout.
+    """
 
     def __init__(
         self,
@@ -31,7 +39,8 @@ class DeadlineWatch:
         self._lost = lost
         self._take_back = take_back
         self._timed_out: dict[Batch, int] = {}
-        """With the time of their start, because a batch can start again after a crash."""
+        """The start time of each batch that has timed out. After a crash a batch can start again,
+        with a new timeout."""
 
     def _check_leases(self, now: int) -> int:
         held = [claim for claim in self._inflight.held() if claim.state is ClaimState.HELD]

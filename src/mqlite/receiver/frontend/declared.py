@@ -1,4 +1,4 @@
-"""A declared handler: the function, with methods that send to its queue."""
+"""Defines `Worker`, a declared handler function with methods that send to its queue."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 
 class SendOptions(MessageFields, total=False):
-    """What `send` takes beside what is sent."""
+    """The options of `Worker.send`."""
 
     at: When | None
     delay: Duration | None
@@ -47,7 +47,7 @@ class SendOptions(MessageFields, total=False):
 
 
 class CallOptions(MessageFields, total=False):
-    """What `call` takes beside what is sent."""
+    """The options of `Worker.call`."""
 
     timeout: Duration
 
@@ -64,7 +64,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     queue: str
     options: ReceiverOptions
     routed = False
-    """Whether it is a `Router`."""
+    """Whether the function is a `Router`, which selects a handler for each message."""
     uses_loop = False
 
     if TYPE_CHECKING:
@@ -179,7 +179,11 @@ class Worker(partial[Any], Generic[T, P, R_co]):
 
     @cached_property
     def _answer(self) -> Any:
-        """None where that says nothing that JSON can be decoded to, as the answers to a batch."""
+        """The type to decode the handler's results to.
+
+        None for a batch handler, and if the return annotation is missing or cannot be decoded from
+        JSON.
+        """
         if "batch" in self.options:
             return None
         kind = returned(self.func)
@@ -192,13 +196,13 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         return kind
 
     def __reduce__(self) -> str:
-        """To be pickled by name, as functions are."""
+        """Pickles the handler by name, like a function."""
         name: str = vars(self)["__qualname__"]
         return name
 
 
 class Declare(Protocol[T]):
-    """The decorator of a handler that is given values of one type first."""
+    """The decorator for a handler whose first argument is a decoded value."""
 
     def __call__(
         self, handler: Callable[Concatenate[T, P], R], /
@@ -206,7 +210,7 @@ class Declare(Protocol[T]):
 
 
 class DeclareBatch(Protocol[T]):
-    """The decorator of a handler that is given lists of values of one type first."""
+    """The decorator for a handler whose first argument is a list of decoded values."""
 
     def __call__(
         self, handler: Callable[Concatenate[list[T], P], R], /
@@ -214,6 +218,6 @@ class DeclareBatch(Protocol[T]):
 
 
 class DeclareAny(Protocol):
-    """The decorator of a handler that is given messages."""
+    """The decorator for a handler that receives undecoded messages."""
 
     def __call__(self, handler: Callable[P, R], /) -> Worker[Any, P, R]: ...

@@ -81,6 +81,6 @@ def _checked(hook: Handler, name: str, arguments: int) -> Handler:
     except TypeError as error:
         takes = "the message" if arguments else "no arguments"
         raise InvalidArgument(f"{name} needs a function that takes {takes}: {error}") from None
-    except ValueError:  # what is not written in Python may have no signature
+    except ValueError:  # a callable that is implemented in C may have no signature
         pass
     return hook

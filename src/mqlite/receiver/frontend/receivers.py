@@ -1,4 +1,4 @@
-"""The hands-off consumer: `mq.receiver(queue).run(handler)`."""
+"""The managed consumer of one queue: `mq.receiver(queue).run(handler)`."""
 
 from __future__ import annotations
 
@@ -44,20 +44,24 @@ def begin_run(
     *,
     wait_for_queues: bool = False,
 ) -> Run:
-    """Start a dispatcher whose handlers run in this process; with an async handle, in the running event
-    loop. `starting` gets it before its threads start."""
+    """Starts a dispatcher whose handlers run in this process, and returns it.
+
+    With an async handle, coroutine handlers run in the current event loop. `starting` is called
+    with the dispatcher before its threads start, and `finished` after it has shut down.
+    """
     awaits = hasattr(mq, "__aenter__")
     calls = mq.blocking() if awaits else cast("BaseMQ", mq)
     executor = LocalExecutor(works, pool, calls, mq if awaits else None)
     group = LaneGroup([work.lane for work in works], pool, executor)
-    # Only the command waits for queues, and a process manager can start it with a new login.
+    # Only `mqlite worker` sets `wait_for_queues`. It exits if its credentials are refused, so that
+    # a process manager can restart it with new ones.
     login = LoginWatch() if wait_for_queues else None
     executor.listener = run = Run(calls, [group], wait_for_queues=wait_for_queues, login=login)
 
     def watch() -> None:
         try:
             run.watch()
-            if awaits:  # closing waits for calls under way, of which one may hang
+            if awaits:  # Closing waits for calls in progress, which may hang, so limit the wait.
                 closing = daemon(calls.close, "mqlite closing")
                 closing.start()
                 closing.join(HARD_STOP_MS / 1000)
@@ -72,7 +76,7 @@ def begin_run(
 
 
 class _Receiver:
-    """What sync and async receivers share. One runs once."""
+    """The base class of sync and async receivers. A receiver can run only once."""
 
     def __init__(self, mq: BaseHandle, queue: str, options: ReceiverOptions) -> None:
         self._mq = mq
@@ -120,7 +124,8 @@ class _Receiver:
             raise WrongProcess("this receiver was created before a fork; create a new one")
 
     def begin(self, handler: Handler, finished: Callable[[], object]) -> Run:
-        """Start the threads of a run. For an async receiver, call it in its tasks' event loop."""
+        """Starts the dispatcher's threads. For an async receiver, call this in the event loop that
+        will run the handlers."""
         self._check_process()
         if self._run is not None:
             raise InvalidArgument("a receiver can run only once; create a new one")
@@ -128,7 +133,7 @@ class _Receiver:
         return begin_run(self._mq, works, PoolSettings(), self._starting, finished)
 
     def _starting(self, run: Run) -> None:
-        """From here on it can be stopped; and is, if that was asked for before."""
+        """Stores the run, and stops it if `stop` was called before it existed."""
         self._run = run
         if self._stopped:
             run.stop()
@@ -171,6 +176,6 @@ class AsyncReceiver(_Receiver):
 
 
 def receiver_on(mq: BaseHandle, queue: str, options: ReceiverOptions) -> Receiver | AsyncReceiver:
-    """A receiver of the kind that fits the handle."""
+    """Returns a sync or async receiver, to match the handle."""
     kind = AsyncReceiver if hasattr(mq, "__aenter__") else Receiver
     return kind(mq, queue, options)

@@ -33,17 +33,18 @@ if TYPE_CHECKING:
     from mqlite.api.operations import AsyncBaseMQ, BaseHandle, BaseMQ
 
 _INBOX: Final = re.compile(re.escape(PREFIX) + "[0-9a-f]{16}")
-"""A queue of any other name is the program's own."""
+"""Matches the names of reply queues. Any other queue belongs to the application."""
 _TICK: Final = 60
 _KEPT: Final = "1h"
-"""For so long its owner may be asleep, or cut off, before a queue counts as left behind."""
+"""The TTL of messages in a reply queue. If its owner is suspended or disconnected for longer, the
+queue becomes empty and counts as orphaned."""
 _AT_ONCE: Final = 100
 _LOOKED_AT: Final = 20
-"""How many queues of others are looked at, before one is made, for those that a crash has left."""
+"""How many other reply queues are checked for being orphaned, before a new one is created."""
 
 
 class Question:
-    """A question under way. `came` is called when there is an answer."""
+    """A call that waits for its reply. The callback `came` is called when the reply arrives."""
 
     def __init__(
         self, queue: str, timeout: Duration, kind: Any, clock: Clock, came: Callable[[], object]
@@ -61,13 +62,15 @@ class Question:
         self._came()
 
     def fields(self, given: SendFields) -> dict[str, Any]:
-        """What its message is sent with: nobody shall work on it when nobody waits any more."""
+        """Returns the options for sending the request. Its TTL is the timeout, so that no worker
+        starts on it after the caller has given up."""
         if own := given.keys() & {"reply_to", "correlation_id", "ttl"}:
             raise InvalidArgument(f"{min(own)} cannot be passed to call(), which sets it")
         return {**given, "correlation_id": self.id, "ttl": f"{self.timeout_ms}ms"}
 
     def result(self) -> Any:
-        """Raises TimeoutError, CallFailed, and what has ended the wait."""
+        """Returns the decoded reply. Raises TimeoutError, CallFailed, or the error that ended the
+        wait."""
         answer = self.answer
         if answer is None:
             limit = f"{self.timeout_ms / 1000:g} s"
@@ -132,11 +135,13 @@ async def call_async(
 
 
 class Inbox:
-    """Where the answers to all calls of one handle arrive: a queue that is there while somebody
-    calls.
+    """Receives the replies to all calls of one handle, in a queue that exists only while calls are
+    made.
 
-    As long as its owner lives there is a message in it, the tick, which comes back every minute. So
-    who finds such a queue empty knows that a crash has left it behind, and deletes it."""
+    A live owner always keeps one scheduled message, the tick, in its queue, and replaces it every
+    minute. An empty reply queue has therefore been orphaned by a crash, and any process may delete
+    it.
+    """
 
     def __init__(self, mq: BaseHandle) -> None:
         forks.check()
@@ -145,7 +150,7 @@ class Inbox:
         _inboxes.add(self)
 
     def reset(self) -> None:
-        """Have no queue yet. So a forked child begins: the parent would take its answers."""
+        """Forgets the queue. A forked child must do so, or its parent would receive its replies."""
         self._receiver: Receiver | AsyncReceiver | None = None
         self._calls: dict[str, Question] = {}
         self._queue = ""
@@ -156,7 +161,8 @@ class Inbox:
 
     @contextmanager
     def expecting(self, call: Question) -> Generator[str]:
-        """Have the answer told to this call; yields the name of the queue, if there is one."""
+        """Registers a call for its reply. Yields the name of the reply queue, or "" if there is
+        none yet."""
         forks.check()
         with self._lock:
             self._calls[call.id] = call
@@ -169,7 +175,7 @@ class Inbox:
                 self._calls.pop(call.id, None)
 
     def open(self) -> str:
-        """The name of the queue, which is made if there is none."""
+        """Returns the name of the reply queue, and creates the queue if necessary."""
         with self._opening:
             if not self._queue:
                 mq = self._handle.blocking()
@@ -181,7 +187,7 @@ class Inbox:
             return self._queue
 
     def close(self) -> None:
-        """The handle is being closed. Waits a moment for the queue to be deleted."""
+        """Stops receiving, and waits briefly for the reply queue to be deleted."""
         forks.check()
         if self._queue and self._receiver is not None:
             self._receiver.abandon()
@@ -211,10 +217,10 @@ class Inbox:
             call.answered(message)
 
     def _tick(self, mq: BaseMQ, queue: str) -> None:
-        """Go on, if anybody has called since the last one."""
+        """Schedules the next tick, or stops the receiver if no call was made since the last one."""
         now = mq.clock.elapsed()
         with self._lock:
-            # A caller who was interrupted may not have come to take his back.
+            # Drop expired calls: an interrupted caller may not have unregistered its own.
             self._calls = {id: each for id, each in self._calls.items() if each.until > now}
             if not self._used and not self._calls and self._receiver is not None:
                 self._receiver.stop()
@@ -224,7 +230,7 @@ class Inbox:
         mq.send(queue, delay=_TICK)
 
     def _ended(self, mq: BaseMQ, queue: str, receiver: Receiver | AsyncReceiver) -> None:
-        """Nobody has called for a while, or answers cannot be received any more."""
+        """Cleans up after the receiver has stopped, whether because it was idle or has failed."""
         calls: list[Question] = []
         with self._lock:
             if self._queue == queue:
@@ -239,11 +245,12 @@ class Inbox:
 
 
 def _made(mq: BaseMQ) -> str:
-    """A new queue, with the tick in it."""
+    """Creates a reply queue with its first tick, and returns its name."""
     while True:
         queue = PREFIX + secrets.token_hex(8)
         mq.create_queue(queue, default_ttl=_KEPT, dead_letter_on_expire=False)
-        with suppress(NotFound):  # while it was empty somebody took it for left behind
+        # Another process may delete the queue as orphaned while it is still empty.
+        with suppress(NotFound):
             mq.send(queue, delay=_TICK)
             return queue
 

@@ -1,4 +1,4 @@
-"""Waits for the end of a run, and stops it on a signal or an interruption."""
+"""Waits for a dispatcher (a `Run`) to end, and stops it on a signal or an interruption."""
 
 from __future__ import annotations
 
@@ -19,16 +19,17 @@ from mqlite.receiver.reports import log
 from mqlite.runtime.interrupts import undisturbed
 
 Begin = Callable[[Callable[[], object]], Run]
-"""Starts a run, which calls what it is given when it has ended."""
+"""Starts a run. Its argument is a callback that the run calls when it has ended."""
 
-# A thread that is about to wait, or on Windows does, sees no signal; nor does it one that the
-# system has handed to another thread while the one before was pending.
+# Waits must time out regularly, because a waiting main thread can miss a signal: if it arrives just
+# before the wait, if the system delivers it to another thread, and always on Windows.
 SIGNAL_POLL_S: Final = 0.2 if sys.platform == "win32" else 1.0
 _STOPPING: Final = (signal.SIGINT, signal.SIGTERM)
 
 
 class _Waiter:
-    """Follows one run. `notify` wakes the thread or task that waits for it."""
+    """Tracks one run and the signals received for it. `notify` wakes the thread or task that waits
+    for the run."""
 
     def __init__(self, notify: Callable[[], object]) -> None:
         self.run: Run | None = None
@@ -48,7 +49,8 @@ class _Waiter:
         self.run = begin(ended)
 
     def signaled(self) -> None:
-        """Safe within a signal handler, which stopping a run is not."""
+        """Counts a signal. Stopping the run is not safe in a signal handler, so `obey_signals` does
+        that later."""
         self._signals += 1
         self._notify()
 
@@ -69,7 +71,7 @@ class _Waiter:
             self.run.abandon()
 
     def result(self) -> bool:
-        """Whether every handler could finish. Raises what has ended the run."""
+        """Returns whether every handler finished. Raises the error that ended the run, if any."""
         assert self.run is not None
         if self.run.error is not None:
             raise self.run.error
@@ -77,7 +79,8 @@ class _Waiter:
 
 
 def run_until_stopped(begin: Begin, *, handle_signals: bool) -> bool:
-    """Returns whether every handler could finish. Raises what has ended the run."""
+    """Starts a run and waits for its end. Returns whether every handler finished, or raises the
+    error that ended the run."""
     news: queue.SimpleQueue[None] = queue.SimpleQueue()
     waiter = _Waiter(partial(news.put, None))
 
@@ -89,7 +92,7 @@ def run_until_stopped(begin: Begin, *, handle_signals: bool) -> bool:
 
     with caught(waiter.signaled) if handle_signals else nullcontext():
         try:
-            # An interruption in between would leave a run that can no longer be stopped.
+            # An interrupt during the start would leave a run that cannot be stopped.
             undisturbed(partial(waiter.begin, begin))
             wait()
         except BaseException:
@@ -100,7 +103,7 @@ def run_until_stopped(begin: Begin, *, handle_signals: bool) -> bool:
 
 
 async def run_until_stopped_async(begin: Begin, *, handle_signals: bool) -> bool:
-    """`run_until_stopped` for a task; its cancellation abandons the run."""
+    """The async version of `run_until_stopped`. Canceling the task abandons the run."""
     loop = asyncio.get_running_loop()
     news: asyncio.Queue[None] = asyncio.Queue()
 
@@ -128,7 +131,8 @@ async def run_until_stopped_async(begin: Begin, *, handle_signals: bool) -> bool
 
 
 def watch_here(run: Run) -> bool:
-    """`run_until_stopped` with this thread as the run's watchdog, which saves a supervisor a thread."""
+    """Like `run_until_stopped`, but this thread serves as the run's watchdog. That saves the
+    supervisor a thread."""
 
     def check(now: int) -> None:
         waiter.obey_signals()
@@ -150,12 +154,15 @@ _replaced: Final[dict[object, dict[int, Any]]] = {}
 
 def _restore(handlers: dict[int, Any]) -> None:
     for number, handler in handlers.items():
-        # None: it was not installed from Python, and cannot be put back.
+        # None stands for a handler that was not installed from Python, which cannot be restored.
         signal.signal(number, signal.SIG_DFL if handler is None else handler)
 
 
 def _restore_in_child() -> None:
-    """After a fork from a thread, Python 3.15 can miss a signal that has a Python handler."""
+    """Restores the original signal handlers in a forked child.
+
+    After a fork from a thread, Python 3.15 can miss a signal that has a Python handler.
+    """
     while _replaced:
         _restore(_replaced.popitem()[1])
 
@@ -166,9 +173,10 @@ if hasattr(os, "register_at_fork"):
 
 @contextmanager
 def caught(tell: Callable[[], object]) -> Generator[None]:
-    """Call `tell` for each SIGINT and SIGTERM, within a signal handler; on another thread than
-    the main one, which alone may do that, nothing is changed. Works wherever `signal.signal`
-    does, also on Windows."""
+    """Calls `tell` from a signal handler for each SIGINT and SIGTERM, also on Windows.
+
+    Only the main thread may install signal handlers, so on other threads this does nothing.
+    """
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -179,7 +187,8 @@ def caught(tell: Callable[[], object]) -> Generator[None]:
         if os.getpid() == owner:
             tell()
             return
-        # A child that was forked in C inherits this, and must stop as it would have.
+        # A child that was forked by C code inherits this handler. Restore the original one and send
+        # the signal again, so that the child stops normally.
         signal.signal(number, before[number] or signal.SIG_DFL)
         os.kill(os.getpid(), number)
 

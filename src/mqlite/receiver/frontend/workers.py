@@ -41,7 +41,8 @@ T = TypeVar("T")
 
 
 class Running(Protocol):
-    """The dispatcher that runs the handlers, or the link to it."""
+    """Controls the current run: the dispatcher itself, or in a child process the link to its
+    supervisor."""
 
     @property
     def running(self) -> Mapping[str, int]: ...
@@ -226,7 +227,8 @@ class Workers:
 
     def establish(self, mq: BaseMQ | AsyncBaseMQ) -> base.Asking[None]:
         """Create or update the declared schedules."""
-        if self._schedules or not mq.remote:  # over a broker that takes a right of its own
+        # On a broker this needs an extra permission, so skip it if no schedule is declared.
+        if self._schedules or not mq.remote:
             yield from establish(self._schedules)
 
     def stop(self) -> None:
@@ -245,7 +247,7 @@ class Workers:
         return self._run
 
     def prepare(self) -> list[QueueHandler]:
-        """The handlers for a run in this process. Raises InvalidArgument."""
+        """Creates the `QueueHandler`s for a run in this process. Raises InvalidArgument."""
         works = [
             QueueHandler(
                 QueueLane(read_options(worker.queue, worker.options), self.pool),
