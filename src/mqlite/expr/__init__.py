@@ -3,10 +3,12 @@
     program = compile('subject == "a"', Env({"subject": STRING}), expect=bool)
     program.run({"subject": "a"})
 
-The reference, of which comments speak, is the implementation in Go: filters must do here what they
-do there, down to errors and their places, and the tests hold them against its recorded answers.
+Filters must behave exactly as in the Go implementation of expr-lang, including error messages and
+their positions. The tests compare against its recorded results.
 
-Knows nothing of queues; `mqlite.expr.message` adds what a filter over messages may name.
+Compilation runs through `lexer`, `parser`, `checker`, `optimiser` and `lowering`, and produces the
+executable `forms`. Only `message` knows about queues: it defines the variables that a filter can
+use.
 """
 
 from .budget import WORK_BUDGET as WORK_BUDGET, Budget as Budget

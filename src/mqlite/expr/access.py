@@ -1,4 +1,7 @@
-"""What is behind a value: members, elements, slices, what `in` finds, and calls."""
+"""Run-time access to values: members, elements, slices, the `in` operator and calls.
+
+Error messages match those of the Go implementation of expr-lang.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ from .values import (
 
 
 def fetch(budget: Budget, base: Value, key: Value) -> Value:
-    """base.key or base[key]; raises EvaluationError where there is no such thing."""
+    """Evaluates `base.key` or `base[key]`. Raises EvaluationError if the access is invalid."""
     kind = type(base)
     if kind is dict:
         if type(key) is str:
@@ -90,9 +93,9 @@ def _byte(budget: Budget, base: str, key: Value) -> Uint8:
 
 
 def slice_of(budget: Budget, base: Value, stop: Value, start: Value) -> Value:
-    """base[start:stop], where a stop that was not written is `MAX_INT`.
+    """Evaluates `base[start:stop]`. An omitted `stop` is passed as `MAX_INT`.
 
-    Bounds beyond the ends are moved to them, so this fails for wrong kinds only.
+    Out-of-range bounds are clamped, so this fails only for values of the wrong type.
     """
     if type(base) is str:
         budget.read(base)
@@ -124,7 +127,7 @@ def _bound_at(bound: Value, length: int) -> int:
 
 
 def contains_value(budget: Budget, needle: Value, haystack: Value) -> bool:
-    """needle in haystack"""
+    """Evaluates `needle in haystack`."""
     if haystack is None:
         return False
     if is_array(haystack):
@@ -138,7 +141,7 @@ def contains_value(budget: Budget, needle: Value, haystack: Value) -> bool:
         return key_of(needle) in haystack.entries
     if type(haystack) in (Time, Environment):
         if type(needle) is str:
-            # Structs are asked for their Go fields, of which a time shows none.
+            # On a Go struct, `in` tests for an exported field, and a time has none.
             return type(haystack) is Environment and needle in haystack.fields
         raise EvaluationError(f"cannot use {go_name(needle)} as field name of {go_name(haystack)}")
     raise EvaluationError(f'operator "in" not defined on {go_name(haystack)}')
@@ -146,7 +149,8 @@ def contains_value(budget: Budget, needle: Value, haystack: Value) -> bool:
 
 # -- calls --------------------------------------------------------------------------------
 
-# Methods work with calendars and layouts, which costs more than a visit.
+# The work charged for a method call. Methods compute dates and parse layouts, which costs more than
+# visiting an element.
 _CALL_COST = 5
 
 _PARAMETER_CLASSES: dict[str, type] = {
@@ -159,7 +163,7 @@ _PARAMETER_CLASSES: dict[str, type] = {
 
 
 def call_method(name: str, budget: Budget, base: Value, *arguments: Value) -> Value:
-    """base.name(arguments)"""
+    """Evaluates `base.name(arguments)`."""
     method = find_method(base, name)
     if method is None:
         return call_value(budget, fetch(budget, base, name), *arguments)
@@ -168,7 +172,7 @@ def call_method(name: str, budget: Budget, base: Value, *arguments: Value) -> Va
 
 
 def call_value(budget: Budget, function: Value, *arguments: Value) -> Value:
-    """function(arguments); raises EvaluationError if it is no function."""
+    """Evaluates `function(arguments)`. Raises EvaluationError if the value is not a function."""
     if function is None:
         raise EvaluationError("invalid operation: cannot call nil")
     if not isinstance(function, FunctionValue):

@@ -1,7 +1,7 @@
-"""Arithmetic on values of any kind.
+"""The arithmetic operators, with Go's semantics: integers have 64 bits and wrap around.
 
-Like every operation that a node of the tree applies, these take the evaluation's budget first,
-whether they need it or not, and raise EvaluationError for values of the wrong kinds.
+Like all operations of the language, these functions take the evaluation's budget as their first
+argument, even if they do not use it. They raise EvaluationError for operands of the wrong type.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def subtract(budget: Budget, a: Value, b: Value) -> Value:
 
 
 def multiply(budget: Budget, a: Value, b: Value) -> Value:
-    """a * b; a duration by a float is a float number of nanoseconds."""
+    """a * b. A duration times a float gives a float number of nanoseconds."""
     if is_number(a) and is_number(b):
         return _normal(a * b)
     left = a.ns if type(a) is Duration else a
@@ -101,8 +101,11 @@ def negate(budget: Budget, a: Value) -> Value:
 
 
 def int_range(budget: Budget, a: Value, b: Value) -> range | Ints:
-    """a..b, in which neither the size nor the elements have more than 64 bits: `0..9223372036854775807`
-    is empty, and what begins near the greatest integer may end near the least."""
+    """a..b, with 64-bit overflow as in Go.
+
+    The size of `0..9223372036854775807` overflows, so that range is empty. A range that starts near
+    the largest integer can wrap around to the smallest.
+    """
     first, last = to_int(a), to_int(b)
     size = wrap(last - first + 1)
     if size <= 0:
@@ -114,7 +117,7 @@ def int_range(budget: Budget, a: Value, b: Value) -> range | Ints:
 
 
 def to_int(value: Value) -> int:
-    """A number as an integer; floats are cut toward zero."""
+    """Converts a number to an integer, truncating floats toward zero."""
     if type(value) is float:
         return truncate(value)
     if is_int(value):
@@ -123,14 +126,14 @@ def to_int(value: Value) -> int:
 
 
 def to_float(value: Value) -> float:
-    """A number as a float."""
+    """Converts a number to a float."""
     if is_number(value):
         return float(value)
     raise EvaluationError(f"invalid operation: float({go_name(value)})")
 
 
 def power(budget: Budget, a: Value, b: Value) -> float:
-    """a ** b"""
+    """a ** b, computed by repeated squaring so that it rounds as Go's `math.Pow` does."""
     return _power(to_float(a), to_float(b))
 
 
@@ -143,7 +146,7 @@ def _power(base: float, exponent: float) -> float:
     if fraction and base < 0:
         return math.nan
     if whole >= 2.0**63:
-        # Only a base of exactly -1 stays put; every other one goes to zero or infinity.
+        # With an exponent this large, the result is zero or infinity, except for a base of -1.
         if base == -1:
             return 1.0
         return 0.0 if (abs(base) < 1) == (exponent > 0) else math.inf
@@ -160,7 +163,8 @@ def _power(base: float, exponent: float) -> float:
 
 
 def _special_power(base: float, exponent: float) -> float | None:
-    """The cases where squaring is not needed, or would not work."""
+    """Returns the result for special cases, such as NaN, infinities and square roots; otherwise
+    None."""
     if exponent == 0 or base == 1:
         return 1.0
     if exponent == 1:
@@ -186,19 +190,21 @@ def _limit_power(base: float, exponent: float) -> float:
 
 
 def _root_part(base: float, fraction: float) -> float:
-    """base to the power of the fraction, which is taken as negative above one half."""
+    """Returns `base ** fraction`, or `base ** (fraction - 1)` for a fraction above one half. In
+    that case the caller adds 1 to the whole part."""
     if fraction == 0:
         return 1.0
     return math.exp((fraction - 1.0 if fraction > 0.5 else fraction) * math.log(base))
 
 
 def _whole_part(base: float, count: int, mantissa: float) -> tuple[float, int]:
-    """Multiply by base to the power of count, squaring its mantissa and exponent apart."""
+    """Returns `mantissa * base ** count` as a mantissa and a binary exponent. Keeping them separate
+    avoids overflow in intermediate results."""
     scale = 0
     factor, factor_scale = math.frexp(base)
     while count:
         if abs(factor_scale) > 4096:
-            # Beyond any float; the final scaling decides between zero and infinity.
+            # Outside the range of floats. The caller's final scaling gives zero or infinity.
             return mantissa, scale + factor_scale
         if count & 1:
             mantissa *= factor

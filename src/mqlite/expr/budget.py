@@ -1,4 +1,8 @@
-"""How much an evaluation may cost: memory as the reference counts it, work and time as we do."""
+"""Limits the cost of evaluating expressions.
+
+Memory is counted as the Go implementation counts it. The limits on work and processor time are
+mqlite's own. Work is measured in visits: one visit is one element examined, or one predicate call.
+"""
 
 from __future__ import annotations
 
@@ -11,27 +15,28 @@ from typing import Any
 from .errors import OverBudget
 
 MEMORY_BUDGET = 1_000_000
-"""Units that one evaluation may allocate; reaching it is an error."""
+"""The number of units, roughly elements, that one evaluation may allocate. Reaching it is an
+error."""
 
 WORK_BUDGET = 2_000_000
-"""Predicate calls and element visits that the evaluations sharing a `Budget` may make together."""
+"""The total number of visits for all evaluations that share a `Budget`."""
 
-# Long strings cost work too: this many bytes read, or built, count as one visit. The first so that
-# scanning a big body once per element has an end, the second so that strings cannot grow for ever.
+# Long strings are charged as work too. Charging for reads stops a filter that scans a large body
+# once per element, and charging for new strings stops unbounded growth.
 _BYTES_READ_PER_VISIT = 1024
 _BYTES_BUILT_PER_VISIT = 16
 
-# Prices are those of usual values. What bodies or patterns made for the purpose cost beyond them is
-# for the clock to see, which is looked at whenever so much work has been charged.
+# The charges assume typical values, and a crafted body or pattern can cost much more. So the
+# processor time is also checked, once per this many visits.
 _VISITS_PER_LOOK = 256
 
 
 class Budget:
-    """What is left to the evaluations that share it, and the state of the one that runs.
+    """The remaining allowance of a series of evaluations, and the local variables of the current
+    one.
 
-    One budget serves one publishing call: evaluations run one after the other, each with a memory
-    budget of its own, all of them with the same work budget, and in the same `seconds` of processor
-    time. It belongs to one thread.
+    The filters of one publish call share a budget. They run in sequence on one thread, and share
+    its `work` and its `seconds` of processor time. Each evaluation has its own memory allowance.
     """
 
     __slots__ = ("_collections", "_look_at", "_until", "locals", "memory", "seconds", "work")
@@ -46,19 +51,19 @@ class Budget:
         self._collections: int | None = None
 
     def grow(self, units: int) -> None:
-        """Charge memory; raises OverBudget when the evaluation has used all of it."""
+        """Charges memory. Raises OverBudget when the evaluation has used its allowance."""
         self.memory += units
         if self.memory >= MEMORY_BUDGET:
             raise OverBudget("memory budget exceeded")
 
     def visit(self, times: int = 1) -> None:
-        """Charge work; raises OverBudget when the evaluations have used all of it, or all the time."""
+        """Charges work. Raises OverBudget when the work or time allowance is used up."""
         self.work -= times
         if self.work < self._look_at:
             self.look()
 
     def look(self) -> None:
-        """Look at the clock; raises OverBudget when the evaluations have used all the time."""
+        """Checks the clock. Raises OverBudget when the work or time allowance is used up."""
         now = thread_time()
         if self._until is None:
             self._until = now + self.seconds
@@ -70,9 +75,13 @@ class Budget:
         self._look_at = max(self.work - _VISITS_PER_LOOK, 0)
 
     def _begin_anew(self, now: float) -> bool:
-        """Whether the time counts from now, because the collector of garbage had some of it. It runs
-        in whichever thread allocates, for seconds where the program has many objects, and a message
-        must not miss a subscription for that. Only once, or garbage would buy time."""
+        """Restarts the time allowance if a full garbage collection has consumed part of it. Returns
+        whether it did.
+
+        A collection runs in whichever thread allocates, and can take seconds in a large program.
+        That must not make a message miss a subscription. The restart is granted only once, so that
+        a filter cannot gain time by producing garbage.
+        """
         if self._collections is None or self._collections == _full_collections():
             return False
         self._collections = None
@@ -80,16 +89,16 @@ class Budget:
         return True
 
     def read(self, text: Sized) -> None:
-        """Charge for going through a text."""
+        """Charges for scanning a text."""
         if len(text) > _BYTES_READ_PER_VISIT:
             self.visit(len(text) // _BYTES_READ_PER_VISIT)
 
     def build(self, size: int) -> None:
-        """Charge for a new string of some size, before it is made."""
+        """Charges for a new string of this size. Call it before building the string."""
         if size > _BYTES_BUILT_PER_VISIT:
             self.visit(size // _BYTES_BUILT_PER_VISIT)
 
 
 def _full_collections() -> int:
-    """How often the whole heap of this process was gone through."""
+    """Returns the number of full garbage collections in this process so far."""
     return int(gc.get_stats()[-1]["collections"])

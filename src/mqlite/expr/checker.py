@@ -1,4 +1,7 @@
-"""The static check: gives every node its type, or refuses the tree."""
+"""The static type check, which annotates every node with its type or rejects the expression.
+
+Error messages match the Go implementation of expr-lang, including its spelling mistakes.
+"""
 
 from __future__ import annotations
 
@@ -28,16 +31,17 @@ _LITERAL_TYPES: dict[type, Type] = {
 
 
 def check(tree: Node, env: Env, source: str) -> Type:
-    """Give every node of a tree its type and return the whole tree's.
+    """Sets the type of every node, and returns the type of the whole tree.
 
-    Raises ExprTypeError at the first node, in order of evaluation, that breaks a rule.
+    Raises ExprTypeError for the first invalid node in evaluation order.
     """
     return trampoline.run(_Checker(env, source).visit(tree))
 
 
 @dataclass(slots=True)
 class _Scope:
-    """Inside a predicate: what `#` is, and which named pointers there are."""
+    """The variables inside a predicate: the type of `#`, and those of named pointers such as
+    `#index`."""
 
     element: Type
     pointers: Mapping[str, Type]
@@ -61,7 +65,8 @@ class _Checker(nodes.Visitor[Type]):
     def judged(
         self, node: Node, rule: Callable[..., Type], *given: Any, at_key: Node | None = None
     ) -> Type:
-        """The type that a rule gives. What it refuses is an error at the node, or at its key."""
+        """Applies a type rule and returns its result. A failure is reported at `node`, or at
+        `at_key` if the key is at fault."""
         try:
             return rule(*given)
         except CheckFailed as refusal:
@@ -81,7 +86,7 @@ class _Checker(nodes.Visitor[Type]):
         return next((known for bound, known in reversed(self.lets) if bound == name), None)
 
     def resolve(self, node: Node, name: str) -> Type:
-        """The type of a name that is no `let` name."""
+        """Returns the type of a name that is not bound by `let`."""
         if name == "$env":
             return types.ANY
         if name in self.env.variables:
@@ -167,7 +172,7 @@ class _Checker(nodes.Visitor[Type]):
         return self.judged(node, rule, base, key, name, at_key=node.key)
 
     def env_member(self, node: nodes.Member) -> Type:
-        # The reference does not look at a computed name: what it is made of stays unchecked.
+        # Like the Go implementation, do not check a computed key or its subexpressions.
         if not isinstance(node.key, nodes.Literal) or not isinstance(node.key.value, str):
             return UNKNOWN
         name = node.key.value
@@ -180,7 +185,7 @@ class _Checker(nodes.Visitor[Type]):
     def slice(self, node: nodes.Slice) -> Walk[Type]:
         base: Type = yield self.visit(node.base)
         if base.is_unknown:
-            # The reference does not look at the bounds then: a name there stays unchecked.
+            # Like the Go implementation, do not check the bounds if the base's type is unknown.
             return UNKNOWN
         if base.kind not in ("string", "array"):
             raise self.error(node, f"cannot slice {base}")
@@ -213,10 +218,10 @@ class _Checker(nodes.Visitor[Type]):
     def fit(
         self, node: nodes.Call | nodes.Builtin, name: str, signatures: Sequence[Signature]
     ) -> Walk[Type]:
-        """The result of the first signature that the arguments fit, or the last one's error.
+        """Returns the result type of the first signature that matches, or raises the last one's
+        error.
 
-        Arguments are checked one by one as a signature asks for them: what comes after the one at
-        fault is not looked at.
+        Arguments are checked lazily, from left to right, so those after a mismatch are not checked.
         """
         given: list[Type] = []
         failure = types.Misfit(f"no signature of {name}")

@@ -1,4 +1,4 @@
-"""The errors a user of the language can see, their layout, and what a typo may have meant."""
+"""The errors of the expression language, their formatting, and suggestions for misspelled names."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from .text import replace_broken
 
 
 class ExprError(Exception):
-    """An expression was refused or failed.
+    """An expression was rejected, or its evaluation failed.
 
-    `message` is the bare sentence; `line` and `column` (code points, from 1) say where, or are
-    None where the language gives no position; `str()` is the whole text with the source excerpt,
-    and `hint`, if any, as its last line.
+    `message` is the text without position. `line` and `column` count code points from 1, and are
+    None if the error has no position. `str()` adds an excerpt of the source, and `hint`, if any, as
+    the last line.
     """
 
     def __init__(
@@ -36,11 +36,11 @@ class ExprError(Exception):
 
 
 class ExprSyntaxError(ExprError):
-    """The text is not an expression: bad characters, bad grammar, or over a limit."""
+    """The text is not a valid expression, or exceeds a size limit."""
 
 
 class ExprTypeError(ExprError):
-    """The expression can be parsed but was refused by the static check."""
+    """The expression was parsed, but failed the static type check."""
 
 
 class ExprRuntimeError(ExprError):
@@ -48,10 +48,10 @@ class ExprRuntimeError(ExprError):
 
 
 class EvaluationError(Exception):
-    """A failure inside an evaluation, on its way to becoming an `ExprRuntimeError`.
+    """An internal evaluation error, which `Program.run` converts to an `ExprRuntimeError`.
 
-    Operations on values know no source positions; whoever applies them for a node of the tree
-    adds the node's offset. The innermost offset wins.
+    Operations on values do not know source positions. The code that evaluates a node adds the
+    node's offset with `at`, and the innermost offset is kept.
     """
 
     def __init__(self, message: str, offset: int | None = None) -> None:
@@ -60,21 +60,22 @@ class EvaluationError(Exception):
         self.offset = offset
 
     def at(self, offset: int) -> EvaluationError:
-        """Note where the fault happened, unless that is already known; returns the fault."""
+        """Sets the error's source offset unless it already has one, and returns the error."""
         if self.offset is None:
             self.offset = offset
         return self
 
 
 class OverBudget(EvaluationError):
-    """The evaluation costs more than it may."""
+    """The evaluation has exceeded its budget."""
 
 
 _LONGEST_MESSAGE = 1000
 
 
 def _presentable(message: str) -> str:
-    """A message that can be logged, whatever the value it quotes."""
+    """Makes a message safe to log, by truncating it and replacing invalid UTF-8 in quoted
+    values."""
     if len(message) > _LONGEST_MESSAGE:
         message = f"{message[:_LONGEST_MESSAGE]}…"
     return replace_broken(message)
@@ -94,10 +95,10 @@ def _layout(message: str, source: str, line: int, column: int) -> str:
 
 
 def nearest(name: str, known: Iterable[str]) -> str | None:
-    """The known name that was probably meant, or None if none is near enough to be helpful."""
+    """Returns the known name that was probably meant, or None if none is similar enough."""
     names = {_fold(candidate): candidate for candidate in known}
     folded = _fold(name)
-    # Anything is near to a name of a few letters.
+    # Almost anything resembles a short name, so those must match except for case and underscores.
     found = get_close_matches(folded, names, n=1, cutoff=0.8 if len(folded) > 4 else 1)
     return names[found[0]] if found else None
 

@@ -1,7 +1,8 @@
-"""Shortcuts for what filters do most: read a variable's member and compare it with a literal.
+"""Fast paths for the most common filter operations: reading a variable's member, and comparing a
+value with a string literal.
 
-They only leave out questions that have been answered at compile time; what they cannot do they hand
-on to the general operation.
+They only skip checks whose result is known at compile time, and fall back to the general operation
+in all other cases.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from .values import Value
 
 
 def known_member(node: Member, base: Form, key: Form) -> Form | None:
-    """A fast member of a variable that is known to be a map or an array of strings."""
+    """Returns a fast form for a constant key of a variable that is a string map or string array;
+    None if that does not apply."""
     if node.optional or not isinstance(base, Variable) or not isinstance(key, Constant):
         return None
     if node.base.type == STRING_MAP and type(key.value) is str:
@@ -27,14 +29,14 @@ def known_member(node: Member, base: Form, key: Form) -> Form | None:
 
 
 def equal_to_literal(left: Form, right: Form, pos: int) -> Form | None:
-    """A fast comparison with a string literal."""
+    """Returns a fast form for a comparison with a string literal; None if `right` is not one."""
     if isinstance(right, Constant) and type(right.value) is str:
         return _EqualToLiteral(equal_strings, pos, left, right)
     return None
 
 
 class _MapMember(Apply):
-    """A variable's member under a literal key."""
+    """Reads a literal key of a map variable."""
 
     def closure(self) -> Evaluator:
         name, key = _names(self)
@@ -46,7 +48,7 @@ class _MapMember(Apply):
 
 
 class _ArrayItem(Apply):
-    """A variable's element at a literal index that is not negative."""
+    """Reads a literal, non-negative index of an array variable."""
 
     def closure(self) -> Evaluator:
         name, index = _names(self)
@@ -69,7 +71,7 @@ def _names(form: Apply) -> tuple[str, Value]:
 
 
 class _EqualToLiteral(Apply):
-    """A value that was known to be a string against a literal."""
+    """Compares a value whose static type is string with a literal."""
 
     def closure(self) -> Evaluator:
         left, right = self.parts

@@ -1,4 +1,4 @@
-"""Operations on literals, done beforehand."""
+"""Constant folding: evaluates operations on literals at compile time."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ _NUMBERS = (int, float)
 
 
 def folded(source: str, node: Node) -> Node | None:
-    """What a node comes to; None where that is not known beforehand. Raises ExprTypeError."""
+    """Returns a simpler node with the same result, or None if the node cannot be folded.
+
+    Raises ExprTypeError for an integer modulo by zero.
+    """
     match node:
         case Unary("!" | "not", Literal(value)) if type(value) is bool:
             return Literal(not value)
@@ -22,7 +25,7 @@ def folded(source: str, node: Node) -> Node | None:
             return Literal(value if op == "+" else negate(Budget(), value))
         case Binary("and" | "&&" | "or" | "||" as op, left, right):
             return _logic(op in ("and", "&&"), left, right)
-        case Binary("==", Folded(a), Folded(b)):  # arrays: there are no others at this point
+        case Binary("==", Folded(a), Folded(b)):  # at this stage, only arrays are `Folded`
             return Literal(equal(Budget(), a, b))
         case Binary("==", Literal(a), Literal(b)) if type(a) is type(b) in (int, str, bool):
             return Literal(a == b)
@@ -46,7 +49,11 @@ def folded(source: str, node: Node) -> Node | None:
 
 
 def _logic(neutral: bool, left: Node, right: Node) -> Node | None:
-    """With one side known, the other is the result, or is not looked at at all."""
+    """Folds `and` or `or` if one operand is a boolean literal.
+
+    `neutral` is the value that leaves the other operand as the result: True for `and`, False for
+    `or`. The opposite value decides the result, and the other operand is dropped.
+    """
     for known, other in ((left, right), (right, left)):
         if is_literal(known, bool) and known.value is neutral:
             return other

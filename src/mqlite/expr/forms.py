@@ -1,11 +1,13 @@
-"""Executable forms: what a checked tree is turned into, and the two ways each is evaluated.
+"""Executable forms, into which a checked syntax tree is compiled.
 
-As a *closure*: Python functions calling each other, fast, but each level of the expression takes
-a level of Python's stack. As *steps*: generators on a trampoline, slow, for expressions of any
-depth. A form picks by its height; the parts of a deep form that are not deep themselves still run
-as closures.
+A form can be evaluated in two ways:
 
-Closures and steps take the values of the environment and the evaluation's `Budget`.
+- As a *closure*: nested Python functions. This is fast, but each level of the expression uses a
+  Python stack frame.
+- As *steps*: generators that `trampoline` runs. This is slow, but works at any depth.
+
+A form chooses by its height. The shallow parts of a deep form still run as closures. Both ways take
+the values of the variables and the evaluation's `Budget`.
 """
 
 from __future__ import annotations
@@ -28,29 +30,30 @@ Values: TypeAlias = Mapping[str, Value]
 Evaluator: TypeAlias = Callable[[Values, Budget], Value]
 
 _MAX_CLOSURE_HEIGHT = 60
-"""How many closures may be inside each other; Python's stack allows a thousand, for everybody."""
+"""The deepest nesting of closures. It is far below Python's recursion limit, which the caller's own
+frames also count against."""
 
 _ENDED = object()
-"""What is passed up an optional chain once it has met nil."""
+"""The value that propagates through an optional chain (`a?.b.c`) after it has encountered nil."""
 
 
 class Form(ABC):
-    """An executable form; one without parts is evaluated as a closure only."""
+    """The base class of executable forms. A form without parts is always evaluated as a closure."""
 
     height: int = 1
 
     @cached_property
     def code(self) -> Evaluator:
-        """The form as a function, whatever its height."""
+        """The function that evaluates this form, as a closure or in steps."""
         return self.closure()
 
     @abstractmethod
     def closure(self) -> Evaluator:
-        """The form as a closure over those of its parts."""
+        """Builds a closure that calls the `code` of the parts."""
 
 
 class Compound(Form):
-    """A form that has parts."""
+    """A form that has other forms as its parts."""
 
     def __init__(self, *parts: Form) -> None:
         self.parts = parts
@@ -64,11 +67,11 @@ class Compound(Form):
 
     @abstractmethod
     def steps(self, values: Values, budget: Budget) -> Walk[Value]:
-        """The form's evaluation, yielding that of its parts."""
+        """Evaluates the form as a generator, which yields the evaluations of its parts."""
 
 
 def placed(pos: int, function: Callable[..., T], *arguments: Any) -> T:
-    """What the function answers; an error of it is one at this place."""
+    """Calls the function, and attributes an EvaluationError to the source offset `pos`."""
     try:
         return function(*arguments)
     except EvaluationError as fault:
@@ -76,7 +79,7 @@ def placed(pos: int, function: Callable[..., T], *arguments: Any) -> T:
 
 
 def evaluate(form: Form, values: Values, budget: Budget) -> Walk[Value]:
-    """A part's evaluation, as a step of the whole."""
+    """Evaluates a part from within `steps`, as a closure if it is shallow enough."""
     if form.height <= _MAX_CLOSURE_HEIGHT or not isinstance(form, Compound):
         return form.code(values, budget)
     value: Value = yield form.steps(values, budget)
@@ -84,7 +87,7 @@ def evaluate(form: Form, values: Values, budget: Budget) -> Walk[Value]:
 
 
 class Constant(Form):
-    """A value known beforehand."""
+    """A value that is known at compile time."""
 
     def __init__(self, value: Value) -> None:
         self.value = value
@@ -109,14 +112,14 @@ class Variable(Form):
 
 
 class AllValues(Form):
-    """The values of all variables at once, for what `$env` is."""
+    """The mapping of all variables, from which `$env` is built."""
 
     def closure(self) -> Evaluator:
         return lambda values, budget: values
 
 
 class Local(Form):
-    """A `let` name, a pointer, or an operand remembered."""
+    """A local variable: a `let` name, `#index`, `#acc` or a remembered operand."""
 
     def __init__(self, slot: int) -> None:
         self.slot = slot
@@ -127,7 +130,7 @@ class Local(Form):
 
 
 def keeping(slot: int) -> Callable[[Budget, Value], Value]:
-    """For a value that is also kept in a slot."""
+    """Returns an operation that stores its value in a local slot, and also returns it."""
 
     def keep(budget: Budget, value: Value) -> Value:
         budget.locals[slot] = value
@@ -137,17 +140,18 @@ def keeping(slot: int) -> Callable[[Budget, Value], Value]:
 
 
 def second(budget: Budget, before: Value, value: Value) -> Value:
-    """For two parts, one after the other, of which the second is the result."""
+    """The operation for `a; b`, which returns its second value."""
     return value
 
 
 def chain_end(budget: Budget, value: Value) -> Value:
-    """The outer end of an optional chain: nil, and nothing like it, if so the chain ended."""
+    """Ends an optional chain. A short-circuited chain and any nil-like value, such as a nil array,
+    become plain nil."""
     return None if value is _ENDED or is_nil(value) else value
 
 
 class Apply(Compound):
-    """A function of the values of all parts; it gets the budget first."""
+    """Calls a function with the budget and the values of all parts."""
 
     def __init__(self, function: Callable[..., Value], pos: int, *parts: Form) -> None:
         super().__init__(*parts)
@@ -220,9 +224,11 @@ def _apply_two(
 
 
 class Spine(Compound):
-    """A link of a chain of members and calls: does nothing once the chain has ended.
+    """One member access or call in a chain. It is skipped once an optional chain has encountered
+    nil.
 
-    Arguments of a call come before what is called, the key of a member after its base.
+    A call's arguments are evaluated before its callee (`others_first`), and a member's key after
+    its base.
     """
 
     def __init__(
@@ -287,12 +293,12 @@ def _member(
     return member
 
 
-# -- what decides what is evaluated, and how often -------------------------------------------
+# -- control flow ----------------------------------------------------------------------------
 
 
 class Choose(Compound):
-    """A conditional; `and` and `or` are such, too. Without `then` the condition's value is the
-    result if it is true."""
+    """A conditional, which also implements `and` and `or`. Without `then`, a true condition gives
+    True."""
 
     def __init__(self, pos: int, condition: Form, then: Form | None, otherwise: Form) -> None:
         super().__init__(condition, otherwise, *(() if then is None else (then,)))
@@ -342,7 +348,7 @@ class Choose(Compound):
 
 
 class Coalesce(Compound):
-    """`??`"""
+    """The `??` operator."""
 
     def closure(self) -> Evaluator:
         left, right = [part.code for part in self.parts]
@@ -362,7 +368,7 @@ class Coalesce(Compound):
 
 
 class Element(Form):
-    """`#`, unless the loop is over something whose elements cannot be looked at."""
+    """`#`, the current element of a loop. Reading it is an error in a loop over a map."""
 
     def __init__(self, slot: int, pos: int) -> None:
         self.slot = slot
@@ -381,7 +387,8 @@ class Element(Form):
 
 
 class LoopOver(Compound):
-    """A predicate builtin: `start` makes its loop from budget, elements, slot and extra values."""
+    """A call of a loop builtin. `start` creates the loop's generator from the budget, the elements,
+    the slot of `#` and the extra arguments."""
 
     def __init__(
         self,

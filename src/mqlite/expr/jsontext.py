@@ -1,8 +1,7 @@
-"""JSON text to values: numbers are floats, the last of duplicate keys wins.
+"""Parses JSON as Go does: all numbers are floats, and the last of duplicate keys wins.
 
-The standard library reads what is well formed. What it refuses, or cannot nest as deep as the
-reference does, is read again by a reader that has no recursion and words its errors as the
-reference does.
+The standard library parses valid input. Text that it rejects, or that is deeply nested, is parsed
+again by a slower, non-recursive reader, which has Go's depth limit and error messages.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ _FAST_DEPTH = 1000
 
 
 def from_json(budget: Budget, text: str) -> Value:
-    """The value of a JSON text; raises EvaluationError, as the reference words it, if it is none."""
+    """Parses a JSON text. Raises EvaluationError with Go's message if it is invalid."""
     try:
         return decoded(budget, text)
     except ValueError:
@@ -37,7 +36,8 @@ def from_json(budget: Budget, text: str) -> Value:
 
 
 def decoded(budget: Budget, text: str) -> Value:
-    """As `from_json`, for who need not know what is wrong: may raise ValueError instead."""
+    """Like `from_json`, but faster for invalid text: it may raise ValueError instead of producing
+    Go's message."""
     text = replace_broken(text)
     if "\\u" in text:
         text = _SURROGATE_ESCAPE.sub(_replace_lone, text)
@@ -45,7 +45,8 @@ def decoded(budget: Budget, text: str) -> Value:
         value = _DECODER.decode(text)
     except RecursionError:
         return read_strictly(budget, text)
-    # Since Python 3.12 the recursion limit does not apply, and since 3.14 only the stack size does.
+    # Since Python 3.12 the C decoder is not bound by the recursion limit, so it may accept nesting
+    # that Go rejects.
     if sys.version_info >= (3, 12) and _is_deep(text):
         return read_strictly(budget, text)
     return value
@@ -81,7 +82,8 @@ _DECODER = json.JSONDecoder(parse_float=_number, parse_int=_number, parse_consta
 # -- the reader without recursion ---------------------------------------------------------
 
 _MAX_DEPTH = 10_000
-# What a value costs in work: this reader takes a hundred times as long as that of the library.
+# The work charged for each value. This reader is about a hundred times slower than the standard
+# library's.
 _VALUE_COST = 8
 _SPACE = re.compile(r"[ \t\n\r]*")
 _STRING = re.compile(r'"(?:[^"\\\x00-\x1f]|\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})*"?')
@@ -90,7 +92,7 @@ _WORDS = {"t": ("true", True), "f": ("false", False), "n": ("null", None)}
 
 
 def read_strictly(budget: Budget, text: str) -> Any:
-    """The value of a JSON text; raises EvaluationError if it is none."""
+    """Parses a JSON text with the non-recursive reader. Raises EvaluationError if it is invalid."""
     reader = _JsonReader(budget, text)
     value = reader.read()
     reader.space()
@@ -106,8 +108,8 @@ class _JsonReader:
         self.at = 0
 
     def read(self) -> Any:
-        """One value; the containers that are still open are on a list of their own."""
-        # An open container, and the key its next value belongs to.
+        """Reads one complete value, using an explicit stack instead of recursion."""
+        # Each open container, with the key of its next value.
         open_containers: list[tuple[Any, str]] = []
         while True:
             self.budget.visit(_VALUE_COST)
@@ -130,7 +132,8 @@ class _JsonReader:
                 return value
 
     def enter(self, container: Any) -> str | None:
-        """After an opening bracket: the key of the first value, or None if there is none."""
+        """Starts reading a container after its opening bracket. Returns the first key ("" for an
+        array), or None if the container is empty."""
         is_list = isinstance(container, list)
         if self.peek() == ("]" if is_list else "}"):
             self.at += 1
@@ -138,7 +141,8 @@ class _JsonReader:
         return "" if is_list else self.key()
 
     def store(self, container: Any, key: str, value: Any) -> str | None:
-        """Put a value into its container; the next value's key, or None at the end."""
+        """Adds a value to its container. Returns the next key ("" for an array), or None at the
+        container's end."""
         if isinstance(container, list):
             container.append(value)
             return "" if self.continues("]", "after array element") else None
@@ -162,7 +166,7 @@ class _JsonReader:
         return key
 
     def value(self) -> Any:
-        """A scalar, or an empty container just opened."""
+        """Reads a scalar, or an opening bracket, for which it returns a new empty container."""
         char = self.peek()
         if char in ("[", "{"):
             self.at += 1

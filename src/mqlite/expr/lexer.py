@@ -1,4 +1,7 @@
-"""Text to tokens with their values, and a position in them."""
+"""The lexer, which splits source text into tokens, and the cursor with which the parser reads them.
+
+Error messages and positions match the Go implementation of expr-lang.
+"""
 
 from __future__ import annotations
 
@@ -43,22 +46,22 @@ class Token(NamedTuple):
     value: str
     offset: int
     payload: bytes = b""
-    """The value of a bytes literal, whose `value` is only its text for error messages."""
+    """The value of a bytes literal. Its `value` field is used only in error messages."""
 
     def __str__(self) -> str:
         return f"{self.kind}({quote(self.value)})" if self.value else self.kind
 
 
 def is_blank(source: str) -> bool:
-    """Whether a source is nothing but white space; a comment is not blank."""
+    """Returns whether the source is only white space. A comment does not count as blank."""
     return not source.strip(WHITE_SPACE)
 
 
 def tokenize(source: str) -> Iterator[Token]:
-    """The tokens of a source, an EOF token last.
+    """Yields the tokens of a source, followed by an EOF token.
 
-    Raises ExprSyntaxError, when it gets there, at a character that begins no token, and for
-    malformed numbers and literals: of two errors the parser reports the one that comes first.
+    Raises ExprSyntaxError on reaching an invalid character, number or literal. Tokens are produced
+    lazily, so that a parse error earlier in the source is reported first.
     """
     offset = _skip(source, 0)
     while offset < len(source):
@@ -78,7 +81,7 @@ def _skip(source: str, offset: int) -> int:
 
 
 def _read(source: str, start: int) -> tuple[Token, int]:
-    """The token that starts at an offset, and the offset after it."""
+    """Returns the token that starts at an offset, and the offset after it."""
     char = source[start]
     if char in "\"'":
         text, end = read_quoted(source, start)
@@ -125,10 +128,8 @@ _BASES = {"0x": (16, "hex"), "0o": (8, "octal"), "0b": (2, "binary")}
 
 
 def number_value(text: str) -> int | float:
-    """The value of a number token.
-
-    Raises ValueError, with the reference's message, if the token does not convert.
-    """
+    """Converts a number token to its value. Raises ValueError with Go's message if it is
+    invalid."""
     digits = text.replace("_", "")
     prefix = digits[:2].lower()
     if prefix != "0x" and any(mark in digits for mark in ".eE"):
@@ -163,7 +164,7 @@ def _unconvertible(name: str, function: str, digits: str, problem: str) -> Value
 
 
 def read_raw(source: str, start: int) -> tuple[str, int]:
-    """The value of the raw string that opens at an offset, and the offset after it."""
+    """Reads the raw (backtick) string at an offset. Returns its value and the offset after it."""
     end = start + 1
     while True:
         end = source.find("`", end)
@@ -175,9 +176,10 @@ def read_raw(source: str, start: int) -> tuple[str, int]:
 
 
 def read_quoted(source: str, start: int, *, as_bytes: bool = False) -> tuple[str, int]:
-    """The value of the quoted literal whose quote is at an offset, and the offset after it.
+    """Reads the quoted literal whose opening quote is at an offset. Returns its value and the
+    offset after it.
 
-    A bytes literal comes back with one character per byte.
+    A bytes literal is returned with one character per byte.
     """
     return _Quoted(source, start, as_bytes).read()
 
@@ -190,8 +192,8 @@ class _Quoted:
         self.quote = source[start]
         self.at = start + 1
         self.as_bytes = as_bytes
-        # An escape that is well formed but names no value is reported only once the whole
-        # literal has been read, at its closing quote.
+        # Set by an escape that is well formed but out of range. As in Go, that error is reported at
+        # the closing quote.
         self.meaningless = False
 
     def read(self) -> tuple[str, int]:
@@ -246,7 +248,7 @@ class _Quoted:
         text = ""
         while (char := self.peek()) != "}":
             if not _is_digit(char, 16) or len(text) == 6:
-                # The reference reports the character before the offending one here.
+                # Go reports the position before the invalid character here.
                 raise self.invalid(self.at - 1)
             text += char
             self.at += 1
@@ -269,11 +271,11 @@ def _is_digit(char: str, base: int) -> bool:
     return char != "" and char in "0123456789abcdefABCDEF" and int(char, 16) < base
 
 
-# -- reading ------------------------------------------------------------------------------
+# -- the parser's cursor -------------------------------------------------------------------
 
 
 class Cursor:
-    """What the parser reads from. All errors it raises are ExprSyntaxError."""
+    """The parser's position in the tokens. All errors that it raises are ExprSyntaxError."""
 
     def __init__(self, source: str) -> None:
         self.source = source
@@ -283,13 +285,13 @@ class Cursor:
 
     @property
     def current(self) -> Token:
-        """The next token; read from the source only now, so that errors come in order."""
+        """The next token. It is read on demand, so that errors are reported in source order."""
         if self.at == len(self.tokens):
             self.tokens.append(next(self.unread))
         return self.tokens[self.at]
 
     def advance(self) -> Token:
-        """Take the next token, whatever it is; there must be one."""
+        """Consumes and returns the next token. Raises at the end of the input."""
         token = self.current
         if token.kind == EOF:
             raise self.error("unexpected end of expression")
@@ -297,18 +299,18 @@ class Cursor:
         return token
 
     def sees(self, kind: str, value: str) -> bool:
-        """Whether this token comes next."""
+        """Returns whether the next token is this one."""
         token = self.current
         return token.kind == kind and token.value == value
 
     def accept(self, kind: str, value: str) -> bool:
-        """Take this token if it comes next."""
+        """Consumes the next token if it is this one, and returns whether it did."""
         seen = self.sees(kind, value)
         self.at += seen
         return seen
 
     def expect(self, kind: str, value: str | None = None) -> Token:
-        """Take a token that must come next."""
+        """Consumes and returns the next token, and raises if it is not this one."""
         token = self.current
         if token.kind != kind or (value is not None and token.value != value):
             raise self.unexpected()
@@ -316,9 +318,9 @@ class Cursor:
         return token
 
     def error(self, message: str, token: Token | None = None) -> ExprSyntaxError:
-        """An error at a token, the next one by default."""
+        """Returns an error at a token, by default the next one."""
         return ExprSyntaxError(message, self.source, (token or self.current).offset)
 
     def unexpected(self) -> ExprSyntaxError:
-        """The error that the next token fits no rule."""
+        """Returns the error for an unexpected next token."""
         return self.error(f"unexpected token {self.current}")

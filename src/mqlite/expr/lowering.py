@@ -1,4 +1,4 @@
-"""Checked, optimised trees to executable forms."""
+"""Compiles a checked and optimised syntax tree into executable `forms`."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from .values import MAX_INT, Environment
 
 
 def lower(tree: Node, env: Env) -> tuple[Form, int]:
-    """The executable form of a tree, and how many local values its evaluation needs.
+    """Returns the executable form of a tree, and the number of local variables that it needs.
 
-    Raises ExprTypeError for a pattern that folding has made and that is none.
+    Raises ExprTypeError if constant folding has produced an invalid regular expression.
     """
     lowering = _Lowering(env)
     form: Form = trampoline.run(lowering.visit(tree))
@@ -33,7 +33,8 @@ def lower(tree: Node, env: Env) -> tuple[Form, int]:
 
 
 def _charged(function: Callable[..., Any]) -> Callable[..., Any]:
-    """A function of the environment, which is taken to look at each character it is given."""
+    """Wraps a function of the environment to charge one unit of work for each character of its
+    string arguments."""
 
     def apply(budget: Budget, *values: Any) -> Any:
         for value in values:
@@ -62,7 +63,7 @@ _OPERATIONS: dict[str, Callable[..., Any]] = {
     **ORDERINGS,
 }
 
-# The loops of a builtin that has taken over the map behind it.
+# The loops to use where the optimiser has fused a builtin with a following `map`.
 _MAPPING_LOOPS = {
     "filter": loops.filter_map,
     "find": loops.find_map,
@@ -70,7 +71,8 @@ _MAPPING_LOOPS = {
 }
 
 
-# Arguments that the checker never saw, see `BuiltinFunction.takes`.
+# Go's error for a wrong number of arguments in a call that the static check skipped; see
+# `BuiltinFunction.takes`.
 _TOO_FEW = "runtime error: index out of range"
 
 _NAMED_POINTERS = {"index": loops.INDEX, "acc": loops.ACCUMULATOR}
@@ -248,7 +250,8 @@ class _Lowering(nodes.Visitor[Form]):
             mapped: Form = yield self.visit(node.then_map)
             body = forms.Choose(node.pos, body, mapped, Constant(loops.SKIP))
             start = _starter(_MAPPING_LOOPS[node.name], node)
-        # Also what comes after the body is evaluated inside the loop, before its first turn.
+        # The arguments after the body are also in the loop's scope. They are evaluated once, before
+        # the first iteration.
         extra: list[Form] = yield self.visit_all(node.arguments[2:])
         self.pointers.pop()
         return forms.LoopOver(start, node.pos, slot, collection, body, *extra)

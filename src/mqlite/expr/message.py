@@ -1,4 +1,5 @@
-"""Filters over messages: what they may name, and what a message gives for it."""
+"""Subscription filters: the variables and functions that they can use, and how a message supplies
+the values."""
 
 from __future__ import annotations
 
@@ -21,17 +22,17 @@ from .types import DURATION, INT, MAP, STRING, STRING_MAP, STRINGS, TIME, Env, F
 from .values import StringMap, Uint8, Value, go_name, is_number
 
 MAX_SOURCE_BYTES = 4096
-"""How long a filter may be."""
+"""The maximum length of a filter."""
 
 READS_TEXT, READS_JSON = 1, 2
-"""Which of the body's variables are worked out."""
+"""Bit flags that say whether a filter uses `body_text` and `body_json`."""
 
 
 def _units(unit: str) -> Callable[[Value], Duration]:
     scale = DURATION_UNITS[unit]
 
     def units(count: Value) -> Duration:
-        # A dynamic argument that is no number counts as 0, and so does a byte.
+        # As in the Go program, an argument that is not a number, or is a byte, counts as 0.
         if not is_number(count) or type(count) is Uint8:
             return Duration(0)
         return Duration(to_int(count) * scale)
@@ -52,8 +53,8 @@ def _duration(text: Value) -> Duration:
 class FilterInput:
     """A message as filters see it. Times are milliseconds since the epoch.
 
-    What filters read is worked out once per sample, however many filters look at it, and the body
-    only for filters that mention it.
+    The variables are cached, so several filters can share them. The body is decoded only for
+    filters that use it.
     """
 
     subject: str = ""
@@ -74,9 +75,10 @@ class FilterInput:
     def values(
         self, reads: int = READS_TEXT | READS_JSON, budget: Budget | None = None
     ) -> Mapping[str, Value]:
-        """A value for each variable; those of the body stay empty unless `reads` names them.
+        """Returns the value of each variable. `body_text` and `body_json` stay empty unless `reads`
+        selects them.
 
-        Raises OverBudget where the body costs more than is left.
+        Raises OverBudget if decoding the body exceeds the budget.
         """
         found = self._projected[reads]
         if found is None:
@@ -85,7 +87,7 @@ class FilterInput:
                 found["body_text"] = from_bytes(self.body)
             if reads & READS_JSON:
                 found["body_json"] = self._decoded(budget or Budget())
-            self._projected[reads] = found  # only when whole: decoding may run out of budget
+            self._projected[reads] = found  # cache last, because decoding may run out of budget
         return found
 
     def _without_body(self) -> dict[str, Value]:
@@ -111,7 +113,8 @@ class FilterInput:
     def _decoded(self, budget: Budget) -> dict[str, Value]:
         if self.content_type and "json" not in self.content_type.lower():
             return {}
-        # Declared JSON must not have a byte order mark, and the Go program reads it as invalid.
+        # A body that is declared as JSON must not have a byte order mark; the Go program treats it
+        # as invalid.
         body = self.body if self.content_type else without_bom(self.body)
         try:
             value = decoded(budget, from_bytes(body))
@@ -123,11 +126,12 @@ class FilterInput:
 
 
 read_message = attrgetter(*[each.name for each in fields(FilterInput)][:-3])
-"""The first fields of a `FilterInput`, from a message that has them under the same names."""
+"""Reads all fields of a `FilterInput` except the times from a message, which has attributes of the
+same names."""
 
 _TYPES = {"str": STRING, "Mapping[str, str]": STRING_MAP}
 
-# What a filter can name, in the order in which `string($env)` writes it.
+# The variables of a filter, in the order in which `string($env)` prints them.
 _VARIABLES = {
     **{each.name: _TYPES[each.type] for each in fields(FilterInput) if each.type in _TYPES},
     "enqueued_at": TIME,
@@ -141,7 +145,7 @@ _VARIABLES = {
 
 
 def _go_field(name: str) -> str:
-    """The name of a variable in the reference's struct: `group_id` is `GroupID`."""
+    """Returns a variable's field name in the Go program's struct: `group_id` becomes `GroupID`."""
     return "".join(
         part.upper() if part in ("id", "json") else part.title() for part in name.split("_")
     )
@@ -176,9 +180,10 @@ class Filter:
         self._reads = READS_TEXT * ("body_text" in names) | READS_JSON * ("body_json" in names)
 
     def matches(self, sample: FilterInput, budget: Budget | None = None) -> bool:
-        """Whether a message passes. Raises ExprRuntimeError, on which it must be taken not to.
+        """Returns whether a message passes the filter.
 
-        The filters that one publishing call evaluates should be given the same `budget`.
+        Raises ExprRuntimeError, which the caller must treat as no match. Pass the same `budget` to
+        all filters of one publish call.
         """
         program = self.program
         if program is None:
@@ -194,10 +199,10 @@ class Filter:
 
 
 def compile_filter(source: str) -> Filter:
-    """Compile a filter; a blank one matches everything.
+    """Compiles a filter. A blank one matches everything.
 
-    Raises ExprSyntaxError if it is longer than `MAX_SOURCE_BYTES`, has too many nodes or is no
-    expression, and ExprTypeError if the static check refuses it or its result is no boolean.
+    Raises ExprSyntaxError if the source is invalid, longer than `MAX_SOURCE_BYTES` or has too many
+    nodes. Raises ExprTypeError if it fails the static check or its result is not a boolean.
     """
     if is_blank(source):
         return Filter(source, None)

@@ -1,8 +1,7 @@
-"""The syntax tree.
+"""The syntax tree of an expression.
 
-Every node knows its offset in the source (`pos`) and, after checking, its static type. Its fields
-stand in order of evaluation. Those marked `compare=False` do not belong to what a node says, see
-`alike`.
+Every node has its offset in the source (`pos`) and, after checking, its static type. Fields are
+declared in evaluation order. `alike` ignores the fields that are marked `compare=False`.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ T = TypeVar("T")
 
 @dataclass(slots=True, eq=False)
 class Node:
-    """Any part of an expression."""
+    """The base class of all nodes."""
 
     pos: int = field(default=0, kw_only=True, repr=False, compare=False)
     type: Type = field(default=UNKNOWN, kw_only=True, repr=False, compare=False)
@@ -30,14 +29,16 @@ N = TypeVar("N", bound=Node)
 
 @dataclass(slots=True, eq=False)
 class Literal(Node):
-    """nil, a boolean, integer, float, string or bytes, as written or folded."""
+    """nil, or a boolean, integer, float, string or bytes value, from the source or from constant
+    folding."""
 
     value: bool | int | float | str | bytes | None
 
 
 @dataclass(slots=True, eq=False)
 class Folded(Node):
-    """A value that the optimiser made: a folded array, or the set that `in` looks into."""
+    """A constant that the optimiser created: an array of literals, or the set on the right of
+    `in`."""
 
     value: Any
 
@@ -58,7 +59,8 @@ class Pointer(Node):
 
 @dataclass(slots=True, eq=False)
 class Unary(Node):
-    """A prefix operator; also the `not` of `not in` and its like."""
+    """A prefix operator. Also represents the `not` in `not in`, `not matches` and similar
+    operators."""
 
     op: str
     operand: Node
@@ -108,7 +110,8 @@ class Member(Node):
 
 @dataclass(slots=True, eq=False)
 class Chain(Node):
-    """The extent of an optional chain: a `?.` inside that meets nil ends it with nil."""
+    """Encloses an optional chain. If a `?.` inside it encounters nil, the whole chain evaluates to
+    nil."""
 
     node: Node
 
@@ -134,8 +137,9 @@ class Call(Node):
 class Builtin(Node):
     """A call of a builtin.
 
-    The optimiser's marks: `then_map` is what `filter` yields instead of the element, `threshold`
-    the number at which `count` may stop, `required` makes a `find` without a hit an error.
+    The optimiser sets the last three fields. `then_map` is a fused `map` body that is applied to
+    each matching element. `threshold` is the number at which `count` may stop. `required` makes it
+    an error if `find` finds nothing.
     """
 
     name: str
@@ -191,7 +195,8 @@ class Sequence(Node):
 
 
 class Visitor(Generic[T]):
-    """Makes something of a tree, by a method for each class of nodes: `mapentry` for MapEntry."""
+    """The base class of tree walkers. `visit` calls the method with the lowercase name of the
+    node's class, such as `mapentry` for MapEntry."""
 
     def visit(self, node: Node) -> Walk[T]:
         walk: Walk[T] = getattr(self, type(node).__name__.lower())(node)
@@ -211,11 +216,12 @@ SUBTREES = {
     kind: [field.name for field in fields(kind) if field.type in _TREES]
     for kind in Node.__subclasses__()
 }
-"""The fields of each class of nodes that hold sub-trees, as their annotations say."""
+"""For each node class, the names of the fields that hold subtrees, derived from their
+annotations."""
 
 
 def children(node: Node) -> Iterator[Node]:
-    """The direct sub-trees of a node, in order of evaluation."""
+    """Yields the direct children of a node, in evaluation order."""
     for name in SUBTREES[type(node)]:
         held = getattr(node, name)
         if isinstance(held, list):
@@ -225,7 +231,7 @@ def children(node: Node) -> Iterator[Node]:
 
 
 def descendants(tree: Node) -> Iterator[Node]:
-    """The node itself and all below it, in no order."""
+    """Yields the node and all its descendants, in no particular order."""
     pending = [tree]
     while pending:
         yield (node := pending.pop())
@@ -238,12 +244,12 @@ def is_literal(node: Node, *kinds: type) -> TypeGuard[Literal]:
 
 
 def alike(a: Node, b: Node) -> bool:
-    """Whether two trees say the same, wherever in the source they stand."""
+    """Returns whether two trees are structurally equal, ignoring their source positions."""
     pending: list[tuple[Any, Any]] = [(a, b)]
     one: Any
     other: Any
     while pending:
-        # `a?.b?.c` and `a?.b?.["c"]` differ in nothing but how many chains they are.
+        # Ignore `Chain` nodes: `a?.b?.c` and `a?.b?.["c"]` differ only in how many they have.
         one, other = (x.node if isinstance(x, Chain) else x for x in pending.pop())
         if type(one) is not type(other):
             return False
@@ -254,13 +260,13 @@ def alike(a: Node, b: Node) -> bool:
             if len(one) != len(other):
                 return False
             pending += zip(one, other, strict=True)
-        elif repr(one) != repr(other):  # by which NaN is itself, and -0.0 is not 0.0
+        elif repr(one) != repr(other):  # with repr, NaN equals itself and -0.0 differs from 0.0
             return False
     return True
 
 
 def in_place_of(old: Node, new: N) -> N:
-    """Give a node the place and the type of the one it replaces, also where errors are reported."""
+    """Gives `new` the source position and type of the node that it replaces, and returns it."""
     new.pos = old.pos
     new.type = old.type
     return new

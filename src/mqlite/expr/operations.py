@@ -1,5 +1,8 @@
-"""What operators do, besides arithmetic and access: equality and order, by which values also are
-sorted, tests of strings and sets, and literals of arrays and maps."""
+"""The operators other than arithmetic and access: equality, ordering and sorting, string and set
+tests, and array and map literals.
+
+Semantics and error messages match the Go implementation of expr-lang.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,8 @@ from .values import (
     truth,
 )
 
-# What compiling a pattern costs in work, at least and per character: it is far more than a visit.
+# The work charged for compiling a regular expression at run time: a base cost, and a cost per
+# character.
 _PATTERN_COST = 500
 _PATTERN_CHARACTER_COST = 20
 
@@ -38,7 +42,7 @@ def inverted(budget: Budget, value: Value) -> bool:
 
 
 def equal_strings(budget: Budget, a: Value, b: Value) -> bool:
-    """a == b where both were known to be strings: anything else is an error."""
+    """a == b, where both have the static type string. Any other value at run time is an error."""
     if type(a) is not str or type(b) is not str:
         raise mismatch(a if type(a) is not str else b, "string")
     if len(a) == len(b):
@@ -47,14 +51,14 @@ def equal_strings(budget: Budget, a: Value, b: Value) -> bool:
 
 
 def equal_ints(budget: Budget, a: Value, b: Value) -> bool:
-    """a == b where both were known to be integers: anything else is an error."""
+    """a == b, where both have the static type int. Any other value at run time is an error."""
     if type(a) is not int or type(b) is not int:
         raise mismatch(a if type(a) is not int else b, "int")
     return a == b
 
 
 def in_set(items: Set[Value], budget: Budget, value: Value) -> bool:
-    """value in items, a set of strings or one of integers; nil looks for the empty string, or 0."""
+    """value in items, for a set of strings or of integers. nil is looked up as "" or 0."""
     wanted = type(next(iter(items)))
     if value is None:
         return wanted() in items
@@ -68,7 +72,8 @@ def in_set(items: Set[Value], budget: Budget, value: Value) -> bool:
 
 
 def _of_two_strings(test: Callable[[Any, Any], bool]) -> Callable[..., bool]:
-    """A test of two strings: false if one is nil, and anything else is an error."""
+    """Builds an operator from a test of two strings. It returns false if an operand is nil, and
+    raises for any other type."""
 
     def apply(budget: Budget, a: Value, b: Value) -> bool:
         if a is None or b is None:
@@ -87,7 +92,7 @@ ends_with = _of_two_strings(lambda text, part: text.endswith(part))
 
 
 def matches_pattern(pattern: regex.Pattern, budget: Budget, text: Value) -> bool:
-    """text matches a pattern that was compiled beforehand."""
+    """text matches pattern, where the pattern is already compiled."""
     if is_nil(text):
         return False
     if type(text) is not str and type(text) is not bytes:
@@ -96,7 +101,7 @@ def matches_pattern(pattern: regex.Pattern, budget: Budget, text: Value) -> bool
 
 
 def matches(budget: Budget, text: Value, pattern: Value) -> bool:
-    """text matches pattern"""
+    """text matches pattern, where the pattern is compiled at run time."""
     if is_nil(text) or is_nil(pattern):
         return False
     if type(pattern) is not str:
@@ -118,7 +123,7 @@ def new_array(budget: Budget, *items: Value) -> list[Value]:
 
 
 def new_map(budget: Budget, *parts: Value) -> dict[str, Value]:
-    """A map literal, from keys and values in turn; of equal keys the first wins."""
+    """A map literal, from alternating keys and values. For duplicate keys, the first one wins."""
     budget.grow(len(parts) // 2)
     result: dict[str, Value] = {}
     for key, value in zip(parts[::2], parts[1::2], strict=True):
@@ -131,12 +136,12 @@ def new_map(budget: Budget, *parts: Value) -> dict[str, Value]:
 _COMPARE: dict[str, Callable[[Any, Any], bool]] = {"<": lt, "<=": le, ">": gt, ">=": ge}
 
 _SCALARS = frozenset([bool, str, Duration, Time])
-# Arrays of these types are compared element by element whatever the elements are.
+# The array types that `equal` may compare element by element.
 _PLAIN_ARRAYS = frozenset([list, tuple, range, bytes, Ints, NilArray])
 
 
 def _ordering(op: str, compare: Callable[[Any, Any], bool]) -> Callable[..., bool]:
-    """a < b or its like, for numbers, strings, times and durations."""
+    """Builds an ordering operator, such as `<`, for numbers, strings, times and durations."""
 
     def ordered(budget: Budget, a: Value, b: Value) -> bool:
         kind = type(a)
@@ -158,15 +163,15 @@ def _ordering(op: str, compare: Callable[[Any, Any], bool]) -> Callable[..., boo
 
 
 def _bytewise(a: str, b: str) -> tuple[str | bytes, str | bytes]:
-    """Two strings in a form in which they compare as bytes do."""
+    """Returns two strings in a form that Python compares in byte order."""
     return (to_bytes(a), to_bytes(b)) if is_broken(a) or is_broken(b) else (a, b)
 
 
 def equal(budget: Budget, a: Value, b: Value) -> bool:
     """a == b
 
-    Numbers are equal by value, arrays element by element by this same rule, and everything else
-    as `_deep_equal` has it.
+    Numbers are compared by value, and arrays element by element with these same rules. Everything
+    else is compared by `_deep_equal`.
     """
     pairs = [(a, b)]
     while pairs:
@@ -199,7 +204,8 @@ def _elementwise(a: Value, b: Value) -> bool:
 
 
 def _deep_equal(budget: Budget, a: Value, b: Value) -> bool:
-    """Whether two values are the same down to the Go types of their parts."""
+    """Returns whether two values are equal, including the Go types of all their parts, like
+    `reflect.DeepEqual`."""
     pairs = [(a, b)]
     while pairs:
         a, b = pairs.pop()
@@ -229,7 +235,7 @@ def _same(budget: Budget, a: Value, b: Value) -> bool:
 
 
 def _parts(a: Value, b: Value) -> list[tuple[Value, Value]] | None:
-    """What corresponds in two arrays or maps; None if one map has a key that the other has not."""
+    """Pairs up the elements of two arrays or maps. Returns None if the maps have different keys."""
     if not is_map(a):
         return list(zip(a, b, strict=True))
     if isinstance(a, AnyMap):
@@ -242,14 +248,16 @@ def _parts(a: Value, b: Value) -> list[tuple[Value, Value]] | None:
 
 
 ORDERINGS = {op: _ordering(op, compare) for op, compare in _COMPARE.items()}
-"""The operators that ask for order, by their spelling; where there is none, EvaluationError."""
+"""The ordering operators by symbol. They raise EvaluationError for values that cannot be
+ordered."""
 
 
 # -- sorting ------------------------------------------------------------------------------
 
 
 def descending(order: Value, problem: str) -> bool:
-    """Whether an order argument says "desc"; raises EvaluationError unless that or "asc"."""
+    """Returns whether a sort order is "desc". Raises EvaluationError unless it is "asc" or
+    "desc"."""
     if type(order) is not str:
         raise EvaluationError(
             f"interface conversion: interface {{}} is {go_name(order)}, not string"
@@ -260,7 +268,8 @@ def descending(order: Value, problem: str) -> bool:
 
 
 def sort_values(budget: Budget, items: list[Value], downwards: bool) -> list[Value]:
-    """Sort a list in place, stably, and return it; EvaluationError if two items have no order."""
+    """Sorts a list stably in place, and returns it. Raises EvaluationError if two items cannot be
+    ordered."""
     budget.visit(len(items))
     items.sort(key=_sort_key(budget, items), reverse=downwards)
     return items
@@ -269,7 +278,7 @@ def sort_values(budget: Budget, items: list[Value], downwards: bool) -> list[Val
 def sort_by_keys(
     budget: Budget, items: list[Value], keys: list[Value], downwards: bool
 ) -> list[Value]:
-    """The items in the order of their keys."""
+    """Returns the items sorted by their corresponding keys."""
     budget.visit(len(items))
     key = _sort_key(budget, keys)
     places = range(len(items))
@@ -278,7 +287,7 @@ def sort_by_keys(
 
 
 def _sort_key(budget: Budget, values: list[Value]) -> Callable[[Value], Any]:
-    """A key by which Python sorts values the way the language orders them."""
+    """Returns a key function that makes Python sort these values in the language's order."""
     kinds = set(map(type, values))
     if kinds == {int} or (kinds == {str} and not any(map(is_broken, values))):
         return lambda value: value

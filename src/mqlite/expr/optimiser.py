@@ -1,7 +1,7 @@
-"""The reference's optimisations, as far as one can tell that they happened.
+"""Applies those optimisations of the Go implementation that have observable effects.
 
-They are part of the language: a part that is never evaluated cannot fail, and what is never built
-does not count against the budget.
+They are needed for compatibility: a subexpression that is optimised away cannot fail, and a value
+that is never built does not count against the memory budget.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from .types import BOOL, INT
 from .values import wrap
 
 _Rewrite = Callable[[Node], Node | None]
-"""Answers what is to stand in the place of a node; None for the node itself."""
+"""Returns the replacement for a node, or None to keep it."""
 
 
 def optimise(tree: Node, source: str) -> Node:
-    """The optimised tree; the given one is used up.
+    """Returns the optimised tree. The given tree is modified and must not be used again.
 
-    Raises ExprTypeError where folding meets a division of integer literals by zero.
+    Raises ExprTypeError if constant folding finds an integer modulo by zero.
     """
     tree, _ = _rewritten(tree, _in_list_becomes_set)
     changed = True
@@ -45,9 +45,10 @@ def optimise(tree: Node, source: str) -> Node:
 
 
 def _rewritten(tree: Node, rewrite: _Rewrite) -> tuple[Node, bool]:
-    """The tree with all its parts rewritten, and whether that has changed it."""
+    """Applies a rewrite to every node, bottom-up. Returns the new tree and whether any node was
+    replaced."""
     changed = False
-    parts_of = nodes.SUBTREES  # what has none is never rewritten
+    parts_of = nodes.SUBTREES  # leaf nodes are skipped, as no rewrite applies to them
 
     def bottom_up(node: Node) -> Walk[Node]:
         nonlocal changed
@@ -70,10 +71,11 @@ def _rewritten(tree: Node, rewrite: _Rewrite) -> tuple[Node, bool]:
 
 
 def _in_list_becomes_set(node: Node) -> None:
-    """A list of literals that are all strings, or all integers and sought by one, is a set.
+    """Turns the list in `x in [...]` into a set, if it has only string literals, or only integer
+    literals and `x` is an integer.
 
-    It shows where the type of what is sought is not known: nil is taken for the empty string, and
-    what is no string is an error.
+    This is observable if the type of `x` is unknown: nil is then looked up as the empty string, and
+    any other non-string is an error.
     """
     match node:
         case Binary("in", sought, Array([_, *_] as items)):
@@ -84,7 +86,7 @@ def _in_list_becomes_set(node: Node) -> None:
 
 
 def _in_range_becomes_comparison(node: Node) -> Node | None:
-    """`x in 1..9` is `x >= 1 and x <= 9` for an integer: no range is built."""
+    """Rewrites `x in 1..9` to `x >= 1 and x <= 9` for an integer `x`, so that no range is built."""
     match node:
         case Binary("in", sought, Binary("..", low, high)) if (
             sought.type == INT and is_literal(low, int) and is_literal(high, int)
@@ -100,7 +102,7 @@ def _in_range_becomes_comparison(node: Node) -> Node | None:
 
 
 def _map_joins_filter(node: Node) -> Node | None:
-    """`map(filter(xs, p), e)` is one loop, unless e wants to know positions."""
+    """Fuses `map(filter(xs, p), e)` into one loop, unless `e` uses `#index`."""
     match node:
         case Builtin("map", [Builtin("filter", given, None), Predicate(body)]):
             return None if _uses_index(body) else Builtin("filter", given, then_map=body)
@@ -108,18 +110,18 @@ def _map_joins_filter(node: Node) -> Node | None:
 
 
 def _uses_index(node: Node) -> bool:
-    """Whether a body asks for positions."""
+    """Returns whether a body uses `#index`."""
     pointers = (each for each in nodes.descendants(node) if isinstance(each, Pointer))
     return any(pointer.name == "index" for pointer in pointers)
 
 
 def _filter_end_becomes_find(node: Node) -> Node | None:
-    """`filter(...)[-1]` and `last(filter(...))`."""
+    """Rewrites `filter(...)[-1]` and `last(filter(...))` to `findLast`."""
     return _end_becomes_find(node, -1, "last", "findLast")
 
 
 def _filter_start_becomes_find(node: Node) -> Node | None:
-    """`filter(...)[0]` and `first(filter(...))`."""
+    """Rewrites `filter(...)[0]` and `first(filter(...))` to `find`."""
     return _end_becomes_find(node, 0, "first", "find")
 
 
@@ -135,7 +137,7 @@ def _end_becomes_find(node: Node, index: int, builtin: str, find: str) -> Node |
 
 
 def _len_of_filter_becomes_count(node: Node) -> Node | None:
-    """`len(filter(xs, p))`; what a map would make of the elements is not asked."""
+    """Rewrites `len(filter(xs, p))` to `count(xs, p)`. A fused `map` body is dropped."""
     match node:
         case Builtin("len", [Builtin("filter", given)]):
             return Builtin("count", given)
@@ -143,7 +145,7 @@ def _len_of_filter_becomes_count(node: Node) -> Node | None:
 
 
 def _count_becomes_any(node: Node) -> Node | None:
-    """`count(xs, p) > 0` and `>= 1`."""
+    """Rewrites `count(xs, p) > 0` and `count(xs, p) >= 1` to `any(xs, p)`."""
     match node:
         case Binary(op, Builtin("count", [_, _] as given), Literal(limit)) if type(limit) is int:
             return Builtin("any", given) if (op, limit) in ((">", 0), (">=", 1)) else None
@@ -151,7 +153,7 @@ def _count_becomes_any(node: Node) -> Node | None:
 
 
 def _count_gets_threshold(node: Node) -> None:
-    """Any other comparison of a count is decided once that many are counted."""
+    """Lets a `count` that is compared with a literal stop as soon as the comparison is decided."""
     match node:
         case Binary(op, Builtin("count", [_, _]) as count, Literal(limit)) if type(limit) is int:
             threshold = {">": limit + 1, "<=": limit + 1, ">=": limit, "<": limit}.get(op, 0)
@@ -161,7 +163,7 @@ def _count_gets_threshold(node: Node) -> None:
 
 # -- predicates over one collection -------------------------------------------------------
 
-# What joins the bodies, by the builtin and by what joins the calls.
+# Maps a builtin and the operator between two of its calls to the operator that joins their bodies.
 _JOINING = {
     **{("all", op): op for op in ("and", "&&")},
     **{("any", op): op for op in ("or", "||")},
@@ -171,13 +173,14 @@ _JOINING = {
 
 
 def _predicates_combine(node: Node) -> Node | None:
-    """`all(xs, p) && all(xs, q)`, `any(xs, p) || any(xs, q)`, `none(xs, p) && none(xs, q)`."""
+    """Merges two loops over the same collection into one: `all(xs, p) && all(xs, q)`, `any(xs, p)
+    || any(xs, q)` and `none(xs, p) && none(xs, q)`."""
     match node:
         case Binary(
             op, Builtin(name, [one, Predicate(first)]), Builtin(other, [two, Predicate(second)])
         ) if name == other and (name, op) in _JOINING and nodes.alike(one, two):
             both = Binary(_JOINING[name, op], first, second, type=BOOL)
-            # Joined bodies may in turn be two calls over one collection.
+            # The joined bodies may themselves be two loops over the same collection.
             joined = in_place_of(both, _predicates_combine(both) or both)
             return Builtin(name, [one, Predicate(joined, type=BOOL)])
     return None
@@ -187,12 +190,13 @@ def _predicates_combine(node: Node) -> Node | None:
 
 
 def _sum_of_range_is_computed(node: Node) -> Node | None:
-    """`sum` over a range of literals, also of a simple body, and a `reduce` that is a sum."""
+    """Computes `sum` over a literal range at compile time, also with a simple body, or written as a
+    `reduce`."""
     match node:
         case Builtin(name, [Binary("..", Literal(first), Literal(last)), *given]) if (
             type(first) is int and type(last) is int and first <= last
         ):
-            # Gauss's sum in 64 bits, cut at each step as the reference's arithmetic is.
+            # The formula for an arithmetic series, wrapping to 64 bits at each step as Go does.
             count = wrap(last - first + 1)
             product = wrap(count * wrap(first + last))
             total = -(-product // 2) if product < 0 else product // 2
@@ -202,7 +206,11 @@ def _sum_of_range_is_computed(node: Node) -> Node | None:
 
 
 def _sum_of(name: str, given: Sequence[Node], total: int, count: int) -> int | None:
-    """The sum of `#`, `# * k`, `# + k`, `# - k` and their mirror images, by that of so many `#`."""
+    """Returns the sum for the bodies `#`, `# * k`, `# + k` and `# - k`, with the operands in either
+    order; otherwise None.
+
+    `total` and `count` are the sum and the number of the range's elements.
+    """
     match name, given:
         case ("sum", []) | ("sum", [Predicate(Pointer(""))]):
             return total
@@ -222,7 +230,7 @@ def _sum_of(name: str, given: Sequence[Node], total: int, count: int) -> int | N
 
 
 def _sum_of_items_becomes_addition(node: Node) -> Node | None:
-    """`sum([a, b, c])` is `a + (b + c)`, and fails or passes as that does."""
+    """Rewrites `sum([a, b, c])` to `a + (b + c)`, which then has the errors of `+`."""
     match node:
         case Builtin("sum", [Array([_, _, *_] as items)]):
             *items, total = items
@@ -233,7 +241,7 @@ def _sum_of_items_becomes_addition(node: Node) -> Node | None:
 
 
 def _sum_of_map_becomes_sum(node: Node) -> Node | None:
-    """`sum(map(xs, e))` is `sum(xs, e)`."""
+    """Rewrites `sum(map(xs, e))` to `sum(xs, e)`."""
     match node:
         case Builtin("sum", [Builtin("map", given) as inner]) if not _uses_index(inner):
             return Builtin("sum", given)
@@ -242,7 +250,7 @@ def _sum_of_map_becomes_sum(node: Node) -> Node | None:
 
 # -- the passes ---------------------------------------------------------------------------
 
-# In the order in which the reference makes them.
+# The same order as in the Go implementation.
 _AFTER_FOLDING: tuple[_Rewrite, ...] = (
     _in_range_becomes_comparison,
     _map_joins_filter,

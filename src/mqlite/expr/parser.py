@@ -1,7 +1,8 @@
-"""Tokens to a syntax tree.
+"""The parser, which turns tokens into a syntax tree.
 
-The methods are generators that yield the parts they descend into (see `trampoline`), so nesting is
-limited by memory, never by the stack.
+It is a recursive descent parser whose methods are generators: instead of calling each other, they
+yield the call (see `trampoline`). Nesting is therefore not limited by Python's stack. Error
+messages match the Go implementation of expr-lang.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from .lexer import (
 from .nodes import N, Node
 from .trampoline import Walk
 
-# How tightly each operator binds.
+# The precedence of each operator; a higher number binds more tightly.
 BINARY = {
     "|": 0,
     "or": 10, "||": 10,
@@ -57,11 +58,10 @@ _KEY_EXPECTED = (
 def parse(
     source: str, *, builtins: Container[str], overridden: Container[str] = (), max_nodes: int
 ) -> Node:
-    """The tree of a source text.
+    """Parses a source text into a tree.
 
-    A call of a name in `builtins` is a builtin call, unless the environment overrides it.
-    Raises ExprSyntaxError at the first token that fits no rule, or when the tree grows beyond
-    `max_nodes` nodes.
+    A call of a name in `builtins` becomes a builtin call, unless the name is `overridden`. Raises
+    ExprSyntaxError at the first unexpected token, or when the tree exceeds `max_nodes` nodes.
     """
     parser = _Parser(source, builtins, overridden, max_nodes)
     return trampoline.run(parser.program())
@@ -78,7 +78,8 @@ class _Parser(Cursor):
         self.predicate_depth = 0
 
     def made(self, node: N) -> N:
-        """Count a new node: as the reference does, so not every node that is made."""
+        """Counts a new node against the limit, and returns it. Only the nodes that the Go
+        implementation counts are passed here."""
         self.nodes_left -= 1
         if self.nodes_left < 0:
             raise self.error("compilation failed: expression exceeds maximum allowed nodes")
@@ -151,7 +152,8 @@ class _Parser(Cursor):
         return node
 
     def operation(self, precedence: int) -> Walk[Node]:
-        """An operand and the infix operators after it that bind at least this tightly."""
+        """Parses an operand and the following infix operators that have at least this
+        precedence."""
         left: Node = yield self.operand()
         previous = ""
         while (taken := self.infix(precedence)) is not None:
@@ -174,7 +176,8 @@ class _Parser(Cursor):
         return left
 
     def infix(self, precedence: int) -> tuple[Token, Token | None] | None:
-        """Take the next infix operator, and the `not` before it, if it binds tightly enough."""
+        """Consumes the next infix operator if it has at least this precedence. Returns it with the
+        preceding `not`, if any."""
         if self.current.kind != OPERATOR:
             return None
         negation = self.current if self.accept(OPERATOR, "not") else None
@@ -193,7 +196,8 @@ class _Parser(Cursor):
         return self.made(nodes.Binary(token.value, left, right, pos=token.offset))
 
     def comparison(self, left: Node, token: Token) -> Walk[Node]:
-        """`a < b <= c`: each comparison but the first is joined on by `&&`."""
+        """Parses a comparison. A chain such as `a < b <= c` becomes `a < b && b <= c`, with `b`
+        evaluated once."""
         whole: Node | None = None
         while True:
             right: Node = yield self.expression(BINARY[token.value] + 1)
@@ -237,7 +241,7 @@ class _Parser(Cursor):
     # -- primaries -------------------------------------------------------------------------
 
     def pointer(self) -> Node:
-        # The dot of `.name` is left for the postfix: `.name` is `#.name`.
+        # `.name` is short for `#.name`, so the dot is left for `postfix` to consume.
         start = self.current.offset
         name = ""
         if self.accept(OPERATOR, "#") and self.current.kind == IDENTIFIER:
@@ -270,8 +274,11 @@ class _Parser(Cursor):
         return self.made(nodes.Name(token.value, pos=token.offset))
 
     def another(self, closing: str, after: int) -> bool:
-        """Whether there is one more in a list after so many, of which the last may have a comma
-        behind it; else the closing bracket is taken."""
+        """Returns whether another list item follows, consuming the comma before it. Otherwise
+        consumes the closing bracket.
+
+        `after` is the number of items so far. A trailing comma is allowed.
+        """
         if self.accept(BRACKET, closing):
             return False
         if after:
@@ -279,7 +286,7 @@ class _Parser(Cursor):
         return not (after and self.accept(BRACKET, closing))
 
     def items(self) -> Walk[list[Node]]:
-        """The items of an array, up to and including its bracket."""
+        """Parses the items of an array, and its closing bracket."""
         items: list[Node] = []
         while self.another("]", after=len(items)):
             items.append((yield self.expression()))
@@ -308,7 +315,8 @@ class _Parser(Cursor):
     # -- calls -----------------------------------------------------------------------------
 
     def call(self, name: Token, piped: list[Node], *, overridable: bool = True) -> Walk[Node]:
-        """The call of a name whose opening bracket comes next; `piped` is its first argument."""
+        """Parses a call of `name`, starting at the opening parenthesis. `piped` holds the left side
+        of a `|`, which becomes the first argument."""
         arguments: list[Node]
         builtin = name.value in self.builtins
         if builtin and not (overridable and name.value in self.overridden):

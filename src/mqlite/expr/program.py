@@ -18,11 +18,12 @@ from .types import Env, Type
 from .values import Value, go_name
 
 MAX_NODES = 1000
-"""How many nodes the syntax tree of an expression may have."""
+"""The maximum number of nodes in an expression's syntax tree."""
 
 
 class Program:
-    """A compiled expression. Immutable: threads may share it, each with a budget of its own."""
+    """A compiled expression. It is immutable, so threads may share it if each uses its own
+    budget."""
 
     __slots__ = ("_code", "_expect_bool", "_locals", "names", "source", "type")
 
@@ -37,20 +38,20 @@ class Program:
     ) -> None:
         self.source = source
         self.type = type
-        """What the result is known to be."""
+        """The static type of the result."""
         self.names = names
-        """The plain identifiers that are left in the optimised tree."""
+        """The identifiers that remain in the optimised tree."""
         self._code = code
         self._locals = locals
         self._expect_bool = expect
 
     def run(self, values: Mapping[str, Value], budget: Budget | None = None) -> Value:
-        """The expression's value, with a value for each variable of the environment.
+        """Evaluates the expression, given a value for each variable of the environment.
 
-        Values are what `values` says for the variable's type: a `[]string` is a tuple, a
-        `map[string]string` a StringMap, a time a Time. Evaluations that are given the same
-        `budget` share its work budget; the memory budget is each evaluation's own.
-        Raises ExprRuntimeError.
+        Values must have the representation described in `mqlite.expr.values`: a `[]string` is a
+        tuple, a `map[string]string` a StringMap, and a time a Time. Evaluations with the same
+        `budget` share its work allowance, but each has its own memory allowance. Raises
+        ExprRuntimeError.
         """
         if budget is None:
             budget = Budget()
@@ -76,10 +77,11 @@ def compile(
     expect: type[bool] | None = None,
     max_nodes: int = MAX_NODES,
 ) -> Program:
-    """Compile an expression against a typed environment; with `expect=bool`, to a boolean.
+    """Compiles an expression against a typed environment. With `expect=bool`, its result must be a
+    boolean.
 
-    Raises ExprSyntaxError if the text is no expression or has more than `max_nodes` nodes, and
-    ExprTypeError if it breaks a rule of the static check.
+    Raises ExprSyntaxError if the text is invalid or has more than `max_nodes` nodes, and
+    ExprTypeError if it fails the static check.
     """
     env = env or Env()
     source = replace_broken(source)

@@ -1,4 +1,5 @@
-"""Regular expressions: RE2, as the reference has them."""
+"""Regular expressions for the `matches` operator, with Go's syntax and error messages, on top of
+RE2."""
 
 from __future__ import annotations
 
@@ -9,7 +10,7 @@ from .text import is_broken, replace_broken
 
 try:
     import re2
-except ImportError:  # it has no wheel for Alpine or free-threaded Python
+except ImportError:  # google-re2 has no wheel for Alpine or free-threaded Python
     re2 = None
 
 _LONGEST_NAME = 1000
@@ -26,18 +27,19 @@ _MESSAGES = {
 }
 
 
-# What RE2 may take for each byte of a text: this long for each instruction of the pattern, and for a
-# few more. Nearly always it takes a nanosecond, whatever the pattern.
+# The worst-case time of RE2 per byte of text is estimated as (instructions + `_MORE_INSTRUCTIONS`)
+# times this cost. Typical searches take about a nanosecond per byte, whatever the pattern.
 _SECONDS_PER_INSTRUCTION = 10e-9
 _MORE_INSTRUCTIONS = 10
 
-# A search cannot be interrupted. One that may take longer than the first of these begins with a look
-# at the clock; one that may take more than half of a budget's time is made in steps of a fifth.
+# A search cannot be interrupted, so its worst case is estimated first. Above `_UNNOTICED_S`
+# seconds, the clock is checked before the search. Above the fraction `_LONGEST_SEARCH` of the
+# budget's time, the search is split into steps of the fraction `_STEP`.
 _UNNOTICED_S = 0.001
 _LONGEST_SEARCH = 0.5
 _STEP = 0.2
 
-# In work: a search, and what one in steps costs beyond that.
+# The work charged for a search, and the additional work for a search in steps.
 _SEARCH_COST = 4
 _STEPS_COST = 2000
 
@@ -57,7 +59,8 @@ class Pattern:
         self._seconds_per_byte = (self._size + _MORE_INSTRUCTIONS) * _SECONDS_PER_INSTRUCTION
 
     def search(self, budget: Budget, text: str | bytes) -> bool:
-        """Whether the pattern is found anywhere in a text; an invalid byte counts as U+FFFD."""
+        """Returns whether the pattern matches anywhere in the text. An invalid byte counts as
+        U+FFFD."""
         budget.visit(_SEARCH_COST)
         if isinstance(text, bytes):
             text = text.decode("utf-8", "surrogateescape")
@@ -72,10 +75,11 @@ class Pattern:
         return self._compiled.search(data) is not None
 
     def _search_in_steps(self, budget: Budget, data: bytes) -> bool:
-        """Search the beginning of the text, then more and more of it, until it is the whole.
+        """Searches growing prefixes of the text, and checks the budget between them.
 
-        A set remembers what it has learned about a text, so that reading the same again takes next
-        to no time; a pattern by itself gives up learning when that seems not to pay.
+        This uses an RE2 set, which keeps its DFA states, so rescanning the previous prefix is
+        nearly free. A single pattern would fall back to a slower engine when its DFA cache seems
+        ineffective.
         """
         budget.visit(_STEPS_COST + self._size)
         patterns = re2.Set.SearchSet(_options(_SET_MEMORY))
@@ -94,7 +98,7 @@ class Pattern:
 def _options(memory: int | None = None) -> re2.Options:
     options = re2.Options()
     options.log_errors = False
-    # Only whether there is a match is asked for.
+    # Only the existence of a match matters.
     options.never_capture = True
     if memory:
         options.max_mem = memory
@@ -102,14 +106,11 @@ def _options(memory: int | None = None) -> re2.Options:
 
 
 class PatternError(ValueError):
-    """Not a regular expression; the text is the reference's message."""
+    """An invalid regular expression. The message is the same as in Go."""
 
 
 def compile(pattern: str) -> Pattern:
-    """Compile a pattern; raises PatternError.
-
-    It is unanchored and linear in time, whatever the pattern.
-    """
+    """Compiles a pattern for unanchored, linear-time matching. Raises PatternError."""
     if re2 is None:
         raise PatternError("the operator matches needs google-re2: pip install google-re2")
     if is_broken(pattern):
@@ -119,18 +120,19 @@ def compile(pattern: str) -> Pattern:
     return _compile(pattern)
 
 
-# Few, as a pattern may take megabytes; those of literals are kept by their programs anyway.
+# The cache is small, because a compiled pattern can take megabytes. Literal patterns are kept by
+# their programs anyway.
 @lru_cache(maxsize=16)
 def _compile(pattern: str) -> Pattern:
     try:
-        # Bytes throughout: text would be encoded again at each search.
+        # Use bytes, because RE2 would encode a str again for each search.
         return Pattern(pattern.encode())
     except re2.error as error:
         raise PatternError(_message(error.args[0].decode("utf-8", "replace"))) from None
 
 
 def _refuse_foreign(pattern: str) -> None:
-    """Refuse what RE2 takes and Go's dialect has not: `\\C`, and group names beyond ASCII."""
+    """Rejects what RE2 accepts but Go does not: `\\C`, and non-ASCII group names."""
     at, in_brackets = 0, False
     while at < len(pattern):
         if pattern.startswith("\\Q", at) and not in_brackets:
@@ -141,7 +143,7 @@ def _refuse_foreign(pattern: str) -> None:
         elif pattern[at] == "\\":
             at += 2
         elif in_brackets:
-            # The bracket that closes `[:alpha:]` closes nothing else.
+            # Skip a class such as `[:alpha:]`, whose bracket does not end the enclosing set.
             end = pattern.find(":]", at, at + 16) if pattern.startswith("[:", at) else -1
             in_brackets = pattern[at] != "]"
             at = at + 1 if end < 0 else end + 2

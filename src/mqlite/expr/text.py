@@ -1,7 +1,7 @@
-"""Strings as the language has them: bytes that are normally UTF-8.
+"""Helpers for the language's strings, which as in Go are byte sequences that are normally UTF-8.
 
-A string is a Python `str` in which a byte that is not part of valid UTF-8 is held as one
-surrogate, the way `surrogateescape` does it. `joined` keeps that form canonical.
+A string is held as a Python `str`, in which each invalid byte is a surrogate, as with the
+`surrogateescape` error handler. A string with such bytes is called *broken*.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-# Unicode White_Space, spelled out: `str.isspace` also takes the separators U+001C to U+001F.
+# Unicode's White_Space characters. `str.isspace` differs: it also accepts U+001C to U+001F.
 WHITE_SPACE = (
     "\t\n\v\f\r \x85\xa0\u1680\u2000\u2001\u2002\u2003\u2004\u2005\u2006\u2007\u2008\u2009\u200a"
     "\u2028\u2029\u202f\u205f\u3000"
@@ -19,29 +19,27 @@ _LONE_SURROGATE = re.compile("[\ud800-\udfff]")
 
 
 def to_bytes(text: str) -> bytes:
-    """The bytes a string stands for."""
+    """Returns the bytes that a string represents."""
     try:
         return text.encode("utf-8", "surrogateescape")
     except UnicodeEncodeError:
-        # Other surrogates stand for no byte; whoever gave us the string did not know better.
+        # The caller passed a surrogate that does not represent a byte.
         return replace_broken(text).encode()
 
 
 def from_bytes(data: bytes) -> str:
-    """The string that stands for some bytes."""
+    """Returns the string that represents these bytes."""
     return data.decode("utf-8", "surrogateescape")
 
 
 def joined(text: str) -> str:
-    """Make a string canonical that was put together from others.
-
-    Two halves of a character, each broken on its own, become the character again.
-    """
+    """Normalizes a string after a concatenation, in which two invalid byte sequences may have
+    combined into a valid character."""
     return from_bytes(to_bytes(text)) if is_broken(text) else text
 
 
 def replace_broken(text: str) -> str:
-    """A string with each invalid byte turned into U+FFFD."""
+    """Replaces each invalid byte with U+FFFD."""
     return text if text.isascii() else _LONE_SURROGATE.sub("\ufffd", text)
 
 
@@ -57,10 +55,10 @@ def is_broken(text: str) -> bool:
 
 
 def same_domain(*texts: str) -> Any:
-    """Strings in a form in which `str` or `bytes` methods find what is there bytewise.
+    """Returns the strings in a form in which Python's search methods give Go's bytewise results.
 
-    In valid UTF-8 a part is found at whole characters only, so the strings themselves will do. Where
-    one is broken, all of them are turned into bytes.
+    Valid UTF-8 can only match at character boundaries, so valid strings are returned unchanged. If
+    any string is broken, all are converted to bytes.
     """
     if any(map(is_broken, texts)):
         return tuple(map(to_bytes, texts))
@@ -68,7 +66,7 @@ def same_domain(*texts: str) -> Any:
 
 
 def byte_offset(text: str, index: int) -> int:
-    """The offset in bytes of a character."""
+    """Converts a character index to a byte offset."""
     return index if text.isascii() else len(to_bytes(text[:index]))
 
 

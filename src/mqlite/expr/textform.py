@@ -1,4 +1,4 @@
-"""Values as text: as `string()` and error messages write them, and as JSON."""
+"""Formats values as Go does: as plain text for `string()` and error messages, and as JSON."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from .values import AnyMap, Environment, FunctionValue, Value, go_name, is_array
 
 
 class _Opened(NamedTuple):
-    """A value that holds others: what to write before each of them, and after the last."""
+    """A container that is being written: its members, each with the text that precedes it, and the
+    closing text."""
 
     members: Iterator[tuple[str, Value]]
     closing: str
@@ -30,9 +31,10 @@ def _write(
     opened: Callable[[Value, int], _Opened | None],
     plain: Callable[[Value], str],
 ) -> str:
-    """The text of a value, however deep it is.
+    """Formats a value of any depth, without recursion.
 
-    `opened` takes apart, at a depth, what holds others; `plain` writes the rest.
+    `opened` receives a value and its depth, and returns an `_Opened` if it is a container. `plain`
+    formats all other values.
     """
     parts: list[str] = []
     unfinished: list[_Opened] = []
@@ -58,7 +60,7 @@ def _write(
 
 
 def text_of(budget: Budget, value: Value) -> str:
-    """The text of a value; strings inside others are not quoted."""
+    """Formats a value like Go's `%v`. Strings are not quoted, even inside containers."""
     if type(value) is str:
         return value
 
@@ -78,7 +80,7 @@ def _opened_array(items: Sequence[Value]) -> _Opened:
 
 
 def _opened_map(budget: Budget, value: Value) -> _Opened:
-    """A map's keys and values, sorted by key."""
+    """Opens a map, with its entries sorted by key."""
     if isinstance(value, AnyMap):
         entries = [(text_of(budget, key), held) for key, held in value.entries.values()]
     else:
@@ -116,7 +118,8 @@ def _plain(value: Value) -> str:
 
 
 def _digits_of(number: float) -> tuple[str, int]:
-    """The shortest digits that name a finite float's size, and the exponent of the first."""
+    """Returns the shortest digits that identify a finite float's magnitude, and the decimal
+    exponent of the first digit."""
     mantissa, _, exponent = f"{abs(number)!r}".partition("e")
     whole, _, fraction = mantissa.partition(".")
     digits = (whole + fraction).lstrip("0")
@@ -125,7 +128,8 @@ def _digits_of(number: float) -> tuple[str, int]:
 
 
 def _float_text(number: float) -> str:
-    """A float with as many digits as needed; exponent form below 1e-4 and from 1e6 on."""
+    """Formats a float with the fewest digits needed, in exponent notation below 1e-4 and from 1e6
+    on."""
     if number != number:
         return "NaN"
     if number in (float("inf"), float("-inf")):
@@ -138,7 +142,7 @@ def _float_text(number: float) -> str:
 
 
 def _plain_digits(digits: str, exponent: int) -> str:
-    """Digits in plain notation, without a point if they are whole."""
+    """Formats digits without an exponent. A whole number has no decimal point."""
     if exponent < 0:
         return f"0.{'0' * (-exponent - 1)}{digits}"
     whole = digits[: exponent + 1].ljust(exponent + 1, "0")
@@ -147,7 +151,7 @@ def _plain_digits(digits: str, exponent: int) -> str:
 
 
 def _exponent_digits(digits: str) -> str:
-    """Digits as the part before an exponent."""
+    """Formats digits as the mantissa of exponent notation."""
     return f"{digits[0]}.{digits[1:]}" if len(digits) > 1 else digits
 
 
@@ -158,7 +162,8 @@ _SHORT = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t", "\b":
 
 
 def to_json(budget: Budget, value: Value) -> str:
-    """JSON text, indented by two blanks; raises EvaluationError for what JSON cannot say."""
+    """Formats a value as JSON, indented by two spaces. Raises EvaluationError if JSON cannot
+    represent it."""
     return _write(budget, value, _opened_json, _json_scalar)
 
 

@@ -1,8 +1,8 @@
-"""Recursion without the stack: generators that yield the calls they would have made.
+"""Runs recursive algorithms without using Python's call stack.
 
-A syntax tree can be as deep as its source is long, deeper than Python's stack. So whatever walks
-trees is written as a generator that *yields* a sub-walk and is sent its result, and `run` keeps
-the pending ones on a list.
+A syntax tree can be deeper than Python's recursion limit. So a tree walk is written as a generator
+that *yields* each recursive call and is sent its result, and `run` keeps the pending generators in
+a list.
 """
 
 from __future__ import annotations
@@ -16,13 +16,14 @@ Walk: TypeAlias = Generator[Generator[Any, Any, Any], Any, T]
 
 
 def done(value: T) -> Walk[T]:
-    """A walk that has nowhere to go."""
+    """Returns a walk that makes no recursive call and only returns `value`."""
     return value
-    yield  # what makes this a generator
+    yield  # unreachable, but makes this function a generator
 
 
 def run(task: Walk[T]) -> T:
-    """Drive a generator, and those it yields, to the end; exceptions abandon the whole walk."""
+    """Runs a walk and all walks that it yields, and returns its result. An exception aborts the
+    whole walk; outer generators cannot catch it."""
     pending: list[Generator[Any, Any, Any]] = [task]
     result: Any = None
     while pending:

@@ -1,9 +1,11 @@
-"""Static types: what the checker knows about names and nodes, and what it allows.
+"""Static types, and the type rules for operators, members and arguments.
 
-A type is known by its name, which is the Go spelling that error messages show. Arrays and maps
-also carry what their elements are known to be, which says nothing about identity: an array
-literal of integers is a `[]interface {}` whose elements are known to be integers. What is unknown
-goes with everything: values from a body show their types only when a filter runs.
+A type is identified by its Go name, which error messages show. Arrays and maps also record their
+element type, which is not part of their identity: an array literal of integers is a `[]interface
+{}` whose elements are known to be integers.
+
+An unknown type is accepted everywhere, because values from a message's body reveal their types only
+at run time.
 """
 
 from __future__ import annotations
@@ -17,12 +19,13 @@ TypeKind = Literal[
     "unknown", "nil", "bool", "integer", "float", "string", "time", "duration", "month", "weekday",
     "location", "array", "map", "struct", "function",
 ]  # fmt: skip
-"""Integers are Go's plain ones: months, weekdays and durations are none."""
+"""The kind "integer" covers Go's plain integers, but not months, weekdays or durations."""
 
 
 @dataclass(frozen=True, slots=True)
 class Signature:
-    """What a function takes and gives; `results` counts the values a Go method returns."""
+    """A function's parameter types and result type. `results` is the number of values that the Go
+    method returns."""
 
     parameters: tuple[Type, ...]
     result: Type
@@ -36,18 +39,18 @@ class Type:
     name: str
     kind: TypeKind
     element: Type | None = None
-    """Elements of an array, values of a map."""
+    """The type of an array's elements or a map's values."""
     key: Type | None = None
-    """Keys of a map."""
+    """The type of a map's keys."""
     signature: Signature | None = None
-    """Of a function; None if the function judges its arguments itself."""
+    """A function's signature; None if the function checks its arguments itself."""
 
     def __str__(self) -> str:
         return self.name
 
     @property
     def is_unknown(self) -> bool:
-        """Whether the checker knows nothing: any value may turn up."""
+        """Whether the value may have any type at run time."""
         return self.kind == "unknown"
 
     @property
@@ -64,17 +67,18 @@ class Type:
 
     @property
     def item(self) -> Type:
-        """What an element is known to be; unknown if this has none."""
+        """The element type, or UNKNOWN if there is none."""
         return self.element or UNKNOWN
 
     @property
     def go_item(self) -> Type:
-        """What an element is by the Go type alone, without what a literal adds."""
+        """The element type according to the Go type alone, ignoring what was inferred from a
+        literal."""
         return ANY if self.name == "[]interface {}" else self.item
 
 
 UNKNOWN = Type("unknown", "unknown")
-"""Nothing is known, not even that Go would call it an interface."""
+"""No type information at all. Unlike ANY, this is not Go's `interface {}`."""
 ANY = Type("interface {}", "unknown")
 NIL = Type("unknown", "nil")
 BOOL = Type("bool", "bool")
@@ -99,7 +103,8 @@ PAIRS_MAP = Type("map[interface {}]interface {}", "map", element=ANY, key=ANY)
 
 
 def array_of(element: Type) -> Type:
-    """An array whose elements are known, as from a literal or `map`."""
+    """Returns the type of an array with known elements, such as a literal or the result of
+    `map`."""
     return Type(ARRAY.name, "array", element=element)
 
 
@@ -111,7 +116,7 @@ def function_type(signature: Signature, receiver: Type | None = None) -> Type:
 
 
 def assignable(value: Type, target: Type) -> bool:
-    """Go's assignability, as far as these types go."""
+    """Returns whether Go can assign a value of one type to the other."""
     if value.is_nil:
         return target is ANY or target.kind in ("array", "map", "function", "location")
     if value is UNKNOWN or target is UNKNOWN:
@@ -123,7 +128,7 @@ def assignable(value: Type, target: Type) -> bool:
 
 
 class CheckFailed(Exception):
-    """A static check says no; the text is the message for the user."""
+    """A static check has failed. The text is the message for the user."""
 
 
 # -- operators ----------------------------------------------------------------------------
@@ -172,7 +177,8 @@ def conditional_type(then: Type, otherwise: Type) -> Type:
 
 
 def _open(left: Type, right: Type, *kinds: str) -> bool:
-    """Whether at least one side is unknown and the other is one of the kinds, or unknown too."""
+    """Returns whether the operands may be valid at run time: at least one is unknown, and the other
+    is unknown or has one of the `kinds`."""
     if left.is_unknown:
         return right.is_unknown or right.kind in kinds
     return right.is_unknown and left.kind in kinds
@@ -183,8 +189,11 @@ def _equality(left: Type, right: Type) -> Type | None:
 
 
 def _of_pairs(pairs: Mapping[tuple[str, str], Type], gives: Type | None = None) -> _OperatorRule:
-    """The rule of an operator for numbers and for these pairs of kinds. What may be one of them is
-    not known; unless all give the same."""
+    """Builds the rule of an operator that accepts two numbers, or one of these pairs of kinds.
+
+    With an unknown operand the result is unknown, unless `gives` is set because all results have
+    the same type.
+    """
     kinds = ("integer", "float", *(kind for pair in pairs for kind in pair))
 
     def rule(left: Type, right: Type) -> Type | None:
@@ -225,7 +234,7 @@ def _in(left: Type, right: Type) -> Type | None:
 
 
 def _of_two(*kinds: str, gives: Type) -> _OperatorRule:
-    """The rule of an operator that wants both sides to be of these kinds."""
+    """Builds the rule of an operator whose operands must both have one of these kinds."""
 
     def rule(left: Type, right: Type) -> Type | None:
         return (
@@ -272,7 +281,8 @@ _OPERATORS: dict[str, _OperatorRule] = {
 
 
 class KeyRefused(Exception):
-    """The static check refuses the key, not the access as such."""
+    """The static check has failed because of the key, so the error is reported at the key's
+    position."""
 
 
 def member_type(base: Type, key: Type, name: object, *, method: bool) -> Type:
@@ -317,14 +327,15 @@ def _map_value(base: Type, wanted: Type, key: Type) -> Type:
 
 
 class Misfit(NamedTuple):
-    """Arguments do not fit; `argument` is the index of the one at fault, None for their number."""
+    """A mismatch between a call and a signature. `argument` is the index of the wrong argument, or
+    None if their number is wrong."""
 
     message: str
     argument: int | None = None
 
 
 def count_misfit(name: str, signature: Signature, count: int) -> Misfit | None:
-    """What is wrong with calling with so many arguments, if anything."""
+    """Returns the mismatch if the number of arguments is wrong, otherwise None."""
     wanted = len(signature.parameters)
     if count == wanted:
         return None
@@ -332,10 +343,10 @@ def count_misfit(name: str, signature: Signature, count: int) -> Misfit | None:
 
 
 def argument_misfit(name: str, wanted: Type, given: Type, index: int) -> Misfit | None:
-    """What is wrong with an argument of this type, if anything."""
+    """Returns the mismatch if an argument has the wrong type, otherwise None."""
     if _accepts(wanted, given):
         return None
-    # The reference ends this message with a blank, except for nil.
+    # The Go implementation ends this message with a space, except for nil.
     shown, end = ("nil", "") if given.is_nil else (given, " ")
     return Misfit(f"cannot use {shown} as argument (type {wanted}) to call {name}{end}", index)
 
@@ -350,10 +361,10 @@ def _accepts(wanted: Type, given: Type) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Function:
-    """A function of the environment.
+    """A function that the environment provides.
 
-    Calls are checked against the signature as far as argument types are known; a dynamic argument
-    may be any value, so `call` must cope, raising EvaluationError to refuse one.
+    Calls are checked against the signature only where argument types are known. So `call` must
+    handle any value, and raises EvaluationError to reject one.
     """
 
     signature: Signature
@@ -362,11 +373,11 @@ class Function:
 
 @dataclass(frozen=True)
 class Env:
-    """The statically typed names an expression is compiled against.
+    """The statically typed names against which an expression is compiled.
 
-    `functions` go before builtins of the same name; `disabled` builtins do not exist at all.
-    `type_name` is how messages call the environment itself (`$env`), and `fields` are other names
-    by which `$env`, and only it, knows variables: to the reference it is a Go struct.
+    `functions` take precedence over builtins of the same name, and `disabled` builtins are
+    undefined. In Go the environment (`$env`) is a struct: `type_name` is its name in error
+    messages, and `fields` maps its field names, which only `$env` accepts, to variables.
     """
 
     variables: Mapping[str, Type] = field(default_factory=dict)

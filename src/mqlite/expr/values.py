@@ -1,7 +1,8 @@
-"""Values at run time.
+"""The run-time representation of values, which mirrors Go's types.
 
-nil, bool, int, float, str, bytes, list and dict stand for themselves; `tuple` is a `[]string`,
-`range` a `[]int`. The classes here are the kinds that Python has no type for.
+nil is None, and bool, int, float, str, bytes, list and dict are the Python types. A `[]string` is a
+tuple, and a `[]int` is a range. The classes here represent the Go types that have no Python
+equivalent.
 """
 
 from __future__ import annotations
@@ -19,21 +20,21 @@ MAX_INT = 2**63 - 1
 
 
 def wrap(number: int) -> int:
-    """A whole number folded into two's complement of 64 bits."""
+    """Wraps an integer to 64-bit two's complement."""
     if MIN_INT <= number <= MAX_INT:
         return number
     return ((number - MIN_INT) & 0xFFFF_FFFF_FFFF_FFFF) + MIN_INT
 
 
 def truncate(number: float) -> int:
-    """A float as an integer: toward zero; what does not fit gives the least integer."""
+    """Truncates a float toward zero. NaN and out-of-range values give the smallest integer."""
     if not -9223372036854775808.0 <= number < 9223372036854775808.0:
         return MIN_INT
     return int(number)
 
 
 class Int64(int):
-    """An integer that Go calls int64; a plain int calls itself int."""
+    """Go's `int64`. A plain Python int represents Go's `int`."""
 
     __slots__ = ()
 
@@ -43,13 +44,14 @@ class Int64(int):
 
 
 class Uint8(int):
-    """A byte, from indexing bytes or a dynamic string."""
+    """Go's `uint8`, the result of indexing bytes or a dynamically typed string."""
 
     __slots__ = ()
 
 
 class NilArray(list[Any]):
-    """An array that is nil: empty, yet equal to nil. Never changed, never built but here."""
+    """A nil slice, which is empty but equal to nil. Its only instances are the two constants below,
+    which must not be modified."""
 
     __slots__ = ("name",)
 
@@ -59,8 +61,8 @@ class NilArray(list[Any]):
 
 
 class Ints(list[int]):
-    """A `[]int` that is no range of Python's, because it goes on at the least integer after the
-    greatest."""
+    """A `[]int` that a Python range cannot represent, because it wraps around from the largest
+    integer to the smallest."""
 
     __slots__ = ()
 
@@ -70,13 +72,13 @@ NIL_STRINGS = NilArray("[]string")
 
 
 class Pair(tuple[Any, Any]):
-    """A key and a value, as `toPairs` makes them: an array of its own type."""
+    """A key and a value from `toPairs`: Go's `[2]interface {}`."""
 
     __slots__ = ()
 
 
 class Pairs(list[Pair]):
-    """What `toPairs` returns: an array of its own type."""
+    """The result of `toPairs`: Go's `[][2]interface {}`."""
 
     __slots__ = ()
 
@@ -109,7 +111,7 @@ class AnyMap:
 
 
 class FunctionValue:
-    """A method that was named without being called, or is about to be."""
+    """A method that is bound to its receiver but has not been called."""
 
     __slots__ = ("call", "name", "signature")
 
@@ -120,7 +122,7 @@ class FunctionValue:
 
 
 class Environment:
-    """`$env` as a value: a struct, of which an expression can read the variables by name."""
+    """The value of `$env`: a struct whose fields are the variables."""
 
     __slots__ = ("fields", "name", "values")
 
@@ -179,18 +181,18 @@ _KINDS: dict[type, str] = {
 
 
 def register_names(names: Mapping[type, str]) -> None:
-    """Let `go_name` know more types."""
+    """Registers further types with `go_name`."""
     _NAMES.update(names)
 
 
 def go_name(value: Value) -> str:
-    """The Go type of a value, as messages show it."""
+    """Returns the name of a value's Go type, for error messages."""
     name = _NAMES.get(type(value))
     return str(value.name) if name is None else name
 
 
 def kind_name(value: Value) -> str:
-    """The Go kind of a value: what is left of its type without the details."""
+    """Returns the name of a value's Go kind, such as "slice" or "map"."""
     return _KINDS.get(type(value)) or go_name(value)
 
 
@@ -205,7 +207,7 @@ def is_number(value: Value) -> bool:
 
 
 def is_array(value: Value) -> bool:
-    """Whether a value is an array of any type, bytes among them."""
+    """Whether a value is an array of any type, including bytes."""
     return isinstance(value, (list, tuple, range, bytes))
 
 
@@ -220,31 +222,32 @@ def is_nil(value: Value) -> bool:
 
 
 def mismatch(value: Value, wanted: str) -> EvaluationError:
-    """The error that a value which must be of a type is of another."""
+    """Returns Go's error for a value that does not have the `wanted` type."""
     found = "nil" if value is None else go_name(value)
     return EvaluationError(f"interface conversion: interface {{}} is {found}, not {wanted}")
 
 
 def need_string(value: Value) -> str:
-    """A value that must be a string; raises EvaluationError if it is not."""
+    """Returns the value if it is a string, and otherwise raises EvaluationError."""
     if type(value) is str:
         return value
     raise mismatch(value, "string")
 
 
 def truth(value: Value) -> bool:
-    """A value that must be a boolean; raises EvaluationError if it is not."""
+    """Returns the value if it is a boolean, and otherwise raises EvaluationError."""
     if value is True or value is False:
         return bool(value)
     raise mismatch(value, "bool")
 
 
-# Python hashes nested tuples by recursion that nothing bounds.
+# Python hashes nested tuples recursively without a limit, so deeper keys could overflow the stack.
 _MAX_KEY_DEPTH = 100
 
 
 def key_of(value: Value, depth: int = 0) -> tuple[object, ...]:
-    """What stands for a value among the keys of a map: its Go type and itself.
+    """Returns the dict key for a value in an `AnyMap`. It includes the type, because Go's map keys
+    of different types are never equal.
 
     Raises EvaluationError for values that cannot be keys.
     """

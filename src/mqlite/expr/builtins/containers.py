@@ -1,4 +1,4 @@
-"""Builtins on arrays and maps."""
+"""The builtin functions on arrays and maps. Error messages match the Go implementation."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from .registry import builtin, elements, exactly, go_kind, judged, shown, signat
 _MAX_DEPTH = 10_000
 _INTS = Type("[]int", "array")
 _FLOATS = Type("[]float64", "array")
-# Beyond this, integers and floats no longer stand for each other one to one.
+# From this magnitude on, floats can no longer represent every integer.
 _EXACT = 2**53
 
 
@@ -76,7 +76,7 @@ def _judge_take(types: list[Type]) -> Type:
 
 @judged("take", _judge_take)
 def take(budget: Budget, value: Value, count: Value) -> Value:
-    """The first few elements."""
+    """The first `count` elements."""
     if not is_array(value):
         raise _refuse("cannot take from {}", value)
     if isinstance(count, NAMED_INTS):
@@ -90,7 +90,7 @@ def take(budget: Budget, value: Value, count: Value) -> Value:
 
 @judged("reverse", takes_one("cannot reverse {}", "array", gives=ARRAY))
 def reverse(budget: Budget, value: Value) -> list[Value]:
-    """The elements in opposite order."""
+    """The elements in reverse order."""
     if not is_array(value):
         raise _refuse("cannot reverse {}", value)
     budget.grow(len(value))
@@ -99,7 +99,7 @@ def reverse(budget: Budget, value: Value) -> list[Value]:
 
 @judged("uniq", takes_one("cannot uniq {}", "array", gives=ARRAY))
 def uniq(budget: Budget, value: Value) -> list[Value]:
-    """The elements without those that equal an earlier one."""
+    """The elements without duplicates, keeping the first of each."""
     if not is_array(value):
         raise _refuse("cannot uniq {}", value)
     kept: list[Value] = []
@@ -121,7 +121,8 @@ def uniq(budget: Budget, value: Value) -> list[Value]:
 
 
 def _identity(item: Value) -> Hashable:
-    """Something that is equal for equal values, or None if only comparing can tell."""
+    """Returns a hashable key that is equal for equal values, or None if the value must be compared
+    with `equal`."""
     if isinstance(item, bool):
         return (bool, item)
     if isinstance(item, str):
@@ -154,7 +155,7 @@ def concat(budget: Budget, *arrays: Value) -> list[Value]:
 
 @judged("flatten", takes_one("cannot flatten {}", "array", gives=ARRAY))
 def flatten(budget: Budget, value: Value) -> list[Value]:
-    """The elements of an array and of all arrays in it."""
+    """The elements of an array, with nested arrays replaced by their elements."""
     if not is_array(value):
         raise _refuse("cannot flatten {}", value)
     flat: list[Value] = []
@@ -178,7 +179,7 @@ def flatten(budget: Budget, value: Value) -> list[Value]:
     *(signature(kind, gives=ARRAY) for kind in (ARRAY, STRINGS, _FLOATS, _INTS)),
 )
 def sort(budget: Budget, value: Value, order: Value = "asc") -> list[Value]:
-    """The elements in order; an array of another type, or no array at all, gives nil."""
+    """The sorted elements. As in Go, a value that is not a sortable type of array gives nil."""
     downwards = descending(order, "invalid order {}, expected asc or desc")
     if type(value) not in (list, tuple, range, Ints):
         return NIL_ANYS
@@ -222,7 +223,7 @@ def to_pairs(budget: Budget, value: Value) -> Pairs:
 
 @judged("fromPairs", takes_one("cannot transform {} from pairs", "array", gives=PAIRS_MAP))
 def from_pairs(budget: Budget, value: Value) -> AnyMap:
-    """A map from arrays of key and value; of equal keys the later wins."""
+    """A map built from [key, value] pairs. For duplicate keys, the last one wins."""
     if not is_array(value):
         raise EvaluationError(f"cannot transform {text_of(budget, value)} from pairs")
     result = AnyMap(PAIRS_MAP.name, None)

@@ -1,4 +1,5 @@
-"""Builtins that convert and inspect values."""
+"""The builtin functions that convert and inspect values. Error messages match the Go
+implementation."""
 
 from __future__ import annotations
 
@@ -34,7 +35,8 @@ from mqlite.expr.values import (
 
 from .registry import builtin, judged, signature, takes_one
 
-# Possessive: messages choose the text, and no budget can end a match that backtracks.
+# The quantifiers are possessive, because the text comes from messages and the budget cannot
+# interrupt a match that backtracks.
 _INTEGER = re.compile(r"([+-]?)(?=[0-9])0*+([0-9]*+)")
 _DIGITS = r"[0-9]++(?:_[0-9]++)*"
 _DECIMAL = re.compile(rf"[+-]?(?:{_DIGITS}(?:\.(?:{_DIGITS})?)?|\.{_DIGITS})(?:[eE][+-]?[0-9]++)?")
@@ -42,13 +44,13 @@ _HEXADECIMAL = re.compile(r"([+-]?)0[xX]_?([0-9a-fA-F_]*+)\.?([0-9a-fA-F_]*+)[pP
 _NAMED_FLOAT = re.compile(r"[+-]?(?:inf|infinity)|nan", re.IGNORECASE | re.ASCII)
 _BASE64 = re.compile(r"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?")
 
-# Few characters of JSON may make a value.
+# Parsing JSON is charged at a high rate, because a few characters can create a value.
 _JSON_READ_PER_VISIT = 4
 
 
 @judged("len", takes_one("invalid argument for len (type {})", "array", "map", "string", gives=INT))
 def length(budget: Budget, value: Value) -> int:
-    """The number of characters of a string, or of elements."""
+    """The number of characters in a string, or of elements in an array or map."""
     if isinstance(value, str) or is_array(value) or is_map(value):
         return len(value)
     raise EvaluationError(f"invalid argument for len (type {go_name(value)})")
@@ -56,7 +58,7 @@ def length(budget: Budget, value: Value) -> int:
 
 @builtin("type", signature(ANY, gives=STRING))
 def type_name(budget: Budget, value: Value) -> str:
-    """What kind of value this is, in the language's own words."""
+    """The name of the value's type in the expression language."""
     if value is None:
         return "nil"
     if isinstance(value, bool):
@@ -76,7 +78,7 @@ def type_name(budget: Budget, value: Value) -> str:
 
 @judged("get", lambda types: UNKNOWN)
 def get(budget: Budget, base: Value, key: Value) -> Value:
-    """What base[key] would be, or nil where there is no such thing."""
+    """Like `base[key]`, but nil if the element does not exist."""
     if is_nil(base):
         return None
     if isinstance(base, Environment):
@@ -99,7 +101,7 @@ def get(budget: Budget, base: Value, key: Value) -> Value:
     "int", takes_one("invalid argument for int (type {})", "integer", "float", "string", gives=INT)
 )
 def to_integer(budget: Budget, value: Value) -> int:
-    """A number, or the text of a decimal one, as an integer."""
+    """Converts a number or a decimal string to an integer."""
     if isinstance(value, str):
         budget.read(value)
     if is_int(value) or isinstance(value, NAMED_INTS):
@@ -108,7 +110,7 @@ def to_integer(budget: Budget, value: Value) -> int:
         case float():
             return truncate(value)
         case str() if found := _INTEGER.fullmatch(value):
-            # Digits that cannot matter are cut off before they are converted.
+            # Twenty digits are enough to detect an overflow, so longer input is not converted.
             number = int(found[1] + found[2][:20].rjust(1, "0"))
             if MIN_INT <= number <= MAX_INT:
                 return number
@@ -122,7 +124,7 @@ def to_integer(budget: Budget, value: Value) -> int:
     takes_one("invalid argument for float (type {})", "integer", "float", "string", gives=FLOAT),
 )
 def to_floating(budget: Budget, value: Value) -> float:
-    """A number, or the text of one, as a float."""
+    """Converts a number or a string to a float."""
     if isinstance(value, str):
         budget.build(len(value))
     if is_number(value):
@@ -138,7 +140,7 @@ def _named(value: Value) -> str:
 
 
 def _parse_float(text: str) -> float | None:
-    """A float from text; None if it is none, or too large for one."""
+    """Parses a float with Go's syntax. Returns None if the text is invalid or overflows."""
     if _NAMED_FLOAT.fullmatch(text):
         return float(text)
     if found := _HEXADECIMAL.fullmatch(text):
@@ -166,7 +168,7 @@ builtin("toJSON", signature(ANY, gives=STRING))(to_json)
 
 @builtin("fromJSON", signature(STRING, gives=ANY))
 def from_json_text(budget: Budget, text: Value) -> Value:
-    """The value of a JSON text."""
+    """Parses a JSON text."""
     text = need_string(text)
     budget.visit(len(text) // _JSON_READ_PER_VISIT)
     return from_json(budget, text)
@@ -174,7 +176,7 @@ def from_json_text(budget: Budget, text: Value) -> Value:
 
 @builtin("toBase64", signature(STRING, gives=STRING))
 def to_base64(budget: Budget, text: Value) -> str:
-    """The bytes of a string in base64."""
+    """Encodes a string as base64."""
     data = to_bytes(need_string(text))
     budget.build(len(data))
     return b64encode(data).decode()
@@ -182,7 +184,7 @@ def to_base64(budget: Budget, text: Value) -> str:
 
 @builtin("fromBase64", signature(STRING, gives=STRING))
 def from_base64(budget: Budget, text: Value) -> str:
-    """The bytes that base64 stands for, as a string."""
+    """Decodes base64 to a string."""
     text = need_string(text)
     budget.build(len(text))
     data = text.replace("\r", "").replace("\n", "")

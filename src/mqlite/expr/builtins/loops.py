@@ -1,8 +1,11 @@
-"""The builtins that evaluate a body per element.
+"""The builtins that evaluate a body (a predicate) for each element, such as `all`, `filter` and
+`map`.
 
-A loop is a generator that yields each element and is sent what the body makes of it; so one
-definition serves whoever drives it, however the body is evaluated. `slot` is where `#` lives among
-the evaluation's local values; `#index` and `#acc` follow it.
+Each loop is a generator that yields an element and is sent the body's result for it. One definition
+therefore serves both ways of evaluating a body; see `mqlite.expr.forms`.
+
+A loop's `slot` is the index of `#`, the current element, among the evaluation's local variables.
+`#index` and `#acc` follow it.
 """
 
 from __future__ import annotations
@@ -22,20 +25,25 @@ from mqlite.expr.values import NIL_ANYS, AnyMap, Value, is_array, is_map, kind_n
 from .registry import BUILTINS, BuiltinFunction, LoopRule, elements
 
 INDEX, ACCUMULATOR = 1, 2
-"""Where `#index` and `#acc` are, from the slot of `#` on."""
+"""The offsets of `#index` and `#acc` from the slot of `#`."""
 
 UNREADABLE = object()
-"""The element of a map: a loop may go over it, but not look at it."""
+"""The placeholder for an element of a map. As in Go, a loop can iterate over a map, but reading an
+element is an error."""
 
 SKIP = object()
-"""What a body makes of an element that a filter in front of it does not let through."""
+"""The result of a fused filter-and-map body for an element that the filter rejects."""
 
 Loop: TypeAlias = Generator[Value, Value, Value]
 
 
 @dataclass(slots=True)
 class LoopRun:
-    """One run of a loop: its elements, and what the call says beyond them."""
+    """The inputs of one run of a loop.
+
+    `extra` holds the arguments after the body. `threshold` and `required` are set by the optimiser;
+    see `nodes.Builtin`.
+    """
 
     budget: Budget
     items: Sequence[Value]
@@ -48,7 +56,7 @@ class LoopRun:
 def _loop(
     name: str, shown: str, rule: LoopRule
 ) -> Callable[[Callable[[LoopRun], Loop]], Callable[[LoopRun], Loop]]:
-    """Declare a loop; `shown` is the type that messages give to the bare name."""
+    """Registers a loop builtin. `shown` is its Go type, for error messages."""
 
     def declare(loop: Callable[[LoopRun], Loop]) -> Callable[[LoopRun], Loop]:
         BUILTINS[name] = BuiltinFunction(name, loop, shown=Type(shown, "function"), loop=rule)
@@ -58,7 +66,7 @@ def _loop(
 
 
 def opened(budget: Budget, value: Value) -> Sequence[Value]:
-    """The elements of what a loop goes over; raises EvaluationError if it cannot be gone over."""
+    """Returns the elements to loop over. Raises EvaluationError if the value is not iterable."""
     if isinstance(value, bytes):
         budget.visit(len(value))
         return elements(value)
@@ -76,12 +84,12 @@ def opened(budget: Budget, value: Value) -> Sequence[Value]:
 
 
 def begin(items: Sequence[Value]) -> tuple[Value, int, None]:
-    """What `#`, `#index` and `#acc` are before a loop's first turn."""
+    """Returns the values of `#`, `#index` and `#acc` before the first iteration."""
     return (items[0] if len(items) else UNREADABLE), 0, None
 
 
 def readable(value: Value) -> Value:
-    """An element that is looked at; raises EvaluationError if it is a map's."""
+    """Returns an element that is being read. Raises EvaluationError for an element of a map."""
     if value is UNREADABLE:
         raise EvaluationError("reflect: call of reflect.Value.Index on map Value")
     return value
@@ -103,7 +111,8 @@ _OPTIONAL_LAST = ("value", "predicate", "value?")
 
 
 def _decided(name: str, by: bool, then: bool) -> None:
-    """Declare a loop whose result is known with the first element of which the body says so."""
+    """Registers a loop that returns `then` as soon as the body's result is `by`, and otherwise the
+    opposite."""
 
     @_loop(name, _TEST + "bool", _ASKS)
     def decide(run: LoopRun) -> Loop:
@@ -147,7 +156,7 @@ def _filter(run: LoopRun) -> Loop:
 
 
 def filter_map(run: LoopRun) -> Loop:
-    """A filter and the map behind it in one: the body gives SKIP for what is left out."""
+    """`filter` fused with a following `map`. The body returns SKIP for rejected elements."""
     kept: list[Value] = []
     for item in run.items:
         made = yield item
@@ -195,12 +204,12 @@ def _find_last(run: LoopRun) -> Loop:
 
 
 def find_map(run: LoopRun) -> Loop:
-    """A find and the map behind it in one: the body gives SKIP for what is passed over."""
+    """`find` fused with a following `map`. The body returns SKIP for elements that do not match."""
     return _first_made(run, run.items)
 
 
 def find_last_map(run: LoopRun) -> Loop:
-    """As `find_map`, from the end."""
+    """Like `find_map`, but searches from the end."""
     return _first_made(run, reversed(run.items))
 
 

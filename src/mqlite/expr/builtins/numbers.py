@@ -1,4 +1,4 @@
-"""Builtins on numbers and bits."""
+"""The builtin functions on numbers and bits. Error messages match the Go implementation."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ def _need_number(name: str, value: Value) -> Value:
 
 @judged("abs", _takes_number("abs", lambda number: number))
 def absolute(budget: Budget, value: Value) -> Value:
-    """The size of a number; the least integer has none and stays itself."""
+    """The absolute value. For the smallest integer it overflows, which leaves the value
+    unchanged."""
     number = _need_number("abs", value)
     if isinstance(number, float):
         return -number if number < 0 else number
@@ -44,7 +45,8 @@ def _half_away(number: float) -> int:
 
 
 def _rounding(name: str, function: Callable[[float], int]) -> None:
-    """Declare a way to a whole number, which stays a float, and infinite or signed if it was."""
+    """Registers a rounding builtin. Its result is a float, and keeps the sign of zero, infinities
+    and NaN."""
 
     @judged(name, _takes_number(name, FLOAT))
     def apply(budget: Budget, value: Value) -> float:
@@ -75,13 +77,13 @@ def _judge_aggregate(name: str, types: list[Type]) -> Type:
 
 @judged("max", lambda types: _judge_aggregate("max", types))
 def maximum(budget: Budget, *values: Value) -> Value:
-    """The greatest of some numbers, nested arrays and all; nil if there are none."""
+    """The largest number, including those in nested arrays; nil if there is none."""
     return trampoline.run(_extreme(budget, "max", "<", values, 0))
 
 
 @judged("min", lambda types: _judge_aggregate("min", types))
 def minimum(budget: Budget, *values: Value) -> Value:
-    """The least of some numbers, nested arrays and all; nil if there are none."""
+    """The smallest number, including those in nested arrays; nil if there is none."""
     return trampoline.run(_extreme(budget, "min", ">", values, 0))
 
 
@@ -120,7 +122,7 @@ def _extreme(
 
 @judged("mean", lambda types: _judge_aggregate("mean", types))
 def mean(budget: Budget, *values: Value) -> float:
-    """The mean of some numbers, nested arrays and all; 0 if there are none."""
+    """The mean of the numbers, including those in nested arrays; 0 if there are none."""
     count, total = trampoline.run(_total(budget, values, 0))
     return total / count if count else 0.0
 
@@ -140,7 +142,7 @@ def _total(budget: Budget, values: tuple[Value, ...], depth: int) -> Walk[tuple[
 
 @judged("median", lambda types: _judge_aggregate("median", types))
 def median(budget: Budget, *values: Value) -> float:
-    """The middle one of some numbers, or the mean of the two middle ones; 0 if none."""
+    """The median of the numbers, including those in nested arrays; 0 if there are none."""
     numbers = sorted(_numbers(budget, values))
     if not numbers:
         return 0.0
@@ -207,5 +209,5 @@ _bits("bitushr", _shift(lambda number, count: (number & 0xFFFF_FFFF_FFFF_FFFF) >
 
 @builtin("bitnot", signature(INT, gives=INT))
 def bit_not(budget: Budget, value: Value) -> int:
-    """Every bit turned over."""
+    """The bitwise complement."""
     return ~_need_int("bitnot", value)

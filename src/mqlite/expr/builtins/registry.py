@@ -1,4 +1,4 @@
-"""What the language knows about each builtin, and what the families need to declare theirs."""
+"""The registry of builtin functions, and the helpers for declaring them and their type rules."""
 
 from __future__ import annotations
 
@@ -19,24 +19,26 @@ _OPEN_FUNCTION = Type("func(...interface {}) (interface {}, error)", "function")
 
 @dataclass(frozen=True, slots=True)
 class LoopRule:
-    """How a builtin that evaluates a body per element is written, and what it gives."""
+    """The syntax and type rule of a builtin that evaluates a body for each element."""
 
     result: Callable[[Type, Type | None], Type]
-    """From the types of the collection and the body, None where there is no body."""
+    """Computes the result type from the types of the collection and the body. The latter is None if
+    there is no body."""
     wants_bool: bool = False
     """Whether the body must be boolean."""
     pointers: Mapping[str, Type] = field(default_factory=dict)
-    """What the body may name besides `#`."""
+    """The variables that the body may use besides `#`, such as `#index`."""
     arguments: tuple[str, ...] = ("value", "predicate")
-    """What is expected in the brackets; a question mark says that it may be left out."""
+    """The expected arguments. A question mark marks an optional one."""
 
 
 @dataclass(frozen=True, slots=True)
 class BuiltinFunction:
-    """A builtin: how its arguments are checked, and what it does.
+    """A builtin: its static type check and its implementation.
 
-    Either one of the `signatures` must fit or the `judge` decides, raising CheckFailed. At run time
-    `call` gets the evaluation's Budget and the arguments, of which it must expect any value.
+    The arguments must match one of the `signatures`, or pass the `judge` function, which returns
+    the result type or raises CheckFailed. At run time `call` receives the evaluation's Budget and
+    the arguments, which may have any type.
     """
 
     name: str
@@ -45,18 +47,20 @@ class BuiltinFunction:
     judge: TypeRule | None = None
     shown: Type | None = None
     loop: LoopRule | None = None
-    """Of a builtin that takes a body; its `call` makes a loop, see `loops`."""
+    """Set for a builtin that takes a body. Its `call` then returns a generator; see `loops`."""
 
     def takes(self, count: int) -> bool:
-        """Whether `call` can be called with so many arguments.
+        """Returns whether `call` accepts this many arguments.
 
-        The checker has seen to that, except where the reference does not check at all.
+        The static check normally ensures that, but it skips the same subexpressions as the Go
+        implementation.
         """
         return _takes(self.call, count)
 
     @property
     def type(self) -> Type:
-        """The type of its bare name, which can be looked at but not used."""
+        """The type of the builtin's name when it is not called. Such a name passes the static
+        check, but cannot be evaluated."""
         if self.shown is not None:
             return self.shown
         return function_type(self.signatures[0]) if self.signatures else _OPEN_FUNCTION
@@ -75,7 +79,7 @@ def _takes(call: Implementation, count: int) -> bool:
 
 
 def signature(*parameters: Type, gives: Type) -> Signature:
-    """A signature, to be read from left to right."""
+    """Builds a `Signature` from its parameter types and its result type."""
     return Signature(parameters, gives)
 
 
@@ -90,7 +94,7 @@ def builtin(name: str, *signatures: Signature) -> Callable[[Implementation], Imp
 
 
 def judged(name: str, judge: TypeRule) -> Callable[[Implementation], Implementation]:
-    """Declare a builtin that judges the types of its arguments itself."""
+    """Declare a builtin whose argument types are checked by a function instead of signatures."""
 
     def declare(call: Implementation) -> Implementation:
         BUILTINS[name] = BuiltinFunction(name, call, judge=judge)
@@ -100,20 +104,23 @@ def judged(name: str, judge: TypeRule) -> Callable[[Implementation], Implementat
 
 
 def go_kind(type: Type) -> str:
-    """The kind by which builtins judge: named integers count as integers."""
+    """Returns a type's kind as Go's reflection sees it, where durations, months and weekdays are
+    integers."""
     return "integer" if type.kind in ("duration", "month", "weekday") else type.kind
 
 
 def exactly(count: int, types: list[Type]) -> None:
-    """Refuse any other number of arguments."""
+    """Raises CheckFailed unless there are exactly `count` arguments."""
     if len(types) != count:
         raise CheckFailed(f"invalid number of arguments (expected {count}, got {len(types)})")
 
 
 def takes_one(problem: str, *kinds: str, gives: Type | Callable[[Type], Type]) -> TypeRule:
-    """A judge of one argument, which must be of one of the kinds, or unknown.
+    """Returns a type rule for a single argument, which must have one of the `kinds` or an unknown
+    type.
 
-    It gives a type, or what `gives` makes of the argument's. The problem is told with that in it.
+    `gives` is the result type, or a function that derives it from the argument's type. `problem` is
+    the error message, with `{}` for the argument's type.
     """
 
     def judge(types: list[Type]) -> Type:
@@ -126,12 +133,12 @@ def takes_one(problem: str, *kinds: str, gives: Type | Callable[[Type], Type]) -
 
 
 def shown(type: Type) -> str:
-    """A type as judges' messages show it; nil has none to show."""
+    """Formats a type for an error message as Go does, including its output for nil."""
     return "%!s(<nil>)" if type.is_nil else type.name
 
 
 def elements(value: Value) -> list[Value]:
-    """The elements of an array of any type, in a new list."""
+    """Returns the elements of any type of array as a new list."""
     if isinstance(value, bytes):
         return [Uint8(byte) for byte in value]
     return list(value)

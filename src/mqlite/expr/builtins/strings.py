@@ -1,4 +1,4 @@
-"""Builtins on strings."""
+"""The builtin functions on strings. As in Go, strings are bytes; see `mqlite.expr.text`."""
 
 from __future__ import annotations
 
@@ -26,9 +26,11 @@ _ONE = signature(STRING, gives=STRING)
 _TWO = signature(STRING, STRING, gives=STRING)
 
 _SHORT = 64
-"""`strip` and `rfind` can take the product of both lengths in time: they get no longer argument."""
+"""The longest argument for `strip` and `rfind`, whose time can be the product of both lengths.
+Longer arguments use a linear method."""
 
-# Greek letters with an iota below: their capital is one character, but not to `str.upper`.
+# Greek letters with an iota subscript. Go maps each to a single capital, but `str.upper` expands it
+# to two characters.
 _IOTA_CAPITALS = {
     **{code: code + 8 for start in (0x1F80, 0x1F90, 0x1FA0) for code in range(start, start + 8)},
     **{0x1FB3: 0x1FBC, 0x1FC3: 0x1FCC, 0x1FF3: 0x1FFC},
@@ -66,13 +68,13 @@ def _text(text: str | bytes) -> str:
 
 @builtin("upper", _ONE)
 def upper(budget: Budget, text: Value) -> str:
-    """The text in capitals, character by character."""
+    """The text in upper case, mapped one character at a time."""
     return _mapped(budget, need_string(text), str.upper, _upper)
 
 
 @builtin("lower", _ONE)
 def lower(budget: Budget, text: Value) -> str:
-    """The text in small letters, character by character."""
+    """The text in lower case, mapped one character at a time."""
     return _mapped(budget, need_string(text), str.lower, _lower)
 
 
@@ -144,7 +146,8 @@ def _characters(budget: Budget, text: str, count: int) -> tuple[str, ...]:
     signature(STRING, STRING, STRING, INT, gives=STRING),
 )
 def replace(budget: Budget, text: Value, old: Value, new: Value, count: Value = -1) -> str:
-    """The text with some or all occurrences of a part replaced."""
+    """The text with the first `count` occurrences of `old` replaced, or all if `count` is
+    negative."""
     text, old, new = need_string(text), need_string(old), need_string(new)
     limit = to_int(count)
     whole, part, other = same_domain(text, old, new)
@@ -156,7 +159,7 @@ def replace(budget: Budget, text: Value, old: Value, new: Value, count: Value = 
 
 @builtin("repeat", signature(STRING, INT, gives=STRING))
 def repeat(budget: Budget, text: Value, count: Value) -> str:
-    """The text several times in a row."""
+    """The text repeated `count` times."""
     text, times = need_string(text), to_int(count)
     if times < 0:
         raise EvaluationError(
@@ -176,7 +179,7 @@ def repeat(budget: Budget, text: Value, count: Value) -> str:
     signature(STRINGS, gives=STRING),
 )
 def join(budget: Budget, parts: Value, separator: Value = "") -> str:
-    """The strings of an array, one after the other."""
+    """The strings of an array, joined by the separator."""
     separator = need_string(separator)
     if type(parts) is not tuple and not isinstance(parts, list):
         raise EvaluationError(f"invalid argument for join (type {go_name(parts)})")

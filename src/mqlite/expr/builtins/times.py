@@ -1,4 +1,4 @@
-"""Builtins on time."""
+"""The builtin functions for times, durations and time zones."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from mqlite.runtime.quoting import quote
 
 from .registry import builtin, exactly, judged, signature
 
-# What parsing a date, and looking for a zone, costs in work: far more than a visit.
+# The work charged for parsing a date and for loading a zone, in units of one element visit.
 _PARSING_COST = 20
 _ZONE_COST = 50
 
@@ -26,13 +26,13 @@ def _judge_now(types: list[Type]) -> Type:
 
 @judged("now", _judge_now)
 def now(budget: Budget) -> Time:
-    """The time by the wall clock, in the host's zone."""
+    """The current wall-clock time, in the host's zone."""
     return Time(time.time_ns(), LOCAL)
 
 
 @builtin("duration", signature(STRING, gives=DURATION))
 def duration(budget: Budget, text: Value) -> Duration:
-    """The duration a text gives, like `1h30m`."""
+    """Parses a duration such as `1h30m`."""
     text = need_string(text)
     budget.visit(len(text))
     try:
@@ -43,7 +43,7 @@ def duration(budget: Budget, text: Value) -> Duration:
 
 @builtin("timezone", signature(STRING, gives=LOCATION))
 def timezone(budget: Budget, name: Value) -> TimeZone:
-    """The zone of an IANA name."""
+    """Loads a time zone by its IANA name."""
     budget.visit(_ZONE_COST)
     return _zone(need_string(name))
 
@@ -65,7 +65,11 @@ def _judge_date(types: list[Type]) -> Type:
 
 @judged("date", _judge_date)
 def date(budget: Budget, first: Value, *arguments: Value) -> Time:
-    """The time a text gives, by a layout or by those that are tried without one."""
+    """Parses a time: `date(text, layout, zone)`, where the layout and zone are optional.
+
+    Without a layout, each of `DATE_LAYOUTS` is tried. The zone may also come first, as a
+    `TimeZone`.
+    """
     zone: TimeZone | None = None
     if isinstance(first, TimeZone):
         if not arguments:

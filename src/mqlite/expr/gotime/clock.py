@@ -1,4 +1,5 @@
-"""Times, months, weekdays and zones; durations, and how they are written."""
+"""The value types of Go's `time` package: times, durations, months, weekdays and zones. Also parses
+and formats durations."""
 
 from __future__ import annotations
 
@@ -14,14 +15,15 @@ from mqlite.expr.values import MAX_INT, MIN_INT, register_names, truncate, wrap
 
 # -- zones --------------------------------------------------------------------------------
 
-# `datetime` reaches from year 1 to 9999. Beyond, a zone is taken to be as it is at the edge.
+# `datetime` covers only the years 1 to 9999. Outside that range, a zone's rules at the nearest
+# limit are used.
 _EARLIEST = -62_100_000_000
 _LATEST = 253_370_000_000
 _EPOCH = datetime(1970, 1, 1, tzinfo=DATETIME_UTC)
 
 
 class ZoneAt(NamedTuple):
-    """A zone at one instant."""
+    """A zone's offset in seconds, abbreviation and daylight saving flag at one instant."""
 
     offset: int
     abbreviation: str
@@ -29,7 +31,7 @@ class ZoneAt(NamedTuple):
 
 
 class TimeZone:
-    """A zone by name; `zone_at` gives what holds at some seconds since the epoch."""
+    """A named time zone. `zone_at` returns its state at a time in seconds since the epoch."""
 
     __slots__ = ("_zone_at", "name")
 
@@ -44,17 +46,17 @@ class TimeZone:
         return self._zone_at(seconds)
 
     def offset_of_local(self, seconds: int) -> int:
-        """The offset that holds when local clocks show this time.
+        """Returns the UTC offset for a local time, given in seconds as if the zone were UTC.
 
-        Where clocks are set back the earlier reading is meant; where they are set forward, the
-        offset before the gap.
+        A local time that is ambiguous or skipped at a clock change gets one of the two adjacent
+        offsets, by the same two-step lookup as in Go.
         """
         guess = self.at(seconds).offset
         return self.at(seconds - guess).offset
 
 
 def fixed(name: str, offset: int) -> TimeZone:
-    """A zone that is always the same distance from UTC."""
+    """Returns a zone with a constant offset from UTC."""
     always = ZoneAt(offset, name, False)
     return TimeZone(name, lambda seconds: always)
 
@@ -78,14 +80,15 @@ LOCAL = TimeZone("Local", _reader(None))
 
 @lru_cache(maxsize=256)
 def load(name: str) -> TimeZone:
-    """The zone of an IANA name; raises LookupError if there is none of that name."""
+    """Loads a zone by its IANA name. Raises LookupError if it does not exist."""
     if name in ("", "UTC"):
         return UTC
     if name == "Local":
         return LOCAL
     try:
         return TimeZone(name, _reader(ZoneInfo(name)))
-    except (OSError, ValueError, RecursionError):  # each slash is a package that zoneinfo imports
+    # RecursionError: zoneinfo imports one nested package for each slash in the name.
+    except (OSError, ValueError, RecursionError):
         raise LookupError(name) from None
 
 
@@ -101,13 +104,13 @@ MONTH_NAMES = (
 )  # fmt: skip
 WEEKDAY_NAMES = ("Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday")
 
-# 0001-01-01T00:00:00Z, the reference's zero time, in seconds since the epoch.
+# Go's zero time, 0001-01-01T00:00:00Z, in seconds since the epoch.
 ZERO_SECONDS = -62_135_596_800
 
 
 @total_ordering
 class Duration:
-    """A signed 64-bit number of nanoseconds; what does not fit wraps."""
+    """A signed 64-bit number of nanoseconds, which wraps around on overflow."""
 
     __slots__ = ("ns",)
 
@@ -156,7 +159,7 @@ def _decimal(size: int, scale: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Month:
-    """A month, January = 1; a number of its own kind."""
+    """Go's `time.Month`, where January is 1."""
 
     value: int
 
@@ -170,7 +173,7 @@ class Month:
 
 @dataclass(frozen=True, slots=True)
 class Weekday:
-    """A day of the week, Sunday = 0; a number of its own kind."""
+    """Go's `time.Weekday`, where Sunday is 0."""
 
     value: int
 
@@ -182,11 +185,11 @@ class Weekday:
 
 
 NAMED_INTS = (Duration, Month, Weekday)
-"""The types that are integers to Go, and that some builtins take for such."""
+"""The types that Go defines as integers, and that some builtins accept as such."""
 
 
 class Civil(NamedTuple):
-    """A date and time of day as a calendar and a clock show it."""
+    """A calendar date and a time of day, without a zone."""
 
     year: int
     month: int
@@ -200,9 +203,9 @@ class Civil(NamedTuple):
 
 @total_ordering
 class Time:
-    """An instant, in nanoseconds since the epoch, and the zone to show it in.
+    """An instant in nanoseconds since the epoch, and the zone in which to display it.
 
-    Compares as an instant; the zone counts for nothing.
+    Comparisons ignore the zone.
     """
 
     __slots__ = ("ns", "zone")
@@ -213,7 +216,7 @@ class Time:
 
     @classmethod
     def from_millis(cls, millis: int) -> Time:
-        """The UTC time that is some milliseconds after the epoch."""
+        """Returns the UTC time for a number of milliseconds since the epoch."""
         return cls(millis * 1_000_000)
 
     def __eq__(self, other: object) -> bool:
@@ -240,11 +243,11 @@ class Time:
         return Time(self.ns + duration.ns, self.zone)
 
     def minus(self, other: Time) -> Duration:
-        """The time between, at the limits if it does not fit."""
+        """Returns the difference, clamped to the range of a `Duration`."""
         return Duration(max(MIN_INT, min(MAX_INT, self.ns - other.ns)))
 
     def civil(self) -> Civil:
-        """What calendar and clock show in this time's zone."""
+        """Returns the date and time of day in this time's zone."""
         local = self.seconds + self.zone.at(self.seconds).offset
         days, rest = divmod(local, _DAY)
         year, month, day = civil_from_days(days)
@@ -258,18 +261,19 @@ class Time:
         return civil.days - days_from_civil(civil.year, 1, 1) + 1
 
     def iso_year(self) -> int:
-        """The year that the ISO week belongs to: that of the week's Thursday."""
+        """Returns the ISO 8601 year, which is the year of the week's Thursday."""
         days = self.civil().days
         return civil_from_days(days - (days + 3) % 7 + 3)[0]
 
     @classmethod
     def from_local(cls, seconds: int, nanosecond: int, zone: TimeZone) -> Time:
-        """The time at which clocks in a zone show this (seconds as if the zone were UTC)."""
+        """Converts a local time in `zone`, given in seconds as if the zone were UTC, to an
+        instant."""
         return cls((seconds - zone.offset_of_local(seconds)) * SECOND + nanosecond, zone)
 
 
 def civil_from_days(days: int) -> tuple[int, int, int]:
-    """Year, month and day of a day counted from 1970-01-01, in the Gregorian calendar."""
+    """Converts days since 1970-01-01 to a Gregorian year, month and day."""
     era, of_era = divmod(days + 719_468, 146_097)
     year_of_era = (of_era - of_era // 1_460 + of_era // 36_524 - of_era // 146_096) // 365
     of_year = of_era - (365 * year_of_era + year_of_era // 4 - year_of_era // 100)
@@ -280,7 +284,7 @@ def civil_from_days(days: int) -> tuple[int, int, int]:
 
 
 def days_from_civil(year: int, month: int, day: int) -> int:
-    """Days since 1970-01-01 of a date; month and day may overflow."""
+    """Converts a date to days since 1970-01-01. An out-of-range month or day carries over."""
     carry, month0 = divmod(month - 1, 12)
     year += carry
     year -= month0 < 2
@@ -317,16 +321,16 @@ DURATION_UNITS: Mapping[str, int] = {
     "w": 604_800_000_000_000,
 }
 
-# The micro sign has two code points; the language itself takes both.
+# Go accepts both the micro sign (U+00B5) and the Greek letter mu (U+03BC).
 _STOCK_UNITS = {**_NANOS, "μs": 1_000}
 _STOCK_PART = re.compile(r"([0-9]*)(?:\.([0-9]*))?(ns|us|µs|μs|ms|s|m|h)")
 _PART = re.compile(r"([0-9]+(?:\.[0-9]+)?|\.[0-9]+)(ns|us|µs|ms|s|m|h|d|w)")
 
 
 def parse_duration(text: str) -> Duration:
-    """A duration as the language spells it, like `1h30m`; raises ValueError.
+    """Parses a duration such as `1h30m`, as Go's `time.ParseDuration` does.
 
-    Exact to the nanosecond; what does not fit is refused.
+    The result is exact to the nanosecond. Raises ValueError for invalid text or an overflow.
     """
     sign, parts = _parts(text, _STOCK_PART)
     total = 0
@@ -341,16 +345,16 @@ def parse_duration(text: str) -> Duration:
 
 
 def parse_duration_units(text: str) -> Duration:
-    """A duration with the units d and w too; raises ValueError.
+    """Parses a duration that may also use the units `d` and `w`. Raises ValueError.
 
-    Each part is computed in floating point and cut to whole nanoseconds; the sum wraps.
+    Each part is computed as a float and truncated to nanoseconds. The sum wraps around on overflow.
     """
     sign, parts = _parts(text, _PART)
     return Duration(sign * sum(truncate(float(n) * DURATION_UNITS[unit]) for n, unit in parts))
 
 
 def _parts(text: str, part: re.Pattern[str]) -> tuple[int, list[tuple[str, ...]]]:
-    """The sign of a duration, and its numbers with their units; none for a bare 0."""
+    """Splits a duration into its sign and its numbers with their units. A bare "0" has no parts."""
     digits = text[1:] if text.startswith(("+", "-")) else text
     parts: list[tuple[str, ...]] = []
     at = 0

@@ -1,4 +1,8 @@
-"""Layouts: times written, and read, the way the moment Mon Jan 2 15:04:05 2006 -0700 would be."""
+"""Formats and parses times with Go's layouts.
+
+A layout shows how the reference time, Mon Jan 2 15:04:05 2006 -0700, would be written. A *piece* is
+a token of a layout that stands for a field, such as `2006` or `Jan`.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +27,16 @@ from .clock import (
 RFC3339_NANO = "2006-01-02T15:04:05.999999999Z07:00"
 STRING_LAYOUT = "2006-01-02 15:04:05.999999999 -0700 MST"
 
-# Number of offset parts and the separator, by the form without its sign or Z.
+# For each form of a zone offset, without its leading sign or Z: the number of parts and their
+# separator.
 _ZONE_FORMS = {
     "0700": (2, ""), "07:00": (2, ":"), "07": (1, ""),
     "070000": (3, ""), "07:00:00": (3, ":"),
 }  # fmt: skip
 _ISO_ZONES = frozenset("Z" + form for form in _ZONE_FORMS)
 
-# In the order in which they win. `Jan` and `Mon` are plain text before a lowercase letter.
+# Earlier alternatives take precedence. `Jan` and `Mon` are plain text if a lowercase letter
+# follows.
 _PIECE = re.compile(
     r"January|Jan(?![a-z])|Monday|Mon(?![a-z])|MST|2006|__2|002|_2006|_2"
     r"|Z070000|Z07:00:00|Z0700|Z07:00|Z07|-070000|-07:00:00|-0700|-07:00|-07"
@@ -39,8 +45,8 @@ _PIECE = re.compile(
 
 
 def _pieces(layout: str) -> tuple[tuple[str, str], ...]:
-    """A layout as (plain text, piece) pairs; the last piece is empty."""
-    # A layout may come from a message; only what a person would write is worth keeping.
+    """Splits a layout into (plain text, piece) pairs. The last piece is empty."""
+    # A layout may come from a message, so only short ones are cached.
     return _known_pieces(layout) if len(layout) <= 64 else tuple(_split(layout))
 
 
@@ -54,7 +60,7 @@ def _split(layout: str) -> Iterator[tuple[str, str]]:
     for found in _PIECE.finditer(layout):
         start, piece = found.start(), found.group()
         if piece == "_2006":
-            # A blank-padded day is not meant here: it is an underscore and the year.
+            # This is an underscore followed by the year, not the space-padded day `_2`.
             start, piece = start + 1, "2006"
         yield layout[plain_from:start], piece
         plain_from = found.end()
@@ -62,7 +68,7 @@ def _split(layout: str) -> Iterator[tuple[str, str]]:
 
 
 def format_time(time: Time, layout: str) -> str:
-    """A time in its own zone, written as the layout says."""
+    """Formats a time in its own zone."""
     civil = time.civil()
     parts: list[str] = []
     for plain, piece in _pieces(layout):
@@ -123,7 +129,7 @@ def _write_zone(time: Time, piece: str) -> str:
 
 
 def _offset_text(offset: int, form: str) -> str:
-    """A signed offset from UTC with as many parts as a form has."""
+    """Formats a signed UTC offset in one of the `_ZONE_FORMS`."""
     size = abs(offset)
     count, separator = _ZONE_FORMS[form]
     parts = (size // 3600, size // 60 % 60, size % 60)[:count]
@@ -138,7 +144,7 @@ def _abbreviation(time: Time) -> str:
     return _offset_text(zone.offset, "0700")
 
 
-# -- reading ------------------------------------------------------------------------------
+# -- parsing ------------------------------------------------------------------------------
 
 DATE_LAYOUTS = (
     "2006-01-02",
@@ -149,23 +155,24 @@ DATE_LAYOUTS = (
     "Monday, 02-Jan-06 15:04:05 MST",
     "Mon, 02 Jan 2006 15:04:05 MST",
 )
-"""What `date(s)` tries, in order."""
+"""The layouts that `date(s)` tries, in order."""
 
 _FRACTION = re.compile(r"[.,][0-9]+")
 _SIGNED_HOURS = re.compile(r"[+-][0-9]{1,19}(?![0-9])")
 _ABBREVIATION = re.compile(r"ChST|MeST|[A-Z]{3,6}")
-# Far enough from any date for summer time to have begun, or ended.
+# Looking this far before and after a date finds both the standard and the daylight saving
+# abbreviation.
 _HALF_A_YEAR = 183 * 86_400
 
 
 class BadTime(ValueError):
-    """The text does not fit the layout."""
+    """The text does not match the layout."""
 
 
 def parse_time(text: str, layout: str, zone: TimeZone | None = None) -> Time:
-    """The time a text gives; without a zone in the text it is one of `zone`, UTC by default.
+    """Parses a time. If the text names no zone, it is in `zone`, by default UTC.
 
-    Raises BadTime if the text does not fit the layout or is no date of the calendar.
+    Raises BadTime if the text does not match the layout or the date does not exist.
     """
     reader = _LayoutReader(text)
     found = _pieces(layout)
@@ -174,7 +181,7 @@ def parse_time(text: str, layout: str, zone: TimeZone | None = None) -> Time:
         if piece:
             reader.read(piece)
         if piece in ("05", "5") and not found[index + 1][1].startswith((".", ",")):
-            # A fraction may follow the seconds although the layout has none.
+            # A fraction may follow the seconds even if the layout has none.
             reader.read_fraction(".9")
     if reader.rest:
         raise BadTime("extra text")
@@ -182,7 +189,7 @@ def parse_time(text: str, layout: str, zone: TimeZone | None = None) -> Time:
 
 
 class _LayoutReader:
-    """What has been read so far, and what is left to read."""
+    """Holds the fields that have been parsed, and the `rest` of the text."""
 
     def __init__(self, text: str) -> None:
         self.rest = text
@@ -199,7 +206,7 @@ class _LayoutReader:
     # -- reading ---------------------------------------------------------------------------
 
     def skip(self, plain: str) -> None:
-        """Pass plain text of the layout; a run of blanks stands for any run of blanks."""
+        """Consumes the layout's plain text. A run of spaces matches any run of spaces."""
         for part in re.findall(r" +|[^ ]+", plain):
             if part[0] == " ":
                 if self.rest and self.rest[0] != " ":
@@ -267,7 +274,8 @@ class _LayoutReader:
                 self.second = self.number(digits, 0, 59)
 
     def read_fraction(self, piece: str) -> None:
-        """A fraction: zeros ask for so many digits, nines take what there is, if anything."""
+        """Reads fractional seconds. A piece of zeros requires exactly that many digits; with nines,
+        the fraction is optional and may have any length."""
         if piece[1] == "9" and not _FRACTION.match(self.rest):
             return
         pattern = f"[.,][0-9]{{{len(piece) - 1}}}" if piece[1] == "0" else "[.,][0-9]+"
@@ -330,7 +338,7 @@ class _LayoutReader:
         return days * 86_400 + self.hour * 3600 + self.minute * 60 + self.second
 
     def days(self) -> int:
-        """The day, which must be one of its month or year."""
+        """Returns the date as days since 1970-01-01. Raises BadTime if it does not exist."""
         if self.year_day is not None:
             return self.days_of_year(self.year_day)
         month, day = self.month or 1, 1 if self.day is None else self.day
@@ -341,7 +349,8 @@ class _LayoutReader:
         return days
 
     def days_of_year(self, year_day: int) -> int:
-        """The day, which must also be of the month and the number that were read, if they were."""
+        """Like `days`, for a day of the year, which must agree with any month and day that were
+        also parsed."""
         days = days_from_civil(self.year, 1, year_day)
         year, month, day = civil_from_days(days)
         if (year, month, day) != (self.year, self.month or month, self.day or day):
@@ -366,7 +375,8 @@ class _LayoutReader:
 
 
 def _abbreviation_length(text: str) -> int:
-    """How much of a text is a zone abbreviation, by the reference's rules of thumb."""
+    """Returns the length of the zone abbreviation at the start of the text, by Go's heuristics; 0
+    if there is none."""
     if text.startswith("GMT"):
         return 3 + _signed_hours_length(text[3:])
     if text.startswith(("+", "-")):

@@ -1,6 +1,7 @@
-"""The methods of time values that an expression may call.
+"""The methods that an expression may call on times, durations and zones.
 
-This table is the only way from a name in an expression to something callable on a value.
+Only the methods in these tables are reachable, so an expression cannot call arbitrary Python
+attributes.
 """
 
 from __future__ import annotations
@@ -31,20 +32,21 @@ from .layout import RFC3339_NANO, STRING_LAYOUT, format_time
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """A method: what it takes and gives, and how it is done (the receiver comes first)."""
+    """A method's signature and its implementation, which takes the receiver as its first
+    argument."""
 
     signature: Signature
     call: Callable[..., Any]
 
 
 def method_signature(receiver: Type, name: str) -> Signature | None:
-    """The signature of a method of a known type."""
+    """Looks up a method's signature by the receiver's static type."""
     method = _METHODS.get(receiver.kind, {}).get(name)
     return None if method is None else method.signature
 
 
 def find_method(value: object, name: str) -> Method | None:
-    """The method of a value at run time."""
+    """Looks up a method by the receiver's value at run time."""
     kind = _KINDS.get(type(value))
     return None if kind is None else _METHODS[kind].get(name)
 
@@ -73,7 +75,7 @@ def _add_date(time: Time, years: int, months: int, days: int) -> Time:
 
 
 def _since_zero(time: Time, step: Duration) -> int:
-    """How far a time is beyond a multiple of a step, counted from the zero time."""
+    """Returns the nanoseconds since the last multiple of `step`, counting from Go's zero time."""
     return (time.ns - ZERO_SECONDS * SECOND) % step.ns
 
 
@@ -140,7 +142,8 @@ _TIME_METHODS: dict[str, Method] = {
     "IsZero": _method(lambda t: t.ns == ZERO_SECONDS * SECOND, types.BOOL),
     "IsDST": _method(lambda t: t.zone.at(t.seconds).is_dst, types.BOOL),
     "MarshalText": _method(_bytes_of_time, types.BYTES, results=2),
-    # The binary forms have no use in a filter; they are there to be called.
+    # These exist only so that calls succeed. They return text instead of Go's binary encoding,
+    # which has no use in a filter.
     "MarshalBinary": _method(_bytes_of_time, types.BYTES, results=2),
     "GobEncode": _method(_bytes_of_time, types.BYTES, results=2),
     "MarshalJSON": _method(lambda t: b'"' + _bytes_of_time(t) + b'"', types.BYTES, results=2),
@@ -176,7 +179,8 @@ def _round_duration(duration: Duration, step: Duration) -> Duration:
 
 
 def _in_units(unit: int) -> Callable[[Duration], float]:
-    """Whole units and the rest are turned into floats apart, as the reference does."""
+    """Returns a converter to float units. Like Go, it converts the whole units and the remainder
+    separately, so that it rounds the same way."""
 
     def units(duration: Duration) -> float:
         whole = _toward_zero(duration.ns, unit)
