@@ -1,1 +1,2 @@
-"""mqlite in other libraries. Each module needs the extra of its name, and none is imported unasked."""
+"""Adapters for other libraries. Each needs the extra of the same name, and is imported only on
+demand."""

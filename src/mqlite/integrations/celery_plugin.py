@@ -1,9 +1,11 @@
 """Registers the `mqlite+...` URLs in programs that do not import mqlite.
 
-kombu has no entry point for transports. The only entry points that it loads before a program's first
-send are those of serializers, so this module is listed as one. Every program that imports Celery
-loads it, while Celery is only half imported. It therefore imports almost nothing, and leaves the rest
-to `mqlite.integrations.celery`, which is loaded when one of the URLs is used.
+kombu has no entry point for transports. Before a program's first send it loads only the entry
+points of serializers, so this module is registered as a serializer.
+
+Every program that imports Celery therefore loads this module, while Celery is only partly imported.
+So it imports almost nothing, and leaves the rest to `mqlite.integrations.celery`, which is loaded
+when one of the URLs is used.
 """
 
 from __future__ import annotations
@@ -15,17 +17,18 @@ from importlib import import_module
 from typing import Any, Final
 
 SERIALIZER: Final = (None, None, "application/x-mqlite-unused")
-"""It has no encoder and no decoder, so no message can use it."""
+"""The placeholder for the entry point. It has no encoder or decoder, so no message can use it."""
 
 _INTEGRATION: Final = "mqlite.integrations.celery"
-"""It imports this module, so it is only ever loaded by name, after both are complete."""
+"""That package imports this module, so it is loaded lazily by name."""
 
 start_directory = ""
 """The current directory when Celery was imported; empty if it had been deleted."""
 
 
 def watch_django() -> None:
-    """A site's connections need their setup from the first request, which may send no task."""
+    """Watches for new Django connections. They must be configured from the site's first request on,
+    even if that sends no task."""
     if "django" in sys.modules:
         from django.db.backends.signals import connection_created
 

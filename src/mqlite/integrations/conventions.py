@@ -1,6 +1,8 @@
-"""Requests and handlers in the terms of OpenTelemetry's messaging conventions, which Sentry shares.
+"""Describes requests and handler calls in the terms of OpenTelemetry's messaging conventions, which
+Sentry also uses.
 
-Nothing here reads a body, a property's value, a lock token or the text of an error.
+To keep sensitive data out of traces, the attributes never include a body, a property's value, a
+lock token or the text of an error.
 """
 
 from __future__ import annotations
@@ -45,8 +47,11 @@ _FIELDS: Final = {
 
 
 class Activity(NamedTuple):
-    """What a span is about. `destination` is empty where there are several. `messages` are
-    whatever stands for them in the operation: of a settlement, their leases."""
+    """The operation that a span describes.
+
+    `destination` is the queue or topic, or empty if there are several. `messages` holds the
+    operation's messages; for a settlement, their leases.
+    """
 
     type: Literal["send", "receive", "process", "settle"]
     name: str
@@ -55,7 +60,8 @@ class Activity(NamedTuple):
 
     @property
     def span_name(self) -> str:
-        """Without the queue of a call's answers, whose name is random."""
+        """The operation and its destination. A reply queue is omitted, because its name is
+        random."""
         named = self.destination and not self.destination.startswith(REPLIES)
         return f"{self.name} {self.destination}" if named else self.name
 
@@ -63,7 +69,7 @@ class Activity(NamedTuple):
     def attributes(self) -> SpanAttributes:
         told: SpanAttributes = {
             "messaging.system.name": "mqlite",
-            "messaging.system": "mqlite",  # its former name, which Sentry still goes by
+            "messaging.system": "mqlite",  # the attribute's former name, which Sentry still uses
             "messaging.operation.type": self.type,
             "messaging.operation.name": self.name,
         }
@@ -77,7 +83,7 @@ class Activity(NamedTuple):
 
 
 def of_request(request: Request[Any]) -> Activity | None:
-    """None for one that moves no message."""
+    """Describes a request; returns None unless it sends, receives or settles messages."""
     name = _SETTLEMENTS.get(type(request))
     match request:
         case Send(queue=str(queue)):
@@ -101,12 +107,12 @@ def of_handling(call: Handling) -> Activity:
 
 
 def identify(message: OutMessage | MessageData | settling.LeaseItem) -> SpanAttributes:
-    """What tells this message from others, as far as it is known."""
+    """Returns the attributes that identify a message, as far as it has them."""
     return {name: value for field, name in _FIELDS.items() if (value := getattr(message, field, 0))}
 
 
 def identify_sent(request: Request[Any], answer: Any) -> SpanAttributes:
-    """What the queue calls a single message that it has taken."""
+    """Returns the ids that the queue assigned, if the request sent a single message."""
     match request, answer:
         case Send(), [seq_number]:
             return {_FIELDS["seq_number"]: seq_number}
@@ -118,8 +124,10 @@ def identify_sent(request: Request[Any], answer: Any) -> SpanAttributes:
 
 
 def carrying(request: Request[Any], context: Mapping[str, str]) -> Request[Any]:
-    """The request with a trace's context in its messages, which are copies: the caller may send
-    its own again."""
+    """Returns the request with the trace context added to its messages' properties.
+
+    The messages are copied, because the caller may send the originals again.
+    """
     match request:
         case Send() | Publish() if context:
             return replace(request, messages=[_with(each, context) for each in request.messages])
@@ -131,16 +139,22 @@ def carrying(request: Request[Any], context: Mapping[str, str]) -> Request[Any]:
 
 def _with(message: M, context: Mapping[str, str]) -> M:
     if (message.properties.keys() & context.keys()) - {"baggage"}:
-        return message  # its sender has given it a context; baggage alone may be another tracer's
+        # Keep the sender's own trace context. Baggage alone does not count, since another tracer
+        # may have set it.
+        return message
     if isinstance(message, Publication) and message.idempotency_key:
-        # Any other property would make a repeat, which has another context, a conflict.
+        # A retry has a different context, and only the standard trace properties may differ without
+        # causing an idempotency conflict.
         context = {name: value for name, value in context.items() if name in TRACE_PROPERTIES}
     return replace(message, properties={**context, **message.properties})
 
 
 def failures(call: Handling) -> list[BaseException]:
-    """What a handler has failed with, each once. For an outcome that was raised `from` an
-    exception, that exception. To be interrupted because the job was canceled is no failure."""
+    """Returns the distinct exceptions with which a handler failed.
+
+    For an `Abandon` or `Reject` that was raised `from` an exception, it returns that exception. The
+    interruption of a canceled job is not a failure.
+    """
     found: dict[int, BaseException] = {}
     for message, decided in zip(call.messages, call.decided, strict=True):
         if isinstance(decided, Abandon | Reject):

@@ -29,7 +29,8 @@ _KINDS: Final = {
     "settle": SpanKind.CLIENT,
 }
 _REMEMBERED: Final = 10_000
-"""Of so many unsettled messages the span is known. One whose lease is lost is never settled."""
+"""The maximum number of unsettled messages whose span is remembered. A limit is needed because a
+message whose lease is lost is never settled."""
 
 
 def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
@@ -47,7 +48,8 @@ class _Spans:
     def __init__(self, tracer: trace.Tracer) -> None:
         self._tracer = tracer
         self._unsettled: OrderedDict[str, SpanContext] = OrderedDict()
-        """By lock token: a receiver settles in a thread of its own, and the request has no more."""
+        """The span of each unsettled message, by lock token. A receiver settles on another thread,
+        so the token is the only link to the span."""
 
     def requesting(self, call: Requesting) -> AbstractContextManager[None]:
         activity = conventions.of_request(call.request)
@@ -68,7 +70,7 @@ class _Spans:
 
     @contextmanager
     def _receiving(self, activity: Activity, call: Requesting) -> Generator[None]:
-        """The span is made afterwards, so that an idle worker makes none."""
+        """Creates the span after the receive has returned, so that empty polls create none."""
         began = time.time_ns()
         yield
         messages = call.answer or ()
@@ -80,7 +82,8 @@ class _Spans:
 
     @contextmanager
     def handling(self, call: Handling) -> Generator[None]:
-        """Never a child of what was current when the receiver started, which may be days ago."""
+        """Traces a handler call. Its parent is the sender's span, never the span that was current
+        when the receiver started, perhaps days ago."""
         messages = call.messages
         parent = _sent_in(messages[0]) if len(messages) == 1 else Context()
         with self._span(conventions.of_handling(call), self._link(messages), parent) as span:
@@ -113,7 +116,7 @@ class _Spans:
         parent: Context | None = None,
         began: int | None = None,
     ) -> Generator[Span]:
-        """Current for the block, with the baggage of its parent."""
+        """Starts a span and makes it current for the block, with the baggage of its parent."""
         span = self._tracer.start_span(
             activity.span_name, parent, _KINDS[activity.type], activity.attributes, links, began
         )
@@ -125,7 +128,8 @@ class _Spans:
             span.end()
 
     def _link(self, messages: Sequence[MessageData]) -> list[Link]:
-        """To the spans that have sent these, which are remembered for their settlement."""
+        """Returns links to the spans that sent these messages, and remembers those spans for the
+        settlement."""
         links = []
         for message in messages:
             sender = trace.get_current_span(_sent_in(message)).get_span_context()
@@ -145,7 +149,8 @@ def _sent_in(message: MessageData) -> Context:
 
 
 def _mark(span: Span, error: BaseException | None) -> None:
-    """By its type alone: the text of a handler's exception often quotes the body."""
+    """Marks the span as failed. Only the error's type is recorded, because its text often quotes
+    the body."""
     if error is not None:
         span.set_attribute("error.type", conventions.error_type(error))
         span.set_status(StatusCode.ERROR)

@@ -34,10 +34,11 @@ if int(sentry_sdk.VERSION.partition(".")[0]) < 3:
 
 
 class MqliteIntegration(Integration):
-    """For `sentry_sdk.init(integrations=[...])`, before receivers start.
+    """Pass this to `sentry_sdk.init(integrations=[...])` before receivers start.
 
-    Events from handlers have no local variables, since these hold the body. With `local_variables`
-    they have those of your own functions."""
+    Events from handlers omit local variables, because those hold the message's body. With
+    `local_variables`, they include those of your own functions.
+    """
 
     identifier = "mqlite"
 
@@ -51,7 +52,7 @@ class MqliteIntegration(Integration):
 
 
 class _SentryHook:
-    """Does nothing while the current client is one without the integration."""
+    """The tracing hook. It does nothing unless the current Sentry client has the integration."""
 
     def requesting(self, call: Requesting) -> AbstractContextManager[None]:
         activity = conventions.of_request(call.request)
@@ -71,7 +72,8 @@ def _integration() -> MqliteIntegration | None:
 
 @contextmanager
 def _sending(activity: Activity, call: Requesting) -> Generator[None]:
-    """Outside of any span a send makes none, as in Sentry's own integrations."""
+    """Propagates the trace. As in Sentry's own integrations, a send gets a span only inside another
+    span."""
     inside = sentry_sdk.get_current_span() is not None
     with _span(activity, "queue.publish") if inside else nullcontext() as span:
         headers = dict(sentry_sdk.get_current_scope().iter_trace_propagation_headers())
@@ -92,7 +94,8 @@ def _handling(call: Handling, integration: MqliteIntegration) -> Generator[None]
         scope.set_context("mqlite", activity.attributes)
         if not integration.local_variables:
             scope.add_event_processor(partial(_without_variables, ""))
-        sentry_sdk.get_current_scope().span = None  # that in which the receiver was started
+        # Drop the span that was current when the receiver started.
+        sentry_sdk.get_current_scope().span = None
         sentry_sdk.new_trace()
         if len(call.messages) == 1:
             sentry_sdk.continue_trace(call.messages[0].properties)
@@ -115,15 +118,19 @@ def _span(activity: Activity, op: str) -> Span:
 
 
 def _is_unexpected(error: BaseException) -> bool:
-    """Not what a handler has decided, nor the end of the program. A task that is cancelled here
-    has timed out or lost its lease, and its traceback shows where it hung."""
+    """Returns whether to report the error as an event.
+
+    A handler's deliberate outcomes and SystemExit are not reported. CancelledError is: the task has
+    timed out or lost its lease, and the traceback shows where it hung.
+    """
     if isinstance(error, Outcome):
         return isinstance(error, InvalidPayload)
     return isinstance(error, Exception | asyncio.CancelledError)
 
 
 def _without_variables(modules: str, event: Event, hint: Hint) -> Event:
-    """In the frames of modules whose names begin so. Ours hold bodies and tokens."""
+    """Removes local variables from the frames of modules with this name prefix. mqlite's own frames
+    hold bodies and tokens."""
     for part in (event.get("exception", {}), event.get("threads", {})):
         for each in part.get("values", ()):
             for frame in (each.get("stacktrace") or {}).get("frames", ()):

@@ -19,11 +19,13 @@ _LONGEST: Final = 500
 _QUOTING: Final = re.compile(
     r"(Invalid (?:enum )?value|Input tag) .*?( - at `[^`]*`| found using '\w+' does.*)?", re.DOTALL
 )
-"""What msgspec and pydantic say of a value that is none of those allowed: with the value."""
+"""Matches the messages in which msgspec and pydantic quote a value that is not among the allowed
+ones."""
 
 
 def misfit(error: Exception) -> str:
-    """What a decoder has refused: the field that does not fit, and none of its value."""
+    """Describes a decoding error. It names the invalid field but omits its value, which may be
+    sensitive."""
     return _problem(error).encode(errors="backslashreplace").decode()[:_LONGEST]
 
 
@@ -31,7 +33,7 @@ def _problem(error: Exception) -> str:
     details = getattr(error, "errors", None)
     if details is None:
         return _unquoted(str(error))
-    # Pydantic's: its text quotes the input.
+    # The text of a pydantic error quotes the input, so build the description from its details.
     found = details(include_input=False, include_url=False, include_context=False)
     return "; ".join(
         f"{'.'.join(map(str, each['loc'])) or '$'}: {_unquoted(each['msg'])}" for each in found
@@ -45,7 +47,8 @@ def _unquoted(problem: str) -> str:
 
 
 def decoder(kind: Any) -> Callable[[bytes], Any]:
-    """What reads JSON as this type. Raises InvalidArgument."""
+    """Returns a function that decodes JSON to this type. Raises InvalidArgument if the type is
+    unsupported."""
     custom = _custom_classes(kind)
     if custom == []:
         return msgspec.json.Decoder(kind).decode
@@ -64,9 +67,12 @@ def decoder(kind: Any) -> Callable[[bytes], Any]:
 
 
 def annotation_decoder(kind: Any) -> Callable[[bytes], Any]:
-    """`decoder` for a parameter's annotation. It uses pydantic only for pydantic's own types, so that
-    processes agree whether or not they have imported it. Of a union whose members look alike in
-    JSON, the first that fits is taken. Raises InvalidArgument."""
+    """Like `decoder`, for a parameter's annotation. Raises InvalidArgument.
+
+    It uses pydantic only for pydantic's own types, so that the result does not depend on whether a
+    process has imported pydantic. If a union's members look alike in JSON, the first that matches
+    is used.
+    """
     origin, members = get_origin(kind), get_args(kind)
     if kind is object:
         kind = Any
@@ -81,7 +87,7 @@ def annotation_decoder(kind: Any) -> Callable[[bytes], Any]:
     if custom and all(_is_path(each) or _is_base_model(each) for each in custom):
         return msgspec.json.Decoder(kind, dec_hook=_decode_custom).decode
     if custom != [] and origin in _UNIONS and not any(map(_is_model, members)):
-        # Any text would fit a path, and be normalized by it.
+        # Try paths last, because any string decodes as a path, which would normalize it.
         ordered = sorted(members, key=_is_path)
         return partial(_first_fit, [*map(annotation_decoder, ordered)])
     return decoder(kind)
@@ -119,7 +125,7 @@ def _is_path(kind: Any) -> bool:
 
 
 def _decode_custom(kind: Any, value: Any) -> Any:
-    """A path or a pydantic model inside a type that msgspec decodes."""
+    """Decodes a path or a pydantic model inside a type that msgspec decodes."""
     if _is_path(kind):
         if not isinstance(value, str):
             raise TypeError(f"Expected `str`, got `{type(value).__name__}`")
@@ -131,8 +137,11 @@ def _decode_custom(kind: Any, value: Any) -> Any:
 
 
 def _custom_classes(kind: Any) -> list[Any] | None:
-    """The classes in a type that msgspec leaves to others; None if it cannot describe the type
-    because of them. Raises InvalidArgument."""
+    """Returns the classes inside a type that msgspec cannot decode by itself.
+
+    Returns None if the type is a pydantic model, or if such classes keep msgspec from inspecting
+    it. Raises InvalidArgument for any other unsupported type.
+    """
     if _is_model(kind):
         return None
     try:

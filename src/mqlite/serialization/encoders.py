@@ -19,7 +19,8 @@ _MASK: Final = b"**********"
 """What pydantic writes instead of a secret."""
 _MISSING: Final = object()
 _SAMPLED_VALUES: Final = 32
-"""Few, because every enqueue pays for them."""
+"""How many values `refuse_oversized` inspects. The number is small because every enqueue pays for
+it."""
 
 
 def to_json(value: Any, field: str = "json") -> bytes:
@@ -31,17 +32,17 @@ def to_json(value: Any, field: str = "json") -> bytes:
 
 
 def check_size(size: int, limit: int) -> None:
-    """Raises MessageTooLarge. Call it before `checked_json`: decoded values take many times the
-    memory of their JSON."""
+    """Raises MessageTooLarge if `size` exceeds `limit`. Call it before `checked_json`, because
+    decoded values take many times the memory of their JSON."""
     if size > limit:
         raise MessageTooLarge(f"body is {size} bytes, the limit is {limit} bytes")
 
 
 def refuse_oversized(values: Iterable[Any], limit: Callable[[], int]) -> None:
-    """Raises MessageTooLarge if the first few texts and bytes in these values already exceed
-    `limit()`. Call it before `to_json`, which takes up to six times their memory."""
+    """Raises MessageTooLarge if the first few strings and bytes in these values already exceed
+    `limit()`. Call it before `to_json`, which needs up to six times their memory."""
     size, pending = 0, [*values]
-    for value in islice(pending, _SAMPLED_VALUES):  # it grows meanwhile
+    for value in islice(pending, _SAMPLED_VALUES):  # the loop appends to `pending`
         if isinstance(value, (str, bytes, bytearray)):
             size += len(value)
         elif isinstance(value, (list, tuple)):
@@ -55,12 +56,14 @@ def refuse_oversized(values: Iterable[Any], limit: Callable[[], int]) -> None:
 def checked_json(
     decode: Callable[[bytes], Any], value: Any, data: bytes, *, exact: bool = False
 ) -> msgspec.Raw:
-    """`data`, the value's JSON, for a handler that reads it with `decode`. Raises InvalidArgument if
-    the handler would reject it or get a different value. With `exact`, also if it would get
-    plain JSON or another class in place of an object."""
+    """Checks that `data`, the JSON of `value`, survives decoding with `decode`, and returns it.
+
+    Raises InvalidArgument if the handler would reject the value or receive a different one. With
+    `exact`, it also raises if an object would arrive as plain JSON or as another class.
+    """
     try:
         received = decode(data)
-    except Exception as error:  # validators are the user's code
+    except Exception as error:  # validators are user code and may raise anything
         raise InvalidArgument(
             f"the value does not fit the handler's type: {misfit(error)}"
         ) from None
@@ -73,7 +76,8 @@ def checked_json(
 
 
 def canonical_json(value: Any) -> bytes:
-    """JSON that is the same for equal dicts and sets, whatever their order. Raises InvalidArgument."""
+    """Returns JSON that is identical for equal dicts and sets, whatever their order. Raises
+    InvalidArgument."""
     try:
         return msgspec.json.encode(value, enc_hook=_encodable, order="deterministic")
     except TypeError:  # keys or items that cannot be sorted
@@ -83,9 +87,10 @@ def canonical_json(value: Any) -> bytes:
 
 
 def _encodable(value: Any) -> Any:
-    """What msgspec does not know: subclasses of builtin types, paths, and pydantic models."""
+    """Converts the types that msgspec cannot encode: subclasses of builtin types, paths and
+    pydantic models."""
     if isinstance(value, str):
-        return str.__str__(value)  # `str()` of Django's SafeString is itself
+        return str.__str__(value)  # `str()` would return Django's SafeString unchanged
     if isinstance(value, int | float):
         return int(value) if isinstance(value, int) else float(value)
     if isinstance(value, PurePath):
@@ -113,10 +118,11 @@ def _has_secret(dumped: Any) -> bool:
 
 
 def _difference(sent: Any, received: Any, path: str, exact: bool) -> str:
-    """The path of the first value that is lost or changed; empty if there is none.
+    """Returns the path of the first value that is lost or changed, or "" if there is none.
 
-    A conversion that the handler's type asks for is no change: a dict that becomes a model, or a
-    datetime that stays text because its field is declared as `Any`."""
+    A conversion that follows from the handler's type is not a change. Examples are a dict that
+    becomes a model, and a datetime that arrives as text because its field is declared as `Any`.
+    """
     if _equal(sent, received):
         return ""
     if exact and _loses_type(sent, received):
@@ -129,14 +135,14 @@ def _difference(sent: Any, received: Any, path: str, exact: bool) -> str:
 
 
 def _loses_type(sent: Any, received: Any) -> bool:
-    """For two values that are not equal."""
+    """Returns whether two unequal values differ because the type was lost in JSON."""
     if isinstance(received, dict):
         text_keys = all(type(key) is str for key in received)
         return not isinstance(sent, Mapping) or (text_keys and sent.keys() != received.keys())
     if isinstance(received, list):
         return not isinstance(sent, list | tuple)
     if isinstance(received, bytes | bytearray):
-        return True  # text was taken for base64
+        return True  # a string was decoded as base64
     if _fields(sent) is not None:
         return type(sent) is not type(received)
     return type(received) in (str, int, float, bool) and type(sent) is not type(received)
@@ -151,18 +157,22 @@ def _equal(sent: Any, received: Any) -> bool:
         if sent == received:
             return True
         if isinstance(sent, datetime) and isinstance(received, datetime):
-            return sent.timestamp() == received.timestamp()  # a repeated hour equals no other zone
+            # A time in the hour that repeats at a clock change never compares equal to a time in
+            # another zone.
+            return sent.timestamp() == received.timestamp()
         return bool(sent != sent and received != received)  # both are NaN
-    except (TypeError, ValueError, ArithmeticError):  # arrays have no single truth value
+    # for example, comparing NumPy arrays gives no single boolean
+    except (TypeError, ValueError, ArithmeticError):
         return True
 
 
 def _parts(sent: Any, received: Any) -> list[tuple[str, Any, Any]] | None:
-    """The matching parts of two containers of one kind, each with its step in a path."""
+    """Pairs up the items or fields of two containers, each with its path segment. Returns None if
+    they cannot be paired."""
     if isinstance(sent, Mapping) and isinstance(received, Mapping):
         if len(sent) != len(received):
             return [("[...]", v, received.get(k, _MISSING)) for k, v in sent.items()]
-        # Keys that became text keep their order.
+        # Keys that were converted to strings are matched by position.
         pairs = zip(sent.items(), received.values(), strict=True)
         return [("[...]", value, received.get(key, same)) for (key, value), same in pairs]
     if isinstance(sent, list | tuple) and isinstance(received, list | tuple):

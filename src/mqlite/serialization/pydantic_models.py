@@ -22,10 +22,10 @@ _parse: Final = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
 
 
 def validator(adapter: Any) -> Callable[[bytes], Any]:
-    """What reads JSON as the type of a `TypeAdapter`."""
+    """Returns a function that decodes JSON with a pydantic `TypeAdapter`."""
     validate: Callable[..., Any] = adapter.validate_json
     schemas = [*_schemas(adapter.core_schema)]
-    # `by_name` came with pydantic 2.11.
+    # `by_name` requires pydantic 2.11.
     if not any(map(_asymmetric, schemas)) or "by_name" not in validate.__annotations__:
         return validate
     translator = _Translator({each["ref"]: each for each in schemas if "ref" in each})
@@ -33,7 +33,7 @@ def validator(adapter: Any) -> Callable[[bytes], Any]:
     def read(data: bytes) -> Any:
         try:
             document = translator.readable(adapter.core_schema, _parse(data))
-        except msgspec.DecodeError:  # pydantic also reads NaN
+        except msgspec.DecodeError:  # pydantic accepts NaN, which msgspec rejects
             return validate(data)
         return validate(msgspec.json.encode(document), by_name=True)
 
@@ -63,7 +63,7 @@ def _schemas(node: Any) -> Iterator[Schema]:
 def _asymmetric(schema: Schema) -> bool:
     if schema["type"] not in _RECORDS:
         return bool(schema["type"] == "json")
-    # A pydantic dataclass is written by msgspec, which knows no aliases.
+    # A pydantic dataclass is encoded by msgspec, which ignores aliases.
     by_name = schema["type"] == "dataclass-args"
     return bool(schema.get("computed_fields")) or any(
         field.read != [field.written] or (by_name and field.name != field.written)
@@ -87,7 +87,7 @@ def _fields(record: Schema) -> list[_ModelField]:
 
 
 def _keys(alias: Any) -> list[str]:
-    """The first keys of an alias, an `AliasPath` or `AliasChoices`."""
+    """Returns the top-level keys that an alias, `AliasPath` or `AliasChoices` reads."""
     if isinstance(alias, str):
         return [alias]
     return [path[0] for path in alias] if isinstance(alias[0], list) else alias[:1]
@@ -97,8 +97,11 @@ class _Translator(NamedTuple):
     definitions: dict[str, Schema]
 
     def readable(self, schema: Schema, data: Any, *, exact: bool = False) -> Any:
-        """`data` as validation by name accepts it. With `exact`, which is for the members of a
-        union, an object is translated only if this member could have written it."""
+        """Translates `data` into the form that validation with `by_name` accepts.
+
+        `exact` is set for the members of a union. An object is then translated only if this member
+        could have written it.
+        """
         kind = schema["type"]
         if kind == "definition-ref":
             return self.readable(self.definitions[schema["schema_ref"]], data, exact=exact)

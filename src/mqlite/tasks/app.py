@@ -1,4 +1,4 @@
-"""An app: the tasks of a program, and where their jobs are kept."""
+"""Defines `App`, which holds a program's tasks and the connection to its queue."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ _APPLIED_BY_NAME: Final = (
     *("retries", "retry_on", "backoff", "max_backoff", "timeout"),
     *("cron", "every", "timezone"),
 )
-"""The options that do not travel with a job: workers look them up by the task's name."""
+"""The options that are not stored in a job. Workers look them up by the task's name."""
 
 
 class DeclareTask(Protocol):
@@ -183,8 +183,8 @@ class App:
     @overload
     def enqueue_batch(self, calls: _Calls, /, *, on: Any = None) -> list[TaskJob[Any]]: ...
     def enqueue_batch(self, calls: _Calls, /, *, on: Any = None) -> list[TaskJob[Any]]:
-        """Enqueue what `task.job` or `mqlite.chain` has made, up to 10,000 jobs, in one transaction:
-        a new one, or the caller's `on`."""
+        """Enqueue jobs from `task.job` or `mqlite.chain`, up to 10,000, in one transaction: a new
+        one, or the caller's `on`."""
         return self._handles(self._connection.enqueue(_wanted(calls), self.queues, on))
 
     @overload
@@ -293,7 +293,7 @@ class App:
         return task
 
     def _check_free(self, name: str, declaration: Declaration, options: Mapping[str, Any]) -> None:
-        """Raises InvalidArgument if jobs of another callable have this name."""
+        """Raises InvalidArgument if a different function is already declared with this name."""
         if name not in self._declarations:
             return
         earlier, its_options = self._declarations[name]
@@ -310,7 +310,8 @@ class App:
             )
 
     def _free_aliases(self, name: str, given: str | Iterable[str]) -> list[str]:
-        """Raises InvalidArgument if a name would stand for two tasks."""
+        """Returns the validated aliases. Raises InvalidArgument if a name would refer to two
+        tasks."""
         listed = [given] if isinstance(given, str) else checks.collection(given, "aliases")
         aliases = [_name(alias, "aliases") for alias in listed]
         for each in (name, *aliases):
@@ -320,7 +321,8 @@ class App:
         return aliases
 
     def _workers(self) -> Workers:
-        from mqlite.tasks.workers import TaskWorkers  # a program that only enqueues needs none
+        # imported late: a program that only enqueues does not need it
+        from mqlite.tasks.workers import TaskWorkers
 
         self._import_tasks()
         workers = TaskWorkers(
@@ -329,6 +331,7 @@ class App:
         workers.hooks = self._hooks
         uses_loop = any(is_async(route.handler) for route in self._routes.values())
         # If the whole worker is killed, a prefetched job loses an attempt without having started.
+        # So do not prefetch if any task has only one attempt.
         prefetch = all(route.repeatable for route in self._routes.values())
         for queue in self.queues:
             options: RunOptions = {"concurrency": self._concurrency}
@@ -340,7 +343,8 @@ class App:
         return workers
 
     def _worker_setup(self, endpoint: str, token: str) -> tuple[Workers, Callable[[], MQ] | None]:
-        """For `mqlite worker`, with the broker and token of its flags and environment."""
+        """Returns the workers and the function that opens the queue, for `mqlite worker`. The
+        arguments come from its flags and environment."""
         return self._workers(), self._connection.opener(endpoint, token)
 
     def _start(self, mq: MQ | AsyncMQ) -> Asking[None]:
@@ -364,7 +368,8 @@ class App:
             import_module(module)
 
     def _check_ceilings(self) -> Asking[None]:
-        """A queue that was created by hand may end retries before the task does."""
+        """Warns if a queue, such as one created by hand, allows fewer deliveries than a task has
+        attempts."""
         try:
             most = {each.name: each.config.max_delivery_count for each in (yield list_queues())}
         except PermissionDenied:

@@ -62,7 +62,7 @@ class _ParameterCodec(NamedTuple):
 
 
 class Arguments:
-    """The arguments and the result of one task."""
+    """Encodes and decodes the arguments and the result of one task."""
 
     def __init__(self, task: str, function: Callable[..., Any]) -> None:
         self._task = task
@@ -74,14 +74,18 @@ class Arguments:
     def encode(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], limit: Callable[[], int]
     ) -> tuple[bytes, dict[str, str]]:
-        """The body and the properties of the message. `limit` returns the largest body. Raises
-        TypeError as the call would, MessageTooLarge, and InvalidArgument for a value that would not
-        arrive."""
+        """Returns the body and the properties of the message. `limit` returns the maximum body
+        size.
+
+        Raises TypeError as a direct call would, MessageTooLarge, or InvalidArgument for a value
+        that would not arrive unchanged.
+        """
         body = self._called.encode(args, kwargs, limit)
         return body, {POSITIONAL_COUNT: str(len(args))} if self._wrapped else {}
 
     def decode(self, data: bytes, properties: dict[str, str]) -> _Call:
-        """Raises InvalidPayload and UnknownParameter, neither of which quotes a value."""
+        """Returns the call's args and kwargs. Raises InvalidPayload or UnknownParameter, neither of
+        which quotes a value."""
         try:
             body = _read_body(without_bom(data) or b"{}")
         except _UNREADABLE as error:
@@ -92,7 +96,8 @@ class Arguments:
         if count.isdecimal() and len(count) < 10:
             return self._called.decode_as_called(body, int(count))
         if not body.args:
-            # Version 0.2.0 named arguments after the innermost function, and passed them by position.
+            # Version 0.2.0 stored arguments under the parameter names of the innermost function,
+            # and passed them by position.
             with suppress(InvalidPayload, UnknownParameter, InvalidArgument):
                 args, kwargs = self._declared.decode(body)
                 if self._called.accepts(args, kwargs):
@@ -100,7 +105,7 @@ class Arguments:
         return self._called.decode_as_called(body, len(body.args))
 
     def by_name(self, data: bytes, properties: dict[str, str]) -> dict[str, Any]:
-        """The arguments that a message gives, by parameter. Raises as `decode`."""
+        """Returns a message's arguments by parameter name. Raises the errors of `decode`."""
         return self._called.by_name(*self.decode(data, properties))
 
     @cached_property
@@ -112,7 +117,8 @@ class Arguments:
             return None
 
     def decode_result(self, result: Any) -> Any:
-        """The result as the declared type, where JSON can hold that. Raises InvalidArgument."""
+        """Converts a result to the declared return type, if that can be decoded from JSON. Raises
+        InvalidArgument."""
         if self._result_decoder is None:
             return result
         try:
@@ -126,7 +132,8 @@ class Arguments:
 
 
 class _Parameters:
-    """One signature of a task. Annotations are read at first use, when their names exist."""
+    """Encodes and decodes calls for one signature. Annotations are resolved at first use, because
+    their names may not exist at declaration time."""
 
     def __init__(
         self, task: str, function: Callable[..., Any], signature: inspect.Signature
@@ -147,7 +154,8 @@ class _Parameters:
         }
         ordinary = by_kind.keys() <= {inspect.Parameter.POSITIONAL_OR_KEYWORD}
         self._names = [*self._parameters] if ordinary else None
-        """Where these are given in order, `Signature.bind` is not needed, which is slow."""
+        """The parameter names, if all are ordinary. A call that passes all of them in order can
+        skip the slow `Signature.bind`."""
 
     def accepts(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
         try:
@@ -173,7 +181,8 @@ class _Parameters:
                 raise TypeError(f"{self._task}(): {error}") from None
         refuse_oversized((*args, *kwargs.values()), limit)
         by_position = len(args) > len(self._positional)
-        # Each is a parameter, the key in the body (None for a position) and the value.
+        # Each entry has the parameter's name, its key in the body (None if positional) and the
+        # value.
         given = [
             (name, name if name in self._keywords and not by_position else None, value)
             for name, value in zip(self._places(), args, strict=False)
@@ -191,7 +200,7 @@ class _Parameters:
         return msgspec.json.encode(body)
 
     def decode(self, body: TaskBody) -> _Call:
-        """The call with as many arguments by position as possible."""
+        """Decodes a call, passing as many arguments by position as possible."""
         if not body.args and [*body.kwargs] == self._names:
             return tuple(map(self._decoded, body.kwargs, body.kwargs.values())), {}
         args, kwargs = self.decode_as_called(body, 0)
@@ -199,7 +208,8 @@ class _Parameters:
         return bound.args, bound.kwargs
 
     def decode_as_called(self, body: TaskBody, count: int) -> _Call:
-        """The call with `count` arguments by position, unless the parameters have changed since."""
+        """Decodes a call, passing `count` arguments by position as far as the current signature
+        allows."""
         if not self._var_kwargs and (unknown := body.kwargs.keys() - self._parameters.keys()):
             raise UnknownParameter(f"task {self._task!r} has no parameter {min(unknown)[:100]!r}")
         try:
@@ -215,7 +225,7 @@ class _Parameters:
         return tuple(args), kwargs
 
     def _places(self) -> Iterator[str]:
-        """The parameter of each positional argument."""
+        """Yields the name of the parameter that receives each positional argument."""
         return chain(self._positional, repeat(self._var_args))
 
     def _parameter_of(self, keyword: str) -> str:
@@ -250,7 +260,8 @@ class _Parameters:
             raise InvalidPayload(f"argument {name!r}: {misfit(error)}") from None
 
     def _codec(self, name: str) -> _ParameterCodec:
-        """Raises InvalidArgument."""
+        """Returns a parameter's cached codec. Raises InvalidArgument if its type cannot be
+        decoded."""
         if name not in self._codecs:
             kind = resolved(self._function, self._parameters[name].annotation, extras=True)
             try:
@@ -259,7 +270,7 @@ class _Parameters:
                 raise InvalidArgument(
                     f"parameter {name!r} of {self._task}: {error}; for a database row, pass its id"
                 ) from None
-            # With `str | Path`, the task has said that it also takes a path as text.
+            # A parameter of type `str | Path` may receive a path as a string.
             members = get_args(kind) if get_origin(kind) in (Union, UnionType) else ()
             takes_text = str in members and Path in members
             self._codecs[name] = _ParameterCodec(decode, not takes_text, kind is not Any)

@@ -51,7 +51,7 @@ _BROKER: Final = re.compile(r"(https?|mqlites?)://", re.IGNORECASE)
 
 
 def create_queues(names: Collection[str]) -> Asking[None]:
-    """Create those that are missing, where permitted. Existing queues keep their settings."""
+    """Creates the missing queues, if permitted. Existing queues keep their settings."""
     with suppress(PermissionDenied):
         present = {queue.name for queue in (yield queues.list_queues())}
         for name in sorted({*names} - present):
@@ -64,7 +64,8 @@ def _create_for(wanted: list[OutJob], names: Collection[str]) -> Asking[None]:
 
 
 class AppConnection:
-    """Safe to share between threads, event loops and forked processes."""
+    """An app's handles to its queue. Safe to share between threads, event loops and forked
+    processes."""
 
     def __init__(
         self,
@@ -102,16 +103,17 @@ class AppConnection:
 
     @property
     def mq(self) -> MQ:
-        """The sync handle. Raises what opening raises."""
+        """The sync handle, which is opened at first use."""
         if self._mq is None:
-            # A lock from before a fork may be held, and one from before gevent's patch would block.
+            # Use a new lock after a fork, when the old one may be held, and after gevent's
+            # patching, when the old one would block all greenlets.
             with self._locks.setdefault((forks.check(), threading.Lock), threading.Lock()):
                 if self._mq is None:
                     self._mq = self.open()
         return self._mq
 
     def adopt(self, handle: MQ | AsyncMQ) -> None:
-        """In a worker, share its handle, which its flags may have chosen."""
+        """Shares a worker's handle, whose location the worker's flags may have chosen."""
         if self._mq is None:
             self._mq = handle.blocking()
 
@@ -139,8 +141,10 @@ class AppConnection:
         return self._token or (_variable("MQLITE_TOKEN") if ambient else "")
 
     def named(self) -> tuple[str, str | None] | None:
-        """The broker with its token, or the database with None, without creating it. None if only
-        an open handle shows where the queue is."""
+        """Returns (broker URL, token) or (database, None), without opening anything.
+
+        Returns None if the location is a handle or a function.
+        """
         if callable(self.location) or isinstance(self.location, MQ):
             return None
         if endpoint := self._endpoint():
@@ -158,8 +162,11 @@ class AppConnection:
         return _open(self._database(), self._max_result_bytes)
 
     def opener(self, endpoint: str, token: str) -> Callable[[], MQ] | None:
-        """How a worker opens the queue, given the broker and token of its command. None if the app
-        adds nothing to the command's flags and environment."""
+        """Returns the function with which a worker opens the queue, given its command's broker and
+        token.
+
+        Returns None if the command's own flags and environment are sufficient.
+        """
         if self.location is not None:
             if endpoint and not same_endpoint(endpoint, self._endpoint()):
                 log.warning(
@@ -177,13 +184,14 @@ class AppConnection:
         return int(size_limits(self._max_result_bytes)["max_result_bytes"])
 
     def body_limit(self) -> int:
-        """The largest body that may be accepted. A broker's own limit is not known here."""
+        """Returns the maximum body size. A broker's limit is unknown here, so the request size
+        limit is used instead."""
         if self._mq is None and not callable(self.location):
             return MAX_REQUEST_BYTES if self._endpoint() else _max_message_bytes()
         return MAX_REQUEST_BYTES if isinstance(self.mq, mqlite.Client) else body_limit(self.mq)
 
     def _unused_options(self, mq: MQ | None) -> Iterator[str]:
-        """Why an option has no effect on this location."""
+        """Yields a warning for each option that has no effect on this location."""
         if self._max_result_bytes and (mq or callable(self.location) or self._endpoint()):
             yield (
                 "max_result_bytes has no effect, because the app does not open the database itself; pass"
@@ -211,7 +219,7 @@ class AppConnection:
         return "schema has no effect on a handle that you open; put ?schema= in its URL"
 
     def close(self) -> None:
-        """Close what it has opened; the next use opens it again."""
+        """Closes the handles that this connection opened. The next use opens them again."""
         self._async.clear()
         if self._mq is not None and self._mq is not self.location:
             mq, self._mq = self._mq, None
@@ -224,7 +232,7 @@ class AppConnection:
         return await run_async(await self.async_handle(), asked)
 
     def wait(self, job_id: str, timeout: Duration | None) -> Job:
-        """The job when it is finished, or after the timeout."""
+        """Returns the job when it has finished, or when the timeout expires."""
         return self.run(jobs.get_job(job_id, wait=timeout))
 
     async def wait_async(self, job_id: str, timeout: Duration | None) -> Job:  # noqa: ASYNC109
@@ -237,7 +245,8 @@ class AppConnection:
         try:
             return run(target, jobs.Enqueue(jobs=wanted))
         except NotFound:
-            # On SQLite the caller's transaction may hold the write lock.
+            # On SQLite, create the queues inside the caller's transaction, which may hold the write
+            # lock.
             run(self.mq if on_postgres(on) else target, _create_for(wanted, queue_names))
         return run(target, jobs.Enqueue(jobs=wanted))
 
@@ -280,7 +289,7 @@ class AppConnection:
         return mqlite.outbox(on, schema=self._schema)
 
     def _endpoint(self) -> str:
-        """The broker's URL; empty for a store."""
+        """Returns the broker's URL, or "" if the location is not a broker."""
         if self.location is None:
             return _variable("MQLITE_ENDPOINT")
         is_broker = isinstance(self.location, str) and _BROKER.match(unwrapped(self.location))
@@ -333,7 +342,10 @@ def _open(database: str | os.PathLike[str], max_result_bytes: int | None) -> MQ:
 
 
 async def _close_with_loop(client: AsyncMQ) -> AsyncGenerator[None]:
-    """An async client belongs to one event loop, which closes its generators when it ends."""
+    """Closes an async client when its event loop ends.
+
+    This is a generator because asyncio finalizes a loop's unfinished async generators at shutdown.
+    """
     try:
         yield
     finally:

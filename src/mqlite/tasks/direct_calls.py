@@ -1,7 +1,7 @@
-"""Keeps a task that another task calls directly away from the caller's steps.
+"""Keeps a task that another task calls directly from sharing the caller's steps and checkpoints.
 
-The called task chose its names for a job of its own. If it shared the caller's checkpoints, a second
-call would continue where the first had ended, and skip its work.
+The called task chose their names for a job of its own. If they were stored in the caller's job, a
+second call would resume where the first had ended, and skip its work.
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ def _current(context: TaskContext) -> Generator[None]:
 
 
 class _DirectCall(TaskContext):
-    """It describes the caller's job, but treats steps, checkpoints and waits as outside of a job."""
+    """The context of a directly called task. It describes the caller's job, but steps, checkpoints
+    and waits behave as they do outside of a job."""
 
     def __init__(self, caller: TaskContext) -> None:
         self.__dict__ = caller.__dict__

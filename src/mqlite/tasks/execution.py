@@ -1,4 +1,4 @@
-"""Runs one attempt of a task, and leaves an unknown task for a newer worker."""
+"""Runs one attempt of a task. A job whose task is unknown is left for a newer worker."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ QUEUE_SETTINGS: Final[QueueSettings] = {
     "max_counts": "failures",
     "claim_order": "due_time",
 }
-"""Each task counts its own attempts, so the queue's limit must not end them."""
+"""The settings of task queues. Each task counts its own attempts, so the queue's limit is set too
+high to interfere."""
 DEFAULT_UNKNOWN_WAIT: Final = "1h"
 
 _SHORTEST_PAUSE_MS: Final = 1000
@@ -44,14 +45,15 @@ def route_of(
     decode: DecodeResult = lambda job: job.result,
     failed: Callable[[BaseMessage, BaseException], Outcome] | None = None,
 ) -> Route:
-    """The route that runs `call` with each message, in a task's context."""
+    """Returns the route that runs `call` for each message, inside a task context and with the
+    task's retry rules."""
     retry = rules.retry
 
     def checked(message: BaseMessage, result: Any) -> Any:
         return retry.requested(message, result) if isinstance(result, Abandon) else result
 
     def check_failure(task: TaskContext, error: BaseException) -> None:
-        """Raises the outcome of an exception that the retry options do not decide."""
+        """Handles exceptions to which the retry options do not apply, by raising their outcome."""
         if isinstance(error, Abandon):
             assert task.message is not None
             raise retry.requested(task.message, error) from error.__cause__
@@ -59,7 +61,7 @@ def route_of(
             raise rejection from error
         if isinstance(error, BaseExceptionGroup):
             parked, others = error.split(Parked)
-            if parked and others:  # with `Parked` in it, the group would end the worker
+            if parked and others:  # a group that contains `Parked` would end the worker
                 raise others
 
     def scope(message: Any) -> TaskScope:
@@ -71,7 +73,8 @@ def route_of(
             try:
                 result = call(message)
                 if isinstance(result, CoroutineType):
-                    # A lambda or a wrapper has returned it, which the declaration did not show.
+                    # A lambda or wrapper returned a coroutine, although it was not recognized as
+                    # async.
                     result = asyncio.run(result)
             except BaseException as error:
                 if not (task._parking and only_parked(error)):
@@ -113,14 +116,16 @@ def route_of(
 
 
 class UnknownTasks:
-    """During a deployment, new code enqueues tasks that old workers lack."""
+    """Handles jobs whose task this worker lacks, as happens during a deployment when new code
+    enqueues for old workers."""
 
     def __init__(self, wait: Duration, option: str) -> None:
         self._wait_ms = to_ms(wait, option)
         self._reported: set[str] = set()
 
     def outcome(self, message: Any, problem: str) -> Release | Reject:
-        """Releases the message uncounted, ever less often, until it has waited too long."""
+        """Releases the message without counting an attempt, with a growing delay. Rejects it once
+        it has waited too long."""
         now = message.mq.clock.now()
         age = max(now - _waiting_since(message, now), 0)
         if age >= self._wait_ms:
@@ -138,8 +143,10 @@ class UnknownTasks:
 
 
 def _waiting_since(message: Any, now: int) -> int:
-    """When a worker first met the job without knowing its task. Only jobs record that, and an older
-    broker does not: then the wait is counted from the enqueue."""
+    """Returns when a worker first received the job without knowing its task.
+
+    Plain messages and older brokers do not record that, so their wait is counted from the enqueue.
+    """
     if not message.job_id:
         return int(message.enqueued_at_ms)
     request = ListAttempts(queue=message.queue, seq_number=message.seq_number, uncounted=True)

@@ -23,7 +23,7 @@ _PLACEHOLDER: Final = re.compile(r"(?:\$|%\(|\{|<)\s*(\w+)")
 
 
 def storable(key: str) -> str:
-    """The key, or its digest if it is too long or has control characters."""
+    """Returns the key, or its digest if it is too long or has control characters."""
     data = key.encode(errors="surrogatepass")
     if len(data) <= MAX_NAME_BYTES and key.isprintable():
         return key
@@ -55,7 +55,8 @@ class TaskKeys:
             )
 
     def check_literal(self, options: Mapping[str, Any]) -> None:
-        """Warn of a key for `using` that was meant as a template."""
+        """Warns if a key that is passed to `using` looks like a template, because it is used
+        literally."""
         limit = options.get("limit")
         keys = {"unique": options.get("unique"), "limit": getattr(limit, "key", None)}
         for option, key in keys.items():
@@ -66,7 +67,7 @@ class TaskKeys:
                 )
 
     def _named_parameter(self, key: str) -> str:
-        """The parameter that a constant key was probably meant to stand for, or an empty string."""
+        """Returns the parameter that a constant key was probably meant to refer to, or ""."""
         parameters = self._signature.parameters
         words = [re.sub(r"[.\[].*", "", word) for word in re.findall(r"\w[\w.\[\]]*", key)]
         if words and all(word in parameters for word in words):
@@ -74,11 +75,13 @@ class TaskKeys:
         return next((name for name in _PLACEHOLDER.findall(key) if name in parameters), "")
 
     def scoped(self, key: str) -> str:
-        """A unique key belongs to a queue, which tasks share."""
+        """Prefixes a key with the task's name, because keys are unique per queue and tasks share
+        queues."""
         return storable(f"{self._task}:{key}")
 
     def unique(self, args: Sequence[Any], kwargs: Mapping[str, Any], *, always: bool) -> str:
-        """Empty if the job is not unique. With `always`, all arguments are the default key."""
+        """Returns the unique key of a call, or "" if it has none. With `always`, a task without a
+        `unique` option gets a key from all its arguments."""
         if isinstance(self._unique, str):
             return self.scoped(self._filled(self._unique, "unique", args, kwargs))
         if callable(self._unique):
@@ -88,7 +91,7 @@ class TaskKeys:
             return self.scoped(key if isinstance(key, str) else canonical_json(key).decode())
         if not (self._unique or always):
             return ""
-        # Without defaults, so that the key survives a new parameter.
+        # Omit default values, so that adding a parameter does not change existing keys.
         declared = self._signature.parameters
         given = {
             name: value

@@ -1,4 +1,5 @@
-"""The default name of a task, which is the same in every process, and who may reuse a name."""
+"""Derives a task's default name, which must be the same in every process, and decides when a name
+may be declared again."""
 
 from __future__ import annotations
 
@@ -15,7 +16,8 @@ from mqlite.receiver.schedules import module_of
 
 
 def default_name(function: Callable[..., Any]) -> str:
-    """`module.function`, also where the module runs as a script. Raises InvalidArgument."""
+    """Returns `module.function`, even if the module runs as a script. Raises InvalidArgument for a
+    lambda."""
     name = getattr(function, "__qualname__", "<lambda>")
     if name.endswith("<lambda>"):
         raise InvalidArgument("this task has no name of its own; give it one with name=")
@@ -23,7 +25,8 @@ def default_name(function: Callable[..., Any]) -> str:
 
 
 def _packages(function: Callable[..., Any]) -> list[str]:
-    """The packages around a script, below the directory from which a worker would import it."""
+    """Returns the names of the packages that contain a script, up to the directory from which a
+    worker would import it."""
     module = sys.modules.get(function.__module__)
     is_script = function.__module__ in ("__main__", "__mp_main__") and not getattr(
         module, "__spec__", None
@@ -49,7 +52,8 @@ class _ModuleRun(NamedTuple):
         return cls(namespace, namespace.get("__spec__"))
 
     def repeats(self, earlier: _ModuleRun) -> bool:
-        """Whether the module was reloaded, or run as a script and also imported."""
+        """Returns whether this is another execution of the same module: after a reload, or as both
+        a script and an import."""
         if self.namespace is earlier.namespace:
             return self.spec is not earlier.spec
         return self._origin() == earlier._origin() != ""
@@ -74,12 +78,14 @@ class Declaration:
         self._statement = frame and frame.f_code
 
     def is_same(self, earlier: Declaration) -> bool:
-        """Whether it is the same callable. A bound method is a new object at each access."""
+        """Returns whether both have the same callable. Bound methods are compared with `==`,
+        because each access creates a new object."""
         new, old = self._function, earlier._function
         return new is old or (inspect.ismethod(new) and new == old)
 
     def replaces(self, earlier: Declaration) -> bool:
-        """Whether it is a newer version of the same code, and not a second task."""
+        """Returns whether this is a newer version of the earlier task's code, as opposed to a
+        different task."""
         if self._declared.repeats(earlier._declared):
             return True
         if self._code is earlier._code or _name_of(self._code) != _name_of(earlier._code):

@@ -19,7 +19,7 @@ _PACKAGE: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 
 def warn(text: str) -> None:
-    """Warn of an option that does not do what it seems to, at the user's line that gave it."""
+    """Issues a warning about an option, attributed to the first caller outside of mqlite."""
     level, frame = 1, sys._getframe()
     while frame.f_back is not None and frame.f_code.co_filename.startswith(_PACKAGE):
         level, frame = level + 1, frame.f_back
@@ -27,7 +27,7 @@ def warn(text: str) -> None:
 
 
 def warn_of_unused(options: Mapping[str, Any]) -> None:
-    """For options that were given in one call."""
+    """Warns if options that were passed together make one of them ineffective."""
     if callable(options.get("backoff")) and options.get("max_backoff") is not None:
         warn("max_backoff has no effect on a backoff function; limit the pause in the function")
 
@@ -72,14 +72,14 @@ class AppOptions(TaskDefaults, total=False):
 
 
 class TaskOptions(TaskBehavior, AppOptions, total=False):
-    """What `App.task` takes."""
+    """The options of `App.task`."""
 
     name: str
     aliases: str | Iterable[str]
 
 
 class EnqueueOptions(TypedDict, total=False):
-    """What `Task.using` takes."""
+    """The options of `Task.using`."""
 
     on: Any
     delay: Duration | None

@@ -1,4 +1,4 @@
-"""Keeps the schedules of periodic tasks as the code declares them."""
+"""Keeps the stored schedules of periodic tasks in step with their declarations."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Guards `job.result()` inside a task, which holds a worker's slot while it waits.
+"""Detects deadlocks when tasks call `job.result()`, which occupies a worker's slot while it waits.
 
-A task that waits without a timeout keeps a stored value alive under its job's id. Together with the
-jobs in the workers' heartbeats, that shows when no slot is left to run what they wait for.
+A task that waits without a timeout keeps refreshing a marker, a stored value named after its job.
+The workers' heartbeats list the running jobs. If every slot holds a marked job, none is left to run
+the awaited job, and the wait fails.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ _MARK_S: Final = 5
 
 
 def guarded(job_id: str, *, forever: bool) -> Asking[Job] | None:
-    """Warns if a task is running. Returns the wait to use instead of a plain one, if that could hang."""
+    """Warns if it is called inside a task. Returns a wait that detects deadlocks if a plain wait
+    could hang, and otherwise None."""
     task = current_task()
     message: Any = task.message
     if message is None:

@@ -17,21 +17,23 @@ from mqlite.types.limits import MAX_ERROR_BYTES
 MAX_ATTEMPTS: Final = 1_000_000
 DEFAULT_RETRIES: Final = 9
 DEFAULT_BACKOFF: Final = "2s"
-"""Doubled each time, nine retries span 17 minutes, and 12 with the least jitter."""
+"""The delay doubles each time, so nine retries span about 17 minutes, and at least 12 with
+jitter."""
 DEFAULT_MAX_BACKOFF_MS: Final = 3_600_000
 NO_ATTEMPTS_LEFT: Final = "no attempts are left"
 _JITTER: Final = 0.25
 _random: Final = random.SystemRandom()
-"""Tasks may seed the shared generator, and forked processes would share its state."""
+"""The shared generator is unsuitable: tasks may seed it, and forked processes would share its
+state."""
 
 
 def attempt_of(message: BaseMessage) -> int:
-    """The number of this attempt, from 1. A snooze or a release is no attempt."""
+    """Returns the number of this attempt, from 1. Snoozes and releases do not count."""
     return message.failure_count + 1
 
 
 def describe(error: BaseException) -> tuple[str, str]:
-    """The name of its class as a traceback shows it, and its text."""
+    """Returns an exception's class name, as a traceback shows it, and its text."""
     kind = type(error)
     module = "" if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}."
     try:
@@ -42,8 +44,8 @@ def describe(error: BaseException) -> tuple[str, str]:
 
 
 class RetryPolicy:
-    """The retry options of one task. `spare_crashes` are attempts beyond `attempts` that only a lost
-    worker can use."""
+    """The retry options of one task. `spare_crashes` is the number of extra attempts that are
+    allowed only after a worker was lost."""
 
     def __init__(self, options: TaskDefaults, spare_crashes: int = 0) -> None:
         """Raises InvalidArgument."""
@@ -88,7 +90,7 @@ class RetryPolicy:
         return Reject(kind, text)
 
     def requested(self, message: BaseMessage, retry: Abandon) -> Abandon | Reject:
-        """The outcome of an attempt that asked for a retry itself."""
+        """Returns the outcome of an attempt that requested a retry with `Abandon`."""
         attempt = attempt_of(message)
         if attempt >= self.attempts:
             return Reject("MaxDeliveryCountExceeded", retry.error)

@@ -1,4 +1,4 @@
-"""The checked options of one task: what its jobs and its schedule look like."""
+"""Validates the options of a task, and builds its jobs and its schedule from them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ _OF_EACH_JOB: Final = ("ttl", "retain", "keep_arguments", "debounce", "max_debou
 
 
 class JobTemplate(NamedTuple):
-    """A checked job that lacks only what depends on the call."""
+    """A validated job without the fields that depend on the call's arguments. The `has_` flags say
+    which of those the caller has set explicitly."""
 
     job: OutJob
     keys: TaskKeys
@@ -47,7 +48,7 @@ class JobTemplate(NamedTuple):
 
 
 class TaskRules:
-    """Tasks of an app and of Django both enqueue and retry by these."""
+    """The rules for enqueueing and retrying one task, shared by `App` and the Django backend."""
 
     def __init__(
         self, name: str, function: Callable[..., Any], options: TaskBehavior, spare_crashes: int = 0
@@ -73,8 +74,8 @@ class TaskRules:
                 ) from None
 
     def template(self, fields: Mapping[str, Any]) -> JobTemplate:
-        """`fields` are the queue and other fields of `mqlite.job`; they override the task's options.
-        Raises InvalidArgument."""
+        """Builds a job template. `fields` holds the queue and other arguments of `mqlite.job`,
+        which override the task's options. Raises InvalidArgument."""
         given: dict[str, Any] = {**self._declared, **fields}
         if "debounce" not in fields and any(given.get(key) for key in ("at", "delay", "after")):
             given.pop("debounce", None)  # the caller has chosen the time
@@ -93,7 +94,8 @@ class TaskRules:
         )
 
     def schedule(self, priority: int, body: bytes = b"{}") -> ScheduleConfig:
-        """The schedule of a periodic task. With a `ttl`, older missed runs are not made up."""
+        """Returns the schedule of a periodic task. With a `ttl`, missed runs that are older than it
+        are skipped."""
         job = self.template({"queue": "", "priority": priority, "debounce": None}).fill(
             body, (), {}
         )

@@ -30,7 +30,7 @@ _ELSEWHERE = {
     **dict.fromkeys(("apply_async", "send_with_options", "schedule"), "using(...).enqueue(...)"),
     **dict.fromkeys(("s", "si", "signature", "message"), "job(...)"),
 }
-"""What other task libraries call our methods."""
+"""Maps method names of other task libraries to ours, for the hint in AttributeError."""
 
 
 class TaskOwner(Protocol):
@@ -49,7 +49,8 @@ class PreparedJob(OutJob, Generic[V_co]):
 
 
 class TaskJob(Generic[V_co]):
-    """An enqueued call of a task. `duplicate`: an earlier job with its id or unique key stands in."""
+    """An enqueued call of a task. If `duplicate` is true, this is an earlier job that had the same
+    id or unique key."""
 
     def __init__(self, app: TaskOwner, id: str, *, duplicate: bool = False) -> None:
         self.id = id
@@ -73,10 +74,13 @@ class TaskJob(Generic[V_co]):
         return self._result(await connection.wait_async(self.id, timeout))
 
     def signal(self, name: str, value: Any = None, *, on: Any = None) -> Job:
-        """Send the value that the task's `wait_signal(name)` returns; with `on`, in that transaction.
+        """Send the value that the task's `wait_signal(name)` returns; with `on`, in that
+        transaction.
 
-        Returns its `status`. That is a `duplicate` if the job already has this signal, which stays, and
-        `finished` if the signal came too late. Raises NotFound."""
+        Returns the job's `status`. Its `duplicate` is true if the job already has this signal,
+        whose first value is kept. Its `finished` is true if the signal came too late. Raises
+        NotFound.
+        """
         request, connection = resumable.signal_job(self.id, name, value), self._app._connection
         if on is None:
             return connection.run(request)
@@ -186,7 +190,7 @@ class TaskCaller(Generic[P, V_co]):
             )
         self._rules.keys.check_literal(options)
         if isinstance(after := options.get("after"), Iterator):
-            options["after"] = [*after]  # a later `using` reads it again
+            options["after"] = [*after]  # a later `using` call iterates over it again
         return TaskCaller(self._app, self._rules, self._arguments, {**self._fields, **options}, on)
 
     if not TYPE_CHECKING:  # type checkers must still report unknown attributes
@@ -231,7 +235,7 @@ class Task(TaskCaller[P, V_co], Generic[P, Ret_co, V_co]):
         return TaskJob(self._app, checks.job_id(id, "id"))
 
     def __reduce__(self) -> str:
-        """To be pickled by name, as functions are."""
+        """Pickles the task by name, like a function."""
         name: str = vars(self)["__qualname__"]
         return name
 

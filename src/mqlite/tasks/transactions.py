@@ -1,4 +1,4 @@
-"""What `on=` may be, and how a step joins that transaction."""
+"""Inspects the transaction that a caller passes as `on=`, and lets a task's step join it."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ def is_awaited(on: Any) -> bool:
 
 
 def is_handle(on: Any) -> bool:
-    """Whether it is one of mqlite's own transactions or handles."""
+    """Returns whether `on` is one of mqlite's own transactions or handles."""
     return hasattr(on, "enqueue_batch")
 
 
 def joined(mq: Any, on: Any, *, awaited: bool) -> Any:
-    """The worker's queue inside the transaction `on`. Raises what `mq.join` raises."""
+    """Returns a handle to the worker's queue inside the transaction `on`. Raises the errors of
+    `mq.join`."""
     if not awaited and is_awaited(on):
         raise InvalidArgument(
             "on= is an async connection or transaction; await astep or acheckpoint"
@@ -36,11 +37,13 @@ def joined(mq: Any, on: Any, *, awaited: bool) -> Any:
 
 
 def check_transaction(mq: Any, on: Any, *, awaited: bool) -> None:
-    """Refuse a transaction that cannot be joined before the step has had its effects."""
+    """Raises if the transaction cannot be joined, so that the step fails before it has any
+    effects."""
     if on is None:
         return
     packages = orm.packages_of(on)
-    # Joining begins SQLAlchemy's transaction, which may lock a SQLite file while the step runs.
+    # Skip the check for SQLAlchemy on a file: joining would begin its transaction, which may lock
+    # the file while the step runs.
     on_file = not mq.remote and getattr(mq.opened.location, "path", None)
     if "sqlalchemy" in packages and on_file and (awaited or not is_awaited(on)):
         return
@@ -50,7 +53,8 @@ def check_transaction(mq: Any, on: Any, *, awaited: bool) -> None:
 
 
 def _in_autocommit(on: Any, packages: set[str]) -> str:
-    """The library of a connection whose statements each commit by themselves."""
+    """Returns the name of the connection's library if it is in autocommit mode, and otherwise
+    ""."""
     if "django" in packages:
         return "Django" if on.get_autocommit() else ""
     if "psycopg" in packages:
@@ -65,11 +69,12 @@ def _in_autocommit(on: Any, packages: set[str]) -> str:
 
 
 class StepTransaction:
-    """The transaction that `on` is in now. A task that commits by hand leaves it open when a wait or a
-    drain stops the job, and on SQLite it would then block every writer.
+    """Remembers the current transaction of `on`, so that it can be rolled back.
 
-    Only a transaction that can be recognized again counts as open, because a pool may have given the
-    connection to another user."""
+    A task that commits manually leaves its transaction open when a wait or a drain stops the job,
+    and on SQLite that blocks every writer. The transaction counts as open only if it is
+    recognizably the same one, because a pool may have given the connection to other code.
+    """
 
     def __init__(self, on: Any) -> None:
         self.on = on
@@ -82,7 +87,8 @@ class StepTransaction:
         return self._identity is not None and self._current() == self._identity
 
     def roll_back(self) -> Any:
-        """Returns an awaitable if the connection is async."""
+        """Rolls the transaction back if it is still open. Returns an awaitable if the connection is
+        async."""
         return self._owner.rollback() if self.is_open() else None
 
     def _current(self) -> Any:
@@ -91,13 +97,17 @@ class StepTransaction:
             sync = getattr(owner, "sync_session", None) or getattr(owner, "sync_connection", owner)
             return sync.get_transaction()
         if not packages.isdisjoint(("sqlite3", "aiosqlite")):
-            with suppress(sqlite3.ProgrammingError, ValueError):  # it is closed
+            with suppress(sqlite3.ProgrammingError, ValueError):  # the connection is closed
                 return owner.total_changes if owner.in_transaction else None
         return None
 
 
 def check_stored(name: str, stored: bool) -> None:
-    """A worker process that died may have had a commit under way, which this run did not see."""
+    """Raises TransactionConflict if an earlier run stored the step first.
+
+    That happens when a worker died with a commit in progress, which this run did not see at its
+    start.
+    """
     if not stored:
         raise TransactionConflict(
             f"an earlier run has committed step {name!r} meanwhile: roll this transaction back"

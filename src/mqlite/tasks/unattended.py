@@ -16,8 +16,10 @@ _ADVICE: Final = "no running worker has that queue; is the task's module in App(
 
 
 def check_other_queues(own: Collection[str]) -> Asking[None]:
-    """For a worker that starts. A queue of tasks is recognized by its delivery limit."""
-    with suppress(MqliteError):  # a key may lack the permission, and an older broker the request
+    """Warns, when a worker starts, of other task queues that have jobs but no worker. Task queues
+    are recognized by their delivery limit."""
+    # The key may lack the permission, or an older broker may not support the request.
+    with suppress(MqliteError):
         listed = yield queues.list_queues()
         others = {q.name for q in listed if q.config.max_delivery_count == MAX_ATTEMPTS} - {*own}
         for name in sorted(others and others - (yield from _attended())):
@@ -26,7 +28,8 @@ def check_other_queues(own: Collection[str]) -> Asking[None]:
 
 
 def check_new_queues(names: Collection[str]) -> Asking[None]:
-    """For a program that had to create these queues. Workers create theirs when they start."""
+    """Warns if an enqueue had to create queues that no running worker serves. Workers create their
+    own queues when they start."""
     with suppress(MqliteError):
         if names and (attended := (yield from _attended())):
             for name in sorted({*names} - attended):

@@ -73,7 +73,7 @@ def open_app(
     with ExitStack() as stack:
         opened = mq or stack.enter_context(open_memory())
         if isinstance(opened.clock, _Ahead):
-            # The next test can then open the file, and this handle reopens it if it is used again.
+            # Release the file for the next test. This handle reopens it if it is used again.
             stack.callback(opened.opened.suspend)
         sender = opened.core.sender
         stack.callback(setattr, sender, "max_result_bytes", sender.max_result_bytes)
@@ -93,7 +93,7 @@ def enqueued(task: Task[..., Any, Any]) -> list[dict[str, Any]]:
 
 
 class _Ahead(ManualClock):
-    """Goes like the system's clock, and as far ahead of it as it was moved."""
+    """A clock that runs with the system clock, plus an offset that tests can advance."""
 
     def __init__(self) -> None:
         self._system = SystemClock()
@@ -125,7 +125,7 @@ def later(mq: Embedded | AsyncEmbedded | App, duration: Duration) -> None:
 
 
 def drain(mq: Embedded, queue: str, handler: Handler, **options: Unpack[ReceiverOptions]) -> Counts:
-    """Handle every due message in turn, and settle it as `mq.receiver(queue,
+    """Handle every due message, one at a time, and settle it as `mq.receiver(queue,
     **options).run(handler)` would; returns the counts.
 
     Without a retry delay, a failing message is handled again until it is dead-lettered.
@@ -140,7 +140,7 @@ def drain(mq: Embedded, queue: str, handler: Handler, **options: Unpack[Receiver
 async def drain_async(
     mq: AsyncEmbedded, queue: str, handler: Handler, **options: Unpack[ReceiverOptions]
 ) -> Counts:
-    """`drain` for coroutine functions, and plain ones."""
+    """`drain` for an async handle. The handler may be sync or async."""
     check_async(mq, instead="drain")
     with mq.blocking() as calls:
         inline = Inline(calls, _work(queue, handler, options), mq)
@@ -168,7 +168,7 @@ def work(mq: Embedded | App, workers: Workers | None = None) -> dict[str, Counts
 
 
 async def work_async(mq: AsyncEmbedded | App, workers: Workers | None = None) -> dict[str, Counts]:
-    """`work` for coroutine functions, and plain ones."""
+    """`work` for an async handle. The handlers may be sync or async."""
     if isinstance(mq, App):
         return await apps.inline(mq).work_async()
     check_async(mq, instead="work")

@@ -48,7 +48,7 @@ def mq() -> Iterator[Embedded]:
 
 @pytest.fixture
 def mq_path(tmp_path: Path) -> Path:
-    """Where the file of `file_mq` is, for the connections of the program under test."""
+    """The path of the `file_mq` database, for the connections of the program under test."""
     return tmp_path / "mq.db"
 
 

@@ -18,7 +18,7 @@ from mqlite.types.limits import MAX_BATCH
 
 
 class Inline:
-    """Hands the due messages of one queue to a handler. Settles them as a receiver would."""
+    """Passes the due messages of one queue to a handler, and settles them as a receiver would."""
 
     def __init__(self, calls: MQ, work: QueueHandler, async_mq: AsyncMQ | None = None) -> None:
         self.queue = work.lane.queue
@@ -32,7 +32,7 @@ class Inline:
         return self._reporter.counts
 
     def run(self) -> bool:
-        """Handle the next message, or batch; whether there was one."""
+        """Handles the next message or batch. Returns whether there was one."""
         batch = self._next()
         if not _is_awaited(batch):
             return bool(batch.claims) and self._end(batch, self._work.call(batch))
@@ -42,8 +42,8 @@ class Inline:
         return self._end(batch, asyncio.run(self._work.call_async(batch, lambda error: error)))
 
     async def run_async(self, *, in_thread: bool = False) -> bool:
-        """`run`, awaiting the handler where it has to be. `in_thread` is for plain functions that may
-        start an event loop of their own."""
+        """Like `run`, but awaits an async handler. `in_thread` runs a plain function in a thread,
+        so that it can start its own event loop."""
         batch = self._next()
         if _is_awaited(batch):
             return self._end(batch, await self._work.call_async(batch, lambda error: error))
@@ -58,7 +58,8 @@ class Inline:
         return Batch(lane, self._work.give(messages, self._calls, self._async_mq), 0)
 
     def _end(self, batch: Batch, decided: list[Decided]) -> Literal[True]:
-        """Settle them. What makes a run end comes out of it here, too."""
+        """Settles the batch. An exception that would stop a worker, such as SystemExit, is raised
+        again here."""
         for claim, outcome in self._work.outcomes(batch, decided):
             self._settle(claim, outcome, report_of(batch, claim.message, 0, claim.raised))
         for each in decided:

@@ -1,10 +1,12 @@
 """Ties the jobs of a test's queue to SQLAlchemy transactions that the queue cannot join.
 
-A queue in memory is not in the application's database. And in the usual rollback fixture a session
-commits only a savepoint, so no other connection would ever see its jobs. In both cases the jobs are
-held here, enqueued when the session commits, and dropped when it rolls back. Where the test shares
-the transaction, it sees its rows before any commit, and so it sees the jobs too. Signals are held in
-the same way.
+There are two such cases. An in-memory queue is not in the application's database. And in the usual
+rollback fixture, a session commits only a savepoint, so no other connection would ever see its
+jobs.
+
+In both cases this module holds the jobs, enqueues them when the session commits, and drops them
+when it rolls back. A test that shares the transaction sees its rows before the commit, so it is
+shown the jobs too. Signals are held in the same way.
 """
 
 from __future__ import annotations
@@ -21,7 +23,8 @@ from mqlite.types.jobs import Job, OutJob
 
 
 class _HeldBatch:
-    """`added` has the ids of the jobs that it added to the queue, once it is enqueued."""
+    """The jobs of one enqueue call, or one signal. `added` is None until the batch is sent, and
+    then has the ids of the new jobs."""
 
     def __init__(self, jobs: list[OutJob], signal: Request[Job] | None = None) -> None:
         self.jobs = jobs
@@ -29,7 +32,7 @@ class _HeldBatch:
         self.added: list[str] | None = None
 
     def send(self, target: Any) -> list[Job]:
-        """Returns the jobs that it has enqueued."""
+        """Sends the jobs or the signal, and returns the enqueued jobs."""
         if self.signal is None:
             enqueued: list[Job] = target.enqueue_batch(self.jobs)
             return enqueued
@@ -39,12 +42,12 @@ class _HeldBatch:
 
 
 class _Undo(Exception):
-    """Rolls back a trial."""
+    """Rolls back a trial transaction, which only determines what a call would return."""
 
 
 class _OpenTransaction:
-    """The batches of one session or connection: a list for its transaction, and one for each open
-    savepoint. `outer` is the connection of a rollback fixture."""
+    """The held batches of one session or connection. `levels` has a list for its transaction, and
+    one for each open savepoint. `outer` is the connection of a rollback fixture."""
 
     def __init__(self, savepoints: int, outer: Any = None) -> None:
         self.levels: list[list[_HeldBatch]] = [[] for _ in range(savepoints + 1)]
@@ -57,7 +60,8 @@ class _OpenTransaction:
         self.levels.append([])
 
     def end(self, *, keep: bool) -> list[_HeldBatch]:
-        """End the innermost level. Returns its batches, unless they pass to the level around it."""
+        """Ends the innermost level, and returns its batches. A released savepoint instead passes
+        them to the enclosing level, and returns none."""
         batches = self.levels.pop()
         if not self.levels:
             self.levels.append([])
@@ -78,7 +82,8 @@ class HeldJobs:
         self._committed_on: dict[Any, list[str]] = {}
 
     def takes(self, on: Any) -> bool:
-        """Whether jobs for `on` are held here. Raises InvalidArgument if they can go nowhere."""
+        """Returns whether jobs for the transaction `on` must be held here. Raises InvalidArgument
+        if the queue can neither hold them nor join it."""
         if on is None or hasattr(on, "enqueue_batch"):
             return False
         in_memory = self._mq.opened.database is None
@@ -118,8 +123,11 @@ class HeldJobs:
         return job
 
     def uncommitted(self) -> list[str]:
-        """The ids of the jobs that are still held. Those in a transaction that the test may share
-        are enqueued first: a rollback fixture's, or that of a bare connection."""
+        """Returns the ids of the jobs that are still held.
+
+        It first enqueues the jobs of transactions that the test may share: those of a rollback
+        fixture or of a plain connection.
+        """
         shared = [held for held in self._sessions.values() if held.outer is not None]
         for held in (*shared, *self._connections.values()):
             self._enqueue(held, held.batches())
@@ -164,7 +172,8 @@ class HeldJobs:
 
         def ended(_: Any, transaction: Any) -> None:
             nonlocal committed
-            if transaction.nested or transaction.parent is None:  # a flush has one, too
+            # ignore the internal transaction of a flush
+            if transaction.nested or transaction.parent is None:
                 keep, committed = committed, False
                 self._finish(held, held.end(keep=keep), keep=keep)
 
@@ -196,7 +205,7 @@ class HeldJobs:
     def _listen(self, target: Any, name: str, listener: Callable[..., Any]) -> None:
         from sqlalchemy import event
 
-        # First, because a fixture's own listener may begin the next savepoint.
+        # Run before other listeners, because a fixture's own listener may begin the next savepoint.
         event.listen(target, name, listener, insert=True)
         self._listeners.append((target, name, listener))
 
@@ -215,7 +224,7 @@ class HeldJobs:
                     self._until_rollback(held.outer).extend(batch.added)
 
     def _until_rollback(self, outer: Any) -> list[str]:
-        """The ids of the jobs that the fixture's rollback removes."""
+        """Returns the list of job ids that the fixture's rollback will delete."""
         if outer not in self._committed_on:
             ids = self._committed_on[outer] = []
             self._listen(outer, "rollback", lambda _: self._delete(ids))
@@ -237,11 +246,12 @@ def _sync(on: Any) -> Any:
 
 
 def _outer_connection(session: Any) -> Any:
-    """The connection that a session is bound to, if its transaction is not the session's own."""
+    """Returns the connection that a session is bound to, if it has a transaction that the session
+    does not own; otherwise None."""
     bind: Any = getattr(session, "bind", None)
     if not hasattr(bind, "get_nested_transaction") or not bind.in_transaction():
         return None
-    # SQLAlchemy has no public way to ask whose transaction it is.
+    # SQLAlchemy has no public API that says who owns the transaction.
     used = getattr(session.get_transaction(), "_connections", {}).get(bind)
     owns = used is not None and used[1] is bind.get_transaction() and used[2]
     return None if owns else bind

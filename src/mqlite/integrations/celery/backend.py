@@ -1,4 +1,5 @@
-"""The result backend: results are stored values, and a caller waits for them to change."""
+"""Celery's result backend, which keeps results in mqlite's key-value store and waits for them with
+long polls."""
 
 from __future__ import annotations
 
@@ -36,12 +37,12 @@ T = TypeVar("T")
 ResultMeta = dict[str, Any]
 
 _WATCHED: Final = 100
-"""A wait for many results watches the first so many, and reads the others every `_TICK_S`."""
+"""A wait for many results long-polls only this many, and reads the others every `_TICK_S`."""
 _TICK_S: Final = 1.0
 
 
 class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
-    """Raises ImproperlyConfigured for a wrong URL or option."""
+    """Stores task results and chords. Raises ImproperlyConfigured for an invalid URL or option."""
 
     supports_autoexpire = True
     supports_native_join = True
@@ -82,7 +83,11 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return shared_database(self._address, self.options)
 
     def retrying(self, call: Callable[[MQ | Outbox], T]) -> T:
-        """Call it with the handle, again after transient errors as the retry policy says."""
+        """Calls `call` with the queue handle, and retries transient errors according to the retry
+        policy.
+
+        Inside an application's transaction, it passes that transaction instead and does not retry.
+        """
         database = self._database
         connection = database.app_connection() if self._is_broker else database.lock_holder()
         if connection is not None:
@@ -107,7 +112,8 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return DIGEST_PREFIX + sha256(text.encode(errors="backslashreplace")).hexdigest()
 
     def ttl(self, setting: str = "result_expires") -> float | None:
-        """The seconds of this expiry setting, which defaults to `result_expires`; None for never."""
+        """Returns an expiry setting in seconds, or None for no expiry. It defaults to
+        `result_expires`."""
         value = None if setting == "result_expires" else self.app.conf.get(setting)
         seconds = self.expires if value is None else self.prepare_expires(value, float)
         return max(seconds, 0.001) if seconds and seconds > 0 else None
@@ -137,8 +143,11 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def _set_unless_successful(
         self, mq: MQ | Outbox, key: str, value: str | bytes, ttl: float | None
     ) -> None:
-        """Celery checks this too, but not atomically: a task sends its retry before it stores RETRY,
-        and the retry may succeed in between."""
+        """Stores a state unless SUCCESS is already stored.
+
+        Celery checks this too, but not atomically: a task sends its retry before it stores RETRY,
+        and the retry may succeed in between.
+        """
         while True:
             stored = mq.get_values([key]).get(key)
             if stored and self.decode(stored.data)["status"] == states.SUCCESS:
@@ -176,7 +185,8 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         for _id, meta in self.get_many([result.id], timeout, 0, True, on_message, on_interval):
             result._maybe_set_cache(meta)
         if on_interval is not None:
-            on_interval()  # as on Redis, a failed parent's own error goes before a ChordError
+            # As with Redis, a failed parent's own error takes precedence over a ChordError.
+            on_interval()
         return result.maybe_throw(propagate=propagate, callback=callback)
 
     def wait_for(
@@ -209,7 +219,8 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         max_iterations: int | None = None,
         READY_STATES: Collection[str] = states.READY_STATES,
     ) -> Iterator[tuple[str, ResultMeta]]:
-        """Each result once it is ready. `on_message` gets every state that this caller sees."""
+        """Yields each result when it is ready. `on_message` is called for every state that is
+        read."""
         pending = {self.get_key_for_task(task_id): task_id for task_id in task_ids}
         known: dict[str, int] = {}
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
@@ -243,7 +254,10 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
                 raise ResultTimeout("The operation timed out.")
 
     def _changed(self, keys: list[str], known: dict[str, int], wait: float) -> dict[str, Any]:
-        """Nothing while the database is away: the caller waits on, until its timeout."""
+        """Returns the values that differ from the `known` versions.
+
+        During an outage it returns none, so that the caller keeps waiting until its timeout.
+        """
         found: dict[str, Any] = {}
         try:
             for part in _chunks(keys):
@@ -275,7 +289,8 @@ def _chunks(keys: list[str]) -> Iterator[list[str]]:
 
 
 def _does_something(on_interval: Any) -> bool:
-    """`AsyncResult.get` passes an empty promise if it has no callback."""
+    """Returns whether `on_interval` has a callback. `AsyncResult.get` passes an empty promise if
+    there is none."""
     if isinstance(on_interval, promise):
         return bool(on_interval.fun or any(on_interval.listeners))
     return on_interval is not None

@@ -40,7 +40,7 @@ class _Consumer(NamedTuple):
 
 
 class KombuChannel(StdChannel):  # type: ignore[misc]
-    """The methods are those that kombu calls on an AMQP channel."""
+    """Implements the methods that kombu calls on an AMQP channel."""
 
     def __init__(self, transport: KombuTransport) -> None:
         self.connection: KombuTransport | None = transport
@@ -110,7 +110,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             return queue_declare_ok_t(queue, self._backlog(queue), 0)
         name, lease_ms = queue, self._transport.options.lease_ms
         if auto_delete and queue.endswith(".pidbox"):
-            # Workers of the same node name each get every command, and none from before their start.
+            # Give each process its own command queue, so that workers with the same node name all
+            # get every command, and none gets commands from before its start.
             name, exclusive = f"{queue}.{self._transport.database.process_id}", True
         declared = QueueDeclaration.of(
             name, lease_ms, arguments or {}, exclusive=exclusive, auto_delete=auto_delete
@@ -120,15 +121,17 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         if declared.expiring:
             self._mark(declared)
         backlog = 0
-        if self._transport.database.in_app_transaction():  # the send creates it there
+        # The send will create the queue inside the transaction.
+        if self._transport.database.in_app_transaction():
             self._declared_in_transaction = True
         else:
-            with suppress(PermissionDenied):  # a token may be for sending only
+            with suppress(PermissionDenied):  # the token may be allowed only to send
                 backlog = self._admin.ensure(declared)
         return queue_declare_ok_t(queue, backlog, 0)
 
     def _mark(self, queue: QueueDeclaration) -> None:
-        """A token for sending only cannot make a queue temporary; the queue's worker does that."""
+        """Marks a queue as temporary. If the token is allowed only to send, the queue's worker does
+        that instead."""
         with suppress(PermissionDenied):
             self._admin.mark(queue)
 
@@ -148,7 +151,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         declared = self._declared(queue)
         declared.bindings.add(binding)
         if declared.auto_delete and binding.exchange_type == "fanout":
-            self._mark(declared)  # without a consumer it would collect broadcasts for ever
+            self._mark(declared)  # without a consumer, it would collect broadcasts forever
         self._routing.add([binding])
 
     def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
@@ -194,7 +197,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         self, message: dict[str, Any], exchange: str = "", routing_key: str = "", **_: Any
     ) -> None:
         message["properties"]["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
-        if self._declared_in_transaction:  # which may roll back, so kombu must declare again
+        # The transaction may roll back, so make kombu declare the queue again next time.
+        if self._declared_in_transaction:
             self._declared_in_transaction = False
             self._transport.client.declared_entities.clear()
         low_first = self._transport.options.low_priority_first
@@ -220,7 +224,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         try:
             sender.send(queue, **arguments)
         except NotFound:
-            # A reply or an event is dropped if its temporary queue has gone.
+            # Recreate a missing queue, unless it was temporary: replies and events for those are
+            # dropped.
             declared = self._transport.declarations.get(queue)
             lasting = arguments["subject"] or (declared and not declared.temporary)
             if lasting and not (routed and queue in self._routing.temporary_queues()):
@@ -270,7 +275,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         if queue.temporary:
             self._admin.let_go(queue)
         if queue.exclusive:
-            with suppress(MqliteError):  # then it is deleted when its mark expires
+            with suppress(MqliteError):  # on failure, it is deleted when its mark expires
                 self._admin.delete(queue.name)
 
     def after_reply_message_received(self, queue: str) -> None:
@@ -283,7 +288,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             self._fetcher.stop()
             self._fetcher = None
         self._consumer_of = {each.queue.name: each for each in self._consumers.values()}
-        self._transport.doorbell.ring()  # the next drain starts one fetcher for all changes
+        # The next drain starts a new fetcher, so that several changes share one.
+        self._transport.doorbell.ring()
 
     def start_fetching(self) -> None:
         if self._fetcher is None and self._consumer_of:
@@ -297,9 +303,11 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             )
 
     def _fetched(self, messages: list[Message]) -> None:
-        """In the fetcher's thread."""
+        """Takes newly received messages. Runs in the fetcher's thread."""
         self._leases.hold(messages)
-        if messages[0].subject and not self._window.ahead:  # a busy worker saves the read
+        # Let earlier commands, such as a revoke, take effect first. A busy worker skips this extra
+        # read.
+        if messages[0].subject and not self._window.ahead:
             self._commands.wait_for_commands()
         if messages[0].queue in self._consumer_of:
             self._window.undelivered.extend(messages)
@@ -312,7 +320,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         self._transport.doorbell.ring()
 
     def deliver_next(self) -> bool:
-        """Pass a message to its consumer, if there is one. Raises what has ended the fetcher."""
+        """Passes the next message to its consumer, and returns whether there was one. Raises the
+        error that ended the fetcher, if any."""
         if (failure := self._failure) is not None:
             self._failure = self._fetcher = None
             raise failure
@@ -321,7 +330,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             return False
         try:
             message = window.undelivered.popleft()
-        except IndexError:  # the fetcher has just taken it back
+        except IndexError:  # the fetcher has just released it
             return False
         consumer, tag = self._consumer_of.get(message.queue), next(_tags)
         if consumer is None:
@@ -361,7 +370,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             if multiple
             else [delivery_tag]
         )
-        # Without an event loop, a task that starts next may keep the background thread from running.
+        # Without an event loop, settle immediately: the next task may keep the background thread
+        # from running.
         self._settle("complete", tags, now=not self._transport.has_event_loop)
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
@@ -392,7 +402,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             return
         for consumer_tag in list(self._consumers):
             self.basic_cancel(consumer_tag)
-        # Tasks go on when Celery reconnects, and acknowledge their messages on this channel.
+        # Running tasks continue while Celery reconnects, and later acknowledge their messages on
+        # this closed channel. So keep their leases.
         running = hooks.running_tasks(self)
         unsettled = self._window.unsettled.copy()
         for tag in running.keys() & unsettled.keys():

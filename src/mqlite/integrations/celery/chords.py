@@ -1,7 +1,8 @@
 """Counts the finished parts of a chord, and sends its callback after the last one.
 
-A chord is one key: its value is the number of parts, and its list has their results. A part that
-runs twice is appended once, so the callback neither comes early nor is lost with a worker.
+A chord is stored under one key, whose value is the number of parts and whose list holds their
+results. A part that runs twice is appended only once. So the callback is not sent early, and is
+still sent if the last part is rerun after its worker died.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def too_large(error: MessageTooLarge) -> Exception:
-    """Celery marks a task as failed if storing its result raises an EncodeError."""
+    """Converts the error to an EncodeError, for which Celery marks the task as failed."""
     failure: Exception = EncodeError(f"the result is too large for the mqlite backend: {error}")
     return failure
 
@@ -34,7 +35,7 @@ class ChordCounter:
         self._backend = backend
 
     def _keys(self, group_id: str) -> tuple[str, str]:
-        """Of the parts, and of the members that were added later."""
+        """Returns the key for the chord's parts, and the key that counts members added later."""
         key_for = self._backend.get_key_for_chord
         return key_for(group_id), key_for(group_id, ".added")
 
@@ -43,7 +44,8 @@ class ChordCounter:
         return self._backend.ttl("result_chord_expires")
 
     def begin(self, group_id: str, results: Any, *rest: Any) -> None:
-        """A header with nested groups is saved, because the callback gets its structure."""
+        """Saves the header if it has nested groups, because the callback's argument must have the
+        same structure."""
         lazy = isinstance(results, _regen)
         if not lazy and any(isinstance(result, GroupResult) for result in results):
             header = self._backend.app.GroupResult(group_id, results, *rest)
@@ -67,7 +69,7 @@ class ChordCounter:
         position = self._append(parts, request, state, result)
         found = backend.retrying(lambda mq: mq.get_values(keys))
         if parts not in found or not found[parts].data:
-            return  # the header is still being sent, or the chord is over
+            return  # the header is still being sent, or the chord has finished
         if position == int(found[parts].data) + (found[added].item_count if added in found else 0):
             self._send_callback(request.group, maybe_signature(request.chord, app=backend.app))
             backend.retrying(lambda mq: mq.delete_values(keys))
@@ -75,7 +77,7 @@ class ChordCounter:
     def _append(self, key: str, request: Any, state: str, result: Any) -> int:
         backend, index = self._backend, request.group_index
         data = backend.encode([index, request.id, state, backend.encode_result(result, state)])
-        # With the index, because a header may hold the same frozen signature twice.
+        # The id includes the index, because a header may contain the same frozen signature twice.
         part = backend.get_key_for_task(request.id, f".{index}")
         try:
             return backend.retrying(lambda mq: mq.append_item(key, data, id=part, ttl=self._ttl))
@@ -97,7 +99,7 @@ class ChordCounter:
             self._backend.chord_error_from_stack(callback, failure)
 
     def _results(self, group_id: str) -> Any:
-        """Raises ChordError if a part has failed."""
+        """Returns the results of all parts. Raises ChordError if a part has failed."""
         backend = self._backend
         if (header := backend.restore_group(group_id, cache=False)) is not None:
             with allow_join_result():

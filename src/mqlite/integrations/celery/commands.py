@@ -13,12 +13,14 @@ _WAIT_S: Final = 1.0
 
 
 class CommandOrder:
-    """Commands and tasks come from different queues, so a task could overtake its own `revoke`."""
+    """Tracks which commands were handled. Commands and tasks come from different queues, so a task
+    could otherwise overtake its own `revoke`."""
 
     def __init__(self, database: SharedDatabase) -> None:
         self._database = database
         self._handled: dict[str, int] = {}
-        """For each command queue that this process consumes: the last message it has handled."""
+        """The sequence number of the last handled message, for each command queue that this process
+        consumes."""
         self._progress = threading.Condition()
 
     def handled(self, queue: str, seq_number: int) -> None:
@@ -44,4 +46,4 @@ class CommandOrder:
             self._progress.wait_for(lambda: self._handled.get(queue, number) >= number, _WAIT_S)
 
     def close(self) -> None:
-        """It holds nothing."""
+        """There is nothing to release."""

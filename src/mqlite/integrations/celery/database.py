@@ -82,7 +82,8 @@ class SharedDatabase:
         return mqlite.open(self.address.location, **self._options)
 
     def lock_holder(self) -> Any:
-        """This thread's Django connection, if its transaction holds the write lock of this file."""
+        """Returns this thread's Django connection if its transaction holds the file's write lock;
+        otherwise None."""
         on_file = self.address.kind == "sqlite"
         return django_site.lock_holder(self.address.location) if on_file else None
 
@@ -95,7 +96,8 @@ class SharedDatabase:
         return self.app_connection() is not None
 
     def sender(self, connection: Any = None) -> MQ | Outbox:
-        """The application's transaction if there is one to join; otherwise the handle."""
+        """Returns what to send with: the application's transaction if there is one, otherwise the
+        handle."""
         connection = self.app_connection() if connection is None else connection
         if connection is None:
             return self.mq
@@ -103,13 +105,14 @@ class SharedDatabase:
             raise InvalidArgument("a transaction needs a mqlite+sqlite or mqlite+postgresql broker")
         if isinstance(self._mq, mqlite.Embedded):
             return cast("Outbox", self._mq.join(connection))
-        # Opening a file now would wait for the caller's own write lock.
+        # Use an outbox, because opening the file now would wait for the caller's own write lock.
         limit = self._options.get("max_message_bytes", MAX_MESSAGE_BYTES)
         outbox = mqlite.outbox(connection, schema=self.address.schema, max_message_bytes=limit)
         return cast("Outbox", outbox)
 
     def service(self, kind: Callable[[SharedDatabase], S]) -> S:
-        """The one instance of a class for this database. Its `close` runs before the handle's."""
+        """Returns this database's single instance of a helper class. The instance is closed before
+        the handle."""
         found: S = self._services.get(kind) or self._services.setdefault(kind, kind(self))
         return found
 
@@ -134,7 +137,7 @@ def close_databases() -> None:
         _databases.popitem()[1].close()
 
 
-# A child must not renew, settle or delete what its parent holds.
+# A forked child must not renew, settle or delete what its parent holds.
 forks.on_fork(_databases.clear)
 forks.before_patch(close_databases)
 anchor_paths()

@@ -1,7 +1,7 @@
-"""Ties a relative SQLite path to the directory in which the Celery app was created.
+"""Resolves a relative SQLite path against the directory in which the Celery app was created.
 
-Celery reads its URLs again for each new connection and thread, by which time the program may have
-changed its directory. It has no extension point that passes the app to a transport.
+Celery parses its URLs again for each new connection and thread, when the program may have changed
+its directory. No extension point passes the app to a transport, so this module patches `Celery`.
 """
 
 from __future__ import annotations
@@ -18,12 +18,17 @@ from mqlite.stores.urls import current_directory, relative_to
 
 
 def directory_of(app: Any) -> str:
-    """An app that was created before this module was loaded has no directory of its own."""
+    """Returns the app's directory. For an app that was created before this module was loaded, that
+    is the directory in which Celery was imported."""
     return str(vars(app).get("_mqlite_directory", celery_plugin.start_directory))
 
 
 def default_directory() -> str:
-    """For a connection that `anchor_paths` has not seen. A program without an app uses kombu alone."""
+    """Returns the directory for a connection that `anchor_paths` has not handled.
+
+    It belongs either to an app that was created before this module was loaded, or to a program that
+    uses kombu without Celery.
+    """
     early = any("_mqlite_directory" not in vars(app) for app in [*_get_active_apps()])
     return celery_plugin.start_directory if early else current_directory()
 

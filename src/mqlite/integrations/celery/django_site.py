@@ -1,8 +1,11 @@
 """Lets a Django site share its SQLite file with Celery's queues and results.
 
-Workers commit all the time, and SQLite fails a transaction that writes after a stale read. So the
-site's connections get the locking of mqlite's Django app. A block that holds the write lock would
-wait for itself if it sent a task on another connection, so the task joins its transaction.
+Workers commit constantly, and SQLite fails a transaction that writes after another connection has
+committed since its first read. So the site's connections get the same locking as with mqlite's
+Django app.
+
+An `atomic` block that holds the write lock would deadlock if it sent a task on another connection,
+so the send joins its transaction.
 """
 
 from __future__ import annotations
@@ -54,7 +57,11 @@ def prepare_if_shared(connection: Any) -> None:
 
 
 def _files_of(app: Any, driver: sqlite3.Connection) -> set[str]:
-    """Reading an app's settings runs its configuration hooks, so a site without a queue is spared."""
+    """Returns the SQLite files that a Celery app uses.
+
+    Reading an app's settings runs its configuration hooks. To avoid that side effect, an
+    unconfigured app is skipped unless this database has mqlite's tables.
+    """
     found: set[str] = set()
     if app.configured or _has_queue(driver):
         for url in (app.conf.broker_read_url, app.conf.broker_write_url, app.conf.result_backend):
@@ -65,7 +72,7 @@ def _files_of(app: Any, driver: sqlite3.Connection) -> set[str]:
 
 
 def _has_queue(driver: sqlite3.Connection) -> bool:
-    with suppress(sqlite3.Error):  # the site's own first query reports it
+    with suppress(sqlite3.Error):  # the site's own first query will report the error
         query = "SELECT 1 FROM sqlite_master WHERE name = 'mqlite_ledger'"
         return bool(sqlite3.Cursor(driver).execute(query).fetchall())
     return False
@@ -83,7 +90,7 @@ def _prepare(connection: Any, file: str) -> None:
 
 
 def lock_holder(path: str) -> Any:
-    """This thread's connection that holds the file's write lock in a transaction, or None."""
+    """Returns this thread's connection whose transaction holds the file's write lock, or None."""
     for connection in _open_connections():
         file = getattr(connection, _PREPARED, None)
         if file and connection.connection.in_transaction and file == os.path.realpath(path):
@@ -95,7 +102,10 @@ def lock_holder(path: str) -> Any:
 
 
 def _open_connections() -> list[Any]:
-    """Django's settings are not loaded for this: a program may import Django without using it."""
+    """Returns this thread's open Django connections.
+
+    It avoids loading Django's settings, because a program may import Django without using it.
+    """
     connections = getattr(sys.modules.get("django.db"), "connections", None)
     if connections is None or "settings" not in vars(connections):
         return []

@@ -15,20 +15,21 @@ from mqlite.wire.celery import ENVELOPE
 
 
 def send_arguments(message: dict[str, Any], *, low_priority_first: bool) -> dict[str, Any]:
-    """What `mq.send` takes for a message that `prepare_message` made."""
+    """Returns the arguments of `mq.send` for a message from the channel's `prepare_message`."""
     headers, properties = message["headers"], message["properties"]
     priority = max(-MAX_PRIORITY, min(int(properties["priority"]), MAX_PRIORITY))
     arguments = {
         "body": message["body"],
         "content_type": message["content-type"] or "",
         "subject": str(headers.get("task") or ""),
-        # Not `message_id`: a retry has the same task id, and a dedup window would drop it.
+        # The task id is not used as `message_id`, because a retry has the same id and deduplication
+        # would drop it.
         "correlation_id": str(properties.get("correlation_id") or ""),
         "priority": -priority if low_priority_first else priority,
         "properties": {ENVELOPE: json.dumps([message["content-encoding"], headers, properties])},
     }
     if "task" in headers:
-        # No time to live: the worker must see an expired task, to mark it as revoked.
+        # Tasks get no TTL, because the worker must receive an expired task to mark it as revoked.
         if headers.get("eta") and (delay_ms := _until(headers["eta"])) > 0:
             arguments["delay"] = f"{delay_ms}ms"
     elif properties.get("expiration") is not None:
@@ -37,7 +38,8 @@ def send_arguments(message: dict[str, Any], *, low_priority_first: bool) -> dict
 
 
 def _until(eta: Any) -> int:
-    """Milliseconds; 0 for a time that only the worker can interpret."""
+    """Returns the milliseconds until `eta`, or 0 if it is in a form that only the worker can
+    interpret."""
     try:
         return math.ceil((datetime.fromisoformat(eta) - datetime.now(UTC)).total_seconds() * 1000)
     except (TypeError, ValueError):
@@ -45,7 +47,8 @@ def _until(eta: Any) -> int:
 
 
 def to_kombu(stored: MessageData, channel: Any, delivery_tag: int) -> Any:
-    """A message that kombu did not send gets its properties as headers."""
+    """Converts a stored message for kombu. If kombu did not send it, its properties become the
+    headers."""
     try:
         encoding, headers, properties = json.loads(stored.properties[ENVELOPE])
         delivery_info = properties["delivery_info"]

@@ -21,17 +21,19 @@ _WAIT_S: Final = MAX_WAIT_MS / 1000
 _BATCH_WINDOW_S: Final = 0.002
 _SAMPLE_S: Final = 0.05
 _BUSY: Final = 10
-"""From so many settlements in a sample on, a channel claims ahead."""
+"""A channel claims ahead only if it settles at least this many messages per sample period."""
 _MOST_AHEAD: Final = 128
 _RETRY_S: Final = (0.1, 2.0)
 _JOIN_S: Final = 2.0
 
 
 class PrefetchWindow:
-    """The messages that a channel holds. At most `limit` are delivered and unsettled; 0 is no limit.
+    """The messages that a channel holds. At most `limit` may be delivered but unsettled; 0 means no
+    limit.
 
-    One claim of many messages costs little more than a claim of one. So while tasks are short, the
-    channel also claims `ahead` what it will need in the next 50 ms."""
+    Claiming many messages costs little more than claiming one. So while tasks are short, the
+    channel claims `ahead` additional messages: as many as it expects to need in the next 50 ms.
+    """
 
     def __init__(self) -> None:
         self.limit = self.ahead = self.settled = 0
@@ -48,13 +50,14 @@ class PrefetchWindow:
 
     @property
     def free(self) -> int:
-        """How many more to claim; negative if it holds too many."""
+        """How many more messages to claim; negative if the channel holds too many."""
         room = min(self.limit - len(self.unsettled), MAX_BATCH) if self.limit else MAX_BATCH
         return max(room, 0) + self.ahead - len(self.undelivered)
 
     @property
     def batch(self) -> int:
-        """So many are worth a short wait."""
+        """The preferred minimum size of a claim. With less free capacity, the fetcher waits briefly
+        for more."""
         return (min(self.limit or MAX_BATCH, MAX_BATCH) + self.ahead) // 2
 
     def notify(self) -> None:
@@ -69,7 +72,7 @@ class PrefetchWindow:
             self.ahead, self._sample = min(pace, _MOST_AHEAD) * busy, (now, self.settled)
 
     def take_back(self, count: int) -> list[Message]:
-        """The undelivered messages that were claimed last."""
+        """Removes and returns up to `count` undelivered messages, newest first."""
         taken = []
         with suppress(IndexError):
             for _ in range(count):
@@ -78,8 +81,12 @@ class PrefetchWindow:
 
 
 class Fetcher:
-    """It is replaced when the channel's queues change. While the database is away it retries, so
-    Celery keeps its connection, and running tasks keep their leases."""
+    """The thread that receives from a fixed set of queues. The channel replaces it when its queues
+    change.
+
+    It retries during a database outage, so that Celery keeps its connection and running tasks keep
+    their leases.
+    """
 
     def __init__(
         self,
@@ -125,7 +132,8 @@ class Fetcher:
                 missing = True
                 self._stopped.wait(_RETRY_S[0])
             except Exception as error:
-                if self._stopped.is_set() or isinstance(error, Closed):  # the process exits
+                # Closed means that the process is exiting.
+                if self._stopped.is_set() or isinstance(error, Closed):
                     return
                 if not is_transient(error):
                     self._fail(error)
@@ -136,12 +144,12 @@ class Fetcher:
                 self._stopped.wait(pause)
 
     def _wait_for_capacity(self) -> int:
-        """How many messages to claim; 0 once it is stopped."""
+        """Waits for free capacity, and returns how many messages to claim; 0 after `stop`."""
         window, waited = self._window, False
         while True:
             window.changed.clear()
             window.measure()
-            window.exhausted = True  # first, so that no settlement goes unnoticed
+            window.exhausted = True  # set before reading `free`, so that no settlement is missed
             free = window.free
             window.exhausted = free <= 0 and not window.ahead
             if self._stopped.is_set():

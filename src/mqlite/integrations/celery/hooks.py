@@ -41,16 +41,18 @@ def prepare_new_apps() -> None:
 
 
 def _import_stores(source: Any, **_: Any) -> None:
-    """Import what the first send needs, since a caller such as Airflow puts a timeout on it."""
+    """Imports the modules for the first send in advance, because callers such as Airflow put a
+    timeout on the send."""
     for url in (source.broker_write_url, source.result_backend):
         if isinstance(url, str) and url.startswith("mqlite"):
-            with suppress(ImproperlyConfigured, ImportError):  # the first use reports it
+            with suppress(ImproperlyConfigured, ImportError):  # the first use will report the error
                 for module in (*_COMMON_MODULES, *_STORE_MODULES[settings.kind_of(url)]):
                     import_module(f"mqlite.{module}")
 
 
 def prepare_worker(**_: Any) -> None:
-    """Celery enables mingle and gossip for the transports that it lists."""
+    """Enables mingle and gossip, which Celery allows only for listed transports. Also adds the
+    tasks that wait in the database to `inspect scheduled`."""
     from celery.worker.consumer import Gossip, Mingle
     from celery.worker.control import Panel
 
@@ -93,7 +95,8 @@ def _scheduled_in_database(consumer: Any) -> Iterator[dict[str, Any]]:
 
 
 def _warn_of_more(queue: str) -> None:
-    """Celery's reply is a plain list, which cannot say that it is incomplete."""
+    """Logs a warning, because Celery's reply is a plain list that cannot say that it is
+    incomplete."""
     logging.getLogger("mqlite.celery").warning(
         "inspect scheduled omits some tasks of queue %r; 'mqlite peek --state scheduled' lists all",
         queue,
@@ -101,7 +104,8 @@ def _warn_of_more(queue: str) -> None:
 
 
 def running_tasks(channel: Any) -> dict[int, Callable[[], bool]]:
-    """For the channel's tasks that this worker runs now, by delivery tag: whether it still does."""
+    """Returns the channel's running tasks by delivery tag, each as a function that says whether the
+    task is still running."""
     active = getattr(sys.modules.get("celery.worker.state"), "active_requests", ())
     return {
         request.message.delivery_tag: partial(active.__contains__, request)
@@ -111,8 +115,8 @@ def running_tasks(channel: Any) -> dict[int, Callable[[], bool]]:
 
 
 def hide_tokens_in_reports() -> None:
-    """`celery report` and `inspect conf` mask a backend URL's password, but not a token in the
-    user's place."""
+    """Masks tokens in `celery report` and `inspect conf`. Celery masks a URL's password, but not a
+    token in place of the user name."""
     from celery.app import utils
 
     for name in ("maybe_sanitize_url", "sanitize_url"):

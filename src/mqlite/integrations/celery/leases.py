@@ -20,7 +20,7 @@ from mqlite.types.messages import Lease
 Verdict = Literal["complete", "release", "requeue", "reject"]
 
 _BATCH_WINDOW_S: Final = 0.02
-"""After a batch of settlements, the next one gathers for so long."""
+"""After a batch of settlements, the thread waits this long to collect the next batch."""
 _TOGETHER_S: Final = 0.2
 """Renewals that are due this soon join the batch."""
 _RETRY_S: Final = 0.25
@@ -36,7 +36,8 @@ class _HeldMessage:
 
 
 class LeaseKeeper:
-    """One thread for all channels. It outlives them, and retries while the database is away."""
+    """Renews and settles on one thread for all channels. The thread outlives the channels, and
+    retries during a database outage."""
 
     def __init__(self, database: SharedDatabase) -> None:
         self._database = database
@@ -63,7 +64,8 @@ class LeaseKeeper:
                 self._wake.set()
 
     def hold_while(self, message: Message, still_needed: Callable[[], bool]) -> None:
-        """Let the lease run out once it is no longer needed: the message may never be settled."""
+        """Renews the lease only while `still_needed` returns true, for a message that may never be
+        settled."""
         if held := self._held.get(message.lease):
             held.still_needed = still_needed
 
@@ -73,7 +75,8 @@ class LeaseKeeper:
             self._wake.set()
 
     def settle_now(self, verdict: Verdict, messages: Iterable[Message]) -> None:
-        """Also what waits to be settled. After a transient error the thread takes over."""
+        """Settles these messages and all queued ones on the calling thread. After a transient
+        error, the background thread retries."""
         self._settlements.extend((verdict, message) for message in messages)
         if self._settlements or self._held:
             with suppress(MqliteError):
@@ -111,7 +114,8 @@ class LeaseKeeper:
                 self._wake.wait(min(self._renew_at - self._now(), 60))
 
     def _flush(self) -> None:
-        """Raises a transient error, and keeps what it has not settled."""
+        """Sends the queued settlements. On a transient error, it keeps the unsent ones and
+        raises."""
         with self._flushing:
             batches: dict[tuple[Verdict, str], list[Message]] = defaultdict(list)
             for _ in range(len(self._settlements)):
@@ -182,7 +186,7 @@ class LeaseKeeper:
         except NotFound:
             deadlines = [None] * len(batch)
         for held, deadline in zip(batch, deadlines, strict=True):
-            if deadline is None:  # settling it reports the loss
+            if deadline is None:  # the lease is lost, which the settlement will report
                 self._held.pop(held.message.lease, None)
             else:
                 held.renew_at = self._renewal_time(deadline)

@@ -25,15 +25,16 @@ from mqlite.types.values import MAX_KEYS
 from mqlite.wire.celery import IN_USE_PREFIX, ExchangeBinding
 
 _ARGUMENTS: Final = ("x-expires", "x-message-ttl", "x-max-priority", "x-queue-type", "x-queue-mode")
-"""The last three need nothing here."""
+"""The supported queue arguments. The last three are accepted but have no effect."""
 
 
 @dataclass(eq=False)
 class QueueDeclaration:
-    """What a connection has declared about a queue, so that it can be created again.
+    """A connection's declaration of a queue, kept so that the queue can be recreated.
 
-    An `expiring` queue is temporary from its declaration on, an `auto_delete` one from its first
-    consumer on. An `exclusive` one is deleted when its consumer stops."""
+    An `expiring` queue is temporary as soon as it is declared, and an `auto_delete` queue once it
+    has a consumer. An `exclusive` queue is deleted when its consumer stops.
+    """
 
     name: str
     lease_ms: int
@@ -47,7 +48,8 @@ class QueueDeclaration:
     def of(
         cls, name: str, lease_ms: int | None, arguments: Mapping[str, Any], **flags: bool
     ) -> QueueDeclaration:
-        """Raises ImproperlyConfigured."""
+        """Builds a declaration from AMQP queue arguments. Raises ImproperlyConfigured for an
+        unsupported one."""
         if unknown := sorted(arguments.keys() - _ARGUMENTS):
             raise ImproperlyConfigured(
                 f"queue {name!r}: mqlite does not support the argument {unknown[0]!r};"
@@ -73,8 +75,12 @@ class QueueDeclaration:
 
 
 class QueueAdmin:
-    """A temporary queue lasts while a stored value marks it as in use. Its consumers refresh the
-    mark in one thread, which also deletes the queues that have lost theirs."""
+    """Manages Celery's queues.
+
+    A temporary queue exists as long as its *mark*, a stored value with a TTL. Each consuming
+    process has a thread that refreshes its own marks, and deletes the queues whose marks have
+    expired.
+    """
 
     def __init__(self, database: SharedDatabase) -> None:
         self._database = database
@@ -85,7 +91,8 @@ class QueueAdmin:
         self._thread: threading.Thread | None = None
 
     def create(self, queue: QueueDeclaration) -> None:
-        # Failures, not deliveries: a task may requeue itself any number of times.
+        # Count failures instead of deliveries, because a task may requeue itself any number of
+        # times.
         settings = QueueSettings(lock_duration=f"{queue.lease_ms}ms", max_counts="failures")
         if queue.ttl_ms:
             settings["default_ttl"] = f"{queue.ttl_ms}ms"
@@ -93,7 +100,8 @@ class QueueAdmin:
         run(self._database.sender(), create_queue(queue.name, **settings))
 
     def ensure(self, queue: QueueDeclaration) -> int:
-        """Create it if it is missing, and leave its settings otherwise; returns its backlog."""
+        """Creates the queue if it is missing, and returns its backlog. An existing queue keeps its
+        settings."""
         try:
             return self._database.mq.stats(queue.name).active
         except NotFound:
@@ -101,7 +109,7 @@ class QueueAdmin:
             return 0
 
     def restore(self, queue: QueueDeclaration) -> None:
-        """Create a queue again that was deleted under its consumer, with its bindings."""
+        """Recreates a queue and its bindings, after it was deleted while it had a consumer."""
         if queue.temporary:
             self.mark(queue)
         self.ensure(queue)
@@ -115,7 +123,7 @@ class QueueAdmin:
                 mq.do(CreateQueue(name=queue.name, config=ConfigFields(kind=found.kind, **config)))
 
     def purge(self, name: str) -> int:
-        """Delete the messages that wait, also for their time; returns how many."""
+        """Deletes the ready and scheduled messages, and returns their number."""
         mq, count = self._database.mq, 0
         with suppress(NotFound):
             backlog = mq.stats(name).active
@@ -137,13 +145,14 @@ class QueueAdmin:
         return count
 
     def delete(self, name: str) -> None:
-        # The queue goes first: if this process dies now, another still finds it listed.
+        # Delete the queue before its routing entry. If this process dies in between, another one
+        # still finds the entry and finishes.
         with suppress(NotFound, QueueChanged):
             self._database.mq.delete_queue(name, discard_messages=True)
         self._routing.remove(lambda binding: binding.queue == name, temporary=name)
 
     def mark(self, queue: QueueDeclaration) -> None:
-        """List the queue as temporary, and keep it for another while."""
+        """Lists the queue as temporary, and refreshes its mark."""
         ttl_ms = max(queue.expires_ms, queue.lease_ms)
         self._database.sender().set_value(_mark_key(queue.name), b"", ttl=f"{ttl_ms}ms")
         self._routing.add(queue.bindings, [queue.name])
@@ -173,7 +182,7 @@ class QueueAdmin:
                 for queue in self._in_use.copy():
                     self.mark(queue)
                 healthy_rounds += 1
-                # After an outage, the other processes need a round to refresh their marks.
+                # After an outage, give the other processes time to refresh their marks.
                 if self._in_use and healthy_rounds > 2:
                     self._delete_unmarked()
             except Exception as error:
@@ -190,7 +199,8 @@ class QueueAdmin:
                     self.delete(keys[key])
 
     def _holds_own_tasks(self, name: str) -> bool:
-        """Tasks that were sent to one worker wait for its return. Broadcast tasks do not."""
+        """Returns whether the queue has tasks that were sent to one worker, which must wait until
+        it returns. Broadcast tasks do not count."""
         for binding in self._routing.bindings():
             if binding.queue == name and binding.exchange_type == "fanout":
                 return False

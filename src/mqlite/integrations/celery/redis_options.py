@@ -48,12 +48,13 @@ _MEANINGLESS: Final = frozenset(
 )
 
 _warned: Final[dict[DatabaseAddress, set[str]]] = {}
-"""By database, the options that this process has reported."""
+"""The options for which this process has already warned, by database."""
 
 
 def _ignored_by_broker(given: Mapping[str, Any]) -> set[str]:
-    """A key prefix separates applications, so only an empty one can be ignored."""
-    unused = {"result_chord_ordered", "retry_policy"}  # Redis reads them only as a backend
+    """Returns the names of the broker options to ignore. A key prefix separates applications, so it
+    is ignored only if empty."""
+    unused = {"result_chord_ordered", "retry_policy"}  # only Redis's result backend reads these
     if not given.get("global_keyprefix"):
         unused.add("global_keyprefix")
     return given.keys() & (_MEANINGLESS | unused)
@@ -64,15 +65,16 @@ def _ignored_by_backend(given: Mapping[str, Any]) -> set[str]:
 
 
 def for_broker(address: DatabaseAddress, given: Mapping[str, Any]) -> dict[str, Any]:
-    """The options that remain."""
+    """Returns the broker's options without the ignored ones."""
     kept = _without(address, given, _ignored_by_broker(given))
-    if "priority_steps" in given:  # the application numbers its priorities for Redis
+    # the application uses Redis's order, in which 0 is the highest priority
+    if "priority_steps" in given:
         kept.setdefault("priority_order", "low_first")
     return kept
 
 
 def for_backend(address: DatabaseAddress, given: Mapping[str, Any]) -> dict[str, Any]:
-    """The options that remain."""
+    """Returns the result backend's options without the ignored ones."""
     return _without(address, given, _ignored_by_backend(given))
 
 
@@ -82,7 +84,8 @@ def _without(address: DatabaseAddress, given: Mapping[str, Any], names: set[str]
 
 
 def _warn_once(address: DatabaseAddress, names: set[str]) -> None:
-    """One warning covers the broker and the backend of an app, whichever is used first."""
+    """Logs one warning for the ignored options of both an app's broker and its backend, when the
+    first of them is used."""
     if names <= _warned.get(address, set()):
         return
     addresses = {address}

@@ -16,7 +16,8 @@ EXCHANGE_TYPES: Final = frozenset({"direct", "topic", "fanout"})
 
 
 class RoutingTable:
-    """Each lookup checks the value's version, so it sees the bindings of all processes."""
+    """Reads and updates the routes. Each lookup checks the stored value's version, so it sees
+    changes by other processes."""
 
     def __init__(self, database: SharedDatabase) -> None:
         self._database = database
@@ -50,7 +51,7 @@ class RoutingTable:
         self._change(without)
 
     def close(self) -> None:
-        """It holds nothing."""
+        """There is nothing to release."""
 
     def _read(self, *, cached: bool = True) -> tuple[int, CeleryRoutes]:
         version, routes = self._cached if cached else (0, CeleryRoutes())
@@ -58,7 +59,8 @@ class RoutingTable:
         if found:
             version = found[ROUTES_KEY].version
             routes = msgspec.json.decode(found[ROUTES_KEY].data, type=CeleryRoutes)
-            if not self._database.in_app_transaction():  # which may roll back
+            # Do not cache inside a transaction, which may roll back.
+            if not self._database.in_app_transaction():
                 self._cached = version, routes
         return version, routes
 

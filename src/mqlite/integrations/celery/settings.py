@@ -47,7 +47,8 @@ _KOMBU_OPTIONS: Final = frozenset(
         "confirm_publish",
     ]
 )
-"""kombu reads these itself, and copies a producer's retry policy among the options."""
+"""Options that are accepted because kombu reads them itself, or copies them from a producer's retry
+policy."""
 _ADVICE: Final = {
     "global_keyprefix": "give each application its own file, PostgreSQL schema or broker",
 }
@@ -55,7 +56,8 @@ _ADVICE: Final = {
 
 @dataclass(frozen=True)
 class DatabaseAddress:
-    """Where the queues are. `location` is what `mqlite.open` or `mqlite.connect` takes."""
+    """A parsed URL. `kind` is "sqlite", "postgresql" or "http", and `location` is the argument for
+    `mqlite.open` or `mqlite.connect`."""
 
     kind: str
     location: str = field(repr=False)
@@ -69,7 +71,8 @@ class DatabaseAddress:
 
 @dataclass(frozen=True)
 class TransportOptions:
-    """`lease_ms` is None if queues keep the lease they have."""
+    """The validated broker options. If `lease_ms` is None, existing queues keep their lease
+    duration."""
 
     lease_ms: int | None
     low_priority_first: bool
@@ -77,7 +80,8 @@ class TransportOptions:
 
 
 def parse_url(url: str | None) -> DatabaseAddress:
-    """Raises ImproperlyConfigured, which repeats no secret."""
+    """Parses a broker or backend URL. Raises ImproperlyConfigured, whose message contains no
+    secret."""
     kind, (scheme, _, rest) = kind_of(url), _split(url)
     if kind == "postgresql":
         return DatabaseAddress(kind, f"{scheme}://{rest}")
@@ -90,7 +94,7 @@ def _split(url: str | None) -> tuple[str, str, str]:
 
 
 def kind_of(url: str | None) -> str:
-    """The `kind` of the URL's address. Raises ImproperlyConfigured."""
+    """Returns the URL's `DatabaseAddress.kind`. Raises ImproperlyConfigured."""
     scheme, separator, _ = _split(url)
     if separator and scheme == "sqlite":
         return "sqlite"
@@ -115,13 +119,14 @@ def _file(rest: str) -> DatabaseAddress:
     return DatabaseAddress("sqlite", _absolute(path, base_directory.get() or current_directory()))
 
 
-@cache  # all connections of a process must agree, whatever files appear later
+# Cached, so that all connections of a process get the same path even if files are created later.
+@cache
 def _absolute(path: str, directory: str) -> str:
     from mqlite.stores.sqlite.location import anchored
 
     try:
         return os.fspath(anchored(Path(path), directory))
-    except InvalidArgument:  # opening reports it
+    except InvalidArgument:  # opening the file will report the error
         return os.path.abspath(os.path.join(directory, os.path.expanduser(path)))
 
 
@@ -144,7 +149,8 @@ def _broker(scheme: str, rest: str) -> DatabaseAddress:
 
 
 def masked(url: str, mask: str = "**") -> str:
-    """The URL without passwords and tokens, even if they hold unescaped delimiters."""
+    """Returns the URL with passwords and tokens masked, even if they contain unescaped
+    delimiters."""
     scheme, separator, rest = url.partition("://")
     if not separator:
         return mask
@@ -164,12 +170,12 @@ def masked(url: str, mask: str = "**") -> str:
 
 
 def handle_options(address: DatabaseAddress, given: Mapping[str, Any]) -> dict[str, Any]:
-    """The options that `mqlite.open` or `mqlite.connect` takes."""
+    """Selects the options to pass to `mqlite.open` or `mqlite.connect`."""
     return {name: given[name] for name in _HANDLE_OPTIONS[address.kind] if name in given}
 
 
 def broker_options(address: DatabaseAddress, given: Mapping[str, Any]) -> TransportOptions:
-    """Raises ImproperlyConfigured."""
+    """Validates the broker's transport options. Raises ImproperlyConfigured."""
     known = (*_BROKER_OPTIONS, *_HANDLE_OPTIONS[address.kind])
     _check_names("broker_transport_options", given.keys() - _KOMBU_OPTIONS, known)
     try:
@@ -186,7 +192,7 @@ def broker_options(address: DatabaseAddress, given: Mapping[str, Any]) -> Transp
 
 
 def check_backend_options(address: DatabaseAddress, given: Mapping[str, Any]) -> None:
-    """Raises ImproperlyConfigured."""
+    """Raises ImproperlyConfigured for an unknown option of the result backend."""
     known = (*_BACKEND_OPTIONS, *_HANDLE_OPTIONS[address.kind])
     _check_names("result_backend_transport_options", given.keys(), known)
 

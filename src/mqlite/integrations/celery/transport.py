@@ -27,7 +27,8 @@ from mqlite.runtime import forks
 from mqlite.stores.urls import relative_to
 
 _TURN_S: Final = 0.005
-"""For so long deliveries may occupy the event loop: the solo pool runs its tasks in them."""
+"""How long deliveries may occupy the event loop at a time. The solo pool runs its tasks inside the
+delivery callback."""
 
 
 class Doorbell:
@@ -42,11 +43,11 @@ class Doorbell:
             return
         self._rung.set()
         if (sockets := self._sockets) is not None:
-            with suppress(OSError):  # it is full, or closed
+            with suppress(OSError):  # the socket is full or closed
                 sockets[1].send(b"!")
 
     def clear(self) -> None:
-        """Look for work after this."""
+        """Resets the doorbell. Check for work after this call, so that no ring is missed."""
         if self._sockets is not None:
             with suppress(OSError):
                 self._sockets[0].recv(4096)
@@ -56,7 +57,7 @@ class Doorbell:
         self._rung.wait(timeout)
 
     def readable(self) -> socket.socket:
-        """For an event loop: a socket that is readable after a `ring`."""
+        """Returns a socket for an event loop, which becomes readable after `ring`."""
         if self._sockets is None:
             sockets = socket.socketpair()
             for each in sockets:
@@ -71,7 +72,7 @@ class Doorbell:
 
 
 class _Bindings(base.Management):  # type: ignore[misc]
-    """For `celery list bindings`."""
+    """Implements `celery list bindings`."""
 
     def get_bindings(self) -> list[dict[str, str]]:
         bindings = self.transport.database.service(RoutingTable).bindings()
@@ -80,7 +81,7 @@ class _Bindings(base.Management):  # type: ignore[misc]
 
 
 class KombuTransport(base.Transport):  # type: ignore[misc]
-    """Raises ImproperlyConfigured for a wrong URL or option."""
+    """A kombu connection to mqlite. Raises ImproperlyConfigured for an invalid URL or option."""
 
     driver_type = driver_name = "mqlite"
     can_parse_url = True
@@ -92,7 +93,8 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
     def __init__(self, client: Any, **_: Any) -> None:
         super().__init__(client)
         self._url = _take_url(client)
-        # The URL is still relative if this connection is what made Celery load mqlite.
+        # The URL is still relative if this connection caused Celery to load mqlite; see
+        # `directories`.
         with relative_to(default_directory()):
             self._address = settings.parse_url(self._url)
         self._given = redis_options.for_broker(self._address, client.transport_options)
@@ -124,13 +126,14 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
 
     def establish_connection(self) -> KombuTransport:
         if not self.database.in_app_transaction():
-            self.database.service(RoutingTable).bindings()  # fails if nothing is reachable
+            self.database.service(RoutingTable).bindings()  # raises if the database is unreachable
         return self
 
     def close_connection(self, connection: Any) -> None:
         for channel in self.channels.copy():
             channel.close()
-        if self._pid == forks.check():  # a child shares its parent's poller
+        # a forked child must not change the poller that it shares with its parent
+        if self._pid == forks.check():
             self.unregister_from_event_loop(connection, self._loop)
         self.doorbell.close()
 
@@ -177,7 +180,8 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
                 self.doorbell.ring()
 
     def _deliver_next(self) -> bool:
-        """Remote-control commands go first; the other channels take turns."""
+        """Delivers one message, and returns whether there was one. Remote-control commands have
+        priority; the other channels are served round-robin."""
         channels = self.channels.copy()
         for channel in channels:
             if channel.takes_commands and channel.deliver_next():
@@ -195,8 +199,11 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
 
 
 def _take_url(client: Any) -> str:
-    """The connection's URL. If it has a secret it moves to `password`, the only field that Celery
-    leaves out of `inspect stats`; clones of the connection find it there."""
+    """Returns the connection's URL.
+
+    A URL that contains a secret is moved to `password`, the only field that Celery omits from
+    `inspect stats`. Clones of the connection read it from there.
+    """
     if client.alt and len(client.alt) > 1:
         raise ImproperlyConfigured("mqlite takes one broker URL; write a ';' in it as %3B")
     if client.password and "://" in str(client.password):

@@ -31,26 +31,34 @@ class MqliteConfig(AppConfig):  # type: ignore[misc]  # Django has no types
 
     def ready(self) -> None:
         connection_created.connect(_configure)
-        remember_engine(self)  # or an idle worker takes the commits of requests for unprepared ones
-        # Migrations and other apps' `post_migrate` receivers may enqueue. `flush` sends only the latter.
+        # Without this, an idle worker would treat the commits of web requests as coming from
+        # unconfigured connections.
+        remember_engine(self)
+        # Use both signals: migrations and other apps' `post_migrate` receivers may enqueue, and
+        # `flush` sends only `post_migrate`.
         pre_migrate.connect(_migrate, sender=self)
         post_migrate.connect(_migrate, sender=self)
         checks.register(check_settings)
-        # Django prefers an earlier app's command. Ours extends that one, so it has to win.
+        # Django prefers the command of an app that is listed earlier. Ours extends that command, so
+        # it must take precedence.
         get_commands()["migrate"] = self.name
-        with suppress(ImproperlyConfigured):  # the checks and the first use report it
+        with suppress(ImproperlyConfigured):  # the system checks and the first use will report it
             _adopt_databases()
 
 
 def _adopt_databases() -> None:
-    """A file that does not exist yet gets its absolute path at the first connection instead."""
+    """Makes the paths of existing SQLite files absolute, and configures connections that are
+    already open.
+
+    A file that does not exist yet gets its absolute path at the first connection.
+    """
     for backend in all_backends():
         if (file := _file_in(backend.config.database)) and file.exists():
             for settings in connections.settings.values():
                 if settings["NAME"] and file_of(settings).resolve() == file:
                     make_absolute(settings)
     for connection in connections.all(initialized_only=True):
-        if connection.connection is not None:  # an earlier app has made a query at startup
+        if connection.connection is not None:  # an earlier app made a query at startup
             _configure(connection)
 
 
@@ -63,7 +71,10 @@ def _file_in(alias: str) -> Path | None:
 
 
 def _configure(connection: Any, **_: Any) -> None:
-    """Workers also affect the connections of a second alias for the same file."""
+    """Sets up locking for a new connection to a SQLite file that holds tasks.
+
+    That includes other aliases for the same file, because the workers' commits affect them too.
+    """
     if connection.vendor != "sqlite" or not is_supported(connection):
         return
     file = file_of(connection.settings_dict).resolve()
@@ -86,7 +97,8 @@ def _migrate(using: str, **_: Any) -> None:
 
 
 def _remove_lock_files(database: Path) -> None:
-    """Django deletes a test database and its numbered clones, but not the lock files next to them."""
+    """Removes the lock files of a test database and its numbered clones, which Django leaves behind
+    when it deletes them."""
     stem, suffix = glob.escape(database.stem), glob.escape(database.suffix)
     for pattern in (f"{stem}{suffix}.lock", f"{stem}_[0-9]*{suffix}.lock"):
         for lock in database.parent.glob(pattern):

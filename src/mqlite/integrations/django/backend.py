@@ -1,4 +1,5 @@
-"""A backend for Django's Tasks: each is a job in Django's own database."""
+"""A backend for Django's Tasks framework, which stores each task as a job in Django's own
+database."""
 
 from __future__ import annotations
 
@@ -47,7 +48,7 @@ from mqlite.types.queues import QueueInfo
 
 _APP: Final = "mqlite.integrations.django"
 _SPARE_DELIVERIES: Final = 2
-"""A task without `retries` of its own outlives this many lost workers."""
+"""A task that does not set `retries` is rerun after this many worker crashes."""
 _log: Final = get_logger("mqlite.receiver")
 
 
@@ -86,7 +87,8 @@ class MqliteBackend(BaseTaskBackend):
         try:
             positive_ms(self.config.retain, "RETAIN")
             self._unknown = UnknownTasks(self.config.unknown_wait, "UNKNOWN_WAIT")
-            create_queue(alias, **self.config.queue)  # only makes the request, which checks them
+            # only builds the request, which validates the settings
+            create_queue(alias, **self.config.queue)
             read_options(alias, cast(ReceiverOptions, self.config.worker))
         except mqlite.InvalidArgument as error:
             raise ImproperlyConfigured(f"OPTIONS of {where}: {error}") from None
@@ -105,8 +107,9 @@ class MqliteBackend(BaseTaskBackend):
             yield checks.Error(f"add {_APP!r} to INSTALLED_APPS", id="mqlite.E001")
 
     def enqueue(self, task: base.Task[..., Any], args: Any, kwargs: Any) -> base.TaskResult[Any]:
-        """In the caller's transaction, if there is one: workers see the task with its commit, and
-        never after a rollback. Raises TypeError or ValueError for arguments that are not JSON."""
+        """Enqueues the task in the caller's transaction, if there is one: workers see the task
+        after the commit, and never after a rollback. Raises TypeError or ValueError for arguments
+        that are not JSON."""
         wanted, call = self._prepare(task, args, kwargs)
         with self._outbox() as outbox:
             [job] = outbox.enqueue_batch([wanted])
@@ -150,17 +153,21 @@ class MqliteBackend(BaseTaskBackend):
             raise exceptions.TaskResultDoesNotExist(result_id) from error
 
     def open(self) -> mqlite.Embedded:
-        """The queue, to be closed by the caller, with a worker declared for each of QUEUES. Creates
-        or updates the tables and queues, so call it outside of transactions."""
+        """Opens the queue, with a worker declared for each of QUEUES. The caller must close it.
+
+        It creates or updates the tables and queues, so call it outside of transactions.
+        """
         from mqlite.tasks.workers import TaskWorkers
 
         config = self.config
-        run_options: Any = {"prefetch": 0} | config.worker  # short and long tasks share a queue
+        # no prefetching, because short and long tasks share a queue
+        run_options: Any = {"prefetch": 0} | config.worker
         with database.advising_commit(config.database), ExitStack() as on_failure:
             mq = mqlite.open(database.location(config.database, config.schema), **size_limits())
             on_failure.callback(mq.close)
             mq.workers = TaskWorkers(self._establish)
-            # Without a write if possible: a task may hold the lock of a SQLite file for long.
+            # Write only if something has changed, because a task may hold a SQLite file's write
+            # lock for a long time.
             for queue in self._outdated(mq.list_queues()):
                 mq.create_queue(queue, **self._queue_settings)
             for queue in sorted(self.queues):
@@ -215,7 +222,8 @@ class MqliteBackend(BaseTaskBackend):
                 rules,
                 partial(execution.run_task, self, retry),
                 decode=lambda job: msgspec.convert(job.result, TaskRecord).return_value,
-                # The task's own exceptions never get there, only timeouts and crashes.
+                # Only timeouts and crashes reach this callback; `run_task` handles the task's own
+                # exceptions.
                 failed=partial(retry.failed, lost=retry.most_starts > retry.attempts),
             )
         return self._routes[path]
@@ -244,14 +252,20 @@ def all_backends() -> list[MqliteBackend]:
 
 
 def backends_in(connection: Any) -> list[MqliteBackend]:
-    """Those whose DATABASE this is. None in memory, so that tests which enqueue nothing need no file."""
+    """Returns the backends that store their tasks in this connection's database.
+
+    An in-memory database has none, so that tests that enqueue nothing can use one.
+    """
     found = [each for each in all_backends() if each.config.database == connection.alias]
     return found if found and database.is_supported(connection) else []
 
 
 def _refuse_oversized(args: Any, kwargs: Any) -> None:
-    """Normalizing the arguments takes many times the memory of their JSON. The exact limit is applied
-    afterwards, because Django encodes some types differently."""
+    """Rejects huge arguments early, because normalizing them takes many times the memory of their
+    JSON.
+
+    The exact limit is checked later, because Django encodes some types differently.
+    """
     refuse_oversized((args, kwargs), lambda: MAX_MESSAGE_BYTES)
     try:
         size = len(msgspec.json.encode((args, kwargs)))
@@ -262,7 +276,8 @@ def _refuse_oversized(args: Any, kwargs: Any) -> None:
 
 
 def _is_same(found: Any, enqueued: Any) -> bool:
-    """Reloading a module makes new functions from the same code."""
+    """Returns whether two functions are the same, allowing for a module reload, which creates new
+    functions with equal code."""
     found_code, code = (getattr(each, "__code__", each) for each in (found, enqueued))
     return found is enqueued or (found_code == code and not enqueued.__closure__)
 
@@ -272,7 +287,7 @@ def _reject(problem: str, _: object) -> mqlite.Reject:
 
 
 def _import_task_modules() -> None:
-    """Periodic tasks are found in the `tasks` module of each installed app."""
+    """Imports the `tasks` module of each installed app, to discover periodic tasks."""
     for app in apps.get_app_configs():
         if module_has_submodule(app.module, "tasks"):
             try:

@@ -1,10 +1,11 @@
-"""The Tasks interface: Django's own from 6.0 on, before that the package django-tasks."""
+"""Imports the Tasks interface: from Django itself since 6.0, and otherwise from the django-tasks
+package."""
 
 from typing import TYPE_CHECKING
 
 import django
 
-if TYPE_CHECKING or django.VERSION < (6, 0):  # only the package has types
+if TYPE_CHECKING or django.VERSION < (6, 0):  # only django-tasks has type annotations
     from django_tasks import base, exceptions, signals, task_backends
     from django_tasks.backends.base import BaseTaskBackend
     from django_tasks.utils import normalize_json

@@ -1,4 +1,4 @@
-"""The queue in one of Django's databases."""
+"""Accesses the queue through Django's database connections."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ T = TypeVar("T")
 _COUNT_MIGRATIONS: Final = Sql.no_lock("SELECT count(*) FROM mqlite_ledger")
 
 StoredJob = tuple[Job, MessageData | None, list[JobAttempt]]
-"""A job, its message while it has one, and its attempts if one may have failed."""
+"""A job, its message if that still exists, and its attempts if any may have failed."""
 
 
 def is_supported(connection: Any) -> bool:
@@ -67,14 +67,17 @@ def _check_driver(connection: Any) -> None:
 
 
 def file_of(settings: dict[str, Any]) -> Path:
-    """The file that the settings of a SQLite database name, as a path or a `file:` URI."""
+    """Returns the file of a SQLite database, whose NAME is a path or a `file:` URI."""
     name = str(settings["NAME"])
     return Path(url2pathname(urlsplit(name).path) if name.startswith("file:") else name)
 
 
 def make_absolute(settings: dict[str, Any]) -> None:
-    """Django reconnects after each request and task, so after `chdir` a relative NAME of a SQLite
-    file would mean another database than the one that holds the queue."""
+    """Makes the NAME of a SQLite database absolute.
+
+    Django reconnects after each request and task, so after a `chdir` a relative NAME would no
+    longer refer to the file that holds the queue.
+    """
     name, file = str(settings["NAME"]), file_of(settings)
     if name and not file.is_absolute():
         file, query = file.absolute(), urlsplit(name).query
@@ -82,7 +85,7 @@ def make_absolute(settings: dict[str, Any]) -> None:
 
 
 def location(alias: str, schema: str) -> str:
-    """What `mqlite.open` takes for this database; it may hold a password."""
+    """Returns the location of this database for `mqlite.open`. It may contain a password."""
     connection = _connection(alias)
     if connection.vendor == "sqlite":
         make_absolute(connection.settings_dict)
@@ -101,7 +104,7 @@ def location(alias: str, schema: str) -> str:
 
 @contextmanager
 def in_transaction(alias: str) -> Generator[Any]:
-    """The connection, in the caller's transaction or else in one for the block."""
+    """Yields the connection, in the caller's transaction or else in a new one for the block."""
     connection = _connection(alias)
     connection.validate_no_broken_transaction()
     autocommit = connection.get_autocommit()
@@ -115,7 +118,8 @@ def in_transaction(alias: str) -> Generator[Any]:
 
 @contextmanager
 def _read_committed(connection: Any) -> Generator[None]:
-    """On PostgreSQL, a transaction that only mqlite uses need not have the project's level."""
+    """On PostgreSQL, uses READ COMMITTED instead of the project's isolation level, for a
+    transaction that only mqlite uses."""
     if connection.vendor != "postgresql":
         yield
         return
@@ -136,7 +140,8 @@ def _read_committed(connection: Any) -> Generator[None]:
 
 @contextmanager
 def _for_reading(alias: str) -> Generator[Any]:
-    """A connection that sees what the caller has enqueued, and what workers have committed."""
+    """Yields a connection that sees both the caller's uncommitted tasks and the workers'
+    commits."""
     connection = _connection(alias)
     if connection.vendor != "sqlite":
         with in_transaction(alias):
@@ -145,7 +150,8 @@ def _for_reading(alias: str) -> Generator[Any]:
     connection.validate_no_broken_transaction()
     connection.ensure_connection()
     if django_setup.is_unwritten_transaction(connection):
-        # A read in that transaction would take the write lock, which stops the workers.
+        # Use a separate connection: a read in the caller's transaction would take the write lock,
+        # and block the workers.
         file = SqliteLocation(main_file(unproxied(connection.connection)))
         with no_fork(), closing(open_reader(file)) as reader:
             yield reader
@@ -165,7 +171,7 @@ def blocks_writers(alias: str) -> bool:
 
 @contextmanager
 def advising_migrate(alias: str, *kinds: type[MqliteError]) -> Generator[None]:
-    """Adds Django's remedy to errors about missing tables or queues."""
+    """Adds a hint to run `manage.py migrate` to errors about missing tables or queues."""
     try:
         yield
     except kinds as error:
@@ -178,7 +184,8 @@ def advising_migrate(alias: str, *kinds: type[MqliteError]) -> Generator[None]:
 
 @contextmanager
 def advising_commit(alias: str) -> Generator[None]:
-    """On SQLite the queue's own connection waits in vain for the caller's transaction."""
+    """Adds a hint to Unavailable inside `atomic`. On SQLite, the queue's own connection times out
+    waiting for the caller's transaction."""
     try:
         yield
     except Unavailable as error:
@@ -188,8 +195,11 @@ def advising_commit(alias: str) -> Generator[None]:
 
 
 def read_job(alias: str, schema: str, job_id: str) -> StoredJob:
-    """On Django's connection: it sees what it has enqueued and not yet committed, and a web process
-    need not open the queue. Raises NotFound, also for what is no id."""
+    """Reads a job. Raises NotFound, also for an invalid id.
+
+    It uses Django's connection, so the caller sees its own uncommitted tasks, and a web process
+    need not open the queue.
+    """
     try:
         check_name(job_id, "id")
     except InvalidArgument as error:
@@ -199,7 +209,8 @@ def read_job(alias: str, schema: str, job_id: str) -> StoredJob:
 
 
 def read_queues(alias: str, schema: str) -> list[QueueInfo]:
-    """Changes nothing. Raises SchemaMismatch if the tables are missing or not up to date."""
+    """Lists the queues without writing. Raises SchemaMismatch if the tables are missing or out of
+    date."""
     return _read(alias, schema, _read_queues())
 
 
@@ -228,5 +239,6 @@ def _read_job(job_id: str) -> Steps[StoredJob]:
     for message in (yield from browse.look(job.queue, browse.Wanted(), job.seq_number, 1).start()):
         if message.job_id == job_id:
             return job, message, attempts
-    # Its dead letter was purged; or, on PostgreSQL, it has ended since the first statement.
+    # The message is gone: its dead letter was purged or, on PostgreSQL, the job has finished since
+    # it was read. So read the job again.
     return (yield from job_tracking.get_job(job_id).start()), None, attempts

@@ -1,4 +1,4 @@
-"""One attempt of a Django task, with Django's signals."""
+"""Runs one attempt of a Django task, and sends Django's task signals."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ _log: Final = get_logger("mqlite.receiver")
 
 
 def run_task(backend: Any, retry: RetryPolicy, message: mqlite.Delivery) -> None:
-    """Database connections are closed as around a request."""
+    """Runs a task. Old database connections are closed before and after it, as Django does for a
+    request."""
     reset_queries()
     close_old_connections()
     _ProgressAfterCommit(backend.config.database, message).install(mqlite.current_task())
@@ -39,8 +40,8 @@ def run_task(backend: Any, retry: RetryPolicy, message: mqlite.Delivery) -> None
 
 
 class _ProgressAfterCommit:
-    """Inside `atomic` on SQLite, a progress report would wait for the task's own lock. So the latest
-    one is stored after the commit."""
+    """Defers progress reports inside `atomic` on SQLite, where they would wait for the task's own
+    write lock. The latest report is stored after the commit."""
 
     def __init__(self, alias: str, message: mqlite.Delivery) -> None:
         self._alias = alias
@@ -63,12 +64,14 @@ class _ProgressAfterCommit:
             connection.on_commit(self._store)
 
     def _store(self) -> None:
-        with suppress(mqlite.LockLost, mqlite.Unavailable):  # the block itself has succeeded
+        # the transaction has committed, so do not fail the task
+        with suppress(mqlite.LockLost, mqlite.Unavailable):
             self._message.report_progress(*self._latest)
 
 
 class _Execution:
-    """It settles the message itself, so that `task_finished` reports what is committed."""
+    """One attempt. It settles the message itself, so that `task_finished` is sent only after the
+    outcome is committed."""
 
     def __init__(self, backend: Any, retry: RetryPolicy, message: mqlite.Delivery) -> None:
         self._backend = backend
@@ -76,7 +79,8 @@ class _Execution:
         self._message = message
         self._attempt = TaskAttempt(f"{socket.gethostname()}:{os.getpid()}", message.mq.clock.now())
         self._job = mqlite.Job(
-            id=message.job_id or str(message.seq_number),  # a plain schedule sends no job
+            # a message from a plain schedule has no job id
+            id=message.job_id or str(message.seq_number),
             queue=message.queue,
             seq_number=message.seq_number,
             state="running",
@@ -92,7 +96,7 @@ class _Execution:
         context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
         try:
             returned = _call_as_job(result.task)(*context, *result.args, **result.kwargs)
-            if task._parking:  # it has caught the exception that parks it
+            if task._parking:  # the task caught the exception that parks it
                 return
             self._record.return_value = results.as_json(returned)
             kept = encode_result(self._message, self._record.fitted())
@@ -103,7 +107,7 @@ class _Execution:
                 raise
             task._blame(error)
             raise self._fail(task._rejection(error) or error) from error
-        if os.getpid() == pid:  # a task's fork must not settle the job
+        if os.getpid() == pid:  # if the task forked, only the original process settles
             self._message.complete(result=kept)
             self._finish("completed")
 
@@ -122,8 +126,11 @@ class _Execution:
         return result
 
     def _fail(self, error: BaseException) -> mqlite.Outcome:
-        """Called while the exception is handled, because the settlement's report and Django's log look
-        for it."""
+        """Settles a failed attempt, and returns its outcome.
+
+        Call this inside the `except` block, because the attempt report and Django's logging read
+        the current exception.
+        """
         message = self._message
         outcome: mqlite.Abandon | mqlite.Reject
         if isinstance(error, mqlite.Reject):
@@ -151,5 +158,6 @@ class _Execution:
 
 
 def _call_as_job(task: Any) -> Any:
-    """Our own `call` would treat the task as one that its job calls directly."""
+    """Returns Django's original `call` method. `DjangoTask.call` would treat this run as a direct
+    call from another task."""
     return super(DjangoTask, task).call if isinstance(task, DjangoTask) else task.call

@@ -1,4 +1,4 @@
-"""Options for one of Django's tasks, which Django's own decorator cannot take."""
+"""Sets mqlite's options on a Django task, because Django's own decorator does not accept them."""
 
 from __future__ import annotations
 
@@ -44,5 +44,5 @@ def options_of(function: Callable[..., Any]) -> TaskBehavior:
 
 
 def as_enqueued(function: Callable[..., Any], takes_context: bool) -> Callable[..., Any]:
-    """The function with the parameters that callers of `enqueue` fill."""
+    """Returns the function as callers of `enqueue` see it, without its `context` parameter."""
     return partial(function, None) if takes_context else function

@@ -1,7 +1,8 @@
-"""How a job holds what Django wants to know of a task.
+"""Converts between jobs and Django's `TaskResult`.
 
-Its subject is the task's path, its body a `TaskCall`, its note the latest `TaskAttempt`, and its
-result a `TaskRecord`, since the message is deleted when the job is completed.
+A job's subject is the task's path, its body is a `TaskCall`, and its note is the latest
+`TaskAttempt`. Its result is a `TaskRecord`, which repeats the call because the message is deleted
+when the job completes.
 """
 
 from __future__ import annotations
@@ -42,14 +43,16 @@ class TaskAttempt(msgspec.Struct):
 
 
 class TaskRecord(msgspec.Struct, omit_defaults=True):
-    """Only earlier versions stored `errors`; now they are read from the job's attempts."""
+    """The stored result of a job. Only earlier versions stored `errors`; they are now read from the
+    job's attempts."""
 
     call: TaskCall = msgspec.field(default_factory=TaskCall)
     errors: list[str] = []
     return_value: Any = None
 
     def fitted(self) -> TaskRecord:
-        """What is stored: without the arguments where they would fail the job."""
+        """Returns the record to store. The arguments are omitted if they would make the result too
+        large."""
         record = TaskRecord(self.call, return_value=self.return_value)
         if len(msgspec.json.encode(record)) <= MAX_RESULT_BYTES:
             return record
@@ -57,21 +60,23 @@ class TaskRecord(msgspec.Struct, omit_defaults=True):
 
 
 class NotATask(ImportError):
-    """A path names something that no release could run."""
+    """The path is invalid or names something other than a task, so waiting for a newer worker
+    cannot help."""
 
 
 def as_json(value: Any) -> Any:
-    """As it will be read back. NaN is refused: it would become None."""
+    """Returns the value as it will be read back from JSON. NaN is rejected, because it would become
+    None."""
     return json.loads(json.dumps(normalize_json(value), allow_nan=False))
 
 
 def call_of(message: MessageData) -> TaskCall:
-    """Raises msgspec.DecodeError."""
+    """Decodes a message's body. Raises msgspec.DecodeError."""
     return msgspec.json.decode(message.body or b"{}", type=TaskCall)
 
 
 def record_of(job: Job, message: MessageData | None, attempts: list[JobAttempt]) -> TaskRecord:
-    """Raises msgspec.DecodeError."""
+    """Builds the record of a job in any state. Raises msgspec.DecodeError."""
     errors = errors_of(attempts)
     if job.state == "completed":
         record = msgspec.convert(job.result, TaskRecord)
@@ -85,8 +90,10 @@ def record_of(job: Job, message: MessageData | None, attempts: list[JobAttempt])
 
 
 def errors_of(attempts: list[JobAttempt]) -> list[str]:
-    """One text for each failed attempt since the last redrive. Refusing a task without attempts left
-    is no attempt."""
+    """Returns the error of each failed attempt since the last redrive.
+
+    A delivery that was rejected because no attempts were left does not count as an attempt.
+    """
     first = max((place for place, each in enumerate(attempts) if each.number == 1), default=0)
     return [
         error_text(each.error_type, each.traceback or each.error) if each.error_type else each.error
@@ -100,7 +107,8 @@ def error_text(kind: str, traceback: str) -> str:
 
 
 def find_task(path: str) -> base.Task[..., Any]:
-    """Raises ImportError, also for what is no task: a message must not call just any function."""
+    """Imports a task by its path. Raises ImportError, also if the object is not a task, so that a
+    message cannot call an arbitrary function."""
     if not all(part.isidentifier() for part in path.split(".")) or "." not in path:
         raise NotATask(f"{path[:255]!r} is not the path of a task")
     found = import_string(path)
@@ -110,7 +118,7 @@ def find_task(path: str) -> base.Task[..., Any]:
 
 
 def task_result(backend: str, job: Job, record: TaskRecord) -> base.TaskResult[Any]:
-    """Raises ImportError, msgspec.DecodeError."""
+    """Builds Django's result object for a job. Raises ImportError or msgspec.DecodeError."""
     call = record.call
     attempt = _attempt_of(job)
     started_at = _time(attempt.started_at_ms if attempt else 0)
@@ -138,7 +146,8 @@ def task_result(backend: str, job: Job, record: TaskRecord) -> base.TaskResult[A
 
 
 def _attempt_of(job: Job) -> TaskAttempt | None:
-    """None before an attempt, and once the task has replaced the note by reporting progress."""
+    """Reads the latest attempt from the job's note. Returns None before the first attempt, or if a
+    progress report has replaced the note."""
     try:
         return msgspec.json.decode(job.note, type=TaskAttempt)
     except msgspec.DecodeError:
@@ -153,7 +162,8 @@ def _status(job: Job) -> base.TaskResultStatus:
 
 
 def _task_error(text: str) -> base.TaskError:
-    """What no exception of the task has caused, such as a lost worker, is a JobFailed."""
+    """Converts an error text. A failure without an exception from the task, such as a lost worker,
+    is shown as JobFailed."""
     raised = _ERROR.fullmatch(text)
     path, trace = raised.groups() if raised else ("mqlite.JobFailed", text)
     return base.TaskError(exception_class_path=path, traceback=trace)

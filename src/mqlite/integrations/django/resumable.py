@@ -1,4 +1,5 @@
-"""Children and signals for Django's tasks, whose own classes have no methods for them."""
+"""Child jobs and signals for Django's tasks. These are functions, because Django's task classes
+have no methods for them."""
 
 from __future__ import annotations
 

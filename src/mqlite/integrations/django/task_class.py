@@ -1,4 +1,4 @@
-"""The class of the tasks of our backend."""
+"""The task class of mqlite's Django backend."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from mqlite.tasks import direct_calls
 
 
 class DjangoTask(base.Task):  # type: ignore[type-arg]  # Django's own class is not generic
-    """A task that another one calls directly does not share that one's steps and checkpoints."""
+    """A Django task that does not share the caller's steps and checkpoints when another task calls
+    it directly."""
 
     __slots__ = ()
 

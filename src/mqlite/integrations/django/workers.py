@@ -1,5 +1,8 @@
-"""For `mqlite worker mqlite.integrations.django.workers:ALIAS`: the queue of a backend in TASKS,
-with its workers. Sets Django up, as each process of that command begins from nothing."""
+"""The target of `mqlite worker mqlite.integrations.django.workers:ALIAS`.
+
+Each attribute of this module opens the queue of the backend with that alias in TASKS. It sets up
+Django first, because the worker's processes start as fresh interpreters.
+"""
 
 import logging
 
@@ -26,7 +29,8 @@ def __getattr__(alias: str) -> mqlite.Embedded:
 
 
 def _log_once() -> None:
-    """Under DEBUG Django's default handler prints what the worker's own prints, too."""
+    """Removes Django's default console handler, which with DEBUG would duplicate the worker's own
+    output."""
     if not settings.LOGGING:
         logger = logging.getLogger("django")
         logger.handlers = [each for each in logger.handlers if each.name != "console"]

@@ -10,7 +10,8 @@ from django.core.management import find_commands, load_command_class
 
 
 def replaced_command(name: str) -> Any:
-    """The class that the command would have without this app, which may be another app's."""
+    """Returns the command class that Django would use without this app, which may be another
+    app's."""
     for app in apps.get_app_configs():
         if app.label != "mqlite" and name in find_commands(os.path.join(app.path, "management")):
             return type(load_command_class(app.name, name))

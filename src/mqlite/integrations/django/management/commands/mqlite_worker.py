@@ -46,10 +46,11 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django has no types
         words = ["worker", f"mqlite.integrations.django.workers:{backend}"]
         for flag in _PASSED_ON:
             words += [f"{flag}={value}" for value in options[flag[2:].replace("-", "_")]]
-        # A child process could not load settings that were made by `settings.configure`.
+        # A child process cannot load settings that were made with `settings.configure`.
         options["in_process"] |= not settings.SETTINGS_MODULE
         words += [flag for flag in _SWITCHES if options[flag[2:].replace("-", "_")]]
         if options["reload"]:
-            os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)  # its process runs no manage.py
-        sys.argv[1:] = words  # from where --reload takes its command
+            # The restarted process does not run manage.py, so it needs our import path.
+            os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
+        sys.argv[1:] = words  # --reload restarts the command in sys.argv
         sys.exit(cli.main())
