@@ -1,4 +1,4 @@
-"""What a name stands for: queues with their settings, topics with their subscriptions."""
+"""Resolves names to queues with their settings, or to topics with their subscriptions."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ SELECT_SUBSCRIPTIONS_OF: Final = Sql.no_lock(
 
 
 def kept(row: str) -> str:
-    """SQL: whether a row's queue is not deleted. A deleted queue's rows stay until the janitor
-    removes them."""
+    """Returns the SQL condition that the queue of the table alias `row` is not deleted. A deleted
+    queue's rows remain until maintenance removes them."""
     return f"""EXISTS (
         SELECT 1 FROM mqlite_queues AS q WHERE q.id = {row}.queue_id AND q.deleted_at IS NULL)"""
 
@@ -58,7 +58,7 @@ class Queue(msgspec.Struct, frozen=True):
 
     @property
     def held_back(self) -> bool:
-        """Whether nothing may be claimed for now."""
+        """Whether the queue or its topic is paused, so that nothing may be claimed."""
         return self.paused or self.topic_paused
 
     @property
@@ -70,11 +70,13 @@ class Queue(msgspec.Struct, frozen=True):
         return str(self.id)
 
     def sort_at(self, visible_at: int) -> int:
-        """What claims sort by between priority and sequence number."""
+        """Returns the value of a message's `sort_at` column. Claims sort by priority, then by this
+        value, then by sequence number."""
         return visible_at if self.config.claim_order == "due_time" else 0
 
     def line_of(self, group_id: str | None) -> str | None:
-        """The line in which a live message of this group stands, None if in none."""
+        """Returns the value of a message's `line` column, which names its FIFO group: "" for all
+        messages of a strict queue, otherwise the group id, or None for no group."""
         return "" if self.strict else group_id or None
 
 
@@ -120,7 +122,7 @@ def queue_from_row(row: Row) -> Queue:
 
 
 def load(name: str) -> Steps[Queue | Topic | None]:
-    """What `name` stands for, from the database."""
+    """Reads the queue or topic of this name from the database, bypassing the store's cache."""
     rows = yield Statement(SELECT_QUEUE, (name,))
     if rows:
         return queue_from_row(rows[0])
@@ -141,7 +143,7 @@ def load(name: str) -> Steps[Queue | Topic | None]:
 
 @operation(reads=True)
 def look_up(name: str) -> Steps[Queue | Topic | None]:
-    """What `name` stands for."""
+    """Returns the queue or topic of this name, or None."""
     found: Queue | Topic | None = yield Resolve(name)
     return found
 
@@ -157,13 +159,13 @@ def load_by_id(id_: int) -> Steps[Queue | None]:
 
 
 def resolve_queue(name: str) -> Steps[Queue | None]:
-    """The queue or backing queue of this name; a topic is no queue."""
+    """Returns the queue or backing queue of this name; None if the name is a topic's or unknown."""
     found: Queue | Topic | None = yield Resolve(name)
     return found if isinstance(found, Queue) else None
 
 
 def existing_topic(name: str) -> Steps[Topic]:
-    """The topic of this name. Raises InvalidArgument for what is no name, NotFound."""
+    """Returns the topic of this name. Raises InvalidArgument for an invalid name, and NotFound."""
     check_present(name, "topic")
     found: Queue | Topic | None = yield Resolve(name)
     if not isinstance(found, Topic):
@@ -178,19 +180,21 @@ def no_topic(name: str, found: Queue | None) -> NotFound:
 
 
 def backing_queue(topic: str, name: str) -> Steps[Queue]:
-    """The queue behind a subscription. Raises as `existing_topic`, and NotFound."""
+    """Returns a subscription's backing queue. Raises InvalidArgument, NotFound."""
     found = yield from existing_topic(topic)
     for subscription in found.subscriptions:
         if subscription.name == name:
             queue: Queue | None = yield QueueById(subscription.queue_id)
-            if queue is not None:  # on a server, a read does not keep it from being deleted
+            # On a database server, another transaction may have deleted it since the topic was
+            # read.
+            if queue is not None:
                 return queue
     raise NotFound(f"topic {topic!r} has no subscription {name!r}")
 
 
 def existing_queue(name: str, field: str = "queue") -> Steps[Queue]:
-    """The queue or backing queue of this name. Raises InvalidArgument naming `field` for what
-    is no name, NotFound."""
+    """Returns the queue or backing queue of this name. Raises InvalidArgument (naming `field`) for
+    an invalid name, and NotFound."""
     check_present(name, field)
     found: Queue | Topic | None = yield Resolve(name)
     if isinstance(found, Topic):

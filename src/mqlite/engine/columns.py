@@ -1,8 +1,8 @@
-"""The columns of a message, named once.
+"""The column lists of a message, defined in one place.
 
-What a sender says is stored in columns that are called as the fields of `OutMessage`. Every
-statement that writes, copies or reads a whole message is made of the texts here, so a new field
-needs its column in a migration and nothing else in the engine.
+The fields that a sender sets are stored in columns named after the fields of `OutMessage`. Every
+statement that writes, copies or reads a whole message is built from these lists, so a new field
+needs only a column in a migration, and no other change in the engine.
 """
 
 from __future__ import annotations
@@ -23,14 +23,16 @@ _SENT: Final = ("group_id", "body_size", *_PLAIN, "payload_id", "properties", "b
 _plain: Final = attrgetter(*_PLAIN)
 
 SENT: Final = ", ".join(_SENT)
-"""What the sender said. Live and finished messages both have these columns."""
+"""The columns of the sender's fields. The tables of live and of finished messages both have
+them."""
 _OPTIONAL: Final = {"group_id": "nullif(?, '')", "payload_id": "nullif(?, 0)"}
-"""`sqlite3` looks for an adapter for every None, which takes as long as to bind ten numbers."""
+"""These columns are bound as '' or 0 instead of None: `sqlite3` searches for an adapter for every
+None, which takes as long as binding ten numbers."""
 SENT_VALUES: Final = ", ".join(_OPTIONAL.get(name, "?") for name in _SENT)
 
 
 def sent(message: OutMessage | MessageData, content: Content) -> Row:
-    """The values of the columns `SENT`, as `SENT_VALUES` takes them."""
+    """Returns the parameters for the placeholders in `SENT_VALUES`."""
     payload_id, properties, body = content
     return (
         message.group_id,
@@ -51,22 +53,24 @@ _STORED_AS: Final = {
     "properties": PROPERTIES,
     "body": BODY,
 }
-"""The fields of `MessageData` that are not simply the column of their name, without `_ms`."""
+"""The SQL for those fields of `MessageData` that need an expression. Every other field is read from
+the column of its name, without the suffix `_ms`."""
 
 
 SAID: Final = ", ".join(_STORED_AS.get(name, name) for name in OutMessage.__struct_fields__)
-"""What the sender said, read from a live or a finished message; see `said`."""
+"""Selects the fields of `OutMessage` from a live or finished message; `said` decodes the row."""
 
 
 def said(row: Row) -> OutMessage:
-    """The message in a row of `SAID`."""
+    """Builds a message from a row of `SAID`."""
     fields = dict(zip(OutMessage.__struct_fields__, row, strict=True))
     fields["properties"] = decode_properties(fields["properties"])
     return OutMessage(**fields)
 
 
 def _reading(*untold: str) -> str:
-    """A column for each field of `MessageData`, in order; the default for those `untold`."""
+    """Returns a select list with one column for each field of `MessageData`, in order. For the
+    fields in `untold`, it selects the field's default instead."""
     return ", ".join(
         repr(field.default)
         if field.name in untold
@@ -83,18 +87,18 @@ CLAIMED: Final = _reading(
     "dead_letter_description",
     "lease_ms",
 )
-"""What receive reports: never the state, visibility or expiry."""
+"""The columns that a receive returns. They omit the state, visibility and expiry."""
 
 PEEKED: Final = _reading("lock_token", "lease_ms")
-"""What peek reports: never the lock token."""
+"""The columns that a peek returns. They omit the lock token."""
 
 WIDTH: Final = len(MessageData.__struct_fields__)
-"""How many columns `CLAIMED` and `PEEKED` are; others may follow."""
+"""The number of columns in `CLAIMED` and in `PEEKED`. A statement may select more after them."""
 _PROPERTIES: Final = MessageData.__struct_fields__.index("properties")
 
 
 def message(row: Row) -> MessageData:
-    """The message in a row that begins with `CLAIMED` or `PEEKED`."""
+    """Builds a message from a row that begins with `CLAIMED` or `PEEKED`."""
     found = MessageData(*row[:WIDTH])
     found.properties = decode_properties(row[_PROPERTIES])
     return found

@@ -1,7 +1,7 @@
-"""Where a message's body and properties are kept.
+"""Decides where a message's content, its body and properties, is stored.
 
-A claim rewrites the message's row, so what is large, or shared by several deliveries,
-lives in a payload row that no state change touches.
+Every claim rewrites the message's row. So content that is large, or shared by several deliveries,
+is stored in a separate payload row, which state changes do not touch.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from mqlite.engine.steps import Insert, Many, Steps
 from mqlite.types.messages import MessageData, OutMessage
 
 INLINE_BYTES: Final = 1024
-"""Longest content that is kept in the message's row (measured: 64 KiB inline costs six
-times the time and seven times the log of 64 KiB apart, for every claim)."""
+"""The largest content that is stored in the message's row. With 64 KiB in the row, each claim was
+measured to take six times as long and to write seven times as much to the write-ahead log."""
 
 BODY: Final = (
     "CASE WHEN payload_id IS NULL THEN body "
@@ -33,7 +33,7 @@ UNUSED: Final = """
     NOT EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.payload_id = mqlite_payloads.id)
     AND NOT EXISTS (SELECT 1 FROM mqlite_finished AS f WHERE f.payload_id = mqlite_payloads.id)
 """
-"""Whether no delivery, live or finished, refers to a payload."""
+"""The SQL condition that no live or finished message refers to a payload."""
 DROP_PAYLOAD: Final = Sql.write(f"DELETE FROM mqlite_payloads WHERE id = ? AND {UNUSED}")
 
 _encoder: Final = msgspec.json.Encoder(order="deterministic")
@@ -43,7 +43,8 @@ Content = tuple[int | None, str, bytes]
 """The columns payload_id, properties and body of a message's row."""
 
 Room = Callable[[int], object]
-"""Is told how many bytes of messages are about to be read; raises Unavailable to refuse them."""
+"""A callback that reserves memory for this many bytes of messages before they are read. It raises
+Unavailable to refuse the read."""
 
 
 def encode_properties(properties: dict[str, str]) -> str:
@@ -55,8 +56,8 @@ def decode_properties(text: str) -> dict[str, str]:
 
 
 def inline(messages: Sequence[OutMessage]) -> list[Content] | None:
-    """The content columns of messages with one delivery each, if all of it stays in their
-    rows."""
+    """Returns the content columns of messages that have one delivery each, or None if any of them
+    is too large for its row."""
     contents: list[Content] = []
     for message in messages:
         properties = encode_properties(message.properties)
@@ -69,9 +70,10 @@ def inline(messages: Sequence[OutMessage]) -> list[Content] | None:
 def place(
     messages: Sequence[OutMessage | MessageData], deliveries: Sequence[int] = ()
 ) -> Steps[list[Content]]:
-    """Store what does not belong into the rows; answer the content columns of each message.
+    """Stores large or shared content in payload rows, and returns the content columns of each
+    message.
 
-    `deliveries` says how many rows each message gets, one where it is left out.
+    `deliveries` gives the number of rows that each message will get; the default is one.
     """
     placed: list[Content] = []
     apart: list[tuple[bytes, str]] = []
@@ -93,6 +95,6 @@ def place(
 
 
 def drop(payload_ids: Iterable[int | None]) -> Steps[None]:
-    """Delete payloads unless another delivery, live or finished, still refers to them."""
+    """Deletes payloads, unless another live or finished message still refers to them."""
     if rows := [(id_,) for id_ in payload_ids if id_ is not None]:
         yield Many(DROP_PAYLOAD, rows)

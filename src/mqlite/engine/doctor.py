@@ -1,4 +1,9 @@
-"""What must always hold in the database, and how it is mended where it does not."""
+"""Checks the database's invariants, and repairs violations where possible.
+
+Each rule maps the description of a problem to a query that finds the affected rows. The `line`
+column names a message's FIFO group, and `head` marks the group's first message; see
+`state/fifo.py`.
+"""
 
 from __future__ import annotations
 
@@ -108,7 +113,8 @@ _RULES_BY_TABLE: Final = {
     "mqlite_jobs": _RULES_OF_JOBS,
     "mqlite_checkpoints": _RULES_OF_STEPS,
 }
-"""By the latest table that they need: a file of an earlier version has not got all."""
+"""The rules, keyed by the newest table that they need. A database of an earlier version lacks some
+tables, and their rules are skipped."""
 CHECKS: Final = {
     broken: Sql.no_lock(f"{sql} LIMIT {_SHOWN + 1}")
     for rules in _RULES_BY_TABLE.values()
@@ -152,8 +158,7 @@ REPAIRS: Final = (
         SELECT 1 FROM mqlite_messages AS m WHERE m.queue_id = s.queue_id)"""),
     Sql.exclusive(f"DELETE FROM mqlite_topics WHERE {_FORGOTTEN}"),
 )
-"""In this order. Nothing here takes a message away; what has lost its queue or its payload stays
-as it is."""
+"""These run in order. None deletes a live message, even if its queue or payload is missing."""
 SELECT_TOPICLESS: Final = Sql.no_lock(f"""
     SELECT DISTINCT topic FROM mqlite_subscriptions AS s WHERE {_TOPICLESS}
 """)
@@ -166,7 +171,8 @@ SELECT_LIVE: Final = Sql.no_lock("SELECT id FROM mqlite_queues WHERE deleted_at 
 
 @operation(reads=True)
 def examine() -> Steps[list[str]]:
-    """What does not hold, a line each; empty when everything does."""
+    """Returns one line of text for each violated rule; an empty list means that the database is
+    consistent."""
     problems: list[str] = []
     has_follow_ups = yield Statement(SELECT_TABLE, ("mqlite_follow_ups",))
     checks = CHECKS | CHECKS_AFTER_FOLLOW_UPS if has_follow_ups else CHECKS
@@ -181,8 +187,8 @@ def examine() -> Steps[list[str]]:
 
 @operation()
 def repair() -> Steps[None]:
-    """Make hold what can be made to without losing a message. What `examine` tells afterwards is
-    beyond repair."""
+    """Repairs every violation that can be repaired without losing a message. Problems that
+    `examine` still reports afterwards cannot be repaired automatically."""
     for (topic,) in (yield Statement(SELECT_TOPICS)):
         yield Changed(topic)
     for sql in REPAIRS:

@@ -1,6 +1,7 @@
-"""Filters of subscriptions: compiled once, run over messages that are on their way.
+"""Compiles and caches the filters of subscriptions, and prepares their inputs and work budgets.
 
-The language takes longer to import than all the rest: it is, when a filter is first met.
+Importing the filter language, `mqlite.expr`, takes longer than importing the rest of the package,
+so it is imported only when the first filter is used.
 """
 
 from __future__ import annotations
@@ -22,8 +23,9 @@ if TYPE_CHECKING:
 _CACHED: Final = 1024
 
 _SECONDS: Final = 1.0
-# What each evaluation, and some bytes of a body, add in units of work and in microseconds: no filter
-# fails because a message was sent together with many others.
+# The budget grows by this amount for each evaluation, and by 1 for each `_BYTES` bytes of body,
+# both in work units and in microseconds. So a filter does not fail merely because its message is in
+# a large batch.
 _EACH_EVALUATION: Final = 20
 _BYTES: Final = 4
 
@@ -36,15 +38,16 @@ _ABSENT: Final = re.compile(r"cannot fetch (\w+) from \S+$")
 
 
 Matches: TypeAlias = "Callable[[FilterInput, Budget | None], bool]"
-"""A compiled filter. Raises an exception of any kind, on which the message does not pass."""
+"""A compiled filter. It may raise any exception, which counts as "no match"."""
 
 
 class Uncompiled(Exception):
-    """The filter cannot be used, for a reason that shows the place in lines of its own."""
+    """The filter does not compile. The message may span several lines, which show the position of
+    the error."""
 
 
 class Unusable:
-    """Stands for a filter that does not compile."""
+    """A placeholder for a filter that does not compile."""
 
     def __init__(self, reason: str) -> None:
         self.reason = reason
@@ -54,7 +57,8 @@ class Unusable:
 
 
 def compiled(expr: str) -> Filter | Unusable:
-    """The filter of this text. The cache keeps its keys, so an oversized text stays out of it."""
+    """Compiles a filter, using a cache. An oversized text bypasses the cache, which would keep it
+    in memory."""
     return _cached(expr) if len(expr) <= MAX_TEXT_BYTES else _cached.__wrapped__(expr)
 
 
@@ -69,7 +73,7 @@ def _cached(expr: str) -> Filter | Unusable:
 
 
 def usable(expr: str) -> Filter:
-    """The filter of this text. Raises InvalidArgument where it cannot be used."""
+    """Returns the compiled filter. Raises InvalidArgument if it does not compile."""
     found = compiled(expr)
     if isinstance(found, Unusable):
         raise InvalidArgument(found.reason)
@@ -77,7 +81,7 @@ def usable(expr: str) -> Filter:
 
 
 def sample_of(message: OutMessage | MessageData, enqueued_at: int, visible_at: int) -> FilterInput:
-    """The message as filters see it. Times are epoch milliseconds."""
+    """Returns the input of a filter for this message. Times are epoch milliseconds."""
     from mqlite.expr.message import FilterInput, read_message
 
     fields: Any = (*read_message(message), enqueued_at, visible_at)
@@ -87,8 +91,8 @@ def sample_of(message: OutMessage | MessageData, enqueued_at: int, visible_at: i
 def budget_of(
     messages: Sequence[OutMessage | MessageData], filters: int, seconds: float | None = None
 ) -> Budget:
-    """What so many filters may cost for some messages, all together. `seconds`: other than for a
-    publish."""
+    """Returns the total budget for running this number of `filters` on all of the messages.
+    `seconds` overrides the base time limit, whose default suits a publish."""
     from mqlite.expr import WORK_BUDGET, Budget
 
     size = sum(len(message.body) for message in messages)
@@ -97,7 +101,7 @@ def budget_of(
 
 
 def dry_run(expr: str, message: OutMessage | None, enqueued_at: int, visible_at: int) -> FilterTest:
-    """Whether the filter can be used, and what publishing would make of the message."""
+    """Reports whether the filter compiles, and whether it matches the message if one is given."""
     found = compiled(expr)
     if isinstance(found, Unusable):
         return FilterTest(valid=False, error=found.reason, ran=False, matched=False)
@@ -112,8 +116,11 @@ def dry_run(expr: str, message: OutMessage | None, enqueued_at: int, visible_at:
 
 
 def failure_text(error: Exception, expr: str) -> str:
-    """A line for the log. Some errors of the language quote values, which may be of the
-    message's body, and that has no place in a log."""
+    """Returns a one-line description of a filter's error, for the log.
+
+    Some errors quote values, which may come from the message's body and must not be logged. So an
+    error's text is included only if it is known to contain no value.
+    """
     from mqlite.expr import ExprError
 
     if not isinstance(error, ExprError):

@@ -1,4 +1,4 @@
-"""Which names queues, subscriptions and topics may have, and other words."""
+"""Validates names and other simple arguments, and derives index keys from long ids."""
 
 from __future__ import annotations
 
@@ -9,25 +9,24 @@ from mqlite.runtime.lazy_imports import hashlib
 from mqlite.types.limits import MAX_NAME_BYTES
 
 INDEXED: Final = 255
-"""The longest id, in characters, that is looked up as it is."""
+"""The longest id, in characters, that is stored in an index unchanged."""
 
 
 def key_of(id_: str) -> str:
-    """By what an id that a caller makes up is looked up: itself, or its digest where it is long. An
-    index of PostgreSQL takes 2,700 bytes."""
+    """Returns the index key of a caller's id: the id itself, or its digest if it is long. An entry
+    of a PostgreSQL index can hold only about 2,700 bytes."""
     return id_ if len(id_) <= INDEXED else f"sha256:{hashlib.sha256(id_.encode()).hexdigest()}"
 
 
 def stored_keys(id_: str) -> tuple[str, ...]:
-    """The keys under which an id may be on record. Up to migration 2 a long id was its own key."""
+    """Returns the keys under which an id may be stored. Up to migration 2, a long id was stored
+    unchanged."""
     return (id_,) if len(id_) <= INDEXED else (key_of(id_), id_)
 
 
 def check_name(name: str, field: str = "name") -> None:
-    """A name that a user gives: 1 to 255 bytes of UTF-8 without control characters.
-
-    Raises InvalidArgument naming `field`.
-    """
+    """Raises InvalidArgument, naming `field`, unless the name is 1 to 255 bytes of UTF-8 without
+    control characters."""
     if (
         type(name) is str
         and name.isascii()
@@ -43,7 +42,8 @@ def check_name(name: str, field: str = "name") -> None:
 
 
 def check_present(name: str, field: str = "queue") -> None:
-    """A name that is looked up must be there; whether it exists is another question."""
+    """Raises InvalidArgument unless the name is non-empty, valid text. This is the check for a name
+    that is only looked up."""
     if not isinstance(name, str):
         raise InvalidArgument(f"{field} must be text, got {type(name).__name__}")
     if not name:
@@ -57,7 +57,7 @@ def check_present(name: str, field: str = "queue") -> None:
 
 
 def check_choice(field: str, value: str, choices: tuple[str, ...]) -> None:
-    """Raises InvalidArgument for none of the choices."""
+    """Raises InvalidArgument unless the value is one of the choices."""
     if value not in choices:
         raise InvalidArgument(f"{field} must be one of {', '.join(choices)}; got {value!r}")
 

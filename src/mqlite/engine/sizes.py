@@ -1,7 +1,7 @@
-"""How large messages are, in Python and in SQL, and how large they may be.
+"""Measures messages, in Python and in SQL, and checks their size limits.
 
-Only writes are checked. What an earlier version has stored may be larger, and counts towards a page
-with its real size.
+Only writes are checked. A message that an earlier version stored may exceed the limits, and counts
+toward a page with its real size.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from mqlite.types.limits import (
 from mqlite.types.messages import MESSAGE_TEXTS, MessageData, OutMessage, texts_of
 
 PORTION_BYTES: Final = 5 * 1024 * 1024
-"""The most bytes of messages that one statement reads: libSQL refuses responses over 10 MB, after
-base64."""
+"""The most bytes of messages that one statement reads, because libSQL refuses responses over 10 MB
+after base64 encoding."""
 
 
 def octets(column: str) -> str:
@@ -37,11 +37,11 @@ SIZE: Final = f"""(
     + CASE WHEN payload_id IS NULL THEN {octets("properties")} ELSE coalesce(
         (SELECT {octets("p.properties")} FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
 """
-"""SQL for `size_of` a stored message."""
+"""The SQL equivalent of `size_of`, for a stored message."""
 LISTED_SIZE: Final = f"""{SIZE} + coalesce({octets("dead_letter_reason")}, 0)
     + coalesce({octets("dead_letter_description")}, 0)
 """
-"""The same for a message that may be a dead letter."""
+"""The SQL equivalent of `listed_size_of`."""
 
 
 def utf8_bytes(text: str) -> int:
@@ -55,8 +55,9 @@ def size_of(message: OutMessage | MessageData) -> int:
 
 
 def metadata_length(message: OutMessage) -> int:
-    """The characters of a message's text fields and properties: a quick estimate for the send path.
-    Their bytes as JSON are at most six times as many, and six more for each property."""
+    """Returns the number of characters in a message's text fields and properties, as a quick
+    estimate for sends. Encoded as JSON, they take at most six bytes per character, plus six per
+    property."""
     m = message
     length = len(
         m.message_id + m.group_id + m.subject + m.correlation_id + m.reply_to + m.content_type
@@ -67,14 +68,14 @@ def metadata_length(message: OutMessage) -> int:
 
 
 def listed_size_of(message: MessageData) -> int:
-    """`size_of` a message that may be a dead letter."""
+    """Returns `size_of` the message, plus its dead-letter reason and description."""
     why = message.dead_letter_reason + message.dead_letter_description
     return size_of(message) + utf8_bytes(why)
 
 
 def _properties_bytes(properties: dict[str, str]) -> int:
-    """Above the limit this is a lower bound: many keys may share one large value, so encoding them
-    could exhaust the memory."""
+    """Returns the size of the properties as JSON, or only a lower bound if they are over the limit.
+    Many keys may share one large value, so encoding them could exhaust memory."""
     characters = sum(map(len, properties)) + sum(map(len, properties.values()))
     if characters > MAX_PROPERTIES_BYTES:
         return characters
@@ -82,13 +83,14 @@ def _properties_bytes(properties: dict[str, str]) -> int:
 
 
 def check_text(text: str, field: str) -> None:
-    """Raises MessageTooLarge."""
+    """Raises MessageTooLarge if the text is over `MAX_TEXT_BYTES`."""
     if len(text) > MAX_TEXT_BYTES or utf8_bytes(text) > MAX_TEXT_BYTES:
         raise MessageTooLarge(f"{field} is over the limit of {MAX_TEXT_BYTES} bytes")
 
 
 def check_metadata(message: OutMessage, place: str) -> None:
-    """Raises MessageTooLarge for a text field or the properties, with `place` before the name."""
+    """Raises MessageTooLarge for an oversized text field or properties. `place` is prefixed to the
+    field's name in the error."""
     for field in MESSAGE_TEXTS:
         check_text(getattr(message, field), f"{place}{field}")
     if (number := len(message.properties)) > MAX_PROPERTIES:
@@ -100,7 +102,7 @@ def check_metadata(message: OutMessage, place: str) -> None:
 
 
 def check_fan_out(deliveries: int) -> None:
-    """Raises MessageTooLarge."""
+    """Raises MessageTooLarge if a batch would create too many deliveries."""
     if deliveries > MAX_FAN_OUT:
         raise MessageTooLarge(
             f"the batch makes more than {MAX_FAN_OUT} deliveries to the topic's subscriptions;"
@@ -109,8 +111,8 @@ def check_fan_out(deliveries: int) -> None:
 
 
 def page(found: Sequence[Row], most_bytes: int = 0) -> tuple[int, int]:
-    """Of rows given by key and size, how many fit into one response, and their total size. The row
-    that crosses the limit still fits, so a page is never empty."""
+    """Returns how many of the rows, each a key and a size, fit into one response, and their total
+    size. The row that crosses the limit is included, so a page is never empty."""
     most_bytes = most_bytes or RESPONSE_BODY_BYTES
     total = 0
     for number, (_, size) in enumerate(found):
@@ -121,7 +123,8 @@ def page(found: Sequence[Row], most_bytes: int = 0) -> tuple[int, int]:
 
 
 def portions(messages: Iterable[tuple[int, int]]) -> list[list[int]]:
-    """Messages, given by number and size, in portions that one statement can read."""
+    """Splits pairs of sequence number and size into lists of numbers that one statement can
+    read."""
     found: list[list[int]] = []
     left = -1
     for seq, size in messages:

@@ -1,8 +1,8 @@
-"""What an operation may ask of the store that runs it.
+"""The protocol between operations and the stores that run them.
 
-An operation is a generator: it yields steps and is sent their answers. It does no I/O,
-starts no thread, reads no clock and knows no driver, so one implementation serves sync
-and async callers and every store (the idea is psycopg 3's).
+An *operation* is one transaction, written as a generator. It yields *steps*, and the store sends
+back the result of each. It does no I/O, starts no thread, reads no clock and knows no driver, so
+one implementation serves sync and async callers and every store. The idea comes from psycopg 3.
 """
 
 from __future__ import annotations
@@ -20,44 +20,46 @@ T = TypeVar("T")
 P = ParamSpec("P")
 Row = tuple[Any, ...]
 Stage = Literal["compile", "evaluate"]
-"""Where a filter failed: it cannot be used at all, or failed for a message."""
+"""When a filter failed: while it was compiled, or while it was evaluated for a message."""
 
 
 class _Step(msgspec.Struct, frozen=True, gc=False):
-    """A struct: four times as quick to create as a named tuple, and a send creates five."""
+    """The base of all steps. A struct is four times faster to create than a named tuple, and a send
+    creates five."""
 
 
 class _Effect(_Step, frozen=True, tag=True, array_like=True):
-    """What is to be told once the transaction is committed."""
+    """A step that the store publishes only after the transaction has committed."""
 
 
 class Statement(_Step, frozen=True):
-    """One SQL statement; answered with its rows, `list[Row]`."""
+    """Runs one SQL statement. The result is its rows, as `list[Row]`."""
 
     sql: Sql
     params: Sequence[Any] = ()
 
 
 class Many(_Step, frozen=True):
-    """One SQL statement run once for each row of parameters; answered with None."""
+    """Runs one SQL statement once for each row of parameters. The result is None."""
 
     sql: Sql
     rows: Sequence[Sequence[Any]]
 
 
 class Counted(_Step, frozen=True):
-    """One SQL statement that changes rows; answered with their number. On SQLite a RETURNING takes
-    longer than to delete the row."""
+    """Runs one SQL statement that changes rows. The result is their number. This avoids RETURNING,
+    which on SQLite takes longer than deleting the row."""
 
     sql: Sql
     params: Sequence[Any]
 
 
 class Recorded(_Step, frozen=True):
-    """A statement that deletes rows of which nothing else has to follow, and before it one that
-    records each, with the same parameters. Answered with their number.
+    """Runs `record` and then the DELETE `sql`, with the same parameters. The result is the number
+    of rows deleted.
 
-    A store may do both in one, and commit them at once.
+    `record` writes a receipt for each row. Deleting the rows must require no further change,
+    because a store may do both in one statement and commit it immediately.
     """
 
     sql: Sql
@@ -66,9 +68,11 @@ class Recorded(_Step, frozen=True):
 
 
 class Insert(_Step, frozen=True):
-    """Rows for a table with an ascending integer key; answered with the new keys, in order.
+    """Inserts rows into a table with an ascending integer key. The result is the new keys, in
+    order.
 
-    `into` is the statement up to and with VALUES, `values` the parenthesis of one row.
+    `into` is the statement up to and including VALUES, and `values` is the parenthesized
+    placeholder list of one row.
     """
 
     into: Sql
@@ -77,11 +81,12 @@ class Insert(_Step, frozen=True):
 
 
 class Append(_Step, frozen=True):
-    """One message with all that belongs to it, written by a single statement; answered with its
-    sequence number. Only for an operation that is `Unlocked`, and only as its last step.
+    """Writes one message, with its payload and job, in a single statement. The result is its
+    sequence number. It may only be the last step of an operation that is `Unlocked`.
 
-    `row` has the values of `send.OUTSIDE_LINES`, with body and properties in place. `apart` moves
-    those to a payload. A `Ready` that came before is dropped unless the message heads its `line`.
+    `row` has the values of `send.OUTSIDE_LINES`, including body and properties; `apart` moves those
+    two to a payload row. `line` is the message's FIFO group. An earlier `Ready` is dropped if the
+    message is not first in that group.
     """
 
     row: Row
@@ -94,129 +99,139 @@ class Append(_Step, frozen=True):
 
 
 def key_column(into: str) -> str:
-    """The key of the table that an `Insert` writes to."""
+    """Returns the key column of the table that an `Insert` writes to."""
     return "seq" if "INTO mqlite_messages" in into else "id"
 
 
 class Now(_Step, frozen=True):
-    """The store's present time; answered with epoch milliseconds."""
+    """Gets the store's current time, in epoch milliseconds."""
 
 
 class Resolve(_Step, frozen=True):
-    """What a name stands for; answered with a `Queue`, a `Topic` or None."""
+    """Looks up a name. The result is a `Queue`, a `Topic` or None."""
 
     name: str
 
 
 class QueueById(_Step, frozen=True):
-    """The live queue with this id; answered with a `Queue` or None."""
+    """Looks up a queue by id. The result is a `Queue`, or None if it was deleted."""
 
     id: int
 
 
 class Earliest(_Step, frozen=True):
-    """The earliest time at which work of this kind can be due, as far as the store knows
-    without looking; 0 where it would have to look."""
+    """Gets the earliest time at which work of this kind can be due, from the store's memory. The
+    result is 0 if that is unknown without a query."""
 
     kind: str
 
 
 class HasSpace(_Step, frozen=True):
-    """Whether a settlement may store `size` more bytes without using the disk reserve; answered
-    with a bool."""
+    """Checks whether a settlement can store `size` more bytes without using the disk reserve. The
+    result is a bool."""
 
     size: int
 
 
 class Unlocked(_Step, frozen=True):
-    """Whether the operation runs before the write lock is taken: see `Operation.optimistic`."""
+    """Checks whether the operation is running without the write lock; see
+    `Operation.optimistic`."""
 
 
 class Combines(_Step, frozen=True):
-    """Whether the store runs the `postgres` text of a statement, which may write to several tables."""
+    """Checks whether the store runs the `postgres` text of a statement, which may write to several
+    tables."""
 
 
 class InCaller(_Step, frozen=True):
-    """Whether the operation is part of an application's transaction, and others write concurrently.
-    It must then leave the rows that they need to a follow-up: see `state/follow_ups.py`."""
+    """Checks whether the operation is part of an application's transaction on a store with
+    concurrent writers. If so, it must not lock rows that other writers need, and records a
+    follow-up instead; see `state/follow_ups.py`."""
 
 
 class FollowUpsExpected(_Step, frozen=True):
-    """Whether an application's transaction has lately recorded follow-ups through this store."""
+    """Checks whether an application's transaction has recently recorded follow-ups through this
+    store."""
 
 
 class Holder(_Step, frozen=True):
-    """What marks this process in its lease tokens; "" where the store cannot tell that it died."""
+    """Gets the mark that identifies this process in its lease tokens. The result is "" if the store
+    does not track processes."""
 
 
 class Postponed(_Step, frozen=True):
-    """Until when the leases of workers do not expire, because a locked database has kept their renewals
-    out; answered with epoch milliseconds."""
+    """Gets the time, in epoch milliseconds, until which the leases of workers do not expire because
+    a locked database has prevented their renewal."""
 
 
 class Repeatable(_Step, frozen=True):
-    """Says that the operation may be run again after a commit whose answer was lost: what it does
-    twice does no harm. Those that settle or only read may be in any case."""
+    """Declares that running the operation twice is harmless, so the store may retry it after a
+    commit with an unknown outcome. `Operation.repeatable` covers reads and most settlements without
+    this step."""
 
 
 class Due(_Effect, frozen=True):
-    """Work of `kind` falls due at `at` (epoch ms): a lock runs out, a scheduled message
-    becomes visible, a message expires. Published only after the commit."""
+    """Announces that work of `kind` is due at `at` (epoch milliseconds): for example, a lease
+    expires or a scheduled message becomes visible."""
 
     kind: str
     at: int
 
 
 class Ready(_Effect, frozen=True):
-    """`number` messages became claimable in the queue: that many waiting receivers are
-    woken, in order of waiting. Published only after the commit."""
+    """Announces that `number` messages became claimable. The store wakes that many receivers,
+    starting with the one that has waited longest."""
 
     queue_id: int
     number: int
 
 
 class Gone(_Effect, frozen=True):
-    """The queue of this name is deleted: every receiver that waits on it is woken."""
+    """Announces that a queue was deleted. The store wakes all its waiting receivers."""
 
     queue_id: int
     name: str
 
 
 class HeldBack(_Effect, frozen=True):
-    """The queue or its topic was paused. Its waiting receivers are woken, since those of `/v1`
-    return at once from a paused queue."""
+    """Announces that a queue or its topic was paused. The store wakes its waiting receivers,
+    because a `/v1` claim on a paused queue must return immediately."""
 
     queue_id: int
 
 
 class Signal(_Effect, frozen=True):
-    """Something has happened that may be waited for: whoever waits on this channel looks again."""
+    """Wakes all waiters on a channel, which then check again for what they are waiting for, such as
+    the end of a job."""
 
     FIRST: ClassVar[int] = 2**32
     RARE: ClassVar[int] = 2**20
     FIRST_RARE: ClassVar[int] = 2 * FIRST - RARE
-    """The top of the 32 bits in which libSQL records a signal."""
+    """Rare signals take the top of the 32-bit range in which the libSQL store records a signal."""
 
     channel: int
 
     @classmethod
     def of(cls, name: str, *, rare: bool = False) -> Signal:
-        """The signal for a name. Channels share the waiters of queues, with numbers above any queue
-        id. A hash collision only causes a spurious wake-up. `rare` signals have numbers of their own,
-        so a store can spare their waiters the frequent ones."""
+        """Returns the signal for a name.
+
+        Channels and queues share one table of waiters, so channel numbers are above any queue id. A
+        hash collision only causes a spurious wake-up. `rare` signals have their own range, so that
+        a store can avoid waking their waiters for frequent signals.
+        """
         number = crc32(name.encode())
         return cls(cls.FIRST_RARE + number % cls.RARE if rare else cls.FIRST + number)
 
 
 class Changed(_Effect, frozen=True):
-    """The entity of this name was created, changed or removed: what was known of it is
-    stale from here on, inside this transaction too."""
+    """Announces that the queue or topic of this name was created, changed or deleted. Cached data
+    about it is stale from this step on, also within this transaction."""
 
     name: str
 
 
 class Event(_Effect, frozen=True):
-    """A message effect, counted only after the commit that made it true."""
+    """Counts an event, such as "completed", for `number` messages in the queue's metrics."""
 
     event: str
     queue_id: int
@@ -224,8 +239,8 @@ class Event(_Effect, frozen=True):
 
 
 class Unrouted(_Effect, frozen=True):
-    """A subscription's filter failed for `number` messages, which it did not get; told only
-    after the commit."""
+    """Reports that a subscription's filter failed for `number` messages, which the subscription
+    therefore did not get."""
 
     queue_id: int
     subscription: str
@@ -236,16 +251,18 @@ class Unrouted(_Effect, frozen=True):
 
 
 class Last(_Step, frozen=True):
-    """The last step that touches the store; effects may follow. A remote store may commit in
-    the same round trip; a group of operations need not be able to undo it, if it is the only
-    write, since a statement that fails has done nothing. If it changes nothing, other steps may
-    still follow, perhaps in a new transaction."""
+    """Marks a step as the operation's last statement; effects may still follow.
+
+    A remote store may then commit in the same round trip. If it is the operation's only write, a
+    group commit needs no savepoint, because a failed statement changes nothing. If the statement
+    changes no row, other steps may still follow, possibly in a new transaction.
+    """
 
     step: Statement | Many | Insert
 
 
 STATEMENT_ROWS: Final = 64
-"""The most rows of an `Insert` that are one statement on every store."""
+"""An `Insert` of up to this many rows is a single statement on every store."""
 NOW: Final = Now()
 UNLOCKED: Final = Unlocked()
 COMBINES: Final = Combines()
@@ -255,10 +272,10 @@ HOLDER: Final = Holder()
 POSTPONED: Final = Postponed()
 REPEATABLE: Final = Repeatable()
 LOCK_DUE: Final = "lock"
-ACTIVATION_DUE: Final = "schedule"  # as processes of earlier versions write it, too
+ACTIVATION_DUE: Final = "schedule"  # earlier versions use this value too, so it must not change
 EXPIRY_DUE: Final = "expiry"
 RUN_DUE: Final = "run"
-SLOT_DUE: Final = "slot"  # and follow-ups, which the same pass runs
+SLOT_DUE: Final = "slot"  # also used for follow-ups, which the same pass runs
 DUE_KINDS: Final = (LOCK_DUE, ACTIVATION_DUE, EXPIRY_DUE, RUN_DUE, SLOT_DUE)
 
 Effect = Due | Ready | Gone | HeldBack | Signal | Changed | Event | Unrouted
@@ -289,8 +306,11 @@ Steps = Generator[Step, Any, T]
 
 
 class Merge(_Step, frozen=True):
-    """How operations that come at the same time become one: those with an equal `key`, each by its
-    `item`. What `merged` makes of the items answers each one's result, or its exception, in order."""
+    """Tells a store how to batch concurrent operations.
+
+    Operations with an equal `key` can be replaced by one, which `merged` builds from their `item`
+    values. That operation returns a list with each member's result or exception, in order.
+    """
 
     key: Hashable
     item: Any
@@ -298,21 +318,23 @@ class Merge(_Step, frozen=True):
 
 
 class Operation(msgspec.Struct, Generic[T], eq=False):
-    """A bounded transaction, ready to be run by any store, more than once if need be.
+    """A bounded transaction that any store can run, and run again if necessary.
 
-    - `size`: its weight in bytes, for admission. Only operations that add messages have one.
-    - `settles`: it may use the part of the pending budget that sends cannot fill.
+    - `size`: its estimated bytes, which count against the store's budget for pending writes. Only
+      operations that add data have one.
+    - `settles`: it may use the part of that budget that sends cannot fill.
     - `reads`: it writes nothing.
-    - `once`: a settlement that is not idempotent, so it is not retried after a lost answer.
-    - `merge`: how remote stores combine it with others of its kind.
+    - `once`: it is a settlement that is not idempotent, so it is not retried after a lost response.
+    - `merge`: how remote stores batch it with similar operations.
     - `several`: it serves several callers. A store may raise Contended instead of making all of
-      them wait for a lock that one of them needs.
-    - `brief`: it touches a few rows, so the thread of an event loop may run it.
-    - `optimistic`: it often writes nothing, or by one insert. A file's store first runs it without
-      the write lock, and again with the lock if it turns out to need that.
-    - `no_wait`: its caller has other work. If an open transaction holds its message or its key, it
-      soon raises Unavailable with the reason `open_transaction`.
-    - `claims_from`: the queue of a claim, which takes the lock at once if messages are known to wait.
+      them wait for a lock that only one needs.
+    - `brief`: it touches only a few rows, so an event loop's thread may run it.
+    - `optimistic`: it often writes nothing, or only one insert. The SQLite store first runs it
+      without the write lock, and again with the lock if it needs that.
+    - `no_wait`: its caller has other work to do. If an open transaction has locked its message or
+      key, it soon raises Unavailable with the reason `open_transaction`.
+    - `claims_from`: for a claim, its queue. The store takes the write lock immediately if that
+      queue is known to have messages.
     """
 
     name: str
@@ -330,7 +352,7 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
 
     @property
     def repeatable(self) -> bool:
-        """Whether it can be run again without harm where it may have been carried out."""
+        """Whether the operation is safe to retry when the outcome of its commit is unknown."""
         return self.reads or (self.settles and not self.once)
 
     def __repr__(self) -> str:
@@ -345,7 +367,8 @@ def operation(
     brief: bool = False,
     optimistic: bool = False,
 ) -> Callable[[Callable[P, Steps[T]]], Callable[P, Operation[T]]]:
-    """Turn a generator function into one that answers the `Operation` to be run."""
+    """Decorates a generator function, so that calling it returns an `Operation` for a store to
+    run."""
 
     def decorate(function: Callable[P, Steps[T]]) -> Callable[P, Operation[T]]:
         @wraps(function)
@@ -367,27 +390,30 @@ def operation(
 
 
 class Pause(NamedTuple):
-    """A plan's wish to be left alone for `ms` milliseconds; answered with None."""
+    """Yielded by a plan to sleep for `ms` milliseconds. The result is None."""
 
     ms: int
 
 
 class Work(NamedTuple):
-    """What takes long and needs no transaction, such as compiling a filter; answered with what it
-    returns. No event loop waits for it."""
+    """Yielded by a plan to run a slow function outside any transaction, such as compiling a filter.
+    The result is its return value. It never blocks an event loop."""
 
     function: Callable[[], Any]
 
 
 Plan = Generator[Operation[Any] | Pause | Work, Any, T]
-"""Work that is long or waits: each operation it yields is a transaction of its own,
-answered with its result; between two of them the plan can be cancelled."""
+"""A generator for long-running work. Each operation that it yields runs as a separate transaction,
+and its result is sent back. A plan can be canceled between two operations."""
 
 
 class Pass(NamedTuple):
-    """A maintenance pass. It runs at least every `every_ms`, and when work of the `due`
-    kind falls due. A pass with a `due` kind emits, where it finds more work, a `Due` for
-    the earliest: what it leaves unsaid is taken for absent."""
+    """A maintenance pass. It runs at least every `every_ms`, and whenever work of the `due` kind is
+    due.
+
+    A pass with a `due` kind must yield a `Due` for its earliest remaining work. If it yields none,
+    the store assumes that there is none.
+    """
 
     name: str
     every_ms: int

@@ -1,4 +1,4 @@
-"""What operators ask for: workers, attempts, failure groups, task statistics and bulk actions."""
+"""Operations for operators: workers, attempts, failure groups, task statistics and bulk actions."""
 
 from typing import TYPE_CHECKING
 

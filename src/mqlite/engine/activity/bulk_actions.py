@@ -1,8 +1,9 @@
-"""Retries, cancels or deletes what matches a filter, one bounded step at a time.
+"""Retries, cancels or deletes the jobs and messages that match a filter, in bounded steps.
 
-A step finds messages with the search of `peek` and finished jobs with that of `find_jobs`, so an
-action applies to exactly what those list. Queues are taken by id and messages oldest first, which
-keeps the order of FIFO groups.
+Each call of `step` handles one page and returns a cursor for the next. It finds messages with the
+search of `peek`, and finished jobs with the search of `find_jobs`, so an action applies to exactly
+the items that those two list. Queues are visited in id order and messages oldest first, which
+preserves the order of FIFO groups.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ SELECT_NEWEST: Final = Sql.no_lock("""
 SELECT_QUEUES_FROM: Final = Sql.no_lock(
     "SELECT id, name FROM mqlite_queues WHERE id >= ? AND +deleted_at IS NULL ORDER BY id LIMIT ?"
 )
-"""The plus keeps the planner from reading the whole index of names."""
+"""The unary plus stops the planner from scanning the whole index of queue names."""
 SELECT_THESE: Final = Sql.for_update(
     f"""
     SELECT {fifo.REF}, state FROM mqlite_messages
@@ -73,8 +74,11 @@ SELECT_LIVE: Final = Sql.no_lock("""
 
 
 class Selection(msgspec.Struct, frozen=True, kw_only=True):
-    """What an action applies to. `states` are those of jobs or of messages. With `restore`, a retry
-    also applies to the canceled dependents."""
+    """The filter of a bulk action.
+
+    `states` may name job states or message states. With `restore`, a retry also restores the
+    dependent jobs that the failure canceled.
+    """
 
     queue: str
     states: Sequence[str]
@@ -84,7 +88,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     restore: bool = False
 
     def has(self, message: PeekedMessage) -> bool:
-        """What `wanted` cannot check."""
+        """Whether the message meets the conditions that the search by `wanted` cannot check."""
         held = message.hold.reason if message.hold else ""
         if self.jobs_only and not message.job_id:
             return False
@@ -96,7 +100,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
         return held in self.states or (not self.jobs_only and "deferred" in self.states)
 
     def finished_states(self) -> Sequence[str]:
-        """The states of jobs without a message that it includes."""
+        """Returns the selected states in which a job has finished and may have no message left."""
         wanted = self.wanted
         if replace(wanted, subject="", error="").searched:
             return ()
@@ -107,8 +111,12 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _BulkCursor(NamedTuple):
-    """`newest` leaves out later messages. A negative `place` is a state of `_FINISHED`, counted from
-    the end; any other is the id of a queue."""
+    """Where the next step continues.
+
+    `newest` is the highest sequence number at the start of the action; later messages are ignored.
+    A negative `place` is an index into `_FINISHED`, and any other is a queue id. `seq` is the
+    position within that state or queue.
+    """
 
     newest: int
     place: int
@@ -132,7 +140,8 @@ class _BulkCursor(NamedTuple):
 
 
 def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[BulkProgress]:
-    """Raises InvalidArgument, NotFound."""
+    """Applies the action to the next page after `cursor`, and returns the progress. Raises
+    InvalidArgument, NotFound."""
     check_choice("action", action, tuple(_APPLIES_TO))
     for state in selection.states:
         check_choice("state", state, tuple(dict.fromkeys((*JOB_STATES, *STATES))))
@@ -144,7 +153,8 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
         raise InvalidArgument(f"restore is an option of retry, not of {action}")
     finished = selection.finished_states() if action == "delete" else ()
     at = _BulkCursor.parse(cursor) if cursor else _BulkCursor((yield _newest()), -len(_FINISHED), 0)
-    # Finished jobs come first: deleting a message can finish others, which did not match.
+    # Finished jobs are deleted first. Deleting a message can cancel other jobs, which must not then
+    # be deleted as if they had matched the filter.
     for place in range(at.place, 0):
         if _FINISHED[place] in finished:
             seq = at.seq if place == at.place else 0
@@ -209,7 +219,8 @@ def _progress(
 
 @operation(reads=True)
 def _preview_dependents(seqs: Sequence[int], restore: bool) -> Steps[dependents.Dependents]:
-    """A dry run names only what would stay canceled without `restore`."""
+    """For a dry run: returns the dependent jobs that would stay canceled. With `restore` it reports
+    none."""
     rows = [] if restore else (yield Statement(SELECT_FAILED_JOBS, (json.dumps(seqs),)))
     return (yield from dependents.leave({id_ for (id_,) in rows}, dry_run=True))
 
@@ -231,7 +242,8 @@ def _delete_finished(selection: Selection, at: _BulkCursor, dry_run: bool) -> Pl
 
 
 def _in_chunks(change: Callable[[list[int]], Steps[T]], seqs: list[int]) -> Plan[list[T]]:
-    """Apply `change` to all `seqs`, in as many transactions as that needs; returns their results."""
+    """Applies `change` to all `seqs`, in as many transactions as needed, and returns the result of
+    each."""
 
     def chunk(size: int) -> Operation[tuple[int, T]]:
         return bulk_chunk(change, seqs[:size])
@@ -246,7 +258,8 @@ def _in_chunks(change: Callable[[list[int]], Steps[T]], seqs: list[int]) -> Plan
 
 @operation()
 def bulk_chunk(change: Callable[[list[int]], Steps[T]], seqs: list[int]) -> Steps[tuple[int, T]]:
-    """Returns how many of the `seqs` it has handled, and the result of `change`."""
+    """Applies `change` to as many of `seqs` as fit into one transaction. Returns that number and
+    the result."""
     handled = yield from chunks.affordable(seqs)
     return handled, (yield from change(seqs[:handled]))
 
@@ -259,7 +272,8 @@ def _newest() -> Steps[int]:
 
 @operation(reads=True)
 def _queues_from(first: int, name: str) -> Steps[list[tuple[int, str]]]:
-    """The ids and names of the queues for one step, and of the one at which the next begins."""
+    """Returns the ids and names of the queues for one step, plus the queue at which the next step
+    begins."""
     if name:
         queue = yield from existing_queue(name)
         return [(queue.id, name)] if queue.id >= first else []
@@ -275,7 +289,8 @@ def _in_workflow(job_id: str, seqs: Sequence[int]) -> Steps[list[int]]:
 def _forget(
     ids: Mapping[int, str], dry_run: bool, spare_steps: bool, seqs: Sequence[int]
 ) -> Steps[int]:
-    """Delete the jobs that have no message; one with a dead letter goes with that."""
+    """Deletes the jobs that have no message, and returns how many. A job that still has a dead
+    letter is deleted later, together with it."""
     live = {seq for (seq,) in (yield Statement(SELECT_LIVE, (json.dumps(seqs),)))}
     gone = [ids[seq] for seq in seqs if seq not in live]
     if dry_run:
@@ -286,8 +301,8 @@ def _forget(
 def _apply(
     action: str, queue_id: int, states: Sequence[str], seqs: Sequence[int], restore: bool = False
 ) -> Steps[tuple[int, dependents.Dependents]]:
-    """Change those of the messages that are still in one of the `states`; returns how many, and what
-    became of the dependents of retried jobs."""
+    """Applies the action to the messages that are still in one of `states`. Returns how many it
+    changed, and which dependents of retried jobs were restored or stay canceled."""
     steps = dependents.Dependents([], [])
     queue: Queue | None = yield QueueById(queue_id)
     if queue is None:

@@ -16,7 +16,8 @@ from mqlite.types.activity import MAX_TASK_CHARS, OTHER, FailureGroup
 CHUNK: Final = 2_000
 MAX_LISTED: Final = 1_000
 _MAX_GROUPS: Final = 10_000
-"""Beyond these, a queue's failures are counted in one group without an id."""
+"""Once there are this many groups, each queue's further failures are counted in one group without
+an id."""
 
 SELECT_FAILING_QUEUES: Final = Sql.no_lock(
     "SELECT q.id, q.name FROM mqlite_queues AS q WHERE q.deleted_at IS NULL AND ("
@@ -38,7 +39,7 @@ SELECT_FAILING: Final = {
 
 
 def count() -> Plan[tuple[list[FailureGroup], int]]:
-    """All groups, largest first, and how many messages they have."""
+    """Returns all failure groups, largest first, and the total number of their messages."""
     groups: dict[str, FailureGroup] = {}
     for queue_id, name in (yield _read(SELECT_FAILING_QUEUES)):
         for sql in SELECT_FAILING.values():
@@ -51,7 +52,8 @@ def count() -> Plan[tuple[list[FailureGroup], int]]:
 
 
 def listed(groups: list[FailureGroup]) -> list[FailureGroup]:
-    """The first `MAX_LISTED` groups, followed by one without an id that sums up the rest."""
+    """Returns the first `MAX_LISTED` groups, followed by one without an id that sums up the
+    rest."""
     first, rest = groups[:MAX_LISTED], groups[MAX_LISTED:]
     if not rest:
         return first

@@ -17,7 +17,8 @@ CHUNK: Final = 20_000
 
 StateCounts = dict[TaskKey, Counter[str]]
 JOBS: Final = "jobs"
-"""Counted beside the states: how many of a task's messages are jobs, in all and in each state."""
+"""A key of `StateCounts` next to the state names. "jobs" counts all jobs of a task, and "jobs
+<state>" those in one state; plain messages are not included."""
 
 COUNT_JOBS: Final = Sql.no_lock("""
     SELECT max(seq), count(*), queue_name, subject, state FROM (
@@ -36,7 +37,7 @@ COUNT_MESSAGES: Final = Sql.no_lock(f"""
 
 
 def count() -> Plan[tuple[StateCounts, int]]:
-    """The counts, and how many rows that took. Each chunk is a snapshot of its own."""
+    """Returns the counts and the number of rows read. Each chunk is read in a separate snapshot."""
     names = {queue.id: queue.name for queue in (yield all_queues())}
     counts: StateCounts = defaultdict(Counter)
     limit, examined = TaskLimit(), 0
@@ -69,7 +70,7 @@ def combine(
     window_ms: int,
     recent: Mapping[TaskKey, tuple[TaskSample, int]],
 ) -> list[TaskStats]:
-    """By queue and task."""
+    """Returns the statistics of each task, sorted by queue and task."""
     found = []
     for key in sorted({*counts, *recent}):
         sample, active_ms = recent.get(key) or (TaskSample(), window_ms)

@@ -23,17 +23,17 @@ from mqlite.types.activity import (
 )
 
 TaskKey = tuple[str, str]
-"""A queue and a task."""
+"""A queue name and a task name."""
 
 CHUNK: Final = 1_000
 _MINUTE: Final = 60_000
 _HOUR: Final = 60 * _MINUTE
 _KEPT_MS: Final = {_MINUTE: 2 * _HOUR, _HOUR: MAX_WINDOW_MS}
-"""For how long periods of each length are kept."""
+"""The retention time for each period length."""
 
 _THESE: Final = "task_id IN (SELECT value FROM json_each(?))"
 LOCK: Final = Sql.advisory("SELECT CAST(? AS TEXT)", key=LockKey((0,), kind="engine"))
-"""One writer at a time: histograms are added up in Python."""
+"""Serializes writers, because histograms are read, added up in Python and written back."""
 SELECT_THESE: Final = Sql.no_lock(f"SELECT task_id, totals FROM mqlite_tasks WHERE {_THESE}")
 SELECT_NAMES: Final = Sql.no_lock("SELECT task_id, name, first_at FROM mqlite_tasks")
 SELECT_TOTALS: Final = Sql.no_lock("SELECT name, totals FROM mqlite_tasks ORDER BY first_at, name")
@@ -76,14 +76,16 @@ class MinuteAttempts(NamedTuple):
 
 
 class TaskLimit:
-    """Bounds the number of tasks, since a subject may be any text."""
+    """Limits the number of distinct tasks. A task's name is a message's subject, which may be any
+    text."""
 
     def __init__(self) -> None:
         self._known: set[TaskKey] = set()
         self._by_queue: Counter[str] = Counter()
 
     def admit(self, key: TaskKey) -> TaskKey:
-        """The key under which a task is counted."""
+        """Returns the key under which the task is counted: its own, or an `OTHER` key once a limit
+        is reached."""
         if key not in self._known:
             if self._by_queue[key[0]] >= MAX_TASKS_OF_QUEUE:
                 key = key[0], OTHER
@@ -98,7 +100,7 @@ class TaskLimit:
 
 
 def add(samples: Sequence[TaskSample], now: int) -> Steps[None]:
-    """Add samples to the totals, and to the current minute and hour."""
+    """Adds samples to the totals, and to the current minute and hour."""
     yield Statement(LOCK, ("task history",))
     keys = [(each.queue[:MAX_TASK_CHARS], each.task[:MAX_TASK_CHARS]) for each in samples]
     totals = dict((yield Statement(SELECT_THESE, (json.dumps([*map(_id, keys)]),))))
@@ -154,8 +156,11 @@ def _key(name: str) -> TaskKey:
 
 @operation(reads=True)
 def recent(window_ms: int) -> Steps[tuple[int, dict[TaskKey, tuple[TaskSample, int]]]]:
-    """The length of the window, extended to the start of a minute or hour; and each task's sum in it,
-    with the part of the window since the task first ran."""
+    """Sums up each task's samples over the last `window_ms`.
+
+    The window is extended back to the start of a minute or hour. Returns its actual length, and for
+    each task the sum and the milliseconds of the window since the task first ran.
+    """
     now: int = yield NOW
     span = _MINUTE if window_ms <= _KEPT_MS[_MINUTE] else _HOUR
     start = (now - window_ms) // span * span
@@ -171,7 +176,8 @@ def recent(window_ms: int) -> Steps[tuple[int, dict[TaskKey, tuple[TaskSample, i
 
 
 def by_minute(start: int, now: int) -> Steps[list[MinuteAttempts]]:
-    """The attempts since `start`. Where only an hour's sum is kept, it is spread over its minutes."""
+    """Returns the attempts per minute since `start`. If only an hour's sum is still stored, it is
+    spread evenly over that hour's minutes."""
     exact_from = now - now % _HOUR - _KEPT_MS[_MINUTE] + _HOUR
     names, hours, minutes = yield (
         Statement(SELECT_NAMES),
@@ -186,7 +192,8 @@ def by_minute(start: int, now: int) -> Steps[list[MinuteAttempts]]:
             sample, queue = _decode(text), queues.get(id_, OTHER)
             succeeded[span, at, queue] += sample.succeeded
             failed[span, at, queue] += sample.failed
-            if span == _MINUTE:  # the oldest minutes are part of the newest hour's sum
+            # The oldest stored minutes overlap the newest hour, so do not count them twice.
+            if span == _MINUTE:
                 succeeded[_HOUR, at - at % _HOUR, queue] -= sample.succeeded
                 failed[_HOUR, at - at % _HOUR, queue] -= sample.failed
     found = []
@@ -201,7 +208,7 @@ def by_minute(start: int, now: int) -> Steps[list[MinuteAttempts]]:
 
 @operation(reads=True)
 def totals() -> Steps[list[TaskSample]]:
-    """Each task's sum since it first ran, oldest task first."""
+    """Returns each task's sum since it first ran, oldest task first."""
     found = []
     for name, text in (yield Statement(SELECT_TOTALS)):
         found.append(total := _decode(text))
@@ -211,7 +218,8 @@ def totals() -> Steps[list[TaskSample]]:
 
 @operation()
 def forget_history(limit: int = CHUNK) -> Steps[int]:
-    """Delete old periods, and tasks that have not run in any that is left; returns how many periods."""
+    """Deletes expired periods, and the tasks that have not run in any retained period. Returns the
+    number of periods deleted."""
     now: int = yield NOW
     *periods, idle = yield (
         *(

@@ -1,4 +1,4 @@
-"""Lists the attempts of a job or message: those that failed, and the one that runs or ended it."""
+"""Lists the attempts of a job or message: the failed ones, followed by the running or final one."""
 
 from __future__ import annotations
 
@@ -39,10 +39,12 @@ SELECT_FAILURES: Final = Sql.no_lock("""
 
 
 class _Timeline:
-    """Numbers attempts as the queue counts them, where the worker did not say."""
+    """Collects attempts. If a worker did not report an attempt's number, it is derived from the
+    message's delivery or failure count."""
 
     def __init__(self, queue: Queue | None, of_task: bool, reported_most: int) -> None:
-        """A task has its own number of attempts, which only its workers' reports give."""
+        """With `of_task`, the queue's delivery limit is ignored: a task has its own maximum number
+        of attempts, which is known only from its workers' reports."""
         self.attempts: list[JobAttempt] = []
         self._by_failures = queue is not None and queue.config.max_counts == "failures"
         self._most = reported_most or (
@@ -57,10 +59,12 @@ class _Timeline:
         at: int,
         report: AttemptReport,
     ) -> JobAttempt:
-        """An attempt that ended `at`, after this many `failures` of earlier ones."""
+        """Adds an attempt that ended at the time `at`. `failures` is the number of failures before
+        it."""
         self._most = report.max_attempts or self._most
         number = report.number or (failures + 1 if self._by_failures else deliveries)
-        # Tasks count for themselves and reject their last attempt, but may get spare ones after a crash.
+        # A task rejects its last attempt, so a "failed" one is always followed by another. After a
+        # crash, a job may get more attempts than its maximum; no maximum is shown for those.
         follows = bool(report.max_attempts) and outcome == "failed"
         attempt = JobAttempt(
             number=number,
@@ -80,7 +84,8 @@ class _Timeline:
 def attempts(
     job_id: str, queue_name: str, seq: int, uncounted: bool = False
 ) -> Steps[list[JobAttempt]]:
-    """Oldest first; with `uncounted` also the starts that did not count. Raises InvalidArgument, NotFound."""
+    """Returns the attempts of a job or message, oldest first. With `uncounted`, it includes the
+    starts that did not count as attempts. Raises InvalidArgument, NotFound."""
     if bool(job_id) == bool(queue_name or seq):
         raise InvalidArgument("give either a job's id, or a queue and a seq_number")
     queue: Queue | None
@@ -104,7 +109,8 @@ def attempts(
         *map(failure_history.reported, [row[4] for row in failed] + [row[-1] for row in jobs])
     ]
     most = next((report.max_attempts for report in reports if report.max_attempts), 0)
-    # The name of a task is its jobs' subject. Any worker's report shows whether this is one.
+    # A job with a subject may belong to a task, because a task stores its name there. If any worker
+    # has reported an attempt, that report decides instead.
     maybe_task = any(row[2] for row in jobs) and not any(report.worker for report in reports)
     line, failures, reported = _Timeline(queue, maybe_task, most), 0, None
     for rejected, deliveries, failures, at, timing, *texts in failed:
@@ -120,7 +126,7 @@ def attempts(
         each.error, each.error_type, each.location, each.traceback = texts
     for _, _, _, phase, deliveries, at, lease_until, timing in jobs:
         if phase == "completed" or (phase == "canceled" and lease_until):
-            failures = min(failures, deliveries - 1)  # a redrive counts from 0 again
+            failures = min(failures, deliveries - 1)  # a redrive resets the counts
             line.add(phase, deliveries, failures, at, failure_history.reported(timing))
             return line.attempts
     for state, deliveries, failures, at, reason, description in messages:
@@ -133,13 +139,14 @@ def attempts(
             line.add("completed", deliveries, failures, at, AttemptReport())
         elif reason not in _NO_REJECTION:
             error = f"{reason}: {description}" if description else reason
-            if failure_history.shortened(error) != reported:  # rejected without a report
+            # The message was rejected without a report, so the history has no row for it.
+            if failure_history.shortened(error) != reported:
                 line.add("rejected", deliveries, failures, at, AttemptReport()).error = error
     return line.attempts
 
 
 def _running(seq: int, deliveries: int, now: int) -> Steps[AttemptReport]:
-    """What the last heartbeats say of this delivery."""
+    """Returns a report of this delivery, built from the workers' latest heartbeats."""
     for worker in (yield from list_workers().start()):
         for job in worker.running:
             if (job.seq_number, job.delivery_count) == (seq, deliveries):

@@ -1,7 +1,9 @@
-"""Counts recent sends, completions and failures from the rows that they leave, whichever process made them.
+"""Counts recent sends, completions and failures of all processes, from the rows that they leave
+behind.
 
-Nothing is written for this. A job's row and a waiting message record when they were sent, and each
-completion has a receipt for 30 minutes. Only the newest rows are read, so the counts are lower bounds.
+These counts cost no extra write. A job's row and a waiting message record when they were sent, and
+each completion leaves a receipt for 30 minutes. Only the newest rows are read, so the counts are
+lower bounds.
 """
 
 from __future__ import annotations
@@ -40,7 +42,8 @@ SELECT_FAILURES: Final = Sql.no_lock(f"""
          WHERE rejected IN (0, 1)) AS newest
      GROUP BY 1, 2
 """)
-# A completion's digest is the queue's id, a space (?5) and the token. Other digests have 16 bytes.
+# Extracts the queue id from a completion's receipt, whose digest is the id, a space (parameter ?5)
+# and the lock token. The digests of other settlements are hashes of 16 bytes.
 _QUEUE: Final = " ".join(
     f"WHEN substr(digest, {digits + 1}, 1) = ?5 THEN substr(digest, 1, {digits})"
     for digits in range(1, 13)
@@ -58,17 +61,17 @@ SELECT_RECEIPTS: Final = Sql.no_lock(f"""
 """)
 
 ByMinute = defaultdict[int, Counter[int]]
-"""Counts by the start of a minute, and then by a queue's id."""
+"""Maps the start of a minute to the counts by queue id."""
 
 
 class TrafficPosition(NamedTuple):
-    """Where one reading ended, so that the next counts only what is new."""
+    """Where one reading ended, so that the next reading counts only new rows."""
 
     at: int
     seq: int
     failure_id: int
     completed_then: Counter[int]
-    """By queue, the completions that were counted in the millisecond `at`."""
+    """The completions in the millisecond `at` that were already counted, by queue id."""
     attempts: dict[task_history.TaskKey, tuple[int, int]]
     """Each task's total of successful and of failed attempts."""
 
@@ -83,10 +86,12 @@ class Traffic(NamedTuple):
 
 @operation(reads=True)
 def since(last: TrafficPosition | None, start: int, now: int) -> Steps[Traffic]:
-    """What happened after the `last` reading; without one, what is still known since `start`."""
+    """Returns the traffic after the `last` reading. Without one, it returns the traffic since
+    `start`, as far as its rows still exist."""
     after, failure_id = (last.seq, last.failure_id) if last else (0, 0)
     expiries = (last.at if last else start) + LIFETIME_MS, now + LIFETIME_MS
-    # Receipts come first, so a message that is completed meanwhile is not counted twice.
+    # Receipts are read first, so that a message that is completed between two statements is not
+    # counted twice.
     receipts, failures, *stored = yield (
         Statement(SELECT_RECEIPTS, (*expiries, after, MAX_ROWS, b" ")),
         Statement(SELECT_FAILURES, (failure_id, MAX_ROWS)),
@@ -101,7 +106,7 @@ def since(last: TrafficPosition | None, start: int, now: int) -> Steps[Traffic]:
             queue_id, after = int(bytes(queue)), max(after, seq)
             completed[minute * MINUTE][queue_id] += number
             completed_now[queue_id] += just_now
-            # The time of its send is gone with a plain message, so its completion stands in.
+            # A plain message's send time is deleted with it, so use its completion time instead.
             sent[minute * MINUTE][queue_id] += new_messages
     if last:
         completed[last.at - last.at % MINUTE] -= last.completed_then

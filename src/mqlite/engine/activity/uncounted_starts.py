@@ -1,6 +1,7 @@
-"""Records the starts of jobs that end without counting as an attempt.
+"""Records job runs that end without counting as an attempt, such as a snooze or an interruption.
 
-They share the table of failures, in which `rejected` above 1 tells them apart. Only `timeline` reads them.
+They are stored in `mqlite_failures`, with a code above 1 in the `rejected` column (see `OUTCOMES`).
+Only `timeline` lists them.
 """
 
 from __future__ import annotations
@@ -47,7 +48,8 @@ def recorded_with(
     outcome: AttemptOutcome,
     reports: Mapping[Lease, AttemptReport | None],
 ) -> Operation[T]:
-    """The operation on these leases, which also records the reported starts of those that are held."""
+    """Wraps an operation on these leases, so that it first records the reported run of each lease
+    that is still held."""
     given = {lease: report for lease, report in reports.items() if report and lease[1]}
     if not given:
         return operation
@@ -76,10 +78,14 @@ def _record(
         timing = json.dumps(failure_history.timing(report))
         if reason.startswith(UNKNOWN_TASK):
             if (last_reason or "").startswith(UNKNOWN_TASK) and last_kind == _CODES[outcome]:
-                continue  # the wait is counted from the first
+                # Keep only the first such record, from which the wait for a worker that knows the
+                # task is measured.
+                continue
             yield Many(job_state.SET_ERROR, [(reason, json.dumps([seq]))])
         elif outcome == "interrupted" and timing == last_timing:
-            continue  # a renewal keeps the lease, so its retry gets here too
+            # An interruption is reported with a renewal. That keeps the lease, so a retried request
+            # gets here again and must not add a second record.
+            continue
         rows.append((seq, failures, deliveries, now, reason, _CODES[outcome], timing, "", "", ""))
     if rows:
         yield Many(failure_history.INSERT_FAILURE, rows)

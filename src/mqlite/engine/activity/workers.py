@@ -1,4 +1,4 @@
-"""Records the heartbeats of workers, lists workers, and passes on an order to drain."""
+"""Records the heartbeats of workers, lists workers, and passes drain requests on to them."""
 
 from __future__ import annotations
 
@@ -72,12 +72,13 @@ def heartbeat(
     stopped: bool,
     key_id: str = "",
 ) -> Steps[HeartbeatReply]:
-    """Store a worker's report, and add its samples unless this batch was added before. The row of a
-    stopped worker stays for a while, for that check.
+    """Stores a worker's report, and adds its samples unless this `batch` was added before. A
+    stopped worker's row is kept for a while, so that a retried heartbeat is still recognized.
 
     A worker belongs to the access key that registered it, until that key is revoked or expires. All
     other credentials share the empty `key_id`. Raises InvalidArgument, MessageTooLarge,
-    PermissionDenied."""
+    PermissionDenied.
+    """
     if worker is None:
         raise InvalidArgument("worker must be given")
     check_name(worker.id, "worker.id")
@@ -94,7 +95,7 @@ def heartbeat(
     ]
     report = json.dumps(
         msgspec.to_builtins(replace(worker, running=running))
-    )  # ASCII fits any database
+    )  # `json.dumps` writes only ASCII, which every database encoding can store
     if len(report) > _MAX_REPORT_BYTES:
         raise MessageTooLarge(f"the report of a worker must be at most {_MAX_REPORT_BYTES} bytes")
     register = Statement(REGISTER, (worker.id, key_id, now, int(draining), int(stopped), report))
@@ -113,10 +114,11 @@ def heartbeat(
 
 @operation(reads=True)
 def list_workers() -> Steps[list[WorkerInfo]]:
-    """By host and process."""
+    """Returns the workers that have not stopped, sorted by host and process id."""
     now: int = yield NOW
     rows = yield Statement(SELECT_WORKERS, (now - REMOVED_AFTER_MS, MAX_WORKERS))
-    locked = (yield POSTPONED) > now  # then no heartbeat can be written
+    # While the database is locked, workers cannot write heartbeats, so none is reported as dead.
+    locked = (yield POSTPONED) > now
     found = []
     for started_at, seen_at, drain, text in rows:
         state: WorkerState = "draining" if drain else "running"
@@ -126,7 +128,8 @@ def list_workers() -> Steps[list[WorkerInfo]]:
         found.append(
             WorkerInfo(
                 **asdict(report),
-                # Clients of earlier releases cannot decode a further state.
+                # A worker with a problem is reported as "dead", because clients of earlier releases
+                # could not decode a new state.
                 state="dead" if report.problem else state,
                 started_at_ms=started_at,
                 last_heartbeat_ms=seen_at,
@@ -137,7 +140,8 @@ def list_workers() -> Steps[list[WorkerInfo]]:
 
 @operation()
 def drain_worker(worker_id: str) -> Steps[None]:
-    """Raises InvalidArgument, NotFound."""
+    """Marks a worker to be drained; the response to its next heartbeat tells it so. Raises
+    InvalidArgument, NotFound."""
     check_name(worker_id, "id")
     yield REPEATABLE
     now: int = yield NOW
@@ -147,7 +151,7 @@ def drain_worker(worker_id: str) -> Steps[None]:
 
 @operation()
 def forget_workers() -> Steps[None]:
-    """Delete workers that have been silent for too long."""
+    """Deletes the workers that have sent no heartbeat for `REMOVED_AFTER_MS`."""
     now: int = yield NOW
     if rows := (yield Statement(SELECT_SILENT, (now - REMOVED_AFTER_MS,))):
         yield Many(DELETE, rows)

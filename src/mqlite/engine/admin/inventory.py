@@ -15,7 +15,8 @@ from mqlite.types.messages import STATES
 from mqlite.types.queues import QueueKind, QueueOverview
 
 PAGE: Final = 64
-"""Queues in one statement: between two, a read that takes long goes on in a new snapshot."""
+"""How many queues one statement counts. A long read can switch to a new snapshot between two
+statements."""
 
 COUNT_LOCKED: Final = Sql.no_lock("""
     SELECT l.queue_id, l.number, l.ends, m.enqueued_at FROM (
@@ -51,12 +52,15 @@ NEXT_DUE: Final = {
     "ttl": ttl_expiry.NEXT_EXPIRY,
     "schedules": NEXT_RUN,
 }
-"""When the earliest work falls due, by maintenance task."""
+"""For each maintenance pass, the statement that finds when its earliest work is due."""
 
 
 class QueueCounts(msgspec.Struct, frozen=True):
-    """A queue and its messages by state. `oldest_at` is when the oldest active or locked one
-    was enqueued, None where there is none, and `lease_ends_at` when the next lease does, or 0."""
+    """A queue and its message counts by state.
+
+    `oldest_at` is when the oldest active or locked message was enqueued, or None if there is none.
+    `lease_ends_at` is when the next lease expires, or 0.
+    """
 
     id: int
     name: str
@@ -73,8 +77,11 @@ class QueueCounts(msgspec.Struct, frozen=True):
 
 
 class Inventory(msgspec.Struct, frozen=True):
-    """All live queues by name, as they were at `at`; `lags` is for how many milliseconds the
-    earliest work of a maintenance task has been due, 0 where none is."""
+    """The counts of all queues at the time `at`, sorted by name.
+
+    `lags` gives, for each maintenance pass, how many milliseconds its earliest work is overdue, or
+    0.
+    """
 
     at: int
     queues: list[QueueCounts]
@@ -83,8 +90,8 @@ class Inventory(msgspec.Struct, frozen=True):
 
 @operation(reads=True)
 def count_messages() -> Steps[Inventory]:
-    """Count everything. Costs about 5 ms for each 100,000 messages: an index with the state
-    in it answers each count, and no row is looked at."""
+    """Counts the messages of all queues. This takes about 5 ms per 100,000 messages, because each
+    count reads only an index."""
     now: int = yield NOW
     queues = yield from _count()
     lags = {}
@@ -96,7 +103,7 @@ def count_messages() -> Steps[Inventory]:
 
 @operation(reads=True)
 def list_stats() -> Steps[list[QueueOverview]]:
-    """Counts and pauses of all queues, by name."""
+    """Returns the counts and pause flags of all queues, sorted by name."""
     now: int = yield NOW
     topics = {row[0]: row[1:] for row in (yield Statement(SELECT_TOPICS))}
     queues = yield from _count()
@@ -125,7 +132,8 @@ def _count() -> Steps[list[QueueCounts]]:
     after = 0
     while page := (yield Statement(COUNT_PAGE, (after, PAGE))):
         after = page[-1][0]
-        # By name: one that was deleted and made again between two snapshots is met twice.
+        # Keyed by name, because a queue that is deleted and recreated between two snapshots appears
+        # twice.
         queues |= {row[1]: _counts(row, locked.get(row[0])) for row in page if row[3] is None}
     return [queues[name] for name in sorted(queues)]
 

@@ -27,11 +27,11 @@ from mqlite.types.keys import (
 
 Permissions = tuple[Permission, ...]
 RefusalReason = Literal["invalid", "revoked", "expired"]
-"""Why a token lets nobody in."""
+"""Why a token is refused."""
 
 Presented = tuple[str, Permissions | RefusalReason]
-"""What a token stands for: the id of its key, empty where there is none, and what the key
-allows, or why it lets nobody in."""
+"""The result of looking up a token: its key's id (empty if there is no such key), and either the
+key's permissions or the reason for refusing it."""
 
 _COLUMNS: Final = "id, name, permissions, created_at, expires_at, revoked_at"
 
@@ -59,13 +59,13 @@ _ID: Final = re.compile(r"[0-9a-f]{32}")
 
 
 def digest_of(token: bytes) -> bytes:
-    """What is stored of a token."""
+    """Returns the digest that is stored instead of the token."""
     return hashlib.sha256(token).digest()
 
 
 @operation()
 def create(id_: str, name: str, permissions: Sequence[str], expires_at: int) -> Steps[CreatedKey]:
-    """Create a key with a new token. `expires_at`: epoch ms, 0 for never.
+    """Creates a key with a new token. `expires_at` is in epoch milliseconds, or 0 for no expiry.
 
     Raises InvalidArgument, KeyConflict.
     """
@@ -88,7 +88,7 @@ def create(id_: str, name: str, permissions: Sequence[str], expires_at: int) -> 
 
 @operation(reads=True)
 def list_page(after_id: str, limit: int, sort: str) -> Steps[KeyPage]:
-    """A page of keys; the default limit for 0. Raises InvalidArgument."""
+    """Returns a page of keys. A `limit` of 0 means the default. Raises InvalidArgument."""
     if after_id:
         check_id(after_id, "after_id")
     limit = limit or DEFAULT_KEY_PAGE
@@ -116,19 +116,21 @@ def _older_than(id_: str, limit: int) -> Steps[list[Row]]:
 
 @operation(settles=True)
 def revoke(id_: str) -> Steps[None]:
-    """Revoke the key, if it is not. Raises InvalidArgument, NotFound."""
+    """Revokes a key; revoking it again has no effect. Raises InvalidArgument, NotFound."""
     check_id(id_)
     times = yield Statement(SELECT_KEY_TIMES, (id_,))
     if not times:
         raise NotFound(f"key {id_} does not exist")
     if not times[0][1]:
         now: int = yield NOW
-        yield Last(Statement(SET_REVOKED, (max(now, 1), id_)))  # 0 would mean that it is not
+        # The stored time is at least 1, because 0 means "not revoked".
+        yield Last(Statement(SET_REVOKED, (max(now, 1), id_)))
 
 
 @operation(reads=True, settles=True)
 def look_up(digests: Sequence[bytes]) -> Steps[list[Presented]]:
-    """What each token stands for, by its digest. At the time of its expiry a key is expired."""
+    """Looks up tokens by their digests. A key is already expired at the exact time of its
+    expiry."""
     found = yield tuple(Statement(SELECT_PRESENTED, (digest,)) for digest in digests)
     now: int = yield NOW
     return [_granted(rows, now) for rows in found]
@@ -146,7 +148,7 @@ def _granted(rows: list[Row], now: int) -> Presented:
 
 
 def check_id(value: str, field: str = "id") -> None:
-    """Raises InvalidArgument naming `field`."""
+    """Raises InvalidArgument, naming `field`, unless the value has the form of a key id."""
     if not isinstance(value, str) or not _ID.fullmatch(value):
         raise InvalidArgument(f"{field} must be 32 lower-case hexadecimal characters")
 
@@ -165,8 +167,8 @@ def _check_name(name: str) -> None:
 
 
 def _normal(permissions: Sequence[str]) -> Permissions:
-    """Each permission once, in the documented order; `manage` alone, as it includes the
-    others."""
+    """Returns the permissions without duplicates, in the documented order. `manage` includes the
+    others, so it is returned alone."""
     if unknown := [name for name in permissions if name not in PERMISSIONS]:
         raise InvalidArgument(
             f"permissions must be among {', '.join(PERMISSIONS)}; got {unknown[0]!r}"
@@ -179,7 +181,7 @@ def _normal(permissions: Sequence[str]) -> Permissions:
 
 
 def _read(permissions: str) -> Permissions:
-    """As `_normal` made them. The table holds nothing else."""
+    """Parses the stored, comma-separated permissions, which `_normal` has already validated."""
     return tuple(name for name in PERMISSIONS if name in permissions.split(","))
 
 

@@ -36,7 +36,7 @@ from mqlite.errors import InvalidArgument, NameConflict, QueueChanged, QueueNotE
 from mqlite.types.queues import EXTENSION_SETTINGS, SETTING_TYPES, QueueConfig, QueueInfo
 
 LONGEST_MS: Final = 2**62
-"""Longest duration that can be added to a time without leaving 64 bits."""
+"""The longest duration that can be added to a time without overflowing 64 bits."""
 _MOST_DELIVERIES: Final = 2**31 - 1
 
 INSERT_QUEUE: Final = Sql.write(f"""
@@ -61,7 +61,7 @@ COUNT_SOME: Final = Sql.no_lock(
         for place, found in IN_STATE.items()
     )
 )
-"""How many messages of each state there are, counted just beyond `_COUNTED`."""
+"""Counts a queue's messages in each state, but stops at one more than `_COUNTED`."""
 _WAYS_OUT: Final = {
     "active": "receive and complete",
     "locked": "complete",
@@ -72,15 +72,18 @@ _WAYS_OUT: Final = {
 
 
 def merge_settings(settings: Mapping[str, Any], present: QueueConfig | None) -> QueueConfig:
-    """The settings a queue gets: a documented one that is left out takes its default, an
-    additional one keeps its value. Raises InvalidArgument naming the setting."""
+    """Returns the configuration that results from applying `settings` to the `present` one.
+
+    A setting that is left out is reset to its default, except for the `EXTENSION_SETTINGS`, which
+    keep their values. Raises InvalidArgument naming the setting.
+    """
     merged = dict(settings)
     if present is not None:
         for name in EXTENSION_SETTINGS - merged.keys():
             merged[name] = getattr(present, name)
     config = QueueConfig(**merged)
     defaults = QueueConfig()
-    # The contract reads a negative value as "default", "off" or "no bound".
+    # In mqlite's HTTP API, a negative value means "default", "off" or "unlimited".
     config = msgspec.structs.replace(
         config,
         lock_duration_ms=max(config.lock_duration_ms, 0) or defaults.lock_duration_ms,
@@ -118,7 +121,7 @@ def _check_config(config: QueueConfig) -> None:
 
 @operation()
 def create_queue(name: str, kind: str, settings: Mapping[str, Any]) -> Steps[None]:
-    """Create a queue, or update one of the same kind; its messages stay as they are.
+    """Creates a queue, or updates the settings of an existing one of the same kind.
 
     `settings` are fields of `QueueConfig`. Raises InvalidArgument, NameConflict.
     """
@@ -148,7 +151,8 @@ def insert_queue(name: str, kind: str, config: QueueConfig) -> Steps[None]:
 
 
 def update(queue: Queue, config: QueueConfig) -> Steps[None]:
-    """Replace the settings of a queue; its messages stay as they are."""
+    """Replaces a queue's settings. If it becomes or stops being `strict_fifo`, its messages are
+    regrouped."""
     now: int = yield NOW
     yield Statement(UPDATE_QUEUE, (now, *msgspec.structs.astuple(config), queue.id))
     yield Changed(queue.name)
@@ -161,7 +165,7 @@ def update(queue: Queue, config: QueueConfig) -> Steps[None]:
 
 @operation()
 def set_paused(name: str, paused: bool) -> Steps[None]:
-    """Stop or allow claims; sends and settlements go on. Raises NotFound."""
+    """Pauses or resumes claims; sends and settlements continue. Raises NotFound."""
     yield REPEATABLE
     queue = yield from existing_queue(name, "name")
     now: int = yield NOW
@@ -170,7 +174,7 @@ def set_paused(name: str, paused: bool) -> Steps[None]:
 
 
 def hold_back(queue: Queue, paused: bool) -> Steps[None]:
-    """Tell whoever waits for the queue's messages that it, or its topic, is paused now or no more."""
+    """Notifies the queue's waiting receivers that it, or its topic, was paused or resumed."""
     yield Changed(queue.name)
     if paused:
         yield HeldBack(queue.id)
@@ -180,9 +184,9 @@ def hold_back(queue: Queue, paused: bool) -> Steps[None]:
 
 @operation()
 def delete_queue(name: str, expected: str, discard_messages: bool) -> Steps[None]:
-    """Delete a plain queue if it is still that of the `expected` generation.
+    """Deletes a plain queue, if its generation is still the `expected` one.
 
-    Raises InvalidArgument (no generation, a backing queue), NotFound, QueueChanged,
+    Raises InvalidArgument (for a missing generation or a backing queue), NotFound, QueueChanged,
     QueueNotEmpty.
     """
     queue = yield from existing_queue(name, "name")
@@ -192,8 +196,8 @@ def delete_queue(name: str, expected: str, discard_messages: bool) -> Steps[None
 
 
 def retire(queue: Queue, expected: str, discard_messages: bool) -> Steps[None]:
-    """`discard` for a queue that must still be that of the `expected` generation, and empty unless
-    it shall `discard_messages`."""
+    """Calls `discard` after checking that the queue has the `expected` generation, and that it is
+    empty unless `discard_messages` is set."""
     if not expected:
         raise InvalidArgument("generation must be given; list_queues reports it")
     if expected != queue.generation:
@@ -209,8 +213,8 @@ def retire(queue: Queue, expected: str, discard_messages: bool) -> Steps[None]:
 
 
 def discard(queue: Queue) -> Steps[None]:
-    """Mark a queue as deleted, with whatever it holds: its name is free, and what is left of it
-    goes in chunks, later."""
+    """Marks a queue as deleted, which frees its name immediately. Maintenance deletes its rows
+    later, in chunks."""
     now: int = yield NOW
     yield Statement(UNLOCK, (queue.id,))
     yield Statement(MARK_DELETED, (now, queue.id))
@@ -226,7 +230,7 @@ def _held(state: str, number: int) -> str:
 
 @operation(reads=True)
 def list_queues() -> Steps[list[QueueInfo]]:
-    """Queues and backing queues, ascending by the bytes of their names."""
+    """Returns all queues and backing queues, sorted by the bytes of their names."""
     rows = yield Statement(SELECT_QUEUES)
     return [
         QueueInfo(

@@ -1,4 +1,8 @@
-"""Manages topics and their subscriptions, each of which has a backing queue."""
+"""Manages topics and their subscriptions, each of which stores its messages in a backing queue.
+
+A topic is `lasting` if it was created explicitly or was given a schedule. Any other topic was
+created by its first subscription, and is deleted with its last.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +67,8 @@ SELECT_SUBSCRIPTIONS: Final = Sql.no_lock("""
 
 @operation()
 def subscribe(topic: str, name: str, expr: str = "") -> Steps[None]:
-    """Create a subscription with a backing queue of its name, or replace its filter.
+    """Creates a subscription and a backing queue of the same name, or replaces an existing
+    subscription's filter.
 
     Raises InvalidArgument, NameConflict.
     """
@@ -72,7 +77,7 @@ def subscribe(topic: str, name: str, expr: str = "") -> Steps[None]:
     if topic == name:
         raise NameConflict("a subscription cannot have the name of its topic")
     usable(expr)
-    check_text(expr, "expr")  # a blank filter is usable at any length
+    check_text(expr, "expr")  # `usable` accepts a blank filter of any length
     yield REPEATABLE
     yield from keep_topic(topic, lasting=False)
     found: Queue | Topic | None = yield Resolve(name)
@@ -89,7 +94,7 @@ def subscribe(topic: str, name: str, expr: str = "") -> Steps[None]:
 
 
 def keep_topic(name: str, *, lasting: bool) -> Steps[None]:
-    """See to it that there is a topic of this name. Raises NameConflict."""
+    """Creates the topic if it does not exist. Raises NameConflict if a queue has this name."""
     if (yield from resolve_queue(name)) is not None:
         raise NameConflict(f"topic {name!r} already names a queue or subscription")
     now: int = yield NOW
@@ -98,7 +103,7 @@ def keep_topic(name: str, *, lasting: bool) -> Steps[None]:
 
 
 def _check_room(topic: Topic, more: int) -> None:
-    """Raises InvalidArgument where the topic cannot take so many more subscriptions."""
+    """Raises InvalidArgument if adding `more` subscriptions would exceed the topic's limit."""
     if len(topic.subscriptions) + more > MAX_SUBSCRIPTIONS:
         raise InvalidArgument(
             f"topic {topic.name!r} can have at most {MAX_SUBSCRIPTIONS} subscriptions"
@@ -129,8 +134,8 @@ def _attach(queue: Queue, topic: str, expr: str) -> Steps[None]:
 
 @operation()
 def unsubscribe(topic: str, name: str, expected: str, discard_messages: bool) -> Steps[None]:
-    """Remove a subscription and its backing queue, if it is still that of the `expected`
-    generation; a topic that nobody created goes with its last one.
+    """Removes a subscription and its backing queue, if the queue's generation is still the
+    `expected` one. A topic that is not `lasting` is deleted with its last subscription.
 
     Raises InvalidArgument, NotFound, QueueChanged, QueueNotEmpty.
     """
@@ -142,7 +147,7 @@ def unsubscribe(topic: str, name: str, expected: str, discard_messages: bool) ->
 
 
 def _subscribed_queue(topic: str, name: str) -> Steps[Queue]:
-    """The backing queue of this name, if it is one of the topic."""
+    """Returns the backing queue of this name. Raises NotFound unless it belongs to the topic."""
     check_present(topic, "topic")
     check_present(name, "name")
     queue = yield from resolve_queue(name)
@@ -154,15 +159,15 @@ def _subscribed_queue(topic: str, name: str) -> Steps[Queue]:
 
 @operation(reads=True)
 def list_subscriptions() -> Steps[list[SubscriptionInfo]]:
-    """All subscriptions, by the names of their queues, ascending by topic, then name."""
+    """Returns all subscriptions, named after their backing queues, sorted by topic and name."""
     rows = yield Statement(SELECT_SUBSCRIPTIONS)
     return [SubscriptionInfo(topic=row[0], name=row[1], expr=row[2]) for row in rows]
 
 
 @operation()
 def create_topic(name: str) -> Steps[None]:
-    """Create a topic that stays until it is deleted; one that is there stays as it is, but for
-    that. Raises InvalidArgument, NameConflict."""
+    """Creates a topic that exists until it is deleted, or marks an existing topic as `lasting`.
+    Raises InvalidArgument, NameConflict."""
     check_name(name)
     yield REPEATABLE
     yield from keep_topic(name, lasting=True)
@@ -170,7 +175,7 @@ def create_topic(name: str) -> Steps[None]:
 
 @operation()
 def create_with_subscribers(name: str, subscribers: Mapping[str, QueueConfig]) -> Steps[Topic]:
-    """Create a topic that is not there yet, with subscribers. Raises NameConflict, nothing made."""
+    """Creates a new topic with subscribers. Raises NameConflict, and then creates nothing."""
     if (yield Resolve(name)) is not None:
         raise NameConflict(f"the name {name!r} is taken")
     yield from keep_topic(name, lasting=True)
@@ -180,7 +185,7 @@ def create_with_subscribers(name: str, subscribers: Mapping[str, QueueConfig]) -
 
 @operation()
 def add_subscribers(topic: str, subscribers: Mapping[str, QueueConfig]) -> Steps[None]:
-    """Add subscribers that are not there yet. Raises NotFound, NameConflict, nothing added."""
+    """Adds new subscribers to a topic. Raises NotFound or NameConflict, and then adds none."""
     found = yield from existing_topic(topic)
     taken = {subscription.name for subscription in found.subscriptions} & subscribers.keys()
     if taken:
@@ -190,13 +195,14 @@ def add_subscribers(topic: str, subscribers: Mapping[str, QueueConfig]) -> Steps
 
 @operation()
 def configure(topic: str, name: str, settings: Mapping[str, Any]) -> Steps[None]:
-    """Change settings of the queue behind a subscription, and no others. Raises NotFound."""
+    """Changes the given settings of a subscription's backing queue, and keeps the others. Raises
+    NotFound."""
     queue = yield from backing_queue(topic, name)
     yield from queues.update(queue, msgspec.structs.replace(queue.config, **settings))
 
 
 def _add_subscribers(topic: str, subscribers: Mapping[str, QueueConfig]) -> Steps[None]:
-    """Add subscriptions whose backing queues are named `<topic>/<name>`."""
+    """Adds subscriptions whose backing queues are named `<topic>/<name>`."""
     _check_room((yield from existing_topic(topic)), len(subscribers))
     now: int = yield NOW
     for name, config in subscribers.items():
@@ -211,7 +217,7 @@ def _add_subscribers(topic: str, subscribers: Mapping[str, QueueConfig]) -> Step
 
 @operation()
 def discard_subscription(topic: str, name: str) -> Steps[None]:
-    """Remove a subscription with all its messages. Raises NotFound."""
+    """Removes a subscription with all its messages. Raises NotFound."""
     queue = yield from backing_queue(topic, name)
     yield from queues.discard(queue)
     yield Statement(DELETE_SUBSCRIPTION, (queue.id,))
@@ -221,7 +227,7 @@ def discard_subscription(topic: str, name: str) -> Steps[None]:
 
 @operation()
 def delete_topic(name: str) -> Steps[None]:
-    """Remove a topic with its subscriptions and all their messages. Raises NotFound."""
+    """Removes a topic with its subscriptions and all their messages. Raises NotFound."""
     topic = yield from existing_topic(name)
     for subscription in topic.subscriptions:
         yield from queues.discard((yield QueueById(subscription.queue_id)))
@@ -233,8 +239,8 @@ def delete_topic(name: str) -> Steps[None]:
 
 @operation()
 def set_topic_paused(name: str, paused: bool) -> Steps[None]:
-    """Stop or allow claims from all subscriptions; a subscription's own pause is another thing.
-    Raises NotFound."""
+    """Pauses or resumes claims from all subscriptions of a topic. Each subscription's own pause
+    flag is unchanged. Raises NotFound."""
     yield REPEATABLE
     topic = yield from existing_topic(name)
     yield Statement(SET_TOPIC_PAUSED, (paused, name))
@@ -245,7 +251,7 @@ def set_topic_paused(name: str, paused: bool) -> Steps[None]:
 
 @operation(reads=True)
 def list_topics(after: str = "", limit: int = -1) -> Steps[list[TopicInfo]]:
-    """Topics whose names come after one, ascending by the bytes of their names."""
+    """Returns the topics whose names sort after `after`, ordered by the bytes of their names."""
     rows = yield Statement(SELECT_TOPICS, (after, limit))
     return [
         TopicInfo(name=name, id=uuid, paused=bool(paused), created_at_ms=created_at)
@@ -255,14 +261,14 @@ def list_topics(after: str = "", limit: int = -1) -> Steps[list[TopicInfo]]:
 
 @operation()
 def set_subscription_paused(topic: str, name: str, paused: bool) -> Steps[None]:
-    """Stop or allow claims from one subscription. Raises NotFound."""
+    """Pauses or resumes claims from one subscription. Raises NotFound."""
     queue = yield from backing_queue(topic, name)
     yield from queues.set_paused(queue.name, paused).start()
 
 
 @operation(reads=True)
 def get_subscription(topic: str, subscription: str) -> Steps[tuple[Queue, int, int]]:
-    """The queue behind a subscription, how many messages wait in it, and how many are locked.
+    """Returns a subscription's backing queue, and its numbers of waiting and of locked messages.
     Raises NotFound."""
     queue = yield from backing_queue(topic, subscription)
     [(waiting, locked)] = yield Statement(COUNT_UNFINISHED, (queue.id,))
@@ -273,8 +279,8 @@ def get_subscription(topic: str, subscription: str) -> Steps[tuple[Queue, int, i
 def list_subscriptions_of(
     topic: str, after: str, limit: int
 ) -> Steps[list[tuple[str, int, int, int]]]:
-    """The name and queue id of a topic's subscriptions behind a name, with how many messages wait
-    and how many are locked. Raises NotFound."""
+    """Returns a page of a topic's subscriptions whose names sort after `after`. Each is a tuple of
+    name, queue id, waiting messages and locked messages. Raises NotFound."""
     found = yield from existing_topic(topic)
     listed = []
     for each in [each for each in found.subscriptions if each.name > after][:limit]:

@@ -1,4 +1,8 @@
-"""Stores and lists the steps of jobs, and the signals that they are sent."""
+"""Stores and lists the checkpoints of resumable jobs.
+
+A row of `mqlite_checkpoints` is a step's saved result, a wait (for a time, a signal or child jobs),
+or a signal that was sent to the job. `parking` starts waits, and `state/waits.py` ends them.
+"""
 
 from __future__ import annotations
 
@@ -38,17 +42,18 @@ _STATES: Final = {
     "wait": "timed_out",
     "gather": "failed",
 }
-"""What a checkpoint of each kind records."""
+"""The state that `save` stores for each kind of checkpoint."""
 
 _HELD: Final = f"SELECT job_id, expires_at, {{}} FROM mqlite_messages WHERE {settle.FENCE}"
 KEEP_HELD: Final = Sql.keep(_HELD.format("0"))
-"""The lock lets renewals pass, and keeps the message from being claimed again before the commit."""
+"""Checks the lease. Its row lock allows renewals, but stops the message from being claimed again
+before the commit."""
 CHECK_HELD: Final = Sql.no_lock(
     _HELD.format("0"),
     postgres=_HELD.format("set_config('mqlite.lease', seq || ' ' || lock_token, true)"),
 )
-"""An application's transaction must not lock the message. A trigger checks the lease again when it
-commits: see `stores/postgres/schema.py`."""
+"""Checks the lease without a lock, because an application's transaction must not lock the message.
+A trigger checks the lease again at the commit; see `stores/postgres/schema.py`."""
 _SAVE: Final = """
     INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id) {}
     ON CONFLICT (job_id, name, kind) DO UPDATE
@@ -68,7 +73,8 @@ SAVE_IF_HELD: Final = Sql.write(
         f"{_IF_HELD} AND set_config('lock_timeout', '50', true) = '50ms' FOR KEY SHARE SKIP LOCKED"
     ),
 )
-"""The usual case in one round trip. It may wait for the open transaction of an earlier run, briefly."""
+"""Checks the lease and saves the checkpoint in one round trip, which covers the usual case. On
+PostgreSQL it waits at most 50 ms for an open transaction of an earlier attempt."""
 INSERT_SIGNAL: Final = Sql.write("""
     INSERT INTO mqlite_checkpoints (job_id, kind, name, state, saved_at, call_id, value)
     VALUES (?, 'signal', ?, 'completed', ?, ?, ?)
@@ -119,8 +125,9 @@ def not_a_job(seq: int) -> InvalidArgument:
 def save(
     queue_name: str, seq: int, token: str, kind: str, name: str, value: bytes | None, fatal: bool
 ) -> Steps[bool]:
-    """Store a checkpoint for the holder of a job's lease, which ends the job's time to live. Returns
-    False for a step that was stored before. Raises InvalidArgument, NotFound, LockLost."""
+    """Stores a checkpoint on behalf of the holder of the job's lease, and clears the job's time to
+    live. Returns False if this step was already stored. Raises InvalidArgument, NotFound,
+    LockLost."""
     check_choice("kind", kind, (*_STATES,))
     check_name(name)
     queue = yield from existing_queue(queue_name)
@@ -146,8 +153,9 @@ def save(
 
 @operation()
 def signal(job_id: str, name: str, value: bytes | None, call_id: int) -> Steps[Job]:
-    """Store a signal, and wake the job if it waits for it. A job that failed or was canceled keeps it
-    too, because a retry may run that again. Raises InvalidArgument, NotFound, MessageTooLarge."""
+    """Stores a signal, and wakes the job if it is waiting for it. The signal is also stored for a
+    failed or canceled job, because a retry may run that job again. Raises InvalidArgument,
+    NotFound, MessageTooLarge."""
     check_name(job_id, "id")
     check_name(name)
     yield REPEATABLE
@@ -169,7 +177,8 @@ def signal(job_id: str, name: str, value: bytes | None, call_id: int) -> Steps[J
 
 @operation(reads=True)
 def list_steps(job_id: str, name: str, after: int, limit: int) -> Steps[StepPage]:
-    """Raises InvalidArgument, NotFound."""
+    """Returns a page of a job's checkpoints, and the wait in which it is parked. Raises
+    InvalidArgument, NotFound."""
     check_name(job_id, "id")
     if name:
         check_name(name)
@@ -217,7 +226,8 @@ def _step_in(row: Row, parked_in: int, now: int) -> JobStep:
 
 @operation(reads=True)
 def list_children(job_id: str, name: str, offset: int, limit: int) -> Steps[ChildPage]:
-    """Those that are still retained. Raises InvalidArgument, NotFound."""
+    """Returns a page of the child jobs of the gather called `name`, as far as they are still
+    retained. Raises InvalidArgument, NotFound."""
     check_name(job_id, "id")
     check_name(name)
     check_range("offset", offset, 0, MAX_ENQUEUE)
@@ -244,7 +254,8 @@ def _page_size(limit: int) -> int:
 
 
 def _fitting(sizes: Sequence[Row], limit: int) -> list[int]:
-    """The keys of the first rows that fit on a page. Each row starts with its key and size."""
+    """Returns the keys of the first rows that fit on a page. Each row starts with its key and
+    size."""
     keys, total = [], 0
     for key, size, *_ in sizes[:limit]:
         keys.append(key)

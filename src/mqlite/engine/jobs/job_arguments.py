@@ -1,4 +1,5 @@
-"""Reads the arguments of jobs: from the message while there is one, and then from the job's row."""
+"""Reads the arguments of jobs. They are the body of the job's message; when the job ends, their
+beginning is copied to the job's row."""
 
 from __future__ import annotations
 
@@ -14,23 +15,24 @@ from mqlite.engine.steps import Statement, Steps
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES, Job
 
 READ_BYTES: Final = 32 * 1024 * 1024
-"""How much one list or search reads. SQLite loads a whole body to return its start."""
+"""The most bytes that one listing or search reads. Whole bodies count, because SQLite loads a whole
+body even to return its beginning."""
 
 STORED: Final = """
     CASE WHEN j.keep_arguments = 1 THEN coalesce(j.arguments, {}) END
 """.format(job_state.ARGUMENTS.format("j"))
-"""Of the job `j`."""
+"""SQL for the beginning of the arguments of the job `j`; NULL if the job does not keep them."""
 COST: Final = """
     CASE WHEN j.keep_arguments = 1 THEN coalesce(length(j.arguments), m.body_size, 0) ELSE 0 END
 """
-"""How many bytes `STORED` reads, given the job's message `m`."""
+"""SQL for the number of bytes that `STORED` reads. It needs the job's message as `m`."""
 SELECT_ARGUMENTS: Final = Sql.no_lock(
     f"SELECT j.seq, {STORED} FROM mqlite_jobs AS j WHERE j.seq IN (SELECT value FROM json_each(?))"
 )
 
 
 def fill(job: Job, stored: bytes | None) -> None:
-    """Give the job the arguments that `STORED` has returned."""
+    """Sets the job's `arguments` from a value of `STORED`."""
     if stored:
         job.arguments_cut = len(stored) > MAX_ARGUMENT_BYTES
         job.arguments, _ = codecs.utf_8_decode(
@@ -39,14 +41,14 @@ def fill(job: Job, stored: bytes | None) -> None:
 
 
 def read(jobs: Sequence[Job]) -> Steps[None]:
-    """Give these jobs their arguments."""
+    """Loads the `arguments` of these jobs."""
     if by_seq := {job.seq_number: job for job in jobs}:
         for seq, stored in (yield Statement(SELECT_ARGUMENTS, (json.dumps([*by_seq]),))):
             fill(by_seq[seq], stored)
 
 
 def contain(job: Job, text: str) -> bool:
-    """Whether the arguments contain the text, in any case, also where JSON has escaped it."""
+    """Whether the job's arguments contain the text, plain or JSON-escaped, ignoring case."""
     arguments = job.arguments.casefold()
     return any(form in arguments for form in _spellings(text))
 

@@ -61,7 +61,8 @@ HOLD_EXPIRY: Final = Sql.write("""
     UPDATE mqlite_messages SET expires_at = 0
      WHERE seq IN (SELECT value FROM json_each(?)) AND expires_at > 0
 """)
-"""The life of a job that waits for others begins when they are done."""
+"""Suspends the expiry of jobs that wait for other jobs. Their time to live starts when they are
+unblocked."""
 FOLLOW: Final = Sql.write("""
     UPDATE mqlite_jobs SET followed = 1 WHERE job_id IN (SELECT value FROM json_each(?))
     RETURNING job_id, phase, workflow, step
@@ -70,14 +71,16 @@ KEEP_PREDECESSORS: Final = Sql.keep("""
     SELECT job_id, phase, workflow, step FROM mqlite_jobs
      WHERE job_id IN (SELECT value FROM json_each(?))
 """)
-"""`FOLLOW` for an application's transaction, which must not keep these jobs from ending."""
+"""Replaces `FOLLOW` in an application's transaction, which must not take locks that would stop
+these jobs from ending."""
 INSERT_DEPENDENCY: Final = Sql.write("""
     INSERT INTO mqlite_dependencies (job_id, place, after_id) VALUES (?, ?, ?)
 """)
 
 
 class _Position(NamedTuple):
-    """Where a job stands among others."""
+    """A job's place in its workflow. `step` is its depth, and `waiting_for` counts the predecessors
+    that still block it."""
 
     phase: str
     workflow: int
@@ -86,9 +89,12 @@ class _Position(NamedTuple):
 
 
 def enqueue(wanted: Sequence[OutJob], max_bytes: int, call_id: int = 0) -> Operation[list[Job]]:
-    """Enqueue jobs in one transaction; returns each, or the one that stands in for it. A job that an
-    earlier try with the same `call_id` has enqueued is no duplicate. Raises InvalidArgument,
-    MessageTooLarge, NotFound, GroupRequired."""
+    """Enqueues jobs in one transaction. For each, it returns the new job, or the existing job that
+    it duplicates.
+
+    A job that an earlier try of the same request (the same `call_id`) enqueued is not marked as a
+    duplicate. Raises InvalidArgument, MessageTooLarge, NotFound, GroupRequired.
+    """
     size = send.weight([job.message for job in wanted])
     plain = len(wanted) == 1 and _is_plain(wanted[0])
     steps = partial(_enqueue, wanted, max_bytes, call_id or new_call_id())
@@ -109,7 +115,9 @@ def _enqueue(wanted: Sequence[OutJob], max_bytes: int, call_id: int) -> Steps[li
     if (yield UNLOCKED):
         try:
             return [(yield from _append(wanted[0], now, call_id))]
-        except (NotFound, GroupRequired):  # a job of this id may exist, which is the answer
+        # A job with this id may already exist. The general path below then returns it instead of
+        # raising.
+        except (NotFound, GroupRequired):
             pass
     calls = dict((yield Statement(SELECT_CALLS, (json.dumps([job.id for job in wanted]),))))
     unused = [job for job in wanted if job.id not in calls]
@@ -121,7 +129,8 @@ def _enqueue(wanted: Sequence[OutJob], max_bytes: int, call_id: int) -> Steps[li
     yield from superseded.retire(replaced)
     ids = [stand_ins.get(job.id, job.id) for job in wanted]
     found = yield from job_tracking.find(ids)
-    if len(found) < len({*ids}):  # another transaction has deleted a finished job meanwhile
+    # Another transaction has deleted a finished job since its id was read.
+    if len(found) < len({*ids}):
         raise Unavailable("a job with this id was being deleted; retry", reason="database_locked")
     duplicates = stand_ins.keys() | {id_ for id_, other in calls.items() if other != call_id}
     return [
@@ -131,7 +140,7 @@ def _enqueue(wanted: Sequence[OutJob], max_bytes: int, call_id: int) -> Steps[li
 
 
 def _append(job: OutJob, now: int, call_id: int) -> Steps[Job]:
-    """Write a job without key, limit or dependencies by a single statement."""
+    """Writes a job that has no unique key, limit or dependencies, in a single statement."""
     queue = yield from existing_queue(job.queue)
     send.check_groups(queue, [job.message])
     shape, subject = _shape(job, now), job.message.subject[:_SUBJECT_CHARS]
@@ -151,10 +160,11 @@ def _append(job: OutJob, now: int, call_id: int) -> Steps[Job]:
 def _insert(
     new: Sequence[OutJob], queues: Mapping[str, Queue], now: int, call_id: int
 ) -> Steps[None]:
-    """Write jobs, with the same few statements whatever their options."""
+    """Writes new jobs, with a few statements for the whole batch."""
     if not new:
         return
-    # The messages come first: no predecessor may be locked while this waits for a FIFO group.
+    # Messages are inserted first, because that may wait for a FIFO group's lock, and no predecessor
+    # may be locked during that wait.
     seqs = yield from _insert_messages(new, queues, now)
     earlier = yield from _follow(new)
     positions = yield from _positions(new, seqs, earlier)
@@ -201,7 +211,7 @@ def _shape(job: OutJob, now: int) -> send.Shape:
 def _insert_messages(
     new: Sequence[OutJob], queues: Mapping[str, Queue], now: int
 ) -> Steps[list[int]]:
-    """Write the messages of jobs, in order; returns their numbers."""
+    """Writes the jobs' messages in order, and returns their sequence numbers."""
     for job in new:
         queue = queues[job.queue]
         send.check_groups(queue, [job.message])
@@ -216,7 +226,8 @@ def _insert_messages(
 
 
 def _follow(new: Sequence[OutJob]) -> Steps[dict[str, _Position]]:
-    """Mark the stored jobs that these come after, and answer them. Raises NotFound."""
+    """Marks the stored predecessors of these jobs as followed, and returns their positions by id.
+    Raises NotFound."""
     own: set[str] = set()
     ids: dict[str, None] = {}
     for job in new:
@@ -236,7 +247,8 @@ def _follow(new: Sequence[OutJob]) -> Steps[dict[str, _Position]]:
 def _positions(
     new: Sequence[OutJob], seqs: Sequence[int], earlier: Mapping[str, _Position]
 ) -> Steps[dict[str, _Position]]:
-    """Where the new jobs stand. Makes one workflow of the `earlier` ones that they connect."""
+    """Returns the positions of the new and the `earlier` jobs by id, and merges the workflows that
+    the new jobs connect."""
     if not any(job.after for job in new):
         return {job.id: _Position("open", seq, 0) for seq, job in zip(seqs, new, strict=True)}
     positions, union = {**earlier}, workflows.WorkflowUnion()
@@ -258,7 +270,7 @@ def _positions(
 
 
 def check_jobs(wanted: Sequence[OutJob], max_bytes: int) -> None:
-    """Raises InvalidArgument, MessageTooLarge."""
+    """Validates the jobs of one request. Raises InvalidArgument, MessageTooLarge."""
     if len(wanted) > MAX_ENQUEUE:
         raise MessageTooLarge(f"{len(wanted)} jobs in one request, the limit is {MAX_ENQUEUE}")
     if (number := sum([len(job.after) for job in wanted])) > MAX_DEPENDENCIES:

@@ -1,4 +1,8 @@
-"""Reruns failed jobs, and restores the steps that their failures have canceled."""
+"""Retries failed jobs, and restores the steps that their failures canceled.
+
+A *step* is a job that was enqueued to run after other jobs, its predecessors. When a job fails, the
+steps after it are canceled, but their messages are kept; see `state/canceled_steps.py`.
+"""
 
 from __future__ import annotations
 
@@ -71,12 +75,13 @@ RESTORE_JOBS: Final = Sql.write(f"""
            finished_at = 0, forget_at = 0, error = '', arguments = NULL
      WHERE {_THESE}
 """)
-"""They wait for all their predecessors, until `job_state.recount` subtracts those that have ended."""
+"""A restored job first waits for all its predecessors. `job_state.recount` then subtracts those
+that have ended."""
 
 
 def retry_job(job_id: str) -> Plan[Job]:
-    """Rerun a failed job with its dependents, or restore a canceled step whose predecessors were
-    redriven. Raises InvalidArgument for any other job, and NotFound."""
+    """Retries a failed job together with its dependents, or restores a canceled step whose
+    predecessors were redriven. Raises InvalidArgument for any other job, and NotFound."""
     check_name(job_id, "id")
     yield settle_follow_ups()
     job: Job = yield _retry_job(job_id)
@@ -85,7 +90,8 @@ def retry_job(job_id: str) -> Plan[Job]:
 
 @operation(optimistic=True)
 def settle_follow_ups() -> Steps[None]:
-    """Precedes a retry. A committed transaction may have left steps to cancel, or workflows to join."""
+    """Runs pending follow-ups. This must precede a retry, because a committed transaction may have
+    left steps to cancel or workflows to merge."""
     yield from follow_up_runner.run_due(waits=True).start()
 
 
@@ -124,9 +130,13 @@ def _refusal(job: Job) -> InvalidArgument | NotFound:
 
 
 def resume(jobs: dict[str, int]) -> Steps[Dependents]:
-    """These jobs, given with their numbers, have just been redriven or are canceled steps. Restore
-    what a failure has canceled, from them on, and give all their unique keys back. The waits that
-    have failed them start again, which retries their failed children in the same way."""
+    """Completes the retry of jobs that were just redriven or are canceled steps. `jobs` maps their
+    ids to their sequence numbers.
+
+    It restores the steps that a failure canceled, starting from these jobs, and gives the jobs
+    their unique keys back. If a job failed because of a wait, that wait starts again, and its
+    failed children are retried in the same way.
+    """
     done = yield from _restore_dependents(jobs)
     while failed := (yield from parking.clear_fatal_waits(jobs)):
         jobs = {}
@@ -143,7 +153,8 @@ def resume(jobs: dict[str, int]) -> Steps[Dependents]:
 def _restore_dependents(jobs: dict[str, int]) -> Steps[Dependents]:
     steps = yield from dependents.canceled_from(jobs)
     seqs = [*{*jobs.values(), *(step.seq for step in steps)}]
-    # Keys and FIFO groups come first: no predecessor may be locked while this waits for one.
+    # Keys and FIFO groups are locked first, because no predecessor may be locked while this waits
+    # for them.
     keys = yield from _free_keys(seqs)
     queues = yield from _lock_groups(steps)
     phases: dict[str, str] = {}
@@ -165,7 +176,8 @@ _Key = tuple[int, str]
 
 
 def _free_keys(seqs: Sequence[int]) -> Steps[dict[int, _Key | None]]:
-    """Lock the unique keys that these jobs had. A key is None if another job holds it now."""
+    """Locks the unique keys that these jobs used to hold, and returns them by sequence number. The
+    value is None if another job now holds the key."""
     rows = yield Statement(SELECT_FORMER_KEYS, (json.dumps(seqs),))
     if not (keys := {seq: (queue_id, key) for seq, queue_id, key in rows}):
         return {}
@@ -177,7 +189,7 @@ def _free_keys(seqs: Sequence[int]) -> Steps[dict[int, _Key | None]]:
 
 
 def _lock_groups(steps: Collection[CanceledStep]) -> Steps[dict[int, Queue]]:
-    """Lock the FIFO groups of these steps; returns those of their queues that still exist."""
+    """Locks the FIFO groups of these steps, and returns those of their queues that still exist."""
     groups: dict[int, set[str]] = defaultdict(set)
     for step in steps:
         groups[step.queue_id].add(step.group_id)
@@ -196,8 +208,8 @@ def _choose(
     keys: dict[int, _Key | None],
     retried: set[int],
 ) -> tuple[list[CanceledStep], list[int]]:
-    """The steps that can run after all, and the jobs that get their keys back. The `steps` are in
-    order of depth, so each one's predecessors are decided before it."""
+    """Returns the steps that can be restored, and the sequence numbers of the jobs that get their
+    unique keys back. `steps` is sorted by depth, so each step is decided after its predecessors."""
     holders: dict[_Key, int] = {}
     for seq in sorted(retried - {step.seq for step in steps}):
         if key := keys.get(seq):
@@ -216,8 +228,9 @@ def _choose(
             continue
         key = keys.get(step.seq)
         has_key = key is not None and holders.setdefault(key, step.seq) == step.seq
-        # An equal step that holds the key runs instead. Version 0.2 gave steps plain keys, which
-        # unrelated jobs can hold.
+        # If an equal step holds the key, that step runs instead. This applies only to a step's own
+        # form of key, which contains a newline: version 0.2 gave steps plain keys, which unrelated
+        # jobs can hold.
         if not has_key and "\n" in step.former_key:
             continue
         phases[step.id] = "blocked"
@@ -226,7 +239,8 @@ def _choose(
 
 
 def _restore(steps: Sequence[CanceledStep], queues: dict[int, Queue]) -> Steps[None]:
-    """Put the messages back under their numbers, which keeps their order in FIFO groups."""
+    """Reinserts the steps' messages under their old sequence numbers, which preserves their order
+    in FIFO groups."""
     if not steps:
         return
     now: int = yield NOW
@@ -247,7 +261,8 @@ def _restore(steps: Sequence[CanceledStep], queues: dict[int, Queue]) -> Steps[N
 
 
 def _recount(steps: Sequence[CanceledStep]) -> Steps[None]:
-    """Failure handlers that are still blocked wait for the restored steps again."""
+    """Recounts what the restored steps wait for, and makes failure handlers that are still blocked
+    wait for these steps again."""
     canceled, _ = yield from job_state.recount([step.seq for step in steps])
     yield from removal.remove_canceled(canceled)
     canceled = yield from job_state.update_followers([step.id for step in steps])

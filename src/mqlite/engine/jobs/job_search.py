@@ -1,7 +1,8 @@
-"""Lists jobs, newest first.
+"""Lists and searches jobs, newest first.
 
-Several indexes may each hold all jobs that match, among others. A search reads a window from each and
-follows the one that reaches furthest, so its cost depends on the most selective.
+Each filter field has an index that yields a superset of the matching jobs. A search reads a window
+of the same size from each such index, and uses the window that reaches furthest back. So its cost
+depends on the most selective field.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ _OPEN: Final = {
     "running": "locked",
     "deferred": "deferred",
 }
-"""The job states that are those of the message."""
+"""An unblocked, unfinished job (phase "open") has the state of its message. This maps those job
+states to message states."""
 
 SELECT_LATEST: Final = {
     by: Sql.no_lock(
@@ -56,7 +58,8 @@ SELECT_THESE: Final = Sql.no_lock(f"""
 
 
 class JobFilter(msgspec.Struct, frozen=True, kw_only=True):
-    """An empty field matches every job. `error` and `arguments` are parts of the job's, in any case."""
+    """Which jobs to list. An empty field matches every job. `error` and `arguments` match
+    substrings, ignoring case."""
 
     queue: str = ""
     state: str = ""
@@ -68,14 +71,14 @@ class JobFilter(msgspec.Struct, frozen=True, kw_only=True):
 
 @operation(reads=True)
 def list_jobs(wanted: JobFilter, before: int, limit: int) -> Steps[list[Job]]:
-    """A full page, however long that takes. Raises as `find_jobs`."""
+    """Like `find_jobs`, but with no limit on the number of jobs examined."""
     return (yield from _search(wanted, before, limit, MAX_INT64)).jobs
 
 
 @operation(reads=True)
 def find_jobs(wanted: JobFilter, before: int, limit: int) -> Steps[JobPage]:
-    """What matches among the next `MOST_EXAMINED` jobs. Raises InvalidArgument, and NotFound for a
-    queue that neither exists nor has left jobs behind."""
+    """Returns the matches among the next `MOST_EXAMINED` jobs. Raises InvalidArgument, and NotFound
+    if the queue does not exist and has no retained jobs."""
     return (yield from _search(wanted, before, limit, MOST_EXAMINED))
 
 
@@ -120,8 +123,8 @@ def _search(wanted: JobFilter, before: int, limit: int, most: int) -> Steps[JobP
 
 
 def _read_arguments(jobs: list[Job], costs: dict[int, int], budget: int) -> Steps[tuple[int, int]]:
-    """Give the first jobs their arguments, until the budget is used up. Returns how many have them,
-    and the bytes that are left."""
+    """Loads the arguments of the jobs in order, until the byte budget is used up. Returns the
+    number of jobs loaded and the remaining budget."""
     read = 0
     while read < len(jobs) and budget > 0:
         budget -= costs[jobs[read].seq_number]
@@ -131,14 +134,16 @@ def _read_arguments(jobs: list[Job], costs: dict[int, int], budget: int) -> Step
 
 
 def _candidates(wanted: JobFilter, before: int, size: int, *, narrow: bool) -> Steps[list[int]]:
-    """The next `size` sequence numbers, descending; fewer at the end. Only with `narrow` does it read
-    the message indexes, which take a statement for each queue."""
+    """Returns the sequence numbers of the next `size` candidate jobs in descending order, or fewer
+    at the end. With `narrow`, it also tries the message indexes, which costs statements for every
+    queue."""
     phase = "" if wanted.state in _OPEN else wanted.state
     keys = {"workflow": wanted.workflow, "phase": phase, "queue": wanted.queue}
     sources: list[tuple[Statement, ...]] = [
         (Statement(SELECT_LATEST[by], (key, before, size)),) for by, key in keys.items() if key
     ] or [(Statement(SELECT_LATEST["number"], (0, before, size)),)]
-    if wanted.workflow:  # a job on its own is not in the index of workflows
+    # A job without predecessors or followers is not in the workflow index, so look it up by id too.
+    if wanted.workflow:
         sources[0] += (Statement(SELECT_LATEST["id"], (wanted.workflow, before, size)),)
     if wanted.state == "running":
         sources.insert(0, (Statement(SELECT_LOCKED, (before, size)),))

@@ -41,7 +41,7 @@ _LISTED: Final = {
     "waiting_for": "j.waiting_for",
     "step": "j.step",
 }
-"""The fields of a `Job` that every answer has."""
+"""The SQL for each field of `Job` that both listings and single lookups return."""
 COLUMNS: Final = ", ".join(_LISTED.values())
 JOBS: Final = "mqlite_jobs AS j LEFT JOIN mqlite_messages AS m ON m.seq = j.seq"
 
@@ -81,7 +81,8 @@ REPORT: Final = Sql.write(
 
 
 def job_in(row: Row) -> Job:
-    """A zero is left to the default: the wire would not omit another 0.0."""
+    """Builds a job from a row of `COLUMNS`. Zero values are left to the field's default, because
+    the JSON encoder omits only the default object itself, not an equal 0.0."""
     return Job(**{field: value for field, value in zip(_LISTED, row, strict=True) if value})
 
 
@@ -90,14 +91,15 @@ def no_job(job_id: str) -> NotFound:
 
 
 def find(ids: Collection[str]) -> Steps[dict[str, Job]]:
-    """Those of these jobs that exist, as in a list."""
+    """Returns those of the jobs that exist, by id, with only the fields of `COLUMNS`."""
     rows = yield Statement(SELECT_JOBS, (json.dumps([*ids]),))
     return {job.id: job for job in map(job_in, rows)}
 
 
 @operation(reads=True)
 def get_job(job_id: str, *, alone: bool = False) -> Steps[Job]:
-    """All that is known of a job. `alone`: it is no part of another operation. Raises InvalidArgument, NotFound."""
+    """Returns a job with all its fields. Pass `alone` if this is not called from within another
+    operation; that can save a round trip. Raises InvalidArgument, NotFound."""
     check_name(job_id, "id")
     select = Statement(SELECT_JOB, (job_id,))
     rows = yield Last(select) if alone else select
@@ -117,8 +119,8 @@ def get_job(job_id: str, *, alone: bool = False) -> Steps[Job]:
 
 @operation(settles=True)
 def cancel_job(job_id: str, reason: str) -> Steps[Job]:
-    """End a job, even a running one; a job that has ended stays as it is, but no retry restores it
-    any more. Raises InvalidArgument, NotFound."""
+    """Cancels a job, even a running one. A job that has already ended keeps its state, but if it is
+    a canceled step, a retry will no longer restore it. Raises InvalidArgument, NotFound."""
     check_name(job_id, "id")
     unfinished = yield Statement(SELECT_UNFINISHED, (job_id,))
     for row in unfinished:
@@ -129,7 +131,8 @@ def cancel_job(job_id: str, reason: str) -> Steps[Job]:
             yield from cancel_live(queue, fifo.ref(row), reason)
     job = yield from get_job(job_id).start()
     if job.step and job.state == "canceled" and not unfinished:
-        # The lock comes first, because a concurrent retry may be restoring the job.
+        # Lock the job first, because a concurrent retry may be restoring it. If that has happened,
+        # start over.
         if not (yield Statement(LOCK_CANCELED, (job.seq_number,))):
             return (yield from cancel_job(job_id, reason).start())
         yield from canceled_steps.drop([job.seq_number])
@@ -138,8 +141,8 @@ def cancel_job(job_id: str, reason: str) -> Steps[Job]:
 
 @operation(reads=True)
 def interrupted(queue_name: str) -> Steps[list[str]]:
-    """The jobs of a queue that were canceled while a worker had them, who may not know yet: until
-    their leases would have run out. Raises NotFound."""
+    """Returns the ids of a queue's jobs that were canceled while running, so that their workers can
+    stop them. A job is listed until its lease would have expired. Raises NotFound."""
     queue = yield from existing_queue(queue_name)
     now: int = yield NOW
     return [id_ for (id_,) in (yield Statement(SELECT_INTERRUPTED, (queue.id, now)))]
@@ -147,7 +150,8 @@ def interrupted(queue_name: str) -> Steps[list[str]]:
 
 @operation(reads=True)
 def interrupted_in(queue_names: Sequence[str]) -> Steps[list[str]]:
-    """`interrupted` for those of these queues that exist. Raises InvalidArgument."""
+    """Like `interrupted`, for several queues. Unknown queues are ignored. Raises
+    InvalidArgument."""
     check_names(queue_names)
     now: int = yield NOW
     rows = yield Last(Statement(SELECT_INTERRUPTED_IN, (json.dumps(queue_names), now)))
@@ -158,8 +162,8 @@ def interrupted_in(queue_names: Sequence[str]) -> Steps[list[str]]:
 def report_progress(
     queue_name: str, seq: int, token: str, progress: float, note: str
 ) -> Steps[None]:
-    """Note how far the holder of a message is with its job, if it has one. Raises InvalidArgument,
-    NotFound, LockLost."""
+    """Records the progress of a leased message's job; it does nothing for a plain message. Raises
+    InvalidArgument, NotFound, LockLost."""
     if not 0 <= progress <= 1:
         raise InvalidArgument(f"progress must be 0 to 1, got {progress}")
     if len(note) > MAX_NOTE_CHARS:

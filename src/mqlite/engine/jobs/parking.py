@@ -1,4 +1,7 @@
-"""The settlement that parks a job until a time, a signal or the end of its children; see `waits`."""
+"""Parks a running job: ends its lease, and makes it wait for a time, a signal or its child jobs.
+
+A *gather* is a wait for child jobs. `state/waits.py` explains how waits are stored and ended.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ from mqlite.errors import InvalidArgument
 from mqlite.types.jobs import Job, OutJob
 
 _LONGEST_MS: Final = 1000 * 365 * 24 * 3600 * 1000
-"""A deadline must be a time that clients can show."""
+"""Limits a wait to about 1,000 years, so that clients can still display its deadline as a date."""
 
 INSERT_WAIT: Final = Sql.write("""
     INSERT INTO mqlite_checkpoints (job_id, kind, name, state, saved_at, due_at, children)
@@ -40,7 +43,8 @@ INSERT_WAIT: Final = Sql.write("""
      WHERE mqlite_checkpoints.state = 'timed_out'
     RETURNING id
 """)
-"""A wait that has timed out begins anew, and keeps the count of its timeouts."""
+"""Starts a wait. A wait that has timed out starts again, and keeps its count of timeouts in
+`value`."""
 SELECT_WAIT: Final = Sql.no_lock(f"""
     SELECT c.id, c.due_at, CASE WHEN c.state <> 'waiting' OR {waits.IS_OVER} THEN 1 ELSE 0 END
       FROM mqlite_checkpoints AS c WHERE c.job_id = ? AND c.name = ? AND c.kind = ?
@@ -54,8 +58,8 @@ PARK_MESSAGE: Final = Sql.write("""
            lock_token = NULL, locked_until = 0, delivery_count = max(delivery_count - 1, 0)
      WHERE seq = ?3
 """)
-"""The message's age starts again when the wait ends. Otherwise the dead letter of a job that has waited
-for weeks would be deleted immediately."""
+"""`enqueued_at` is moved to the wait's deadline, or to now. Dead letters are deleted by age, so a
+job that fails after waiting for weeks would otherwise lose its dead letter immediately."""
 END_TTL: Final = Sql.write("UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE seq = ?")
 ADOPT: Final = Sql.write("""
     UPDATE mqlite_jobs
@@ -83,8 +87,8 @@ SELECT_FAILED_CHILDREN: Final = Sql.no_lock("""
 
 @operation(settles=True)
 def park(queue_name: str, seq: int, token: str, kind: str, name: str, after_ms: int) -> Steps[None]:
-    """Release a job until its sleep or its wait for a signal is over; without a `kind`, immediately.
-    Raises InvalidArgument, LockLost."""
+    """Releases a job until its sleep or its wait for a signal is over. With an empty `kind`, the
+    job is ready again immediately. Raises InvalidArgument, LockLost."""
     if kind:
         check_choice("kind", kind, ("sleep", "wait"))
         check_range("the wait in milliseconds", after_ms, 0, _LONGEST_MS)
@@ -94,8 +98,8 @@ def park(queue_name: str, seq: int, token: str, kind: str, name: str, after_ms: 
 def gather(
     queue_name: str, seq: int, token: str, name: str, children: Sequence[OutJob], max_bytes: int
 ) -> Operation[None]:
-    """Enqueue a job's children unless it has them already, and release it until they have ended.
-    Raises LockLost, and what an enqueue raises."""
+    """Enqueues a job's children, unless an earlier run did, and releases the job until they have
+    ended. Raises LockLost, and the errors of an enqueue."""
     steps = partial(_park, queue_name, seq, token, "gather", name, 0, children, max_bytes)
     return Operation("gather", steps, size=send.weight([child.message for child in children]))
 
@@ -136,8 +140,9 @@ def _park(
 
 
 def clear_fatal_waits(ids: Collection[str]) -> Steps[dict[int, dict[str, int]]]:
-    """Forget the timeouts and failed gathers that have failed these jobs. Returns the failed children
-    of those gathers, with their numbers, by queue."""
+    """Resets the timed-out waits and failed gathers that made these jobs fail, so that a retry
+    waits again. Returns the failed children of those gathers as `{queue id: {job id: sequence
+    number}}`."""
     named = json.dumps([*ids])
     for job_id, name, saved_at, value in (yield Statement(CLEAR_TIMEOUTS, (named,))):
         if value and (handled := _timeouts_in(value) - 1) > 0:
@@ -159,7 +164,9 @@ def _timeouts_in(value: bytes) -> int:
 
 def _set_aside(queue: Queue, seq: int, wait_id: int, due_at: int, now: int) -> Steps[None]:
     keys = yield Statement(PARK_JOB, (wait_id, "open" if due_at else "blocked", seq))
-    yield from job_limits.vacate(dict(keys))  # first, so that this run counts for a rate
+    # The slot is freed before the delivery count is decremented below, so that this run counts
+    # toward a rate limit.
+    yield from job_limits.vacate(dict(keys))
     yield Many(PARK_MESSAGE, [("scheduled" if due_at else "deferred", due_at or now, seq)])
     yield from superseded.cancel_replaced([seq])
     yield Event("released", queue.id)
@@ -181,7 +188,8 @@ def _enqueue_children(
 
 
 def _refuse_deadlock(job_id: str, wanted: Sequence[OutJob], children: Sequence[Job]) -> Steps[None]:
-    """Raises InvalidArgument for a child that cannot end before its parent, or one of its ancestors."""
+    """Raises InvalidArgument if a child could only end after its parent or another ancestor has
+    ended."""
     needed = {child.id for child in children if child.duplicate}
     needed.update(id_ for job in wanted for id_ in job.after)
     lines = set()

@@ -1,10 +1,14 @@
-"""Finds the jobs that stand in for unique and debounced ones, with a few statements for a whole batch.
+"""Detects duplicates among unique and debounced jobs, with a few statements for a whole batch.
 
-`mqlite_jobs.unique_key` is unique in a queue. Keys have no control characters, which leaves room for
-two more forms next to the plain key:
+A duplicate is not inserted. The caller gets its *stand-in* instead: the earlier job that holds the
+same key. A *step* is a job that runs after other jobs.
 
-- `key \\t id`: a job that came while another, which it cannot be a duplicate of, had the plain key.
-- `key \\n digest`: a step, with the digest of its predecessors.
+`mqlite_jobs.unique_key` is unique within a queue. A caller's key has no control characters, so two
+more forms can be stored next to the plain key:
+
+- `key \\t id`: a job that is not a duplicate, although another job held the plain key when it was
+  enqueued.
+- `key \\n digest`: a step, with the digest of its predecessors' ids.
 """
 
 from __future__ import annotations
@@ -71,12 +75,17 @@ class _KeyHolder(NamedTuple):
     unique_key: str
     enqueued_at: int
     will_run: bool
-    """It neither waits for other jobs, nor has a debounced job replaced it."""
+    """True if the job is not waiting for other jobs, and no debounced job has replaced it."""
 
 
 class ScreenedJobs(NamedTuple):
-    """`new` are the jobs to insert, with their stored keys, and with stand-ins in `after`. `stand_ins`
-    gives the job that is returned for each of the others. `replaced` may be superseded by new jobs."""
+    """The result of `screen`.
+
+    - `new`: the jobs to insert, with their keys in stored form, and with duplicates in `after`
+      replaced by their stand-ins.
+    - `stand_ins`: maps the id of each duplicate to the id of its stand-in.
+    - `replaced`: the ids of stored jobs that the new debounced jobs may supersede.
+    """
 
     new: list[OutJob]
     stand_ins: dict[str, str]
@@ -84,7 +93,7 @@ class ScreenedJobs(NamedTuple):
 
 
 def plain_key(stored: str) -> str:
-    """The key that a debounced job was given."""
+    """Returns the caller's key from the stored key of a debounced job."""
     return stored.partition("\t")[0]
 
 
@@ -93,15 +102,16 @@ def lock_keys(keys: Iterable[_Key]) -> Statement:
 
 
 def debounce_delay(job: OutJob, waited_ms: int = 0) -> int:
-    """How long a debounced job waits from now, if its first call was so long ago."""
+    """Returns how long from now a debounced job waits, given that its first call was `waited_ms`
+    ago."""
     if not job.max_debounce_ms:
         return job.debounce_ms
     return max(min(job.debounce_ms, job.max_debounce_ms - waited_ms), 0)
 
 
 def screen(jobs: Sequence[OutJob], queues: Mapping[str, Queue], now: int) -> Steps[ScreenedJobs]:
-    """Sort out the duplicates among jobs whose ids are unused, and apply debounced calls to the jobs
-    that stand in for them."""
+    """Separates new jobs from duplicates; the ids of `jobs` must be unused. A debounced duplicate
+    updates the content and due time of its stand-in."""
     if not any(job.unique for job in jobs):
         return ScreenedJobs([*jobs], {}, set())
     stored = _StoredKeys(queues, now)
@@ -141,12 +151,14 @@ class _StoredKeys:
     def __init__(self, queues: Mapping[str, Queue], now: int) -> None:
         self.taken: set[_Key] = set()
         self.unstarted: dict[int, int | None] = {}
-        """The payload of each locked holder that a debounced call can still change."""
+        """Maps the sequence number of each holder that a debounced call can still change to its
+        payload id. These messages are locked."""
         self._queues = queues
         self._now = now
         self._holders: dict[_Key, list[_KeyHolder]] = {}
         self._steps: dict[_Key, _KeyHolder] = {}
-        """For plain keys without a holder: a step that waits for no other job any more."""
+        """For a plain key without a holder: a step with that key that no longer waits for other
+        jobs."""
 
     def key_of(self, job: OutJob, after: Sequence[str]) -> _Key:
         queue_id = self._queues[job.queue].id
@@ -162,14 +174,20 @@ class _StoredKeys:
         return max(self._holders.get(key, ()), default=None) or self._steps.get(key)
 
     def _postponable(self, job: OutJob, key: _Key) -> _KeyHolder | None:
-        """A job whose maximum wait is over is left alone. Otherwise overlapping transactions could
-        keep it locked, and no worker would get it."""
+        """Returns the holder that a debounced call may postpone, if any.
+
+        A job that has reached its maximum wait is not touched. Otherwise overlapping transactions
+        could keep it locked, and no worker could claim it.
+        """
         holder = max(self._holders.get(key, ()), default=None)
         return holder if holder and debounce_delay(job, self._now - holder.enqueued_at) else None
 
     def load(self, jobs: Sequence[OutJob]) -> Steps[None]:
-        """A step's key depends on the stand-ins of its predecessors, so this takes a round for each
-        level of duplicates. A step after a new job cannot have a stored duplicate."""
+        """Reads the holders of the jobs' keys.
+
+        A step's key depends on the stand-ins of its predecessors, so this takes one round for each
+        level of duplicates. A step after a new job cannot have a stored duplicate, and is skipped.
+        """
         pending = [job for job in jobs if job.unique]
         in_batch = {job.id for job in jobs}
         stand_ins: dict[str, str] = {}
@@ -187,7 +205,8 @@ class _StoredKeys:
             pending = [job for job in pending if job.id not in keys]
 
     def _load(self, wanted: Sequence[tuple[OutJob, _Key]]) -> Steps[None]:
-        """A plain duplicate writes nothing, so it takes no lock that other calls would wait for."""
+        """Reads the holders of these keys, and locks only the keys that will be written. A
+        duplicate that is not debounced writes nothing, so it does not block other calls."""
         yield from self._read([key for job, key in wanted if not job.debounce_ms])
         to_write = [key for job, key in wanted if job.debounce_ms or not self.stand_in(job, key)]
         if not to_write:
@@ -220,14 +239,16 @@ class _StoredKeys:
             self._steps |= {key: _KeyHolder(*rows[0]) for key, rows in steps if rows}
 
     def earlier_jobs(self, keys: Sequence[_Key]) -> Steps[set[str]]:
-        """The ids of the jobs that may be unfinished under these keys. A redriven job holds no key."""
+        """Returns the ids of the jobs that may be unfinished under these keys. A redriven job no
+        longer holds its unique key, so jobs are also looked up by debounce key."""
         found = (yield tuple(Statement(SELECT_LAST_DEBOUNCED, key) for key in keys)) if keys else []
         holders = {holder.id for key in keys for holder in self._holders[key]}
         return holders | {id_ for rows in found for (id_,) in rows}
 
 
 def _debounced(earlier: OutJob, later: OutJob) -> OutJob:
-    """A new job with the content and the time of a later call in its batch."""
+    """Returns the `earlier` job with the content and the delay of a `later` call in the same
+    batch."""
     given = later.message
     message = replace(
         earlier.message,
@@ -242,7 +263,7 @@ def _debounced(earlier: OutJob, later: OutJob) -> OutJob:
 def _update(
     updates: Mapping[_KeyHolder, OutJob], unstarted: Mapping[int, int | None], now: int
 ) -> Steps[None]:
-    """Give stored jobs the content and the time of later calls."""
+    """Gives stored jobs the content and the due time of later debounced calls."""
     if not updates:
         return
     placed = yield from content.place([job.message for job in updates.values()])

@@ -1,4 +1,5 @@
-"""Finds when each kind of timed work is next due, for stores whose other processes do not announce it."""
+"""Finds when each kind of timed work is next due. A store polls this if it gets no notification of
+the deadlines that other processes set."""
 
 from __future__ import annotations
 
@@ -19,14 +20,14 @@ _EARLIEST: Final = (
 COLUMNS: Final = "EXISTS (SELECT 1 FROM mqlite_runs WHERE status = 'queued'), " + ", ".join(
     f"(SELECT {at} FROM {rows} ORDER BY {at} LIMIT 1)" for _, at, rows in _EARLIEST
 )
-"""For a SELECT without a table; each reads one index entry."""
+"""A select list for a SELECT without FROM. Each column reads one index entry."""
 
 
 def due_in(row: Sequence[int | None], now: int) -> Iterator[Due]:
-    """What the values of `COLUMNS` say."""
+    """Yields a `Due` for each kind of pending work in a row of `COLUMNS`."""
     queued_runs, *times = row
     for (kind, _, _), at in zip(_EARLIEST, times, strict=True):
         if at is not None:
-            yield Due(kind, max(at, 1))  # 0 would mean that it is unknown
+            yield Due(kind, max(at, 1))  # 0 would mean "unknown"
     if queued_runs:
         yield Due(RUN_DUE, now + _QUEUED_RUN_MS)

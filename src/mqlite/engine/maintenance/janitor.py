@@ -86,8 +86,8 @@ SELECT_LAST_OF_CHUNK: Final = {
 
 @operation()
 def forget_duplicates(limit: int = CHUNK) -> Steps[int]:
-    """Prune dedup records older than the widest window of any queue, all of them where no
-    queue has one; answers how many."""
+    """Deletes deduplication records that are older than the longest window of any queue, or all
+    records if no queue has a window. Returns how many."""
     now: int = yield NOW
     widest = (yield Statement(SELECT_WIDEST_WINDOW))[0][0]
     return (yield from _prune(SELECT_DEDUP, DELETE_DEDUP, now - widest, limit))
@@ -95,7 +95,7 @@ def forget_duplicates(limit: int = CHUNK) -> Steps[int]:
 
 @operation(optimistic=True)
 def forget_locks(limit: int = CHUNK) -> Steps[int]:
-    """Delete the rows of key locks that no transaction holds; returns how many."""
+    """Deletes the rows of key locks that no transaction holds, and returns how many."""
     if rows := (yield Statement(SELECT_LOCKS, (limit,))):
         yield Many(DELETE_LOCKS, [(json.dumps([hash_ for (hash_,) in rows]),)])
     return len(rows)
@@ -103,14 +103,17 @@ def forget_locks(limit: int = CHUNK) -> Steps[int]:
 
 @operation()
 def forget_attempts(limit: int = CHUNK) -> Steps[int]:
-    """Prune receive attempts that have expired; answers how many."""
+    """Deletes expired receive attempts, and returns how many."""
     now: int = yield NOW
     return (yield from _prune(SELECT_ATTEMPTS, DELETE_ATTEMPT, now, limit))
 
 
 def forget_receipts(*, all_of_them: bool = False) -> Plan[None]:
-    """Prune expired settlement receipts. They are stored by sequence number, which is nearly the
-    order of expiry, so this stops at the first chunk without any, unless `all_of_them`."""
+    """Deletes expired settlement receipts.
+
+    Receipts are stored by sequence number, which is nearly the order of expiry. So this stops at
+    the first chunk without an expired receipt, unless `all_of_them` is set.
+    """
     after, removed = 0, 1
     while after is not None and (removed or all_of_them):
         after, removed = yield forget_receipts_of(after)
@@ -118,8 +121,8 @@ def forget_receipts(*, all_of_them: bool = False) -> Plan[None]:
 
 @operation()
 def forget_receipts_of(after: int, limit: int = CHUNK) -> Steps[tuple[int | None, int]]:
-    """Prune the chunk of receipts that follows the message `after`; answers where the next one
-    starts, None at the end, and how many went."""
+    """Deletes the expired receipts in the chunk that follows the sequence number `after`. Returns
+    the `after` of the next chunk (None at the end) and the number deleted."""
     last = (yield Statement(SELECT_LAST_RECEIPT, (after, limit)))[0][0]
     if last is None:
         return None, 0
@@ -128,7 +131,8 @@ def forget_receipts_of(after: int, limit: int = CHUNK) -> Steps[tuple[int | None
 
 
 def _prune(select: Sql, delete: Sql, *which: int) -> Steps[int]:
-    """Delete by key: a DELETE over a list of two-column keys would walk the first column."""
+    """Selects rows and deletes each by its key. A single DELETE with a list of two-column keys
+    would use only the first column of the index."""
     rows = yield Statement(select, which)
     if rows:
         yield Many(delete, rows)
@@ -137,8 +141,8 @@ def _prune(select: Sql, delete: Sql, *which: int) -> Steps[int]:
 
 @operation()
 def clear_deleted_queue(limit: int = CHUNK) -> Steps[int]:
-    """Remove a chunk of what a deleted queue left behind, the queue itself last; answers how
-    many rows went."""
+    """Deletes a chunk of a deleted queue's rows, and finally the queue itself. Returns the number
+    of rows deleted."""
     found = yield Statement(SELECT_DELETED_QUEUE)
     if not found:
         return 0
@@ -158,8 +162,8 @@ def clear_deleted_queue(limit: int = CHUNK) -> Steps[int]:
 
 
 def drop_orphans() -> Plan[None]:
-    """Delete what hangs on messages or schedules that are gone, and did not go with them; and the
-    expired receipts that were not at hand before."""
+    """Deletes the rows whose message, job or schedule no longer exists, and the expired receipts
+    that the regular pass did not reach."""
     for table in _ORPHANS:
         after = 0
         while after := (yield drop_orphans_of(table, after)):
@@ -171,8 +175,8 @@ def drop_orphans() -> Plan[None]:
 
 @operation()
 def drop_orphans_of(table: str, after: int, limit: int = CHUNK) -> Steps[int]:
-    """Delete the orphans in the chunk of a table that follows `after`; answers where the next one
-    starts, 0 at the end."""
+    """Deletes the orphans in the chunk of a table that follows the id `after`. Returns the `after`
+    of the next chunk, or 0 at the end."""
     last = (yield Statement(SELECT_LAST_OF_CHUNK[table], (after, limit)))[0][0]
     if last is None:
         return 0

@@ -14,7 +14,8 @@ from mqlite.types.integers import MAX_INT64
 
 CHUNK: Final = 1000
 CHUNKS_PER_PASS: Final = 100
-"""For each queue; smaller chunks count in proportion."""
+"""One pass deletes about this many full chunks from each queue at most, even if it has to use
+smaller chunks."""
 
 FIRST_YOUNG: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages
@@ -42,7 +43,7 @@ SELECT_DEAD_UP_TO: Final = Sql.skip_locked(f"""
 
 
 class Bounds(NamedTuple):
-    """The engine's bounds, which queues inherit; 0 means unbounded."""
+    """Limits on a queue's dead letters; 0 means unlimited."""
 
     max_age_ms: int = 0
     max_count: int = 0
@@ -50,12 +51,14 @@ class Bounds(NamedTuple):
 
 
 def effective(own: int, inherited: int) -> int:
-    """A queue's bound: its own if positive, none if negative, else the engine's; 0 is none."""
+    """Returns a queue's limit: `own` if positive, 0 (unlimited) if negative, and `inherited` if
+    0."""
     return max(own, 0) if own else inherited
 
 
 def retain(engine: Bounds) -> Plan[None]:
-    """One pass over all queues; at most 100 chunks for each queue."""
+    """Deletes the excess dead letters of all queues. `engine` has the limits for queues that set
+    none."""
     queues: list[Queue] = yield all_queues()
     for queue in queues:
         config = queue.config
@@ -76,14 +79,16 @@ def retain(engine: Bounds) -> Plan[None]:
 
 @operation(reads=True)
 def find_excess(queue: Queue, bounds: Bounds) -> Steps[int]:
-    """The newest dead letter beyond any bound; it and all older ones go. 0: none does."""
+    """Returns the sequence number of the newest dead letter that exceeds a limit, or 0 if none
+    does. That dead letter and all older ones are to be deleted."""
     found = [0]
     if bounds.max_age_ms:
         now: int = yield NOW
         cutoff = now - bounds.max_age_ms
         young = yield Statement(FIRST_YOUNG, (queue.id, cutoff))
         before = young[0][0] if young else MAX_INT64
-        # Not simply all below `before`: younger messages may die before the deletion runs.
+        # `before - 1` would be unsafe: younger messages below it may become dead letters before the
+        # deletion runs.
         rows = yield Statement(LAST_DEAD_BEFORE, (queue.id, before, cutoff))
         found += [row[0] for row in rows]
     if bounds.max_count:
@@ -97,7 +102,7 @@ def find_excess(queue: Queue, bounds: Bounds) -> Steps[int]:
 
 @operation()
 def delete_up_to(queue_id: int, last: int, limit: int = CHUNK) -> Steps[tuple[int, bool]]:
-    """Delete a chunk of the oldest dead letters; returns how many, and whether more may follow."""
+    """Deletes a chunk of the oldest dead letters. Returns how many, and whether more may follow."""
     rows = yield Statement(SELECT_DEAD_UP_TO, (queue_id, last, limit))
     number = yield from chunks.affordable([row[0] for row in rows])
     if number:

@@ -1,8 +1,7 @@
 """The list of maintenance passes, in the order in which they run.
 
-Deadline-driven passes run when the earliest known work falls due; the periods are the
-safety net (source: mqlite). Each works in bounded chunks, so that a backlog never stalls
-the writer.
+A pass with a deadline kind runs when its earliest known work is due; its fixed interval is only a
+fallback. Every pass works in bounded chunks, so that a backlog never blocks other writers for long.
 """
 
 from __future__ import annotations
@@ -40,8 +39,8 @@ SECOND_MS: Final = 1000
 
 
 def passes(bounds: Bounds, retain_runs_ms: int) -> Sequence[Pass]:
-    """All passes of the engine; `bounds` are those that queues inherit for dead letters, and finished
-    runs of schedules are kept for `retain_runs_ms`."""
+    """Returns all passes. `bounds` are the default limits on dead letters, and `retain_runs_ms` is
+    how long the finished runs of schedules are kept."""
     return (
         Pass(
             "locks", SECOND_MS, lambda: _exhaust(lease_expiry.expire, lease_expiry.CHUNK), LOCK_DUE
@@ -68,12 +67,13 @@ def passes(bounds: Bounds, retain_runs_ms: int) -> Sequence[Pass]:
 
 
 def recover(holder: str = "") -> Plan[None]:
-    """Reclaim the leases of a process that has ended; without a `holder`, of all processes."""
+    """Reclaims the leases of a process that has ended, or of all processes if `holder` is empty."""
     return _exhaust(lambda limit: lease_expiry.recover(holder, limit), lease_expiry.CHUNK)
 
 
 def _run_schedules() -> Plan[Any]:
-    """A function of its own, as is the next: naming it in `passes` would import its module."""
+    """This wrapper and the next keep imports lazy: naming `runs.run_due` in `passes` would load its
+    module."""
     return runs.run_due()
 
 
@@ -111,7 +111,7 @@ def _clear_deleted_queues() -> Plan[None]:
 
 
 def _exhaust(chunk: Callable[[int], Operation[int]], size: int) -> Plan[None]:
-    """Run one chunk after another, until one returns less than the limit that it was given."""
+    """Runs one chunk after another, until a chunk handles fewer rows than its limit."""
     found = size
     while found >= size:
         found, size = yield from chunks.fitting(chunk, size)

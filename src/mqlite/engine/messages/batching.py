@@ -1,4 +1,8 @@
-"""Merges concurrent single operations into one, with a separate result for each."""
+"""Batches concurrent completions and claims on a remote store.
+
+Each operation here has a `Merge`, with which the store can combine it with similar operations into
+one. Each caller still gets its own result.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,8 @@ from mqlite.types.messages import Lease
 
 
 def complete(queue_name: str, seq: int, token: str) -> Operation[None]:
-    """See `settle.complete`; as a batch of one, which such stores do at once."""
+    """Like `settle.complete`, but runs as a batch of one, for which a remote store usually needs
+    fewer round trips."""
     alone = _complete_one(queue_name, (seq, token))
     alone.name = "complete"
     alone.merge = Merge(("complete", queue_name), (queue_name, (seq, token)), _complete_each)
@@ -39,7 +44,7 @@ def _complete(queue_name: str, leases: Sequence[Lease]) -> Steps[list[LockLost |
 def claim_one(
     queue_name: str, *, remote: bool, taker: Taker | None = None
 ) -> Operation[ClaimedMessages]:
-    """See `receive.claim`."""
+    """Like `receive.claim` for one message, but can be batched with concurrent claims."""
     alone = receive.claim(queue_name, 1, remote=remote, taker=taker)
     item = (queue_name, remote, taker)
     alone.merge = Merge(("claim", queue_name, remote), item, _claim_each)
@@ -52,7 +57,7 @@ def _claim_each(items: Sequence[tuple[str, bool, Taker | None]]) -> Operation[Sh
 
 
 class Shares(list[ClaimedMessages]):
-    """What was claimed for each."""
+    """The result of a batched claim: one `ClaimedMessages` for each caller."""
 
     def recheck(self, now: int) -> Shares:
         """See `ClaimedMessages.recheck`."""
@@ -70,7 +75,8 @@ def _claim(queue_name: str, remote: bool, takers: Sequence[Taker | None]) -> Ste
 
 
 def _share(claimed: ClaimedMessages, at: int) -> ClaimedMessages:
-    """The message at this index, if there are so many, as if it had been claimed alone."""
+    """Returns the message at index `at` as the result of a separate claim, which is empty if too
+    few messages were claimed."""
     share = ClaimedMessages(claimed[at : at + 1], queue_id=claimed.queue_id)
     share.visible_at = {each.seq_number: claimed.visible_at[each.seq_number] for each in share}
     return share

@@ -1,4 +1,8 @@
-"""Read-only views of a queue: peek, search, and counts by state."""
+"""Read-only views of a queue: peek, search, and counts by state.
+
+A *source* is an index range from which candidate messages are read in sequence order. The `line`
+column names a message's FIFO group; see `state/fifo.py`.
+"""
 
 from __future__ import annotations
 
@@ -36,8 +40,9 @@ _FILTER_S: Final = 0.2
 """The processor time that a filter may spend on one chunk."""
 
 SEQ: Final = dict.fromkeys(IN_STATE, "seq") | {"locked": "+seq"}
-# Locked rows are indexed by deadline only, which every claim pays for; so few are locked at
-# a time that sorting them here is cheaper. The plus keeps the planner off the whole table.
+# About `SEQ`: locked messages are indexed only by deadline, because every claim would pay for
+# another index. Few are locked at a time, so sorting them is cheap. The unary plus stops the
+# planner from scanning the whole table in sequence order.
 FAILING: Final = {
     "dead_lettered": IN_STATE["dead_lettered"],
     "retrying": "failure_count > 0 AND state <> 'dead_lettered'",
@@ -48,7 +53,8 @@ _SOURCES: Final = {
     "line": ("line = ?", "seq"),
     "id": ("message_id = ? AND message_id <> ''", "+seq"),
 }
-"""Where messages are found: retrying, by state, in a line, by message id."""
+"""The SQL condition and sort key of each source: retrying messages, each state, one FIFO group, and
+one message id."""
 SELECT_EARLIEST: Final = {
     source: Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
@@ -69,8 +75,8 @@ _EARLIEST_OF_EACH, _LATEST_OF_EACH = (
 )
 SELECT_EARLIEST_OF_SEVERAL: Final = Sql.no_lock(_EARLIEST_OF_EACH)
 SELECT_LATEST_OF_SEVERAL: Final = Sql.no_lock(_LATEST_OF_EACH)
-"""One statement, because between two a message could change its state and be found in neither. A
-source that is not wanted gets a limit of 0."""
+"""These read all sources in one statement. Between two statements, a message could change its state
+and be missed by both. An unwanted source gets a limit of 0."""
 SELECT_SIZES: Final = Sql.no_lock(f"""
     SELECT seq, {LISTED_SIZE} FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
 """)
@@ -88,7 +94,8 @@ SELECT_FAILED: Final = Sql.no_lock(f"""
 """)
 COUNT: Final = {state: Sql.no_lock(f"SELECT {count(state)}") for state in STATES}
 COUNT_ALL: Final = Sql.no_lock(f"SELECT {', '.join(map(count, STATES))}")
-"""In one statement: between two of them a message could change its state, and be counted in none."""
+"""Counts all states in one statement. Between two statements, a message could change its state and
+be missed by both."""
 OLDEST: Final = {
     place: Sql.no_lock(f"""
     SELECT enqueued_at FROM mqlite_messages
@@ -101,8 +108,9 @@ OLDEST: Final = {
      WHERE queue_id = ? AND state = 'active' AND head = 1 ORDER BY priority DESC, sort_at, seq LIMIT 1
     """)
 }
-"""The candidates for the oldest message. A job that was blocked is younger than its number says, and
-must not hide those that are claimed before it."""
+"""Statements that find candidates for the oldest message, mostly by lowest sequence number. A job's
+age restarts when it is unblocked, so the lowest number may belong to a young job. That is why the
+next job to be claimed is a candidate too."""
 COUNT_QUEUES: Final = Sql.no_lock(
     "SELECT count(*) FROM mqlite_queues WHERE deleted_at IS NULL AND kind = 'queue'"
 )
@@ -110,10 +118,11 @@ COUNT_SUBSCRIPTIONS: Final = Sql.no_lock("SELECT count(*) FROM mqlite_subscripti
 
 
 class Wanted(msgspec.Struct, frozen=True, kw_only=True):
-    """Which messages are wanted, and in which order. What is empty lets all through.
+    """The filter and order of a peek. An empty field matches every message.
 
-    With `explained` they tell what holds them and what has failed, and an unknown queue is an error;
-    otherwise it has none."""
+    With `explained`, each message also reports why it is not being delivered and its latest
+    failure, and an unknown queue raises NotFound. Without it, an unknown queue appears empty.
+    """
 
     states: Sequence[str] = STATES
     newest_first: bool = False
@@ -128,7 +137,8 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def searched(self) -> bool:
-        """Whether messages have to be looked at to know."""
+        """Whether the filter has conditions besides the state, so that each message must be
+        examined."""
         return (
             any((self.message_id, self.group_id, self.subject, self.properties, self.expr.strip()))
             or self.failing
@@ -140,7 +150,8 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
         return bool(self.error or self.failure_group)
 
     def sources(self, queue: Queue) -> Sequence[tuple[str, str]]:
-        """The narrowest places that hold all of them, each with what is sought there."""
+        """Returns the narrowest sources that contain all matching messages, each with its lookup
+        key."""
         if self.message_id:
             return [("id", self.message_id)]
         if self.failing:
@@ -148,12 +159,13 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
             return [(place, "") for place in FAILING if place in kinds]
         states = [(place, "") for place in places(self.states)]
         if self.group_id and not queue.strict:
-            dead = [place for place in states if place[0] == "dead_lettered"]  # in no line
+            # A dead letter has left its FIFO group, so the "line" source does not find it.
+            dead = [place for place in states if place[0] == "dead_lettered"]
             return [("line", self.group_id), *dead]
         return states
 
     def alike(self, message: PeekedMessage) -> bool:
-        """Whether this is one of them, but for the filter."""
+        """Whether the message matches every field except `expr`."""
         return (
             message.state in self.states
             and self.message_id in ("", message.message_id)
@@ -166,7 +178,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _error_of(message: PeekedMessage) -> str:
-    """The latest error, worded as that of its job."""
+    """Returns the message's latest error, in the same wording as its job's error."""
     reason, description = message.dead_letter_reason, message.dead_letter_description
     if reason in ("", removal.MAX_DELIVERIES):
         return message.last_error or description[: failure_causes.ERROR_CHARS] or reason
@@ -176,12 +188,12 @@ def _error_of(message: PeekedMessage) -> str:
 def peek(
     queue_name: str, wanted: Wanted, from_seq: int, limit: int, room: Room | None = None
 ) -> Plan[PeekedMessages]:
-    """Up to `limit` messages from a sequence number on, 0 being the first in either order; and where
-    to go on.
+    """Returns up to `limit` messages, starting at `from_seq`, and the cursor for the next page. A
+    `from_seq` of 0 starts at the beginning in either order.
 
-    Stops at 32 MiB, after at least one message. A search stops, too, when it has looked
-    at `MOST_EXAMINED`, or its filter has taken long. Raises NotFound, InvalidArgument for a filter
-    that cannot be used, and what `room` raises.
+    A page ends at 32 MiB, but has at least one message. A search also ends after `MOST_EXAMINED`
+    messages, or when its filter expression has used up its budget. Raises NotFound, InvalidArgument
+    for an invalid expression, and any error from `room`.
     """
     if not wanted.searched:
         whole: PeekedMessages = yield look(queue_name, wanted, from_seq, limit, room=room)
@@ -204,8 +216,8 @@ def peek(
 def _sift(
     chunk: PeekedMessages, wanted: Wanted, passes: Filter, found: PeekedMessages, limit: int
 ) -> bool:
-    """Add to `found` what is wanted of a chunk. True if that is enough, or the filter takes too
-    long: then it goes on behind the last message that was looked at."""
+    """Adds the matching messages of a chunk to `found`, and moves its cursor past the examined
+    ones. Returns True if the page is full or the filter has used up its budget."""
     budget = filters.budget_of(chunk, 1, _FILTER_S)
     size = sum(map(listed_size_of, found))
     found.next_from_seq = chunk.next_from_seq
@@ -214,7 +226,7 @@ def _sift(
             try:
                 sample = filters.sample_of(message, message.enqueued_at_ms, message.visible_at_ms)
                 matches = passes.matches(sample, budget)
-            except Exception:  # as for a subscription, which would not get it
+            except Exception:  # As for a subscription, a filter that raises does not match.
                 matches = False
                 if budget.work < 0 and index:
                     return True
@@ -239,7 +251,8 @@ def look(
     most_bytes: int = 0,
     room: Room | None = None,
 ) -> Steps[PeekedMessages]:
-    """A page of the places that hold the wanted messages, with others that are there."""
+    """Returns a page of the filter's sources. It may include messages that do not match the
+    filter."""
     check_present(queue_name)
     resolve = existing_queue if wanted.explained else resolve_queue
     queue = yield from resolve(queue_name)
@@ -262,8 +275,8 @@ def look(
 def find_seqs(
     queue: Queue, sources: Sequence[tuple[str, str]], start: int, limit: int, *, newest: bool
 ) -> Steps[list[int]]:
-    """Up to `limit` sequence numbers from each source, from `start` on, in order. `sources` are those
-    of `Wanted.sources`."""
+    """Returns up to `limit` sequence numbers from each source, starting at `start`, in sorted
+    order. `sources` has the form that `Wanted.sources` returns."""
     keys = dict(sources)
     if len(keys) == 1:
         names, sql = [*keys], (SELECT_LATEST if newest else SELECT_EARLIEST)[sources[0][0]]
@@ -280,8 +293,8 @@ def find_seqs(
 def read_page(
     select: Sql, seqs: Sequence[int], room: Room | None, most_bytes: int = 0
 ) -> Steps[tuple[list[Row], int]]:
-    """The rows of the first of these messages that fit into one response, and how many of the numbers
-    that covers. Raises what `room` raises."""
+    """Reads as many of these messages as fit into one response. Returns their rows, and how many of
+    `seqs` that covers. Raises any error from `room`."""
     found = dict((yield Statement(SELECT_SIZES, (json.dumps(seqs),)))) if seqs else {}
     sizes = [(seq, found.get(seq, 0)) for seq in seqs]
     number, total = page(sizes, most_bytes)
@@ -305,7 +318,7 @@ def _peeked(row: Row, queue: Queue, now: int, explained: bool) -> PeekedMessage:
 
 
 def _add_failures(messages: Sequence[PeekedMessage], queue: Queue) -> Steps[None]:
-    """Fill in the latest failure and the failure group of those that have failed."""
+    """Fills in the latest failure and the failure group of the messages that have failed."""
     failed = {
         each.seq_number: each
         for each in messages
@@ -319,8 +332,8 @@ def _add_failures(messages: Sequence[PeekedMessage], queue: Queue) -> Steps[None
 
 
 def _hold(message: PeekedMessage, queue: Queue, before: int | None, now: int) -> Hold:
-    """Why a message is not being delivered. `before` is the head of its line, if that is another
-    message."""
+    """Returns why a message is not being delivered. `before` is the sequence number of its FIFO
+    group's head, if that is another message."""
     match message.state:
         case "scheduled":
             return Hold("scheduled", until_ms=message.visible_at_ms)
@@ -339,7 +352,8 @@ def _hold(message: PeekedMessage, queue: Queue, before: int | None, now: int) ->
 
 @operation(reads=True)
 def stats(queue_name: str) -> Steps[QueueStats]:
-    """Counts by state, and the age of the oldest active or locked message. Raises NotFound."""
+    """Returns the counts by state, and the age of the oldest active or locked message. Raises
+    NotFound."""
     queue = yield from existing_queue(queue_name)
     now: int = yield NOW
     oldest_of = [Statement(sql, (queue.id,)) for sql in OLDEST.values()]
@@ -354,6 +368,6 @@ def stats(queue_name: str) -> Steps[QueueStats]:
 
 @operation(reads=True)
 def counts() -> Steps[tuple[int, int]]:
-    """How many plain queues and how many subscriptions there are."""
+    """Returns the numbers of plain queues and of subscriptions."""
     queues, subscriptions = yield (Statement(COUNT_QUEUES), Statement(COUNT_SUBSCRIPTIONS))
     return queues[0][0], subscriptions[0][0]

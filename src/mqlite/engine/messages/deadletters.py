@@ -1,4 +1,4 @@
-"""Redrives and purges dead letters, in chunks so that the work can be cancelled."""
+"""Redrives and purges dead letters, in chunks so that the work can be canceled."""
 
 from __future__ import annotations
 
@@ -94,8 +94,12 @@ COPY: Final = Sql.write(f"""
 
 
 class Scope(NamedTuple):
-    """Which dead letters a redrive or purge means: those present when it began, up to
-    `last`, enqueued before `before`; and of these only the `chosen`, in order."""
+    """The dead letters that a redrive or purge applies to.
+
+    - `last`: the highest sequence number among the dead letters when the request began.
+    - `before`: only messages that were enqueued before this time are included.
+    - `chosen`: if given, only these sequence numbers, which are sorted.
+    """
 
     last: int
     before: int
@@ -103,8 +107,12 @@ class Scope(NamedTuple):
 
 
 class Chunk(NamedTuple):
-    """What one transaction of a plan did: the number of messages, where the next one starts, and
-    whether there is one. `still_canceled` are the dependents that a redrive has left."""
+    """The result of one transaction of a redrive or purge.
+
+    - `number`: how many messages it moved or deleted.
+    - `after`: the sequence number after which the next chunk starts, if there is `more`.
+    - `still_canceled`: the ids of dependent jobs that the redrive left canceled.
+    """
 
     number: int
     after: int
@@ -121,12 +129,13 @@ def redrive(
     rate: int = 0,
     chosen: Iterable[int] | None = None,
 ) -> Plan[MoveResult]:
-    """Make dead letters active again, in place or in the queue `target`, oldest first; all, or
-    those `chosen`.
+    """Makes all or the `chosen` dead letters active again, oldest first, in their own queue or in
+    `target`.
 
-    In place they keep sequence number and deadline (a deadline that has passed is set anew);
-    in another queue they are new messages without one (source: mqlite). `rate` is messages
-    a second; 0 means no bound. Raises InvalidArgument, NotFound.
+    In their own queue they keep their sequence numbers and expiry times; a time to live that has
+    run out starts again. In another queue they become new messages without an expiry, as in Go
+    mqlite. `rate` is in messages per second, and 0 means unlimited. Raises InvalidArgument,
+    NotFound.
     """
     _check_bounds(max=limit, older_than_ms=older_than_ms, rate_per_sec=rate)
     target = "" if target == queue_name else target
@@ -145,8 +154,8 @@ def purge(
     older_than_ms: int = 0,
     chosen: Iterable[int] | None = None,
 ) -> Plan[MoveResult]:
-    """Delete dead letters, oldest first, all or those `chosen`; 0 means no bound. Raises
-    InvalidArgument, NotFound."""
+    """Deletes all or the `chosen` dead letters, oldest first. A `limit` of 0 means unlimited.
+    Raises InvalidArgument, NotFound."""
     _check_bounds(max=limit, older_than_ms=older_than_ms)
 
     def chunk(scope: Scope, after: int, count: int) -> Operation[Chunk]:
@@ -165,7 +174,8 @@ def preview(
     chosen: Iterable[int] | None = None,
     redrive: bool = False,
 ) -> Plan[MoveResult]:
-    """How many dead letters a redrive or purge would mean. Raises as they do."""
+    """Returns how many dead letters a redrive or purge would affect. Raises InvalidArgument,
+    NotFound."""
     _check_bounds(max=limit, older_than_ms=older_than_ms)
     scope: Scope = yield survey(queue_name, target, older_than_ms, chosen)
     number: int = yield count(queue_name, scope)
@@ -176,7 +186,8 @@ def preview(
 
 @operation(reads=True)
 def _dependents(queue_name: str, scope: Scope, number: int) -> Steps[list[str]]:
-    """What a redrive would leave canceled, judged by its first dead letters."""
+    """Returns the ids of the jobs that a redrive would leave canceled. Only the first `_PREVIEWED`
+    dead letters are examined."""
     queue = yield from existing_queue(queue_name)
     bounds = queue.id, scope.before, min(number, _PREVIEWED)
     if scope.chosen is None:
@@ -210,8 +221,8 @@ def _check_bounds(**bounds: int) -> None:
 def _move(
     chunk: Callable[[Scope, int, int], Operation[Chunk]], scope: Scope, limit: int, rate: int
 ) -> Plan[MoveResult]:
-    """Run chunk after chunk. Once something was moved, a failure or a stop ends the plan with
-    what was done, so that the count is not lost."""
+    """Runs one chunk after another. If the plan is canceled, or fails after moving some messages,
+    it returns the partial count instead of raising."""
     moved, after, more, size = 0, 0, True, min(rate or CHUNK, CHUNK)
     left: tuple[str, ...] = ()
     try:
@@ -236,7 +247,7 @@ def _move(
 def survey(
     queue_name: str, target: str, older_than_ms: int, chosen: Iterable[int] | None = None
 ) -> Steps[Scope]:
-    """Check the queues and note which dead letters are meant."""
+    """Checks that the queues exist, and returns the scope of the request."""
     queue = yield from existing_queue(queue_name)
     if target:
         yield from existing_queue(target)
@@ -278,7 +289,8 @@ def purge_chunk(queue_name: str, scope: Scope, after: int, limit: int) -> Steps[
 
 
 class Selected(NamedTuple):
-    """The dead letters of a chunk, how many of them are grouped, and by which groups."""
+    """The dead letters of one chunk. `grouped` counts those with a group id, and `groups` has these
+    ids."""
 
     refs: list[MessageRef]
     grouped: int
@@ -287,7 +299,7 @@ class Selected(NamedTuple):
 
 
 def _select(queue: Queue, scope: Scope, after: int, limit: int) -> Steps[Selected]:
-    """The next dead letters in scope."""
+    """Locks and returns the next chunk of dead letters in scope."""
     if scope.chosen is None:
         found = yield Statement(SELECT_DEAD, (queue.id, after, scope.last, limit))
         last = found[-1][0] if found else scope.last
@@ -313,8 +325,8 @@ def _selected(rows: list[Row], chunk: Chunk) -> Selected:
 
 
 def revive(queue: Queue, seqs: Iterable[int]) -> Steps[set[int]]:
-    """Make these messages active again, where they are dead letters of the queue; returns those
-    that run again, which a superseded job does not."""
+    """Redrives those of the messages that are dead letters of the queue. Returns the sequence
+    numbers that will run again, which excludes superseded jobs."""
     rows = yield Statement(SELECT_THESE_DEAD, (json.dumps([*seqs]), queue.id))
     found = {row[0] for row in rows}
     if not found:
@@ -326,7 +338,8 @@ def revive(queue: Queue, seqs: Iterable[int]) -> Steps[set[int]]:
 
 
 def _revive(queue: Queue, selected: Selected) -> Steps[Collection[str]]:
-    """Returns the ids of the jobs that are canceled instead, because they were superseded."""
+    """Redrives dead letters within their queue. Returns the ids of the jobs that are canceled
+    instead, because a later debounced job has superseded them."""
     now: int = yield NOW
     seqs = _seqs(selected)
     strict, sort_at = queue.strict, queue.sort_at(now)
@@ -343,8 +356,8 @@ def _revive(queue: Queue, selected: Selected) -> Steps[Collection[str]]:
 
 
 def _move_over(target: Queue, selected: Selected) -> Steps[Collection[str]]:
-    """New messages in the target, with the same content; the originals go in the same
-    transaction. Returns what `_revive` returns."""
+    """Copies dead letters to `target` as new messages, and deletes the originals in the same
+    transaction. Returns the ids of superseded jobs, as `_revive` does."""
     now: int = yield NOW
     seqs = _seqs(selected)
     strict, sort_at = target.strict, target.sort_at(now)

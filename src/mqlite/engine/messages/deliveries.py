@@ -1,6 +1,8 @@
-"""Claims, settles and lists deliveries by message id, as `/v1` does.
+"""Claims, settles and lists deliveries by message id, for the `/v1` API.
 
-A message that was sent without such an id is called by a UUID made of its sequence number.
+A *delivery* is the copy of a published message in one subscription's backing queue. If a message's
+id is not a UUID, the API shows a UUID derived from its sequence number. The API calls a lock token
+a *receipt*.
 """
 
 from __future__ import annotations
@@ -27,7 +29,8 @@ LONGEST_LEASE_MS: Final = 12 * 3600 * 1000
 NO_REASON: Final = "delivery negatively acknowledged"
 
 WITH_ID: Final = "message_id <> '' AND length(message_id) = 36"
-"""Whether the id is a UUID, asked of the index first."""
+"""The SQL condition that the id has the length of a UUID. Its first term lets the planner use the
+partial index of message ids."""
 BY_ID: Final = f"message_id = ? AND {WITH_ID}"
 SELECT_LIVE: Final = Sql.for_update(f"""
     SELECT seq, state, lock_token, {REF} FROM mqlite_messages
@@ -70,7 +73,8 @@ SELECT_LISTED: Final = Sql.no_lock(f"""
 
 
 class Found(NamedTuple):
-    """A delivery. `ref` is None for one that is finished, whose state is its outcome."""
+    """A delivery that was looked up. For a finished delivery, `ref` is None and `state` is its
+    outcome."""
 
     seq: int
     state: str
@@ -79,13 +83,16 @@ class Found(NamedTuple):
 
 
 def shown_id(message: MessageData | OutMessage, seq: int) -> str:
-    """The id by which the deliveries of a message are found."""
+    """Returns the id under which the API shows and finds a message."""
     return message.message_id if is_uuid(message.message_id) else uuid_of("message", seq)
 
 
 def _find(queue: Queue, message_id: str, token: str = "") -> Steps[Found]:
-    """The delivery of a message in this queue; where several have its id, which only happens to
-    what was not published, that of the token or the latest. Raises NotFound."""
+    """Finds a message's delivery in this queue. Raises NotFound.
+
+    Messages that were sent rather than published can share an id. Then this prefers the one that is
+    locked with `token`, and otherwise takes the latest.
+    """
     if number := number_of("message", message_id):
         found = yield from _by_number(queue, number)
     else:
@@ -123,8 +130,9 @@ def _finished(rows: Sequence[Row]) -> Found | None:
 def claim(
     topic: str, subscription: str, limit: int, lease_ms: int = 0, room: Room | None = None
 ) -> Steps[ClaimedMessages]:
-    """Claim for a subscriber that is not to wait where it, or its topic, is paused. Raises
-    NotFound, Paused, and what `room` raises."""
+    """Claims deliveries for a subscriber. If the subscription or its topic is paused, it raises
+    Paused, so that the subscriber does not wait. Also raises NotFound, and any error from
+    `room`."""
     queue = yield from backing_queue(topic, subscription)
     if queue.held_back:
         raise Paused(f"{subscription!r} is paused" if queue.paused else f"{topic!r} is paused")
@@ -134,7 +142,8 @@ def claim(
 
 @operation(settles=True)
 def acknowledge(topic: str, subscription: str, message_id: str, token: str) -> Steps[None]:
-    """Complete a delivery; again, for as long as it is retained. Raises NotFound, LockLost."""
+    """Completes a delivery. A repeated call succeeds for as long as the delivery is retained.
+    Raises NotFound, LockLost."""
     queue = yield from backing_queue(topic, subscription)
     yield from _acknowledge(queue, message_id, token)
 
@@ -149,8 +158,9 @@ def _acknowledge(queue: Queue, message_id: str, token: str) -> Steps[None]:
 def fail(
     topic: str, subscription: str, message_id: str, token: str, delay_ms: int | None, error: str
 ) -> Steps[int | None]:
-    """Give a delivery back as failed, after a delay or the policy's; answers when it is visible
-    again, None for a dead letter. Raises NotFound, LockLost."""
+    """Records a failure, and requeues the delivery after `delay_ms` or the retry policy's delay.
+    Returns when it becomes visible again, or None if it was dead-lettered. Raises NotFound,
+    LockLost."""
     queue = yield from backing_queue(topic, subscription)
     return (yield from _fail(queue, message_id, token, delay_ms, error))
 
@@ -172,8 +182,8 @@ def _fail(
 def snooze(
     topic: str, subscription: str, message_id: str, token: str, delay_ms: int
 ) -> Steps[int | None]:
-    """Put a delivery off without a failure; answers when it is visible again. Raises NotFound,
-    LockLost."""
+    """Postpones a delivery without counting a failure, and returns when it becomes visible again.
+    Raises NotFound, LockLost."""
     queue = yield from backing_queue(topic, subscription)
     now: int = yield NOW
     row = yield from _held(queue, message_id, token, now)
@@ -185,7 +195,7 @@ def snooze(
 
 
 def _held(queue: Queue, message_id: str, token: str, now: int) -> Steps[Row]:
-    """The locked message, as a row of `retries.COLUMNS`. Raises NotFound, LockLost."""
+    """Returns the leased message as a row of `retries.COLUMNS`. Raises NotFound, LockLost."""
     found = yield from _find(queue, message_id, token)
     rows = yield Statement(settle.SELECT_HELD, (found.seq, queue.id, token, now))
     if not rows:
@@ -202,8 +212,8 @@ def _lease_lost(message_id: str) -> LockLost:
 def extend(
     topic: str, subscription: str, message_id: str, token: str, extension_ms: int
 ) -> Steps[int]:
-    """Add to a lease, 0 the queue's lock duration, up to twelve hours from now; answers its new
-    end. Raises NotFound, LockLost."""
+    """Extends a lease by `extension_ms`, or by the queue's lock duration if that is 0. Returns the
+    new deadline, which is at most twelve hours from now. Raises NotFound, LockLost."""
     queue = yield from backing_queue(topic, subscription)
     found = yield from _find(queue, message_id, token)
     now: int = yield NOW
@@ -218,7 +228,7 @@ def extend(
 
 
 class Item(NamedTuple):
-    """One of a batch: a message, the receipt for it, and what `fail` takes beside."""
+    """One entry of a batch settlement. Only `fail_batch` uses `delay_ms` and `error`."""
 
     message_id: str
     token: str
@@ -230,8 +240,8 @@ class Item(NamedTuple):
 def acknowledge_batch(
     topic: str, subscription: str, items: Sequence[Item]
 ) -> Steps[list[MqliteError | None]]:
-    """`acknowledge` each, in one transaction; answers why it could not be, in its place. Raises
-    NotFound for the subscription."""
+    """Acknowledges all items in one transaction. Returns None or an error for each item. Raises
+    NotFound if the subscription does not exist."""
     queue = yield from backing_queue(topic, subscription)
     now: int = yield NOW
     held = yield from _all_held(queue, items, now)
@@ -251,8 +261,8 @@ def acknowledge_batch(
 
 
 def _all_held(queue: Queue, items: Sequence[Item], now: int) -> Steps[dict[Row, Row]]:
-    """The locked messages among them that were published, as rows of `retries.COLUMNS` by id and
-    token."""
+    """Returns the items' leased messages as rows of `retries.COLUMNS`, keyed by id and token. It
+    finds only messages whose stored id is a UUID."""
     asked = {(item.message_id, item.token) for item in items}
     ids = json.dumps([item.message_id for item in items])
     rows = yield Statement(SELECT_HELD, (ids, queue.id, now))
@@ -263,8 +273,8 @@ def _all_held(queue: Queue, items: Sequence[Item], now: int) -> Steps[dict[Row, 
 def fail_batch(
     topic: str, subscription: str, items: Sequence[Item]
 ) -> Steps[list[int | MqliteError | None]]:
-    """`fail` each, in one transaction; answers what it does, or the error, in its place. Raises
-    NotFound for the subscription."""
+    """Fails all items in one transaction. Returns the result of `fail` or an error for each item.
+    Raises NotFound if the subscription does not exist."""
     queue = yield from backing_queue(topic, subscription)
     now: int = yield NOW
     held = yield from _all_held(queue, items, now)
@@ -297,8 +307,8 @@ def fail_batch(
 def cancel(
     topic: str, subscription: str, message_id: str, reason: str, token: str = ""
 ) -> Steps[None]:
-    """End a delivery that is not finished, whoever works on it; with a token, only while that holds
-    a lease. One that is canceled already stays as it is. Raises NotFound, Finished, LockLost."""
+    """Cancels an unfinished delivery, even a leased one. If a `token` is given, it must hold the
+    lease. Canceling again has no effect. Raises NotFound, Finished, LockLost."""
     queue = yield from backing_queue(topic, subscription)
     found = yield from _find(queue, message_id, token)
     if token and found.ref is not None and found.state != "dead_lettered":
@@ -309,7 +319,8 @@ def cancel(
 
 @operation()
 def cancel_by_number(queue_name: str, seq: int, reason: str) -> Steps[None]:
-    """`cancel` a message of any queue. Raises NotFound, Finished."""
+    """Like `cancel`, for a message of any queue, given by sequence number. Raises NotFound,
+    Finished."""
     queue = yield from existing_queue(queue_name)
     found = yield from _by_number(queue, seq)
     if found is None:
@@ -326,13 +337,13 @@ def _cancel_found(queue: Queue, found: Found, reason: str) -> Steps[None]:
 
 
 def cancel_live(queue: Queue, ref: MessageRef, reason: str) -> Steps[None]:
-    """`cancel` what is not finished, and no dead letter."""
+    """Cancels a message that the caller has found to be neither finished nor a dead letter."""
     yield from removal.finish(queue, [ref], "canceled", (yield from failure_history.kept(reason)))
     yield Event("canceled", queue.id)
 
 
 class Listed(NamedTuple):
-    """A delivery in a list, with its receipt where there is one."""
+    """A delivery in a listing. `token` is empty unless it is leased."""
 
     message: MessageData
     token: str
@@ -343,9 +354,9 @@ class Listed(NamedTuple):
 def list_deliveries(
     topic: str, subscription: str, *, dead: bool, before: int, limit: int, room: Room | None = None
 ) -> Steps[tuple[list[Listed], bool]]:
-    """Deliveries that are not finished, or dead letters, below a sequence number, newest first;
-    and whether there are more. Stops at 32 MiB. Raises NotFound, and what `room`
-    raises."""
+    """Returns the unfinished deliveries, or the `dead` letters, below the sequence number `before`,
+    newest first; and whether there are more. A page ends at 32 MiB. Raises NotFound, and any error
+    from `room`."""
     queue = yield from backing_queue(topic, subscription)
     places = fifo.places(("dead_lettered",) if dead else (*WAITING, "locked"))
     sources = [(place, "") for place in places]
@@ -357,8 +368,8 @@ def list_deliveries(
 
 @operation()
 def redrive(topic: str, subscription: str, message_ids: Iterable[str]) -> Steps[list[bool]]:
-    """Make dead letters active again; answers which were some, each only once. Raises NotFound for
-    the subscription."""
+    """Redrives dead letters, and returns for each id whether it was redriven. A repeated id is True
+    only the first time. Raises NotFound if the subscription does not exist."""
     queue = yield from backing_queue(topic, subscription)
     ids = [*message_ids]
     found: dict[str, int] = dict((yield Statement(SELECT_NUMBERS, (json.dumps(ids), queue.id))))
@@ -375,8 +386,8 @@ def redrive(topic: str, subscription: str, message_ids: Iterable[str]) -> Steps[
 def list_failures(
     topic: str, subscription: str, message_id: str, before: int, limit: int
 ) -> Steps[tuple[int, list[Failure]]]:
-    """Why a delivery failed, newest first, below an id; with the id of its queue. Raises
-    NotFound."""
+    """Returns the backing queue's id, and the delivery's failures with ids below `before`, newest
+    first. Raises NotFound."""
     queue = yield from backing_queue(topic, subscription)
     found = yield from _find(queue, message_id)
     return queue.id, (yield from failure_history.read(found.seq, before, limit))

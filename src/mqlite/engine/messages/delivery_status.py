@@ -1,4 +1,5 @@
-"""Reports the status of a published message in each subscription of its topic."""
+"""Reports the status of a published message in each subscription of its topic, and cancels its
+deliveries."""
 
 from __future__ import annotations
 
@@ -49,7 +50,8 @@ SELECT_PUBLICATION: Final = Sql.no_lock("""
 
 @operation()
 def cancel_message(topic: str, message_id: str, reason: str) -> Steps[list[DeliveryStatus]]:
-    """`cancel` every delivery that is not finished; answers all of them. Raises NotFound."""
+    """Cancels every unfinished delivery of a message, and returns the status of all its deliveries.
+    Raises NotFound."""
     found = yield from existing_topic(topic)
     now: int = yield NOW
     canceled: dict[int, DeliveryStatus] = {}
@@ -57,7 +59,8 @@ def cancel_message(topic: str, message_id: str, reason: str) -> Steps[list[Deliv
         if delivery.state not in _UNFINISHED:
             continue
         queue: Queue = yield QueueById(int(delivery.generation))
-        # Only this locks the row: on PostgreSQL it may have been settled since it was listed.
+        # The listing took no lock, so on PostgreSQL the delivery may have been settled since. Lock
+        # it and check again.
         rows = yield Statement(SELECT_LIVE_BY_SEQ, (delivery.seq_number, queue.id))
         for seq, state, _, *ref in rows:
             if state in _UNFINISHED:
@@ -67,7 +70,7 @@ def cancel_message(topic: str, message_id: str, reason: str) -> Steps[list[Deliv
                     state="canceled",
                     finished_at_ms=now,
                     reason=failure_history.shortened(reason),
-                )  # perhaps nothing is left of it to be read
+                )  # built here, because the queue may not retain a canceled delivery
     kept = {each.seq_number: each for each in (yield from _deliveries(found, message_id))}
     if not (kept or canceled):
         raise _no_message(topic, message_id)
@@ -76,7 +79,7 @@ def cancel_message(topic: str, message_id: str, reason: str) -> Steps[list[Deliv
 
 @operation(reads=True)
 def get_message(topic: str, message_id: str) -> Steps[MessageStatus]:
-    """What was published, and how far each delivery is. Raises NotFound."""
+    """Returns a published message with the status of each delivery. Raises NotFound."""
     found = yield from existing_topic(topic)
     deliveries = yield from _deliveries(found, message_id)
     for delivery in deliveries:
@@ -86,8 +89,8 @@ def get_message(topic: str, message_id: str) -> Steps[MessageStatus]:
 
 
 def _status(seq: int, deliveries: list[DeliveryStatus]) -> Steps[MessageStatus | None]:
-    """The message, read from one of its deliveries. None if that has just been removed: on a server
-    each statement has its own snapshot."""
+    """Reads the message from one of its deliveries. Returns None if that delivery was just deleted,
+    which can happen on a server, where each statement has its own snapshot."""
     live, finished = SELECT_SAID
     rows = (yield Statement(live, (seq,))) or (yield Statement(finished, (seq,)))
     if not rows:
@@ -110,7 +113,7 @@ def _status(seq: int, deliveries: list[DeliveryStatus]) -> Steps[MessageStatus |
 
 
 def _deliveries(topic: Topic, message_id: str) -> Steps[list[DeliveryStatus]]:
-    """The live and retained deliveries of a message, by the names of their subscriptions."""
+    """Returns the live and retained deliveries of a message, sorted by subscription name."""
     names = {each.queue_id: each.name for each in topic.subscriptions}
     if number := number_of("message", message_id):
         rows = yield Statement(SELECT_DELIVERY, (number, number))

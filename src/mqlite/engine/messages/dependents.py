@@ -1,4 +1,9 @@
-"""Finds the steps that the failure of a job has canceled, for a redrive to report or a retry to restore."""
+"""Finds the steps that a job's failure canceled, so that a redrive can report them or a retry can
+restore them.
+
+A *step* is a job that was enqueued to run after other jobs. `state/canceled_steps.py` keeps the
+messages of canceled steps.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +38,7 @@ SELECT_STEPS: Final = Sql.no_lock(f"""
      WHERE {_CANCELED_STEPS} AND ({_KEPT("seq")} IS NOT NULL
             OR (j.attempts = 0 AND j.error LIKE '{_CANCELED_BY_ANOTHER}%'))
 """)
-"""Also those without a kept message, which version 0.2 has canceled."""
+"""This also finds the steps that version 0.2 canceled, whose messages were not kept."""
 SELECT_PREDECESSORS: Final = Sql.no_lock(f"""
     SELECT j.job_id, d.after_id FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id WHERE {_CANCELED_STEPS}
@@ -54,15 +59,20 @@ MARK_LEFT: Final = Sql.write("""
 
 
 class Dependents(NamedTuple):
-    """The ids of the canceled steps that a retry has restored, and of those that it has not."""
+    """The ids of the canceled steps that a retry has restored, and of those that stay canceled."""
 
     restored: list[str]
     still_canceled: list[str]
 
 
 class CanceledStep(msgspec.Struct):
-    """`redriven_after` is None if its message is not kept. It is `replaced` if a redrive left it
-    canceled, and the program then enqueued its task again after the same job."""
+    """A step that was canceled because a job before it did not complete.
+
+    - `redriven_after`: None if its message is not kept. Otherwise 0, until a redrive leaves the
+      step canceled; from then on, the highest sequence number of any job at that time.
+    - `replaced`: after such a redrive, the application enqueued the same task again after the same
+      predecessor.
+    """
 
     depth: int
     seq: int
@@ -87,8 +97,9 @@ class CanceledStep(msgspec.Struct):
 
 
 def canceled_from(ids: Collection[str]) -> Steps[list[CanceledStep]]:
-    """The canceled steps among these jobs and after them, each after its predecessors. It reads
-    whole workflows, because a statement for each level would make long chains slow."""
+    """Returns the canceled steps among these jobs and their descendants, each after its
+    predecessors. It reads whole workflows, because one statement per level would make long chains
+    slow."""
     rows = (yield Statement(SELECT_WORKFLOWS, (json.dumps([*ids]),))) if ids else []
     if not rows:
         return []
@@ -118,7 +129,9 @@ def canceled_from(ids: Collection[str]) -> Steps[list[CanceledStep]]:
 
 
 def leave(ids: Collection[str], *, dry_run: bool = False) -> Steps[Dependents]:
-    """These jobs are redriven without their dependents, which the program may enqueue again."""
+    """Returns the steps that stay canceled when these jobs are redriven without their dependents.
+    Unless this is a dry run, it marks them, so that a later retry can detect whether the
+    application has enqueued replacements."""
     steps = [step for step in (yield from canceled_from(ids)) if step.id not in ids]
     first_time = [step.seq for step in steps if step.redriven_after == 0]
     if first_time and not dry_run:

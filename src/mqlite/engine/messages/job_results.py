@@ -13,7 +13,8 @@ from mqlite.engine.steps import HasSpace, Many, Statement, Steps
 from mqlite.errors import Unavailable
 
 _SHORT_RESULT_BYTES: Final = 256
-"""Such results are written by `job_state.END`, as one JSON text that SQLite searches for every row."""
+"""Results up to this size are written by `job_state.END`. They must be short, because that
+statement gets them as one JSON text, which SQLite searches once for every row."""
 _THESE: Final = "seq IN (SELECT value FROM json_each(?))"
 
 KEEP_RESULT: Final = Sql.write("UPDATE mqlite_jobs SET result = ? WHERE seq = ? AND forget_at = 0")
@@ -24,14 +25,18 @@ SELECT_FREED: Final = Sql.no_lock(f"""
 
 
 def is_short(result: bytes) -> bool:
-    """Whether it can be a part of a JSON parameter. PostgreSQL parses only ASCII JSON in every encoding."""
+    """Whether the result can be embedded in a JSON parameter. It must be ASCII, which PostgreSQL
+    can parse in every database encoding."""
     return len(result) <= _SHORT_RESULT_BYTES and result.isascii()
 
 
 def keep_results(results: Sequence[tuple[bytes, MessageRef]]) -> Steps[dict[int, str]]:
-    """Store the results of jobs whose messages are being completed. Returns the short ones instead,
-    for `job_state.end`, which saves an update. Raises Unavailable if they take more space than the messages
-    free, and only the reserve is left."""
+    """Stores the long results, and returns the short ones by sequence number. The caller passes
+    those to `job_state.end`, which saves an update.
+
+    Raises Unavailable if only the disk reserve is left, and the results need more space than
+    deleting their messages frees.
+    """
     rows = [(result, ref.seq) for result, ref in results if ref.job_id]
     growth = sum(len(result) - SMALL_BYTES for result, _ in rows)
     if growth > 0 and not (yield HasSpace(growth)):

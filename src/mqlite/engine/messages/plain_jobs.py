@@ -1,4 +1,8 @@
-"""Completes the jobs on which nothing else depends, which takes one statement on PostgreSQL."""
+"""A fast path that completes plain jobs, with a single statement on PostgreSQL.
+
+A job is *plain* if completing it affects no other row: it has no limit, follower, parent, wait,
+FIFO group, separate payload or earlier failure.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,8 @@ from mqlite.types.messages import Lease
 _PLAIN_JOB: Final = """
     forget_at + 0 = 0 AND limit_key || '' = '' AND followed + awaited + parked_in = 0
 """
-"""The arithmetic keeps the planner from reading an index of all unfinished jobs."""
+"""The no-op expressions (`+ 0`, `|| ''`) stop the planner from scanning an index of all unfinished
+jobs."""
 _PLAIN_MESSAGE: Final = f"""
     m.queue_id = ?2 AND m.state || '' = 'locked' AND {live("?3", "m.")}
     AND m.line IS NULL AND m.payload_id IS NULL AND m.failure_count = 0 AND m.dead_lettered_at = 0
@@ -65,9 +70,10 @@ COMPLETE: Final = Sql.write(
     SELECT seq, job_id FROM ended
     """,
 )
-"""On PostgreSQL it also deletes the messages and writes the receipts. From the inside out, it finds the
-plain jobs, locks their messages, and locks the jobs, which checks them again. It skips what another
-transaction holds, and leaves that to the general way."""
+"""The PostgreSQL text also deletes the messages and writes the receipts. Read from the innermost
+query outwards, it finds the plain jobs, locks their messages, and then locks and rechecks the jobs.
+It skips rows that another transaction has locked; the caller completes those by the general
+path."""
 
 
 def complete(
@@ -77,7 +83,8 @@ def complete(
     reports: Mapping[int, AttemptReport],
     now: int,
 ) -> Steps[list[Lease]]:
-    """Complete those that are plain jobs with at most a short result, and return them."""
+    """Completes the leases that belong to plain jobs with no result or a short one, and returns
+    those leases."""
     given = {}
     for lease in leases:
         result, report = results.get(lease) or b"", reports.get(lease[0])

@@ -1,7 +1,8 @@
-"""Publishes a message with an id to every subscription of a topic.
+"""Publishes messages to the subscriptions of a topic. All deliveries of a message share its id.
 
-What is published under an idempotency key is published once, for as long as any of its deliveries
-is kept; the key and everything else that was asked stand in the payload that they share.
+A message with an idempotency key is published only once, for as long as any of its deliveries is
+stored. Its *terms*, which are the key and the requested time, are stored with a fingerprint of the
+message in the payload row that the deliveries share.
 """
 
 from __future__ import annotations
@@ -45,7 +46,8 @@ SELECT_KNOWN: Final = Sql.advisory(
     """,
     key=LockKey((0,)),
 )
-"""Whoever passes a message on may send it under the same id, with a payload of its own."""
+"""Finds an earlier publication by message id. It requires a fingerprint, because a consumer that
+forwards the message may send it under the same id with another payload."""
 COUNT_CONFLICT: Final = Sql.write("""
     UPDATE mqlite_payloads SET conflicts = coalesce(conflicts, 0) + 1 WHERE id = ?
 """)
@@ -61,16 +63,16 @@ TERMS: Final = """
                    p.idempotency_key, hex(p.fingerprint), p.scheduled_at, p.conflicts) AS TEXT)
           FROM mqlite_payloads AS p WHERE p.id = payload_id AND p.scheduled_at IS NOT NULL), '')
 """
-"""SQL: the key, fingerprint, time and conflicts of a publication as a JSON array, or '';
-`place_again` reads it."""
+"""SQL for a publication's key, fingerprint, time and conflict count as a JSON array, or '' if it
+has no terms. `place_again` reads the array."""
 _terms: Final = attrgetter("idempotency_key", "delay_ms", "scheduled_at_ms")
 _NO_TERMS: Final = _terms(Publication())
 _encoder: Final = msgspec.json.Encoder(order="deterministic")
 
 
 class Answers(list[Published]):
-    """What became of each message. One whose key is that of another message is in `conflicts`, by
-    its index."""
+    """The result for each message. `conflicts` maps the index of a message whose key was already
+    used with different content to its error."""
 
     conflicts: Mapping[int, DedupConflict] = MappingProxyType({})
 
@@ -84,17 +86,19 @@ def publish(
     together: bool = True,
     heard: bool = True,
 ) -> Operation[Answers]:
-    """Publish to a topic in one transaction. `together`, a message that cannot be published fails
-    all; else a conflict concerns its message alone, and is counted where nobody has `heard` of it.
+    """Publishes to a topic in one transaction.
 
-    Raises InvalidArgument, MessageTooLarge, NotFound, NoSubscription, GroupRequired,
-    DedupConflict."""
+    With `together`, a key conflict fails the whole call; otherwise it fails only its own message.
+    If `heard` is false, no caller waits for the result, so such a conflict is counted on the
+    earlier publication instead. Raises InvalidArgument, MessageTooLarge, NotFound, NoSubscription,
+    GroupRequired, DedupConflict.
+    """
     steps = partial(_publish, topic, messages, max_bytes, routes, together, heard)
     return Operation("publish", steps, size=send.weight(messages))
 
 
 def due_at(message: Publication, now: int) -> int:
-    """When the message is to be visible, which may have passed; `now` unless it says otherwise.
+    """Returns when the message becomes visible: by default `now`, and possibly a time in the past.
     Raises InvalidArgument."""
     if message.scheduled_at_ms is not None:
         if message.delay_ms is not None:
@@ -113,8 +117,9 @@ def accept(
     now: int,
     duplicate: bool | None = None,
 ) -> list[Published]:
-    """Give each message its id, if it has none yet. The answer to who does not wait until they are
-    written. Raises what can be told by then."""
+    """Validates the messages, and assigns an id to each that has none. Returns the results for a
+    caller that does not wait for the write. Raises the errors that can be detected without the
+    database."""
     send.check_messages(messages, max_bytes)
     if not topic.subscriptions:
         raise NoSubscription(f"topic {topic.name!r} has no subscription that would get the message")
@@ -159,8 +164,9 @@ def _publish(
 
 
 def _receivers(topic: Topic, messages: Sequence[Publication]) -> Steps[list[Queue]]:
-    """The queues of the subscriptions, if each is to get all of these messages, now: then nothing
-    has to be looked up for any of them."""
+    """Returns the backing queues if the fast path applies: no filter, terms or deduplication is
+    involved, so every subscription gets every message immediately. Otherwise returns an empty
+    list."""
     if topic.filtered or set(map(_terms, messages)) != {_NO_TERMS}:
         return []
     queues: list[Queue] = []
@@ -176,8 +182,11 @@ def _receivers(topic: Topic, messages: Sequence[Publication]) -> Steps[list[Queu
 def _screen(
     messages: Sequence[Publication], answers: Answers, together: bool, heard: bool
 ) -> Steps[list[int]]:
-    """Which messages are new; the others are answered. Raises DedupConflict, and InvalidArgument
-    for two that differ under one key, if all are published `together`."""
+    """Returns the indexes of the new messages, and records duplicates and conflicts in `answers`.
+
+    With `together`, it raises DedupConflict for a conflict with a stored message, and
+    InvalidArgument for a conflict within the call.
+    """
     new: list[int] = []
     conflicts: dict[int, DedupConflict] = {}
     first: dict[str, tuple[bytes, int]] = {}
@@ -217,7 +226,8 @@ def _conflict() -> DedupConflict:
 
 
 def _fingerprint(message: Publication) -> bytes:
-    """What must be equal for two publications to be the same one."""
+    """Returns a digest that decides whether two publications with one key are equal. It ignores
+    tracing properties, which differ between retries."""
     if not TRACE_PROPERTIES.isdisjoint(message.properties):
         own = {k: v for k, v in message.properties.items() if k not in TRACE_PROPERTIES}
         message = msgspec.structs.replace(message, properties=own)
@@ -262,8 +272,8 @@ def _store(
 def _place(
     messages: Sequence[Publication], deliveries: dict[int, int], due: list[int]
 ) -> Steps[dict[int, Content]]:
-    """Store what the deliveries of a message share. What was asked for under a key, or for another
-    time, is always kept there."""
+    """Stores the content of the messages that have deliveries, and returns its columns by index. A
+    message with terms always gets a payload row, which holds them."""
     delivered = [index for index, number in deliveries.items() if number]
     plain = [index for index in delivered if _terms(messages[index]) == _NO_TERMS]
     placed = yield from content.place(
@@ -285,8 +295,8 @@ def _payload(message: OutMessage | MessageData, *terms: Any) -> Row:
 
 
 def place_again(message: MessageData, terms: str) -> Steps[Content]:
-    """Store the content of a message that was deleted too early, with its `TERMS`. Where another
-    delivery of it is kept, they share it again."""
+    """Stores the content and `TERMS` of a deleted message that is being restored. If another
+    delivery of it is still stored, the two share that payload again."""
     key, digits, scheduled_at, conflicts = json.loads(terms)
     fingerprint = bytes.fromhex(digits) if digits else None
     known = yield Statement(SELECT_KNOWN, (message.message_id,))

@@ -44,7 +44,7 @@ def check_names(names: Sequence[str]) -> None:
 
 @operation(reads=True)
 def queue_states(names: Sequence[str]) -> Steps[list[QueueState]]:
-    """Of those that exist. Raises InvalidArgument."""
+    """Returns the state of each named queue that exists. Raises InvalidArgument."""
     check_names(names)
     now: int = yield NOW
     rows = yield Statement(SELECT_NEXT, (now, json.dumps(names)))

@@ -1,4 +1,12 @@
-"""Claims messages, and fetches deferred ones."""
+"""Claims messages for receivers, and fetches deferred messages by sequence number.
+
+Terms that this module uses:
+
+- `line` and `head`: a message's FIFO group, and whether it is first in it; see `state/fifo.py`.
+- standby: a job that must get a slot of its limit before it can be claimed; see
+  `state/admission.py`.
+- follow-up: work that an earlier transaction postponed; see `state/follow_ups.py`.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +69,8 @@ _MORE: Final = """
              WHERE other.queue_id = mqlite_messages.queue_id AND other.state = 'active'
                AND other.head = 1 AND other.seq <> mqlite_messages.seq)
 """
-"""Whether others are left: true of the row that is changed last, and perhaps of no other."""
+"""Whether other claimable messages remain. This is reliable only for the last row that a statement
+changes, so callers require it of all returned rows."""
 _LOCKED: Final = f"{columns.CLAIMED}, sort_at, visible_at"
 _PG_READY: Final = """
     queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
@@ -71,15 +80,16 @@ _PG_READY: Final = """
          WHERE s.queue_id = $3 AND t.paused = 1)
     ORDER BY priority DESC, sort_at, seq
 """
-"""Whoever claims may not have heard of a pause yet."""
+"""This checks for a pause in SQL, because the claiming process's cached settings may be out of
+date."""
 _PG_MORE: Final = """
     (SELECT count(*) FROM (
         SELECT 1 FROM mqlite_messages WHERE {queue} AND state = 'active' AND head = 1
          ORDER BY priority DESC, sort_at, seq LIMIT {limit} + 1) AS ready)
     > (SELECT count(*) FROM fit)
 """
-"""Whether more were ready than this statement takes. The ORDER BY only makes the planner use the
-index."""
+"""Whether more messages were ready than this statement takes. The ORDER BY only makes the planner
+use the index."""
 _PG_FIT: Final = """
     fit AS MATERIALIZED (
         SELECT place FROM (
@@ -88,7 +98,8 @@ _PG_FIT: Final = """
          WHERE before < {budget} AND NOT EXISTS (SELECT FROM next WHERE standby = 1))
 """
 _PG_IS_FIT: Final = "seq = ANY (ARRAY(SELECT place FROM fit))"
-"""A join might read the whole table: nobody can tell from a plan how few these are."""
+"""This uses an array instead of a join. The planner cannot know how few rows `fit` has, so a join
+might scan the whole table."""
 CLAIM_ONE: Final = Sql.write(
     f"""
     UPDATE mqlite_messages
@@ -115,15 +126,16 @@ _FIT_OF: Final = f"""(
         ) AS summed
      WHERE before < ? AND obstructed = 0) AS fit
 """
-"""Those that fit into one response; the one that crosses the line still does. None, if a standby is
-among them: see `_clear_the_way`."""
+"""Selects the ready messages that fit into one response, including the one that crosses the size
+limit. It selects none if one of them is a standby; see `_clear_the_way`."""
 _FIT: Final = _FIT_OF.format(size=SIZE)
 MEASURE: Final = Sql.no_lock(f"SELECT coalesce(sum(size), 0) FROM {_FIT}")
 _LOCK: Final = """
        SET state = 'locked', locked_until = ?, lock_token = ? || printf('%08x', seq & 0xffffffff),
            delivery_count = delivery_count + 1
 """
-"""Each message has a token of its own; who has another of the batch could guess it, and no one else."""
+"""Each message's token is the batch's random prefix plus its sequence number. So only a client that
+holds another token of the same batch could guess it."""
 CLAIM: Final = Sql.write(
     f"""
     UPDATE mqlite_messages {_LOCK} WHERE seq IN (SELECT seq FROM {_FIT})
@@ -156,7 +168,8 @@ SIZE_OR_END: Final = f"""
              ORDER BY next.seq LIMIT 1) IS NOT NULL
          THEN {2**40} ELSE {SIZE} END
 """
-"""No room is left after one that is followed in its line: its follower may be the next to take."""
+"""A message's size, or a huge number if another message follows it in its FIFO group. That ends the
+statement's batch, because the follower may be the next to take."""
 TAKE: Final = Sql.write(
     f"""
     DELETE FROM mqlite_messages
@@ -187,21 +200,26 @@ SELECT_DEFERRED: Final = Sql.for_update(f"""
 """)
 _PRIORITY: Final = MessageData.__struct_fields__.index("priority")
 NEVER_LAST: Final = 1_000_000
-"""With this many deliveries, as in the queues of tasks, protecting the last one is not worth the two
-round trips of a transaction."""
+"""A queue with a delivery limit this high, such as a task queue, ignores `max_last`. Its messages
+practically never reach their last delivery, and the check would cost the two extra round trips of a
+transaction."""
 _ROUNDS: Final = 100
-"""Bounds the transaction of a claim that meets one standby without a slot after the other."""
+"""The most tries of one claim. It bounds the transaction if the claim keeps meeting standbys that
+get no slot."""
 _VISIBLE_AT: Final = columns.WIDTH + 1
 
 
 class ClaimedMessages(list[MessageData]):
-    """Messages handed to a receiver.
+    """The messages that a claim returns to a receiver.
 
-    `queue_id` is the queue that was looked at, `more` says that it has further claimable
-    messages, `replayed` that the batch is that of an earlier attempt, `truncated` that the
-    byte budget ended it, `deferred` that they were set aside before. `taken` is what was
-    deleted with its delivery, `batch_id` what the record of an attempt knows the batch by.
-    `visible_at` tells by sequence number since when locked messages were claimable.
+    - `queue_id`: the queue that they were claimed from.
+    - `more`: that queue has further claimable messages.
+    - `replayed`: this is the batch of an earlier receive with the same attempt id.
+    - `truncated`: the size limit ended the batch.
+    - `deferred`: the messages were deferred before the claim.
+    - `taken`: the data needed to restore the messages of a receive-and-delete.
+    - `batch_id`: identifies this batch in the record of the receive attempt.
+    - `visible_at`: when each locked message became claimable, by sequence number.
     """
 
     more = False
@@ -223,7 +241,7 @@ class ClaimedMessages(list[MessageData]):
         return [(message.seq_number, message.lock_token) for message in self]
 
     def recheck(self, now: int) -> ClaimedMessages:
-        """Without the leases that have already run out, with what remains of the others."""
+        """Drops the messages whose leases have expired, and updates `lease_ms` of the others."""
         lost = False
         for message in self:
             if message.locked_until_ms > now:
@@ -236,7 +254,8 @@ class ClaimedMessages(list[MessageData]):
 
 
 Taker = Callable[[ClaimedMessages], object]
-"""Is told what was claimed for it, before that is committed; perhaps more than once."""
+"""A callback that gets the claimed messages before the commit, so that the caller can undo the
+claim if it is interrupted. It is called again if the operation is retried."""
 
 
 @operation(optimistic=True)
@@ -255,24 +274,28 @@ def claim(
     served_queues: Sequence[str] = (),
     strict_order: bool = False,
 ) -> Steps[ClaimedMessages]:
-    """Claim up to `limit` messages in order of priority, then sequence.
+    """Claims up to `limit` messages, in order of priority and then of sequence number. The batch
+    ends at 32 MiB, but has at least one message if any is ready.
 
-    The batch stops at 32 MiB, after at least one message. `lease_ms` replaces the
-    queue's lock duration. A retry under the same `attempt_id` answers the first batch. The
-    leases of a `remote` receiver outlive this process; for those of a `worker` see `worker_leases`. The
-    batch ends before it would have more than `max_last` messages on their last delivery. For a worker's
-    `served_queues` and `strict_order` see `standbys.Claimant`. Raises NotFound,
-    InvalidArgument, and what `room` raises, with nothing claimed.
+    - `lease_ms` overrides the queue's lock duration.
+    - `attempt_id`: a retry with the same id returns the first batch again.
+    - `remote`: the receiver is an HTTP client, so its leases outlive this process.
+    - `worker`: the leases are of the kind that `worker_leases` describes.
+    - `max_last`: the most messages in the batch that may be on their last allowed delivery.
+    - `served_queues` and `strict_order`: see `standbys.Claimant`.
+
+    Raises NotFound, InvalidArgument, and any error from `room`; then nothing is claimed.
     """
     queue = yield from existing_queue(queue_name)
     now: int = yield NOW
     claimed = ClaimedMessages(queue_id=queue.id, attempt_id=attempt_id and key_of(attempt_id))
     if mode == "peek_lock" or attempt_id:
-        yield REPEATABLE  # leases nobody has heard of run out
+        yield REPEATABLE  # the leases of a lost response simply expire
     if attempt_id and (yield from receive_attempts.replay(queue, claimed, attempt_id, mode, now)):
         if room is not None:
             room(sum(map(size_of, claimed)))
-        yield Ready(queue.id, 1)  # it may have been woken for a message, which it leaves
+        # This receiver may have been woken for a message that it does not take, so wake another.
+        yield Ready(queue.id, 1)
         return claimed
     if max_last is not None and queue.config.max_delivery_count == 1:
         limit, max_last = min(limit, max_last), None
@@ -286,7 +309,7 @@ def claim(
         return claimed
     if (
         yield FOLLOW_UPS_EXPECTED
-    ):  # so that a program that commits and then claims sees all results
+    ):  # so that a program that commits and then claims sees all effects of its commit
         yield from follow_up_runner.run_due(waits=True).start()
     until = now + (lease_ms or queue.config.lock_duration_ms)
     token = lease_expiry.new_token(None if remote else (yield HOLDER))
@@ -319,8 +342,9 @@ def claim(
 def _clear_the_way(
     queue: Queue, limit: int, now: int, claimant: standbys.Claimant, round_: int, final: bool
 ) -> Steps[bool]:
-    """After a claim has taken nothing: settle the standbys that stopped it, or run the follow-ups
-    that may make messages claimable. Returns whether to try again."""
+    """Handles the reasons for which a claim may have taken nothing: it resolves the standbys that
+    blocked it, or runs follow-ups that may make messages claimable. Returns whether to try
+    again."""
     check = Statement(SELECT_OBSTACLES, (queue.id, now, limit, now))
     [(standby, follow_up)] = yield Last(check) if final and not round_ else check
     if standby:
@@ -339,7 +363,8 @@ def _clear_the_way(
 def _limit_last_deliveries(
     queue: Queue, claimed: ClaimedMessages, most: int, now: int
 ) -> Steps[None]:
-    """Rare, so the claim's statement does not check it, and the surplus is released."""
+    """Cuts the batch so that at most `most` messages are on their last delivery, and releases the
+    rest. This is rarely needed, so the claim's statement does not check it."""
     last = [
         place
         for place, message in enumerate(claimed)
@@ -359,7 +384,8 @@ def _lock_one(
     token: str,
     final: bool,
 ) -> Steps[None]:
-    """Reads the body before there is room for it: one is not much. `final`: no statement follows."""
+    """Claims one message. It calls `room` only after reading the body, because one body is small
+    enough. `final` means that no statement follows."""
     claim = Statement(CLAIM_ONE, (until, token, queue.id, now))
     found: list[Row] = yield Last(claim) if final and room is None else claim
     if found:
@@ -400,7 +426,7 @@ def _lock_several(
 
 
 def _sort(rows: list[Row]) -> None:
-    """As claims go: by priority, then by time where the queue wants that, then by number."""
+    """Sorts rows into claim order: by priority, then `sort_at`, then sequence number."""
     rows.sort(key=itemgetter(0))
     rows.sort(key=itemgetter(columns.WIDTH))
     rows.sort(key=itemgetter(_PRIORITY), reverse=True)
@@ -409,7 +435,7 @@ def _sort(rows: list[Row]) -> None:
 def _lock(
     queue: Queue, claimed: ClaimedMessages, seqs: Sequence[int], until: int, remote: bool
 ) -> Steps[None]:
-    """Claim these messages, in this order."""
+    """Locks these messages, and adds them to `claimed` in the given order."""
     if not seqs:
         return
     token = lease_expiry.new_token(None if remote else (yield HOLDER))[:-8]
@@ -431,8 +457,9 @@ def _count(queue: Queue, delivered: Sequence[MessageData]) -> Steps[None]:
 def _take(
     queue: Queue, taken: ClaimedMessages, limit: int, now: int, room: Room | None
 ) -> Steps[None]:
-    """Receive-and-delete: take, promote, take again, so that a batch may hold several
-    messages of one line, in order."""
+    """Implements receive-and-delete. Deleting a FIFO group's head promotes the next message, so
+    this repeats until the batch is full. A batch can thus hold several messages of one group, in
+    order."""
     budget, spare, size = RESPONSE_BODY_BYTES, 0, limit
     while size and budget > 0:
         first = (queue.id, now, size, budget)
@@ -467,9 +494,11 @@ def _take(
 def receive_deferred(
     queue_name: str, seqs: Sequence[int], room: Room | None = None, *, remote: bool = False
 ) -> Steps[ClaimedMessages]:
-    """Lock deferred messages in the order asked for; numbers that are not deferred here are
-    skipped. Stops at 32 MiB and then says `truncated`. `remote` is that of `claim`.
-    Raises NotFound, InvalidArgument above 10,000 numbers, and what `room` raises.
+    """Locks deferred messages in the given order, and skips numbers that are not deferred messages
+    of this queue.
+
+    The batch ends at 32 MiB, and is then marked `truncated`. For `remote`, see `claim`. Raises
+    NotFound, InvalidArgument for more than 10,000 numbers, and any error from `room`.
     """
     if len(seqs) > MAX_DEFERRED_BATCH:
         raise InvalidArgument(

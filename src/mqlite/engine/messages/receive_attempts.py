@@ -1,7 +1,8 @@
-"""Idempotent receives: a retried receive returns its first batch instead of claiming another.
+"""Idempotent receives: a retry with the same attempt id returns the first batch instead of claiming
+another.
 
-A record keeps which messages were claimed under which tokens; their bodies only for
-receive-and-delete, where the rows are gone.
+A record stores the sequence numbers and lock tokens of the batch. It stores whole messages only for
+receive-and-delete, whose rows no longer exist.
 """
 
 from __future__ import annotations
@@ -50,10 +51,11 @@ FORGET: Final = Sql.write("DELETE FROM mqlite_attempts WHERE queue_id = ? AND at
 
 
 class ReceiveAttempt(msgspec.Struct, array_like=True):
-    """What a record keeps: the leases of what was locked, all of what was deleted.
+    """The stored record of a batch: its leases, or the deleted messages of a receive-and-delete.
 
-    `id` tells it from an earlier batch under the same attempt id. Once it was `repeated`, nobody
-    can say for others that it was not heard of.
+    `id` distinguishes it from an earlier batch with the same attempt id. `repeated` is set once a
+    retry has returned the batch. After that, a lost first response no longer proves that the
+    receiver lacks the messages, so the claim is not undone automatically.
     """
 
     id: bytes
@@ -70,8 +72,8 @@ def _decode(mode: ReceiveMode, answer: bytes) -> ReceiveAttempt:
     try:
         return _attempts.decode(answer)
     except msgspec.ValidationError:
-        # Up to migration 2 a record was a bare list, and the restart for an upgrade is just when
-        # receives are repeated.
+        # Up to migration 2, a record was a bare list. That format must stay readable, because the
+        # restart for an upgrade is exactly when clients retry their receives.
         if mode == "receive_and_delete":
             messages = msgspec.msgpack.decode(answer, type=list[MessageData])
             return ReceiveAttempt(b"", taken=[Taken(each, 0, 0, 0, 0) for each in messages])
@@ -82,10 +84,11 @@ def _decode(mode: ReceiveMode, answer: bytes) -> ReceiveAttempt:
 def replay(
     queue: Queue, claimed: ClaimedMessages, attempt_id: str, mode: ReceiveMode, now: int
 ) -> Steps[bool]:
-    """Answer the batch of an earlier receive under the same id; False if there was none.
+    """Fills `claimed` with the batch of an earlier receive with the same id. Returns False if there
+    was none.
 
-    Messages that are no longer locked under the same token are left out.
-    Raises InvalidArgument where the earlier receive used another mode.
+    Messages that are no longer locked with the same token are left out. Raises InvalidArgument if
+    the earlier receive used another mode.
     """
     for key in stored_keys(attempt_id):
         if found := (yield Statement(SELECT_ATTEMPT, (queue.id, key, now))):
@@ -116,7 +119,7 @@ def replay(
 
 
 def record(queue: Queue, claimed: ClaimedMessages, mode: ReceiveMode, now: int) -> Steps[None]:
-    """Keep the batch for the longer of five minutes and the queue's lock duration."""
+    """Records the batch for five minutes or the queue's lock duration, whichever is longer."""
     claimed.batch_id = os.urandom(8)
     attempt = ReceiveAttempt(claimed.batch_id, taken=claimed.taken)
     if not claimed.taken:
@@ -126,11 +129,11 @@ def record(queue: Queue, claimed: ClaimedMessages, mode: ReceiveMode, now: int) 
 
 
 def find(queue: Queue, attempt_id: str, now: int) -> Steps[ReceiveAttempt | None]:
-    """What was recorded under the id."""
+    """Returns the unexpired record of an attempt id, or None."""
     found = yield Statement(SELECT_ATTEMPT, (queue.id, attempt_id, now))
     return _decode(*found[0]) if found else None
 
 
 def forget(queue: Queue, attempt_id: str) -> Steps[None]:
-    """After the batch was given back: a retry may claim again."""
+    """Deletes the record of a claim that was undone, so that a retry claims a new batch."""
     yield Statement(FORGET, (queue.id, attempt_id))

@@ -54,8 +54,8 @@ RENEW_BATCH: Final = Sql.write(
     """,
     lease=True,
 )
-"""On PostgreSQL the lease of a message that another transaction holds stays as it is. That may be the
-handler's own transaction, which must not hold up the other renewals."""
+"""On PostgreSQL, a message that another transaction has locked is skipped, and keeps its current
+deadline. That may be the handler's own transaction, which must not delay the other renewals."""
 SELECT_TOKENS: Final = Sql.no_lock("""
     SELECT seq, lock_token, locked_until FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
@@ -63,10 +63,11 @@ SELECT_TOKENS: Final = Sql.no_lock("""
 
 
 class Renewal(RenewResult, frozen=True):
-    """A renewed lease, as long as it lasts."""
+    """A renewed lease. The commit may take time, so `recheck` is called after it."""
 
     def recheck(self, now: int) -> Renewal:
-        """With what remains of the lease. Raises LockLost where nothing does."""
+        """Returns the renewal with the lease's remaining time. Raises LockLost if it has
+        expired."""
         if self.locked_until_ms <= now:
             raise lock_lost(self.seq_number)
         return Renewal(self.seq_number, True, self.locked_until_ms, self.locked_until_ms - now)
@@ -74,8 +75,8 @@ class Renewal(RenewResult, frozen=True):
 
 @operation(settles=True, brief=True)
 def renew(queue_name: str, seq: int, token: str, durable: bool = False) -> Steps[Renewal]:
-    """Extend a live lease by the queue's lock duration, never shortening it. Raises NotFound,
-    LockLost."""
+    """Extends a live lease to the queue's lock duration from now, but never shortens it. With
+    `durable`, the commit waits for the disk. Raises NotFound, LockLost."""
     queue = yield from existing_queue(queue_name)
     if not token:
         raise lock_lost(seq)
@@ -91,7 +92,8 @@ def renew(queue_name: str, seq: int, token: str, durable: bool = False) -> Steps
 
 
 class Renewals(list[RenewResult]):
-    """Renewed leases: a promise about the future, so checked again after the commit."""
+    """The results of a batch renewal. After the commit, `recheck` marks the leases that have
+    expired in the meantime as lost."""
 
     def recheck(self, now: int) -> Renewals:
         return Renewals(
@@ -104,8 +106,8 @@ class Renewals(list[RenewResult]):
 
 @operation(settles=True)
 def renew_batch(queue_name: str, leases: Sequence[Lease]) -> Steps[Renewals]:
-    """Extend live leases by the queue's lock duration in one statement, never shortening one;
-    at most 512, blank tokens counted. Raises NotFound, InvalidArgument."""
+    """Renews leases as `renew` does, in one statement. A batch has at most 512 entries, including
+    those with empty tokens. Raises NotFound, InvalidArgument."""
     check_present(queue_name)
     if len(leases) > MAX_RENEW_BATCH:
         raise InvalidArgument(
@@ -131,7 +133,8 @@ def renew_batch(queue_name: str, leases: Sequence[Lease]) -> Steps[Renewals]:
 
 @operation(reads=True)
 def still_held(queue_name: str, leases: Sequence[Lease], until: int) -> Steps[Renewals]:
-    """`renew_batch` without a write, for a worker's leases whose expiry is postponed `until` then."""
+    """Replaces `renew_batch` while the database is locked and the expiry of workers' leases is
+    postponed to `until`. It only reads which leases are still held."""
     queue = yield from existing_queue(queue_name)
     rows = yield Statement(SELECT_TOKENS, (json.dumps([seq for seq, _ in leases]), queue.id))
     held = {(seq, token): max(locked_until, until) for seq, token, locked_until in rows}

@@ -1,4 +1,5 @@
-"""Retains the messages that receive-and-delete took, and restores those that reached no receiver."""
+"""Supports receive-and-delete: retains deleted messages that have an idempotency key, and restores
+messages whose response never reached the receiver."""
 
 from __future__ import annotations
 
@@ -20,7 +21,8 @@ from mqlite.types.messages import MessageData
 
 
 class Taken(msgspec.Struct, array_like=True):
-    """A message that was deleted with its delivery, and what its receiver is not told of it."""
+    """A message that receive-and-delete removed, with the internal columns that are needed to
+    restore it."""
 
     message: MessageData
     sort_at: int
@@ -33,9 +35,9 @@ class Taken(msgspec.Struct, array_like=True):
 _REST: Final = Taken.__struct_fields__[1:-1]
 
 TAKEN: Final = ", ".join((columns.CLAIMED, *_REST, publishing.TERMS))
-"""What is read of a message as it is deleted."""
+"""The columns that are read from a message as it is deleted."""
 WIDTH: Final = columns.WIDTH + len(_REST) + 1
-"""How many columns that are."""
+"""The number of columns in `TAKEN`."""
 
 RESTORE: Final = Sql.write(f"""
     INSERT INTO mqlite_messages (
@@ -52,7 +54,7 @@ KEEP: Final = Sql.write(f"""
 
 
 def taken(row: Row) -> Taken:
-    """What a row that begins with `TAKEN` says, its delivery counted."""
+    """Decodes a row that begins with `TAKEN`, and adds this delivery to the message's count."""
     message = columns.message(row)
     message.delivery_count += 1
     return Taken(message, *row[columns.WIDTH : WIDTH])
@@ -61,8 +63,8 @@ def taken(row: Row) -> Taken:
 def keep_keys(
     queue: Queue, messages: Sequence[Taken], refs: Sequence[MessageRef], now: int
 ) -> Steps[None]:
-    """Retain those that were published under a key, or a repeat would be delivered. Their payloads
-    must still be there."""
+    """Retains the messages that were published with an idempotency key, so that a repeated publish
+    is still recognized. Call this before their payloads are deleted."""
     rows = [
         (
             ref.seq,
@@ -82,9 +84,9 @@ def keep_keys(
 
 
 def restore(queue: Queue, messages: Sequence[Taken]) -> Steps[int]:
-    """Make deleted messages active again, under their numbers and in their places, as if they
-    had not been delivered; answers how many. What came behind one in its line may be in flight
-    by now, as when a dead letter is redriven."""
+    """Reinserts deleted messages as if they had not been delivered, and returns how many. They keep
+    their sequence numbers and sort positions. A later message of the same FIFO group may already be
+    in flight, as after a redrive."""
     contents = yield from _place(messages)
     in_lines = [queue.line_of(each.message.group_id) for each in messages]
     rows = [

@@ -23,11 +23,11 @@ _QUICK_BYTES: Final = 64 * 1024
 
 
 class Routes(msgspec.Struct, frozen=True):
-    """The subscriptions of `topic` that accept any of the messages, in order, each with the
-    indexes of those; and what went wrong on the way.
+    """The result of running a topic's filters on a batch.
 
-    Worked out before admission, outside the writer, and used only while the topic is still
-    the same.
+    `accepted` has each subscription that matches any message, with the indexes of its messages.
+    `failures` has the filters' errors. Routes are computed before the write lock is taken, and are
+    used only if the topic has not changed since.
     """
 
     topic: Topic
@@ -42,8 +42,8 @@ def route(
     visible_at: Sequence[int],
     budget: Budget | None = None,
 ) -> Routes:
-    """Run the topic's filters on messages, each of which becomes visible at its own time. One that
-    fails does not let the message through. Raises MessageTooLarge for too many deliveries."""
+    """Runs the topic's filters on the messages; `visible_at` has one time for each. A filter that
+    raises does not match. Raises MessageTooLarge if there would be too many deliveries."""
     subscriptions, filters = topic.subscriptions, topic.filters
     if not topic.filtered:
         check_fan_out(len(messages) * len(subscriptions))
@@ -75,7 +75,7 @@ def route(
 
 
 def merged(parts: Sequence[Routes]) -> Routes:
-    """The routes of single messages to one topic as those of all of them together."""
+    """Combines the routes of single messages to one topic into the routes of a batch."""
     hits: dict[str, tuple[Subscription, list[int]]] = {}
     for index, part in enumerate(parts):
         for subscription, _ in part.accepted:
@@ -92,7 +92,7 @@ def _unrouted(subscription: Subscription, error: str, number: int, stage: Stage)
 def route_quickly(
     topic: Topic, messages: Sequence[OutMessage], enqueued_at: int, visible_at: Sequence[int]
 ) -> Routes | None:
-    """`route` if it takes but a few milliseconds, else None."""
+    """Like `route`, but returns None instead if that would take more than a few milliseconds."""
     if (
         len(messages) * len(topic.subscriptions) > _QUICK_EVALUATIONS
         or sum(len(message.body) for message in messages) > _QUICK_BYTES

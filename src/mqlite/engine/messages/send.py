@@ -1,4 +1,8 @@
-"""Sends and schedules messages to a queue or topic, and cancels scheduled ones."""
+"""Sends and schedules messages to a queue or topic, and cancels scheduled ones.
+
+The `line` column names a message's FIFO group, and `head` marks the group's first message; see
+`state/fifo.py`.
+"""
 
 from __future__ import annotations
 
@@ -55,14 +59,15 @@ from mqlite.types.limits import (
 from mqlite.types.messages import OutMessage
 
 _REPEATED_MS: Final = 10_000
-"""Within this time a store has made its last attempt."""
+"""A store finishes retrying an operation within this time. With a deduplication window at least
+this long, a send is safe to retry."""
 _SURELY_SHORT: Final = MAX_TEXT_BYTES // 4
-"""So many characters are within every limit, whichever they are."""
+"""Metadata of this many characters is within every size limit, even at four bytes per character."""
 ROW_BYTES: Final = 512
-"""What a message weighs besides its content."""
+"""The estimated bytes of a message's row, without its content."""
 
 PLACED: Final = "queue_id, state, sort_at, visible_at, enqueued_at, ttl_ms, expires_at"
-"""The columns that say where and when a new message waits."""
+"""The columns that hold a new message's queue, state and times."""
 INTO_MESSAGES: Final = Sql.write(
     f"INSERT INTO mqlite_messages ({PLACED}, {columns.SENT}, line, head, job_id) VALUES "
 )
@@ -82,7 +87,7 @@ FAILURES: Final[dict[Stage, str]] = {
 
 
 class Shape(msgspec.Struct, frozen=True):
-    """What all messages of a call have in common."""
+    """The times that all messages of one call share."""
 
     now: int
     visible_at: int
@@ -99,9 +104,12 @@ class JobMessage(NamedTuple):
 
 
 class SequenceNumbers(list[int]):
-    """The sequence number of each message: of a topic's copies the last accepting one's, 0
-    where none accepted, or where the message was refused by itself, which `conflicts` tells
-    by index."""
+    """The sequence number of each sent message.
+
+    For a topic, it is the number of the copy in the last matching subscription. It is 0 if no
+    subscription matched, or if the message had a deduplication conflict. `conflicts` maps the index
+    of each such message to its error.
+    """
 
     conflicts: Mapping[int, DedupConflict] = MappingProxyType({})
 
@@ -115,10 +123,11 @@ def send(
     max_bytes: int | None,
     routes: Routes | None = None,
 ) -> Operation[SequenceNumbers]:
-    """Send to a queue or topic in one transaction.
+    """Sends to a queue or topic in one transaction.
 
-    `at` (epoch ms, 0: now) schedules. Raises InvalidArgument, MessageTooLarge, NotFound,
-    GroupRequired; DedupConflict for a single message.
+    `at` schedules the messages for that time, in epoch milliseconds; 0 means now. Raises
+    InvalidArgument, MessageTooLarge, NotFound, GroupRequired, and for a single message
+    DedupConflict.
     """
     steps = partial(_send, target, messages, at, ttl_ms, max_bytes, routes)
     size = weight(messages)
@@ -127,7 +136,8 @@ def send(
 
 
 def fits_one_statement(messages: Sequence[OutMessage], size: int) -> bool:
-    """Whether it is worth trying to send messages of this `weight` without a transaction."""
+    """Whether these messages can probably be sent by one statement, without a transaction. `size`
+    is their `weight`."""
     number = len(messages)
     if number <= 1:
         return True
@@ -136,7 +146,8 @@ def fits_one_statement(messages: Sequence[OutMessage], size: int) -> bool:
 
 
 def weight(messages: Sequence[OutMessage]) -> int:
-    """What messages weigh for admission, in bytes."""
+    """Returns the estimated bytes of the messages, which count against the store's budget for
+    pending writes."""
     size = ROW_BYTES * len(messages)
     for message in messages:
         size += len(message.body) + metadata_length(message)
@@ -173,7 +184,7 @@ def _send(
         contents = contents or (yield from content.place(messages))
         return SequenceNumbers((yield from insert(found, messages, contents, shape, last=True)))
     if found.config.dedup_window_ms >= _REPEATED_MS:
-        yield REPEATABLE  # a repeat finds what the first has remembered
+        yield REPEATABLE  # a retry is deduplicated against the first try
     screened = yield from dedup.screen(found, messages, range(len(messages)), now)
     return (yield from _store([(found, screened)], messages, shape))
 
@@ -197,8 +208,12 @@ def _send_to_topic(
 def check_messages(
     messages: Sequence[OutMessage], max_bytes: int | None, place: str = "messages[{}]."
 ) -> None:
-    """Raises InvalidArgument and MessageTooLarge, naming the message by its index in `place`.
-    `max_bytes` is None for a stored message, which was accepted under the limits of its time."""
+    """Raises InvalidArgument or MessageTooLarge for an invalid message. The error starts with
+    `place`, formatted with the message's index.
+
+    A `max_bytes` of None skips all checks. That is for a stored message, which was accepted under
+    the limits in force at the time.
+    """
     if max_bytes is None:
         return
     if len(messages) > MAX_SEND:
@@ -227,8 +242,8 @@ def check_groups(queue: Queue, messages: Iterable[OutMessage]) -> None:
 
 
 def _expiry(queue: Queue, shape: Shape) -> tuple[int, int]:
-    """The time to live and when it ends. It counts from when the message becomes visible;
-    the queue's default caps it."""
+    """Returns the time to live and the expiry time, or zeros. The time to live starts when the
+    message becomes visible, and is capped by the queue's default."""
     default = queue.config.default_ttl_ms
     ttl = shape.ttl_ms if shape.ttl_ms > 0 else default
     if not ttl:
@@ -244,8 +259,8 @@ def _expiry(queue: Queue, shape: Shape) -> tuple[int, int]:
 def _store(
     admitted: Sequence[tuple[Queue, Screened]], messages: Sequence[OutMessage], shape: Shape
 ) -> Steps[SequenceNumbers]:
-    """Write the new copies queue by queue, each payload once. Raises DedupConflict, where
-    nothing was to be written."""
+    """Writes the new copies queue by queue, and each payload only once. Raises DedupConflict if the
+    call has a single message, and a conflict prevented storing it."""
     deliveries = [0] * len(messages)
     for _, screened in admitted:
         for index in screened.new:
@@ -290,8 +305,8 @@ def insert(
     *,
     last: bool = False,
 ) -> Steps[list[int]]:
-    """Write messages into one queue, as the operation's `last` step if nothing else comes;
-    answers their sequence numbers."""
+    """Writes messages into one queue, and returns their sequence numbers. Pass `last` if no other
+    statement follows in the operation."""
     if not messages:
         return []
     common = _placed(queue, shape, of_job=False)
@@ -317,7 +332,8 @@ def insert(
 
 
 def insert_jobs(jobs: Sequence[JobMessage], contents: Sequence[Content]) -> Steps[list[int]]:
-    """`insert` for jobs, which may differ in queue and time, by one statement."""
+    """Like `insert` for the messages of jobs, which may differ in queue and time. It uses one
+    statement for all."""
     lines: dict[int, list[str | None]] = defaultdict(list)
     for job in jobs:
         lines[job.queue.id].append(job.queue.line_of(job.message.group_id))
@@ -342,8 +358,8 @@ def insert_jobs(jobs: Sequence[JobMessage], contents: Sequence[Content]) -> Step
 def append(
     queue: Queue, message: OutMessage, shape: Shape, job: tuple[str, str, int, int] | None = None
 ) -> Steps[int]:
-    """`insert` for one message of an operation that is `UNLOCKED`. A `job` is given by its id, its
-    subject, how long it is retained and its call's id."""
+    """Like `insert` for one message, in an operation that runs without the write lock (see
+    `UNLOCKED`). `job` is the job's id, subject, retention time and call id."""
     placed = _placed(queue, shape, of_job=bool(job))
     properties = content.encode_properties(message.properties)
     row = placed + columns.sent(message, (None, properties, message.body))
@@ -354,10 +370,10 @@ def append(
 
 
 def _placed(queue: Queue, shape: Shape, *, of_job: bool) -> Row:
-    """The values of `PLACED`. Jobs are claimed in the order in which they became ready, which lets
-    `admission` place one that has waited for a slot among them."""
+    """Returns the values of `PLACED`. A job's `sort_at` is always the time at which it becomes
+    ready, so that `admission` can sort a job that has waited for a slot in among the others."""
     sort_at = shape.visible_at if of_job else queue.sort_at(shape.visible_at)
-    later = shape.visible_at > shape.now  # what is published may be for a time that is past
+    later = shape.visible_at > shape.now  # a published message may have a time in the past
     state = "scheduled" if later else "active"
     ttl, expires_at = (
         _expiry(queue, shape) if shape.ttl_ms or queue.config.default_ttl_ms else (0, 0)
@@ -366,7 +382,8 @@ def _placed(queue: Queue, shape: Shape, *, of_job: bool) -> Row:
 
 
 def _effects(queue: Queue, number: int, ready: int, shape: Shape, expires_at: int) -> list[Effect]:
-    """They come before the write, which may be a statement that commits by itself."""
+    """Returns the effects of a send. Callers yield them before the write, because that may be a
+    single statement that commits immediately."""
     effects: list[Effect] = [Event("enqueued", queue.id, number)]
     if expires_at:
         effects.append(Due(EXPIRY_DUE, expires_at))
@@ -386,7 +403,7 @@ def _conflict(message: OutMessage) -> DedupConflict:
 
 @operation()
 def cancel(queue_name: str, seq: int) -> Steps[None]:
-    """Delete a scheduled message that was never delivered. Raises NotFound."""
+    """Cancels a scheduled message that was never delivered. Raises NotFound."""
     queue = yield from existing_queue(queue_name)
     rows = yield Statement(SELECT_CANCELABLE, (seq, queue.id))
     if not rows:

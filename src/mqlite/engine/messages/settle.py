@@ -1,8 +1,8 @@
-"""Completes, abandons, releases, rejects or defers one message. Each needs the current token and a
-live lease.
+"""Completes, abandons, releases, rejects or defers one message.
 
-Equality with the deadline is already expired (source: mqlite). What was already settled by
-the same request succeeds again; see `receipts`.
+Each of these settlements needs the message's current lock token and a live lease, which `FENCE`
+checks. A lease is already expired at the exact time of its deadline, as in Go mqlite. A retry of a
+request that has already settled the message succeeds again; see `receipts`.
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ FENCE: Final = f"""
 SIMPLE: Final = """
     line IS NULL AND payload_id IS NULL AND failure_count = 0 AND dead_lettered_at = 0 AND job_id = ''
 """
-"""Of messages on which nothing hangs."""
+"""The SQL condition that a message has no FIFO group, separate payload, failure history or job."""
 COMPLETE: Final = Sql.write(f"DELETE FROM mqlite_messages WHERE {FENCE} AND {SIMPLE}")
-"""The short way, for them."""
+"""The fast path: a `SIMPLE` message is completed by deleting its row."""
 SELECT_HELD: Final = Sql.for_update(f"SELECT {retries.COLUMNS} FROM mqlite_messages WHERE {FENCE}")
 DEFER: Final = Sql.write("""
     UPDATE mqlite_messages SET state = 'deferred', lock_token = NULL, locked_until = 0
@@ -58,7 +58,7 @@ DEFER: Final = Sql.write("""
 def complete(
     queue_name: str, seq: int, token: str, result: bytes = b"", report: AttemptReport | None = None
 ) -> Steps[None]:
-    """Remove the message; its job, if it has one, keeps the `result`. Raises LockLost."""
+    """Removes the message. If it has a job, the job stores the `result`. Raises LockLost."""
     queue = yield from held_queue(queue_name, seq, token)
     now: int = yield NOW
     request = receipts.digest(queue.id, seq, token, "completed")
@@ -90,10 +90,13 @@ def abandon(
     error: str = "",
     report: AttemptReport | None = None,
 ) -> Steps[bool]:
-    """Give the message back; a positive `delay_ms` parks it, holding its place in line. At
-    the queue's limit it is dead-lettered whatever the delay, described by the `error`, which
-    goes to its history in any case. A `snooze` counts no failure. Answers whether it was
-    dead-lettered by this very request. Raises LockLost."""
+    """Requeues the message after a failed delivery, and records the `error` in its history.
+
+    A positive `delay_ms` delays the next delivery; the message keeps its place in its FIFO group. A
+    `snooze` does not count as a failure. At the queue's delivery limit, the message is
+    dead-lettered instead. Returns whether this call dead-lettered it, which is False for a retried
+    request. Raises LockLost.
+    """
     queue = yield from held_queue(queue_name, seq, token)
     now: int = yield NOW
     outcome = "snoozed" if snooze else "abandoned"
@@ -119,8 +122,8 @@ def abandon(
 
 @operation(settles=True, brief=True)
 def release(queue_name: str, seq: int, token: str, delay_ms: int = 0) -> Steps[None]:
-    """Give the message back as if it had not been delivered; a positive `delay_ms` parks it. Raises
-    LockLost."""
+    """Requeues the message as if it had not been delivered. A positive `delay_ms` delays the next
+    delivery. Raises LockLost."""
     queue = yield from held_queue(queue_name, seq, token)
     now: int = yield NOW
     request = receipts.digest(queue.id, seq, token, "released")
@@ -143,8 +146,8 @@ def reject(
     description: str = "",
     report: AttemptReport | None = None,
 ) -> Steps[None]:
-    """Dead-letter the message; an empty reason is the same request as AppRequested. With a `report`
-    the attempt goes to its history. Raises LockLost."""
+    """Dead-letters the message. An empty reason means "AppRequested". With a `report`, the attempt
+    is recorded in the failure history. Raises LockLost."""
     reason = reason or removal.APP_REQUESTED
     queue = yield from held_queue(queue_name, seq, token)
     now: int = yield NOW
@@ -167,7 +170,8 @@ def reject(
 
 @operation(settles=True, brief=True)
 def defer(queue_name: str, seq: int, token: str) -> Steps[None]:
-    """Set the message aside; it keeps its place in line. Raises LockLost."""
+    """Sets the message aside until it is fetched by number. It keeps its place in its FIFO group.
+    Raises LockLost."""
     queue = yield from held_queue(queue_name, seq, token)
     now: int = yield NOW
     request = receipts.digest(queue.id, seq, token, "deferred")
@@ -186,7 +190,8 @@ def lock_lost(seq: int) -> LockLost:
 
 
 def held_queue(queue_name: str, seq: int, token: str) -> Steps[Queue]:
-    """The queue of a settlement. Whatever cannot hold a lease is a lost lock."""
+    """Returns the queue of a settlement. Raises LockLost for an unknown queue or an empty token,
+    because neither can have a lease."""
     check_present(queue_name)
     found: Queue | Topic | None = (yield Resolve(queue_name)) if token else None
     if not isinstance(found, Queue):
@@ -195,7 +200,8 @@ def held_queue(queue_name: str, seq: int, token: str) -> Steps[Queue]:
 
 
 def held(queue: Queue, seq: int, token: str, now: int, request: bytes) -> Steps[Row | None]:
-    """The locked message; None where the same request has already been carried out."""
+    """Locks and returns the leased message's row. Returns None if the same request has already
+    settled it, and otherwise raises LockLost."""
     rows: list[Row] = yield Statement(SELECT_HELD, (seq, queue.id, token, now))
     if rows:
         return rows[0]

@@ -51,9 +51,12 @@ COMPLETE: Final = Sql.write(
     SELECT count(*) FROM gone
     """,
 )
-"""The short way, for messages on which nothing hangs. On PostgreSQL it also writes the receipts:
-between two statements somebody else could change the messages. The state is compared there in a way
-that no index knows, or all that is locked might be read."""
+"""The fast path, for messages without dependent rows (see `SIMPLE`).
+
+The PostgreSQL text also writes the receipts, because another transaction could change the messages
+between two statements. Its `state || ''` stops the planner from scanning the index of all locked
+messages.
+"""
 RECORD: Final = Sql.write(
     f"""
     INSERT INTO mqlite_receipts (seq, digest, expires_at)
@@ -75,15 +78,18 @@ def complete_batch(
     results: Mapping[Lease, bytes] | None = None,
     reports: Mapping[int, AttemptReport] | None = None,
 ) -> Steps[list[SettleResult]]:
-    """Remove messages; any number. A slot is not ok where its token holds no live lease and
-    the same request was not already carried out. Their jobs keep the `results`, and the
-    `reports`, given by sequence number."""
+    """Completes any number of messages, and returns a result for each lease.
+
+    A result is ok if the token holds a live lease, or if an earlier request with that token
+    completed the message. The messages' jobs store the `results`, and the `reports`, which are
+    keyed by sequence number.
+    """
     check_present(queue_name)
     queue = yield from resolve_queue(queue_name)
     if queue is None:
         return [SettleResult(seq, False) for seq, _ in leases]
     now: int = yield NOW
-    # No token has a NUL, where SQLite would cut what is asked.
+    # A token with a NUL is never valid, and SQLite would truncate it in a JSON parameter.
     lost = {lease for lease in leases if not lease[1] or "\0" in lease[1]}
     wanted = [lease for lease in dict.fromkeys(leases) if lease not in lost]
     kept: list[Lease] = []
@@ -91,12 +97,14 @@ def complete_batch(
     plain = not queue.config.retain_completed_ms and queue.config.ordering_mode == "standard"
     for at in range(0, len(wanted), CHUNK):
         chunk = wanted[at : at + CHUNK]
-        # Only jobs have results, and a worker reports their attempts.
+        # Try the fast path for jobs. They are recognized by a result or a worker's report, which
+        # plain messages do not have.
         jobs = [each for each in chunk if each[0] in reports or results.get(each)] if plain else []
         ended = set((yield from plain_jobs.complete(queue, jobs, results, reports, now)))
         simple = len(ended)
         if plain and len(jobs) < len(chunk):
-            # Of several tokens for one message the last is asked for here, and the others below.
+            # If a message is listed with several tokens, this tries only the last. The others are
+            # handled below.
             simple += yield Recorded(COMPLETE, RECORD, (json.dumps(dict(chunk)), queue.id, now))
         if simple:
             yield Event("completed", queue.id, simple)
@@ -128,8 +136,8 @@ def _finish_held(
     reports: Mapping[int, AttemptReport] | None,
     now: int,
 ) -> Steps[list[Lease]]:
-    """Complete those on which something hangs, or of which something is retained; answers which
-    these are."""
+    """Completes leased messages by the general path, which handles dependent rows and retention.
+    Returns the leases that it completed."""
     asked = json.dumps([seq for seq, _ in leases])
     found = yield Statement(SELECT_HELD, (asked, queue.id, now))
     held = {(row[1], row[0]): MessageRef(*row[1:]) for row in found}
@@ -145,7 +153,8 @@ def _finish_held(
 
 @operation(settles=True)
 def release_batch(queue_name: str, leases: Sequence[Lease]) -> Steps[list[SettleResult]]:
-    """Give messages back as if they had not been delivered; a slot is ok as in `complete_batch`."""
+    """Requeues messages as if they had not been delivered. A result is ok if the token holds a live
+    lease, or if an earlier request with that token released the message."""
     check_present(queue_name)
     queue = yield from resolve_queue(queue_name)
     if queue is None:

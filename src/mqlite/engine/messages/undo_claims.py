@@ -1,4 +1,5 @@
-"""Undoes claims whose receiver is gone."""
+"""Undoes claims whose messages never reached their receiver, because it disconnected or was
+interrupted."""
 
 from __future__ import annotations
 
@@ -32,9 +33,11 @@ SELECT_THERE: Final = Sql.no_lock("""
 
 
 def undo(claimed: ClaimedMessages) -> Operation[int] | None:
-    """What undoes a committed claim that nobody was told of, as if it had never been; answers
-    how many messages that concerned. None where there is nothing to undo: a replayed batch is that
-    of whoever was answered first."""
+    """Returns an operation that undoes the claim and returns the number of messages affected.
+
+    Returns None if there is nothing to undo. A replayed batch is never undone, because the receiver
+    may have got it in the first response.
+    """
     if not claimed or claimed.replayed:
         return None
     if claimed.attempt_id:
@@ -48,7 +51,7 @@ def undo(claimed: ClaimedMessages) -> Operation[int] | None:
 
 @operation(settles=True)
 def give_back(queue_id: int, held: Sequence[Lease], *, deferred: bool = False) -> Steps[int]:
-    """Release the leases of a receiver that is gone."""
+    """Releases the leases of an undelivered claim."""
     queue: Queue | None = yield QueueById(queue_id)
     if queue is None:
         return 0
@@ -58,9 +61,12 @@ def give_back(queue_id: int, held: Sequence[Lease], *, deferred: bool = False) -
 
 @operation(settles=True)
 def put_back(queue_id: int, taken: Sequence[Taken], token: str) -> Steps[int]:
-    """Bring back what was deleted for a receiver that is gone. What is still there was not: the
-    claim was interrupted before it was committed. Under one token this is done once: somebody else
-    may have taken the messages since."""
+    """Restores the messages of an undelivered receive-and-delete.
+
+    A message that still exists is skipped: the claim was interrupted before its commit. A receipt
+    for `token` makes a retry do nothing, because another receiver may have taken the restored
+    messages by then.
+    """
     queue: Queue | None = yield QueueById(queue_id)
     if queue is None:
         return 0
@@ -79,7 +85,7 @@ def put_back(queue_id: int, taken: Sequence[Taken], token: str) -> Steps[int]:
 
 @operation(settles=True)
 def undo_attempt(queue_id: int, attempt_id: str, batch_id: bytes) -> Steps[int]:
-    """Undo what was claimed under an attempt id, unless a retry has been answered since."""
+    """Undoes the claim with this attempt id, unless a retry has returned its batch since."""
     queue: Queue | None = yield QueueById(queue_id)
     if queue is None:
         return 0
@@ -92,8 +98,11 @@ def undo_attempt(queue_id: int, attempt_id: str, batch_id: bytes) -> Steps[int]:
 
 @operation(settles=True)
 def cancel_receive(queue_name: str, attempt_id: str, *, repeated: bool) -> Steps[int]:
-    """Undo a receive of which its receiver knows no more than the attempt id; also one that was
-    `repeated`, if nobody else has made the attempt. Raises InvalidArgument."""
+    """Undoes a receive on behalf of a client that knows only its attempt id.
+
+    A batch that a retry has returned is undone only with `repeated`, which a client passes if no
+    other receiver uses that id. Raises InvalidArgument.
+    """
     if not attempt_id:
         raise InvalidArgument("receive_attempt_id must be given")
     check_present(queue_name)

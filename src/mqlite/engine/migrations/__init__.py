@@ -1,7 +1,8 @@
-"""The schema, as the steps in which it came about; each store keeps a ledger of those it has had.
+"""Loads the SQL migrations that build the schema. Each database has a ledger of the migrations
+applied to it.
 
-A file that has been released is never edited: its checksum stands in the ledger of every database
-it was applied to.
+Never edit a released migration: its checksum is in the ledger of every database that it was applied
+to.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ if TYPE_CHECKING:
 
 SCHEMA_VERSION: Final = "py1"
 UNFINISHED: Final = "mqlite_copy"
-"""A table with the name of the source, as long as a copy has not ended. Nobody opens it then."""
+"""This table exists while `mqlite copy` fills a database, and holds the source's name. Stores
+refuse to open a database that has it."""
 
 _FILE: Final = re.compile(r"(\d{4})_(\w+)\.sql")
 
@@ -33,17 +35,19 @@ class Migration(NamedTuple):
 
     @property
     def label(self) -> str:
-        """As its file is called."""
+        """The migration's file name, without the extension."""
         return f"{self.version:04}_{self.name}"
 
     @property
     def checksum(self) -> str:
-        """Of the text with its line ends made equal, so that a checkout changes nothing."""
+        """The digest of the script. `migrations` normalizes line endings, so it is the same for
+        every git checkout."""
         return digest(self.script)
 
 
 def digest(text: str) -> str:
-    """SHA-256, where possible without `hashlib`: loading OpenSSL would slow down every opening."""
+    """Returns the SHA-256 of the text. It avoids `hashlib` if possible, because loading OpenSSL
+    would slow down opening a database."""
     try:
         module = import_module("_sha2" if sys.version_info >= (3, 12) else "_sha256")
     except ImportError:
@@ -53,7 +57,7 @@ def digest(text: str) -> str:
 
 @cache
 def migrations() -> tuple[Migration, ...]:
-    """All that this version knows, in order."""
+    """Returns all migrations of this version, in order."""
     found = []
     for file in _folder().iterdir():
         if (match := _FILE.fullmatch(file.name)) is not None:
@@ -72,8 +76,9 @@ def _folder() -> Traversable:
 
 
 def not_applied(applied: Sequence[tuple[Any, ...]], where: object) -> tuple[Migration, ...]:
-    """What a database has not had yet. `applied` is its ledger: versions, names and checksums. Raises
-    SchemaMismatch where that is another one's."""
+    """Returns the migrations that a database still needs. `applied` has the rows of its ledger:
+    version, name and checksum. Raises SchemaMismatch if the ledger differs from this version's
+    migrations or has newer ones."""
     known = migrations()
     for (version, name, checksum), migration in zip(applied, known, strict=False):
         if (version, checksum) != (migration.version, migration.checksum):
@@ -86,7 +91,7 @@ def not_applied(applied: Sequence[tuple[Any, ...]], where: object) -> tuple[Migr
 
 
 def unfinished_copy(where: object) -> SchemaMismatch:
-    """The error for who opens a copy too early."""
+    """Returns the error for opening a database that is still being copied."""
     return SchemaMismatch(
         f"{where} is an unfinished copy: run the same 'mqlite copy' again, or delete it"
     )

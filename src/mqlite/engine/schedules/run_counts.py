@@ -18,6 +18,6 @@ COUNT_RECENT: Final = Sql.no_lock("""
 
 @operation(reads=True)
 def count_recent() -> Steps[dict[str, int]]:
-    """The runs that are unfinished or have finished in the last hour, by status."""
+    """Counts the runs that are unfinished or finished in the last hour, by status."""
     now: int = yield NOW
     return dict((yield Statement(COUNT_RECENT, (now - _WINDOW_MS,))))

@@ -1,5 +1,9 @@
-"""Sends the message of a schedule that is due. Each run is a row, written in the transaction that
-sends the message and advances the schedule, so no run is lost or repeated."""
+"""Runs the schedules that are due, and keeps the history of their runs.
+
+Each run is a row. It is written in the transaction that sends the message and advances the
+schedule, so no run is lost or repeated. A run is *queued* if the overlap policy makes it wait for
+the previous run's message.
+"""
 
 from __future__ import annotations
 
@@ -51,12 +55,12 @@ from mqlite.types.schedules import RunStatus, Schedule, ScheduleRun
 
 CHUNK: Final = 1000
 PUNCTUAL_MS: Final = 60_000
-"""A run that is late by no more has not missed its time, also where missed ones are left out."""
+"""Under the misfire policy "skip", a run that is at most this late still counts as on time."""
 MINUTE_MS: Final = 60_000
 MOST_QUEUED: Final = 100
 _LOOK_AGAIN_MS: Final = 1000
-"""How often queued runs are polled: to signal the end of the run before would cost every
-message."""
+"""How often queued runs are polled. Signaling the end of the previous run instead would slow down
+every settlement."""
 
 _TRY_AGAIN_MS: Final = 3_600_000
 """The delay before retrying a schedule whose time zone this machine does not know."""
@@ -69,7 +73,7 @@ _PERMANENT: Final = (
     NoSubscription,
     NotFound,
 )
-"""What another attempt at the same run would meet again."""
+"""The errors that a retry of the same run would raise again."""
 
 _COLUMNS: Final = "id, scheduled_for, status, message_id, started_at, finished_at, error"
 _LIVE: Final = f"""
@@ -77,7 +81,7 @@ _LIVE: Final = f"""
              WHERE m.message_id = r.message_id AND m.message_id <> ''
                AND m.state <> 'dead_lettered' AND {catalog.kept("m")})
 """
-"""Whether the message of run `r` is still to be worked on by anybody."""
+"""The SQL condition that the message of run `r` is neither finished nor a dead letter."""
 _FINISHED_AT: Final = """
     (SELECT coalesce(max(at), 0) FROM (
         SELECT f.finished_at AS at FROM mqlite_finished AS f
@@ -137,7 +141,8 @@ SELECT_AHEAD: Final = Sql.no_lock("""
         SELECT started_at FROM mqlite_runs AS r
          WHERE r.schedule_id = s.id ORDER BY scheduled_for DESC LIMIT 1))
 """)
-"""Those that were changed, or have last run, later than it is: the clock was set back since."""
+"""Finds the schedules whose last change or last run is in the future, which means that the clock
+was set back."""
 ANY_OLD: Final = Sql.no_lock(
     "SELECT 1 FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= ? LIMIT 1"
 )
@@ -149,7 +154,7 @@ FORGET: Final = Sql.write("""
 
 
 def run_due() -> Plan[None]:
-    """Carry out what is due, each run in a transaction of its own."""
+    """Runs all due schedules, each in its own transaction."""
     held: set[int] = set()
     while (found := (yield next_due(held))) is not None:
         schedule, at = found
@@ -166,9 +171,12 @@ def run_due() -> Plan[None]:
 
 
 def run_now(which: Which, *, force: bool = False) -> Plan[ScheduleRun]:
-    """Run a schedule outside its times, which stay as they are, paused or not. `force` does so
-    whatever the overlap policy says. Raises NotFound; and, with a failed run in the history, what
-    sending raises."""
+    """Runs a schedule immediately, even a paused one, without changing its regular times. `force`
+    ignores the overlap policy.
+
+    Raises NotFound. If the send fails permanently, it records a failed run and raises the send's
+    error.
+    """
     schedule = yield schedules.get(which)
     routes = yield from _routes(schedule)
     try:
@@ -180,12 +188,14 @@ def run_now(which: Which, *, force: bool = False) -> Plan[ScheduleRun]:
 
 
 def _weighed(sending: Operation[Any], schedule: Schedule) -> Operation[Any]:
-    """A run is a send: on a full disk it must not take the room that is kept for consumers."""
+    """Gives the operation the size of its message, so that the store treats it as a send. On a full
+    disk, it then cannot use the space that is reserved for consumers."""
     return msgspec.structs.replace(sending, size=send.weight([schedule.message]))
 
 
 def _routes(schedule: Schedule) -> Plan[Routes | None]:
-    """Where the message goes, if to a topic with filters: they run before any transaction."""
+    """Returns the routes of the message if its target is a topic with filters, and otherwise None.
+    The filters run here, outside any transaction."""
     target: Queue | Topic | None = yield catalog.look_up(schedule.queue)
     if not isinstance(target, Topic) or not target.filtered:
         return None
@@ -196,15 +206,18 @@ def _routes(schedule: Schedule) -> Plan[Routes | None]:
 
 @operation(reads=True)
 def present() -> Steps[int]:
-    """The store's time."""
+    """Returns the store's current time."""
     now: int = yield NOW
     return now
 
 
 @operation()
 def next_due(held: Collection[int] = ()) -> Steps[tuple[Schedule, int] | None]:
-    """A schedule and the time for which it is to run now; None where none is. Those whose keys are
-    `held` by an open transaction are left for later."""
+    """Returns a schedule that should run now and the time that the run is for, or None.
+
+    `held` has the row ids of schedules to skip for now, because an open transaction has locked a
+    key that they need.
+    """
     now: int = yield NOW
     rows = yield Statement(SELECT_NEXT, (len(held) + 1,))
     following = [row for row in rows if row[0] not in held]
@@ -227,7 +240,8 @@ def _schedule(id_: int) -> Steps[Schedule]:
 
 @operation()
 def run(schedule_id: str, at: int, routes: Routes | None = None) -> Steps[None]:
-    """Run a schedule for a time at which it is due, or was queued for. Raises what sending does."""
+    """Runs a schedule for its due or queued time `at`. If the misfire policy says that it is too
+    late, the run is recorded as skipped. Raises the errors of a send."""
     schedule = yield from _still_due(schedule_id, at)
     if schedule is None:
         return
@@ -246,7 +260,7 @@ def run(schedule_id: str, at: int, routes: Routes | None = None) -> Steps[None]:
 
 @operation()
 def fail(schedule_id: str, at: int, error: str) -> Steps[None]:
-    """Record that a schedule could not run for a time at which it is due; it goes on."""
+    """Records a failed run for the time `at`, and advances the schedule."""
     schedule = yield from _still_due(schedule_id, at)
     if schedule is None:
         return
@@ -260,7 +274,8 @@ def fail(schedule_id: str, at: int, error: str) -> Steps[None]:
 
 
 def _still_due(schedule_id: str, at: int) -> Steps[Schedule | None]:
-    """The schedule, unless it was changed or deleted since it was due, or queued, for this time."""
+    """Returns the schedule if it is still due or queued for the time `at`; None if it was changed
+    or deleted since."""
     try:
         schedule = yield from schedules.find(Which(id=schedule_id))
     except NotFound:
@@ -273,7 +288,7 @@ def _still_due(schedule_id: str, at: int) -> Steps[Schedule | None]:
 
 @operation()
 def run_extra(schedule_id: str, force: bool, routes: Routes | None = None) -> Steps[ScheduleRun]:
-    """Run a schedule for the present time. Raises NotFound, and what sending does."""
+    """Runs a schedule now, outside its regular times. Raises NotFound, and the errors of a send."""
     schedule = yield from schedules.find(Which(id=schedule_id))
     now: int = yield NOW
     at = yield from _free_time(schedule, now)
@@ -282,7 +297,7 @@ def run_extra(schedule_id: str, force: bool, routes: Routes | None = None) -> St
 
 @operation()
 def fail_extra(schedule_id: str, error: str) -> Steps[None]:
-    """Record that a schedule could not run for the present time. Raises NotFound."""
+    """Records that a run started by `run_now` failed. Raises NotFound."""
     schedule = yield from schedules.find(Which(id=schedule_id))
     now: int = yield NOW
     at = yield from _free_time(schedule, now)
@@ -290,7 +305,8 @@ def fail_extra(schedule_id: str, error: str) -> Steps[None]:
 
 
 def _free_time(schedule: Schedule, now: int) -> Steps[int]:
-    """A time for which there is no run. Whole minutes are left to cron."""
+    """Returns the first millisecond from `now` for which the schedule has no run. Whole minutes are
+    skipped, because regular runs use them."""
     at = now
     while at % MINUTE_MS == 0 or (yield Statement(SELECT_RUN, (schedules.number(schedule), at))):
         at += 1
@@ -305,7 +321,7 @@ def _move_on(schedule: Schedule, after: int) -> Steps[None]:
 def _carry_out(
     schedule: Schedule, at: int, now: int, routes: Routes | None, *, forced: bool = False
 ) -> Steps[ScheduleRun]:
-    """Send the message of a run, unless that has been done, or the run before is in its way."""
+    """Sends a run's message, unless the run already exists or the overlap policy holds it back."""
     known = yield Statement(SELECT_RUN, (schedules.number(schedule), at))
     if known and known[0][2] != "queued":
         return _run(schedule, known[0])
@@ -331,8 +347,8 @@ def _carry_out(
 
 
 def _held_up(schedule: Schedule, at: int) -> Steps[tuple[RunStatus, str, str] | None]:
-    """What becomes of a run that may not begin because of those before it: its status, no message,
-    and why."""
+    """Applies the overlap policy. Returns None if the run may start, and otherwise its status, an
+    empty message id and the reason."""
     if schedule.overlap_policy == "allow":
         return None
     id_ = schedules.number(schedule)
@@ -358,7 +374,8 @@ def _record(
     finished_at = 0 if status in ("queued", "running") else now
     row = (status, message_id, now, finished_at, failure_history.shortened(error))
     rows = yield Statement(RECORD, (schedules.number(schedule), at, *row))
-    if not rows:  # what became of a run stays true, also when a clock is set back
+    # An existing run is not overwritten, even if the clock was set back and its time comes again.
+    if not rows:
         rows = yield Statement(SELECT_RUN, (schedules.number(schedule), at))
     if status == "queued":
         yield Due(RUN_DUE, now + _LOOK_AGAIN_MS)
@@ -381,7 +398,8 @@ def _run(schedule: Schedule, row: Row) -> ScheduleRun:
 
 @operation()
 def list_runs(which: Which, before: int, limit: int) -> Steps[list[ScheduleRun]]:
-    """Runs for times before one (epoch ms, 0: all), newest first. Raises NotFound."""
+    """Returns a schedule's runs for times before `before` (epoch milliseconds; 0 for all), newest
+    first. Raises NotFound."""
     schedule = yield from schedules.find(which)
     page = (schedules.number(schedule), before or MAX_MS, limit)
     rows = yield Statement(SELECT_RUNS, page)
@@ -392,14 +410,15 @@ def list_runs(which: Which, before: int, limit: int) -> Steps[list[ScheduleRun]]
 
 
 def _complete(ids: Sequence[int]) -> Steps[None]:
-    """Complete those whose message nobody has to work on any more."""
+    """Marks those of the runs as completed whose messages are finished or dead-lettered."""
     now: int = yield NOW
     yield Statement(COMPLETE, (now, json.dumps(ids)))
 
 
 def tidy(retained_ms: int) -> Plan[None]:
-    """Complete runs that nobody asks for, and forget finished ones after `retained_ms`. And let no
-    schedule wait for a time that only a wrong clock has shown."""
+    """The maintenance pass for schedules. It corrects next run times after the clock was set back,
+    completes the runs whose messages have ended, and deletes runs that finished more than
+    `retained_ms` ago."""
     yield come_back()
     after: tuple[int, int] | None = (0, 0)
     while after is not None:
@@ -410,8 +429,8 @@ def tidy(retained_ms: int) -> Plan[None]:
 
 @operation()
 def come_back() -> Steps[None]:
-    """Make schedules due at their next time from now, where the clock was set back by more than a
-    little. What has had its run by then has none again."""
+    """Recomputes the next run times from now, if the clock was set back by more than a minute. A
+    time that already has a run is not run again."""
     now: int = yield NOW
     for (id_,) in (yield Statement(SELECT_AHEAD, (now + MINUTE_MS,))):
         schedule = yield from _schedule(id_)
@@ -428,7 +447,8 @@ def come_back() -> Steps[None]:
 def complete_after(
     schedule_id: int, scheduled_for: int, limit: int = CHUNK
 ) -> Steps[tuple[int, int] | None]:
-    """Complete a chunk of runs; answers after which the next one begins, None at the end."""
+    """Checks a chunk of running runs for completion. Returns the cursor for the next chunk, or None
+    at the end."""
     rows = yield Statement(SELECT_RUNNING, (schedule_id, scheduled_for, limit))
     if rows:
         yield from _complete([row[0] for row in rows])
@@ -437,7 +457,7 @@ def complete_after(
 
 @operation()
 def forget(retained_ms: int, limit: int = CHUNK) -> Steps[int]:
-    """Delete a chunk of old runs; answers how many."""
+    """Deletes a chunk of old runs, and returns how many."""
     now: int = yield NOW
     if (yield UNLOCKED) and not (yield Statement(ANY_OLD, (now - retained_ms,))):
         return 0

@@ -85,8 +85,8 @@ _message_decoder: Final = msgspec.msgpack.Decoder(OutMessage)
 
 
 class Which(NamedTuple):
-    """A schedule, by its id or by its name; `target` is its queue or topic, and may be left out
-    where no other has a schedule of that name."""
+    """Identifies a schedule by id or by name. `target` is its queue or topic, and is needed only if
+    several schedules have that name."""
 
     target: str = ""
     name: str = ""
@@ -95,8 +95,9 @@ class Which(NamedTuple):
 
 @operation()
 def create(target: str, config: ScheduleConfig, max_bytes: int) -> Steps[Schedule]:
-    """Create a schedule of a queue or topic; a topic then stays without subscriptions, too. Raises
-    InvalidArgument, MessageTooLarge, GroupRequired, NotFound, NameConflict."""
+    """Creates a schedule for a queue or topic. Such a topic is from then on kept even without
+    subscriptions. Raises InvalidArgument, MessageTooLarge, GroupRequired, NotFound,
+    NameConflict."""
     now: int = yield NOW
     due = _first_run(config, max_bytes, now)
     yield from _check_target(target, config)
@@ -112,8 +113,8 @@ def create(target: str, config: ScheduleConfig, max_bytes: int) -> Steps[Schedul
 def update(
     which: Which, config: ScheduleConfig, version: int | None, max_bytes: int
 ) -> Steps[Schedule]:
-    """Replace all that was configured, if the schedule still has this version, where one is given.
-    It is next due after now. Raises as `create`, and VersionConflict."""
+    """Replaces a schedule's whole configuration, and computes its next run from now. If `version`
+    is given, it must be the current one. Raises VersionConflict, and the errors of `create`."""
     now: int = yield NOW
     due = _first_run(config, max_bytes, now)
     found = yield from find(which)
@@ -131,7 +132,7 @@ def update(
 
 @operation()
 def set_paused(which: Which, paused: bool) -> Steps[None]:
-    """Let no time of the schedule be due, or let them again. Raises NotFound."""
+    """Pauses or resumes a schedule. Raises NotFound."""
     found = yield from find(which)
     now: int = yield NOW
     yield Statement(SET_PAUSED, (paused, now, number(found)))
@@ -141,40 +142,42 @@ def set_paused(which: Which, paused: bool) -> Steps[None]:
 
 @operation()
 def delete(which: Which) -> Steps[None]:
-    """Delete a schedule; what it has sent stays. Raises NotFound."""
+    """Deletes a schedule, but not the messages that it has sent. Raises NotFound."""
     found = yield from find(which)
     yield from forget(found.queue, found.name)
 
 
 def forget(target: str, name: str | None = None) -> Steps[None]:
-    """Delete a schedule of a queue or topic, or all of them. The runs go later, in chunks."""
+    """Deletes one schedule of a queue or topic, or all of them if `name` is None. Maintenance
+    deletes their run history later."""
     yield Statement(DELETE_QUEUED_RUNS, (target, name))
     yield Statement(DELETE_SCHEDULES, (target, name))
 
 
 @operation(reads=True)
 def get(which: Which) -> Steps[Schedule]:
-    """Raises NotFound."""
+    """Returns a schedule. Raises NotFound."""
     return (yield from find(which))
 
 
 @operation(reads=True)
 def list_all() -> Steps[list[Schedule]]:
-    """All schedules, ascending by queue or topic, then name."""
+    """Returns all schedules, sorted by queue or topic and then by name."""
     return [from_row(row) for row in (yield Statement(SELECT_SCHEDULES))]
 
 
 @operation(reads=True)
 def list_after(target: str, name: str, limit: int) -> Steps[list[Schedule]]:
-    """A page of `list_all` that begins after this schedule, and stops at 32 MiB."""
+    """Returns the page of `list_all` that begins after the given schedule. A page ends at 32
+    MiB."""
     found, _ = yield from _page(SELECT_SIZES, target, name, limit)
     return found
 
 
 @operation(reads=True)
 def list_of(target: str, after: str, limit: int) -> Steps[tuple[list[Schedule], bool]]:
-    """A page of the schedules of a queue or topic whose names come after one, ascending by name; and
-    whether there are more. Stops at 32 MiB."""
+    """Returns a page of a queue's or topic's schedules whose names sort after `after`, and whether
+    there are more. A page ends at 32 MiB."""
     return (yield from _page(SELECT_SIZES_OF, target, after, limit))
 
 
@@ -182,14 +185,15 @@ def _page(select: Sql, target: str, after: str, limit: int) -> Steps[tuple[list[
     while sizes := (yield Statement(select, (target, after, limit + 1))):
         number, _ = page(sizes[:limit])
         ids = [id_ for id_, _ in sizes[:number]]
-        # An empty page ends the listing, so one that was deleted meanwhile is measured again.
+        # If all these schedules were deleted in the meantime, try again, because callers take an
+        # empty page for the end of the listing.
         if rows := (yield Statement(SELECT_THESE, (json.dumps(ids),))):
             return [from_row(row) for row in rows], len(ids) < len(sizes)
     return [], False
 
 
 def find(which: Which) -> Steps[Schedule]:
-    """Raises NotFound, and InvalidArgument for a name that several queues have a schedule of."""
+    """Returns a schedule. Raises NotFound, and InvalidArgument if the name is ambiguous."""
     target, name, id_ = which
     if id_:
         rows = yield Statement(SELECT_SCHEDULE, (number_of("schedule", id_),))
@@ -211,7 +215,7 @@ def find(which: Which) -> Steps[Schedule]:
 
 
 def from_row(row: Row) -> Schedule:
-    """What a row of all columns says."""
+    """Builds a schedule from a row of `_COLUMNS`."""
     id_, target, version, paused, created_at, name, cron, timezone, message, *rest = row
     misfire, grace, overlap, next_run_at, updated_at, clock_change, job = rest
     return Schedule(
@@ -235,7 +239,7 @@ def from_row(row: Row) -> Schedule:
 
 
 def number(schedule: Schedule) -> int:
-    """The key of its row."""
+    """Returns the id of the schedule's row."""
     return number_of("schedule", schedule.id)
 
 
@@ -256,21 +260,22 @@ def _row(config: ScheduleConfig, due: int, now: int) -> Row:
 
 
 def due_after(config: ScheduleConfig, instant: int) -> int | None:
-    """The next time of a schedule. Raises InvalidArgument."""
+    """Returns the schedule's first time after `instant`, or None. Raises InvalidArgument."""
     return Cron.parse(config.cron, config.timezone).after(
         instant, once=config.clock_change == "once"
     )
 
 
 def job_of(options: RunJob, queue: str, message: OutMessage) -> OutJob:
-    """What a run enqueues."""
+    """Returns the job that a run enqueues."""
     return OutJob(
         id=message.message_id, queue=queue, message=message, **msgspec.structs.asdict(options)
     )
 
 
 def _first_run(config: ScheduleConfig, max_bytes: int, now: int) -> int:
-    """When such a schedule is due first. Raises InvalidArgument, MessageTooLarge."""
+    """Validates the configuration, and returns its first run time. Raises InvalidArgument,
+    MessageTooLarge."""
     check_present(config.name, "name")
     if len(config.name.encode()) > MAX_NAME_BYTES:
         raise InvalidArgument(f"name must be 1 to {MAX_NAME_BYTES} bytes of UTF-8")
@@ -291,7 +296,7 @@ def _first_run(config: ScheduleConfig, max_bytes: int, now: int) -> int:
 
 
 def next_runs(cron: str, timezone: str, now: int, limit: int) -> list[int]:
-    """The next times at which such a schedule is due. Raises InvalidArgument."""
+    """Returns the next `limit` times of a cron expression. Raises InvalidArgument."""
     expression = Cron.parse(cron, timezone)
     found: list[int] = []
     while len(found) < limit and (due := expression.after(found[-1] if found else now)):
@@ -300,7 +305,8 @@ def next_runs(cron: str, timezone: str, now: int, limit: int) -> list[int]:
 
 
 def _check_target(target: str, config: ScheduleConfig) -> Steps[None]:
-    """Raises InvalidArgument, NotFound, GroupRequired."""
+    """Checks that the queue or topic exists and can take the schedule's message. Raises
+    InvalidArgument, NotFound, GroupRequired."""
     check_present(target, "queue")
     found: Queue | Topic | None = yield Resolve(target)
     if found is None:

@@ -1,14 +1,17 @@
-"""Decides which jobs get the slots of a limit's key.
+"""Decides which jobs get the slots of a concurrency or rate limit.
 
-A free slot goes to the best waiting job, by priority and then by age. That makes its message
-claimable, so an ordinary claim does no work for limits. Until the job starts it can lose the slot:
+Jobs with the same limit key share a number of *slots*, and a job needs one to run. A free slot goes
+to the best waiting job, by priority and then by age. That makes the job's message claimable, so an
+ordinary claim does no work for limits. Until the job starts, it can lose the slot in two ways:
 
-- to a job of higher priority, as soon as that waits;
-- to a job in another queue, depending on which queue a worker claims from. For this the best waiting
-  job of each queue is a *standby*: its message is active, but a claim must call `standbys.take_over` first.
-  The jobs that have the slots get the same mark, because the worker may prefer a standby's queue.
+- A job of higher priority takes it as soon as that job is waiting.
+- A job in another queue takes it if a worker claims from that queue first. To allow this, the best
+  waiting job of each queue is a *standby*: its message is active but marked, and a claim that meets
+  the mark calls `standbys.take_over`. The jobs that hold the slots get the same mark, because the
+  worker may prefer a standby's queue.
 
-Each step is one statement for all keys: PostgreSQL merges the statements of a tuple.
+The functions here handle all keys together. They yield tuples of statements, which the PostgreSQL
+store merges into one.
 """
 
 from __future__ import annotations
@@ -24,12 +27,13 @@ from mqlite.engine.steps import IN_CALLER, NOW, Many, Ready, Row, Statement, Ste
 from mqlite.types.jobs import MAX_LIMIT
 
 KEPT_MS: Final = 1000
-"""How long a slot is kept for a job that a worker has already come for. Otherwise the worker that
-frees a slot would always be first to claim again, and starve the workers of other queues."""
+"""How long a slot is reserved for a job that a worker has already tried to claim. Without this, the
+worker that frees a slot would always claim again first, and starve the workers of other queues."""
 _PASSED: Final = 2
-"""So many jobs without a limit go before each job that has waited for its slot."""
+"""When a job gets its slot after waiting, it enters its queue behind this many jobs that have no
+limit."""
 _FRONT: Final = 64
-"""How far into a queue an admission searches for those jobs."""
+"""How many messages at the front of a queue are searched for the `_PASSED` jobs."""
 
 _THESE: Final = "seq IN (SELECT value FROM json_each(?))"
 _WAITING: Final = "seq, queue_id, priority, concurrency, rate, per_ms, missed"
@@ -71,7 +75,8 @@ SELECT_NEXT_QUEUES: Final = Sql.no_lock(
     SELECT * FROM firsts
     """,
 )
-"""The best waiting job of the next queue, or of all further ones. Turso has no recursive queries."""
+"""Selects the best waiting job of the next queue by id. On PostgreSQL it covers all further queues;
+the SQLite text cannot, because Turso has no recursive queries."""
 SELECT_UNSTARTED: Final = Sql.no_lock("""
     SELECT j.priority, -j.seq, j.queue_id, j.queue_name, s.kept_until,
            (SELECT m.standby FROM mqlite_messages AS m WHERE m.seq = s.seq)
@@ -117,7 +122,8 @@ class WaitingJob(NamedTuple):
 
 
 class UnstartedJob(NamedTuple):
-    """A job that has a slot and has not started. The one that should lose it first sorts first."""
+    """A job that has a slot but has not started. Sorting puts the job that should lose its slot
+    first at the front."""
 
     priority: int
     negative_seq: int
@@ -138,20 +144,22 @@ class KeyState:
         self.name = name
         self.taken: int = usage[0]
         self.recent: int = usage[1]
-        """The slots that count for a rate: those taken, and those of attempts that just ended."""
+        """The slots that count toward a rate limit: those that are taken, and those whose attempts
+        ended within the period."""
         self.lowest_priority: int | None = usage[2]
         self.spans_queues = len({*usage[3:], *first[-2:]} - {None}) > 1
         self.next: WaitingJob | None = WaitingJob(*first[:-2])
         self.skipped: set[int] = set()
-        """Jobs that another transaction holds."""
+        """The jobs that were skipped because another transaction has locked them."""
 
     def free_for(self, job: WaitingJob) -> int:
-        """How many slots are free, by the numbers that this job was enqueued with."""
+        """Returns how many slots are free, according to the limit that this job was enqueued
+        with."""
         by_rate = job.rate - self.recent if job.rate else MAX_LIMIT
         return min((job.concurrency or MAX_LIMIT) - self.taken, by_rate)
 
     def fitting(self, jobs: Sequence[WaitingJob]) -> Sequence[WaitingJob]:
-        """The first of these jobs, as far as there are slots for them."""
+        """Returns the longest prefix of `jobs` for which there are free slots."""
         full = (number for number, job in enumerate(jobs) if self.free_for(job) <= number)
         return jobs[: next(full, len(jobs))]
 
@@ -166,9 +174,12 @@ _JobsOfKeys = Sequence[tuple[KeyState, WaitingJob]]
 def admit(
     names: Iterable[str], in_place: Collection[int] = (), *, claiming: int = 0
 ) -> Steps[None]:
-    """Give the slots of these keys to the jobs that should have them. The jobs `in_place` have only
-    just become ready, and keep their places in their queues. The queue that the caller is `claiming`
-    from keeps its slots."""
+    """Gives the slots of these keys to the jobs that should have them.
+
+    `in_place` has the sequence numbers of jobs that have only just become ready, and so keep their
+    positions in their queues. `claiming` is the id of the queue that the caller is claiming from;
+    its jobs keep their slots.
+    """
     if not (wanted := sorted({*names})):
         return
     if (yield IN_CALLER):
@@ -184,7 +195,8 @@ def admit(
 
 
 def lock_keys(names: Sequence[str]) -> Steps[list[KeyState]]:
-    """Lock the keys, and return those for which a job waits."""
+    """Locks the keys, deletes their expired slots, and returns the state of each key that has a
+    waiting job."""
     now: int = yield NOW
     yield Many(DELETE_FREE, [(json.dumps(names), now)])
     firsts = yield tuple(Statement(SELECT_FIRST, (name,)) for name in names)
@@ -197,12 +209,12 @@ def lock_keys(names: Sequence[str]) -> Steps[list[KeyState]]:
 
 
 def select_each(sql: Sql, parameters: Sequence[Row]) -> Steps[list[list[Row]]]:
-    """The rows of a SELECT for each set of parameters."""
+    """Runs a SELECT once for each set of parameters, and returns the rows of each."""
     return (yield tuple(Statement(sql, each) for each in parameters)) if parameters else []
 
 
 def _fill(keys: Sequence[KeyState], in_place: Collection[int]) -> Steps[None]:
-    """Give out the free slots, and leave each key with the first job that got none."""
+    """Gives out the free slots, and sets each key's `next` to the best job that got none."""
     while sizes := {
         key: free + len(key.skipped) + 1
         for key in keys
@@ -239,8 +251,8 @@ def give_slots(chosen: _JobsOfKeys, in_place: Collection[int]) -> Steps[None]:
 def _let_in(
     chosen: _JobsOfKeys, in_place: Collection[int], *, standby: bool
 ) -> Steps[dict[int, int]]:
-    """Make the messages of these jobs active. Returns the delivery counts of those that no other
-    transaction holds, by sequence number."""
+    """Makes the messages of these jobs active, except those that another transaction has locked.
+    Returns the delivery counts of the messages that it could lock, by sequence number."""
     if not chosen:
         return {}
     rows = yield Statement(LOCK_WAITING, (json.dumps([job.seq for _, job in chosen]),))
@@ -271,12 +283,13 @@ def _let_in(
 
 
 def _places(moving: dict[tuple[int, int], dict[int, int]]) -> Steps[dict[int, list[int]]]:
-    """Where jobs that have waited for a slot enter their queues, as the earliest `sort_at` of each.
-    `moving` has their present `sort_at`, by queue and priority.
+    """Decides where jobs that have waited for a slot enter their queues. `moving` has their current
+    `sort_at`, by queue and priority. The result maps each new minimum `sort_at` to the jobs that
+    get it.
 
-    At its original place, a key's backlog would keep all later jobs waiting. At the end of the
-    queue, each of its jobs would wait for a whole backlog of others. So a job goes behind the first
-    few jobs without a limit, and behind the jobs of other keys up to there.
+    At their original positions, a key's backlog would keep all later jobs waiting. At the end of
+    the queue, each of its jobs would wait for a whole backlog of other jobs. So a job enters behind
+    the first `_PASSED` jobs without a limit, and behind any limited jobs before the next such job.
     """
     now: int = yield NOW
     places: dict[int, list[int]] = defaultdict(list)
@@ -287,7 +300,8 @@ def _places(moving: dict[tuple[int, int], dict[int, int]]) -> Steps[dict[int, li
         at = now
         if len(plain) > _PASSED:
             at = min(front[plain[_PASSED]][1], now)
-            # The jobs of one batch share a time, and the older job would win every such tie.
+            # The jobs of one batch have the same `sort_at`, and the waiting job would win that tie
+            # because it is older. So move the jobs that should precede it ahead by 1 ms.
             if min(jobs.values()) <= at:
                 tied += [seq for seq, sort_at, _ in front[: plain[_PASSED]] if sort_at == at]
         places[at] += jobs
@@ -305,7 +319,8 @@ def unstarted_jobs(keys: Sequence[KeyState]) -> Steps[list[list[UnstartedJob]]]:
 def evict(
     losers: Sequence[tuple[KeyState, UnstartedJob]], *, standby: bool
 ) -> Steps[list[KeyState]]:
-    """Take their slots from these jobs, unless a claim comes first. Returns the keys that gain one."""
+    """Takes the slots away from these jobs, unless a concurrent claim has started them. Returns the
+    keys that gained a free slot."""
     if not losers:
         return []
     rows = yield Statement(LOCK_WAITING, (json.dumps([job.seq for _, job in losers]),))
@@ -324,7 +339,7 @@ def evict(
 
 
 def _displace(keys: Sequence[KeyState]) -> Steps[list[KeyState]]:
-    """Free the slots of unstarted jobs for waiting jobs of higher priority."""
+    """Frees the slots of unstarted jobs for waiting jobs of higher priority."""
     keys = [
         key
         for key in keys
@@ -346,7 +361,7 @@ def _displace(keys: Sequence[KeyState]) -> Steps[list[KeyState]]:
 
 
 def best_of_queues(keys: Sequence[KeyState]) -> Steps[_JobsOfKeys]:
-    """The best waiting job of each queue, for each key."""
+    """Returns the best waiting job of each queue, for each key."""
     best: list[tuple[KeyState, WaitingJob]] = []
     after = dict.fromkeys(keys, 0)
     while after:
@@ -364,7 +379,8 @@ def best_of_queues(keys: Sequence[KeyState]) -> Steps[_JobsOfKeys]:
 def _add_standbys(
     keys: Sequence[KeyState], in_place: Collection[int], claiming: int
 ) -> Steps[None]:
-    """Make a queue's best waiting job a standby if another queue has a slot that it does not use."""
+    """Makes a queue's best waiting job a standby, if an unstarted job in another queue holds a slot
+    that it could use."""
     unstarted = {
         key: jobs for key, jobs in zip(keys, (yield from unstarted_jobs(keys)), strict=True) if jobs
     }

@@ -1,7 +1,8 @@
-"""Keeps the messages of the steps that a failure has canceled, so that `job_retry` can restore them.
+"""Keeps the messages of the steps that a failure canceled, so that `job_retry` can restore them.
 
-They are stored as finished messages of no queue. That protects their payloads from every release's
-maintenance, while no queue lists them or applies its retention to them.
+A *step* is a job that was enqueued to run after other jobs. Its message is stored in
+`mqlite_finished` with the queue id 0. That protects its payload from the maintenance of every
+release, and no queue lists it or applies its retention to it.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _THESE: Final = "seq IN (SELECT value FROM json_each(?))"
 IS_KEPT: Final = """
     (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = {}.seq AND f.queue_id + 0 = 0) IS NOT NULL
 """
-"""Whether the message of the job with this alias is kept."""
+"""The SQL condition that a job's message is kept. Format it with the job's table alias."""
 
 SELECT_CAUSES: Final = Sql.no_lock(f"""
     SELECT j.seq, a.seq, CASE WHEN a.phase = 'failed' OR {IS_KEPT.format("a")} THEN 1 ELSE 0 END
@@ -50,7 +51,8 @@ SELECT_RETRYABLE: Final = Sql.no_lock("""
      WHERE j.workflow = ?1 AND j.followed + j.step > 0
        AND 0 < (SELECT m.dead_lettered_at FROM mqlite_messages AS m WHERE m.seq = j.seq) LIMIT 1
 """)
-"""A job with a dead letter, or one that was redriven and may fail again."""
+"""Finds a job of the workflow that may yet be retried: one that has a dead letter, or that was
+redriven and may fail again."""
 SELECT_ORPHANS: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_finished AS f
      WHERE queue_id = 0 AND (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = f.seq) IS NULL LIMIT ?
@@ -58,8 +60,8 @@ SELECT_ORPHANS: Final = Sql.no_lock("""
 
 
 def keep(seqs: Sequence[int]) -> Steps[None]:
-    """These steps were just canceled, and their messages are about to be deleted. Keeps those that
-    come after a failed job, however indirectly."""
+    """Keeps the messages of those steps that depend, directly or indirectly, on a failed job. Call
+    it after the steps are canceled and before their messages are deleted."""
     if not seqs:
         return
     followers: dict[int, list[int]] = defaultdict(list)
@@ -78,15 +80,15 @@ def keep(seqs: Sequence[int]) -> Steps[None]:
 
 
 def drop(seqs: Sequence[int]) -> Steps[None]:
-    """Delete the kept messages of these jobs, if there are any."""
+    """Deletes the kept messages of these jobs, if there are any."""
     if seqs:
         rows = yield Statement(DELETE, (json.dumps(seqs),))
         yield from content.drop([payload_id for (payload_id,) in rows])
 
 
 def needed(ids: Collection[str]) -> Steps[set[str]]:
-    """Those of these finished jobs that a retry may need: to restore them, or as the inputs of a
-    step that it restores."""
+    """Returns the ids of the finished jobs that a retry may need, either to restore them or as
+    inputs of a restored step."""
     rows = (yield Statement(SELECT_INVOLVED, (json.dumps([*ids]),))) if ids else []
     if not (workflows := [*{workflow for _, workflow in rows}]):
         return set()
@@ -97,7 +99,8 @@ def needed(ids: Collection[str]) -> Steps[set[str]]:
 
 @operation()
 def drop_orphaned_steps() -> Steps[int]:
-    """Delete a chunk of the messages whose jobs version 0.2 has deleted; returns how many."""
+    """Deletes a chunk of kept messages whose jobs were deleted by version 0.2, and returns how
+    many."""
     rows = yield Statement(SELECT_ORPHANS, (_CHUNK,))
     yield from drop([seq for (seq,) in rows])
     return len(rows)

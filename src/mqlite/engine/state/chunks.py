@@ -18,7 +18,8 @@ T = TypeVar("T")
 
 MAX_BYTES: Final = 32 * 1024 * 1024
 MAX_RELATED: Final = 4_000
-"""The most rows of one kind that depend on a chunk: failures, predecessors, followers or steps."""
+"""The most related rows of each kind that a chunk may have: failures, predecessors, followers or
+checkpoints."""
 _DIVISOR: Final = 4
 
 _THESE: Final = "seq IN (SELECT value FROM json_each(?))"
@@ -39,11 +40,11 @@ SELECT_HEAVY: Final = Sql.no_lock(f"SELECT 1 WHERE {' OR '.join(_MEASURES)}")
 
 
 def affordable(seqs: Sequence[int]) -> Steps[int]:
-    """How many of these messages or jobs, counted from the first, one transaction may handle. That
-    is at least one, unless there are none."""
+    """Returns how many of these messages or jobs, counted from the first, one transaction may
+    handle. That is at least one, unless there are none."""
     if len(seqs) < 2 or not (yield _is_heavy(seqs)):
         return len(seqs)
-    number = 1  # searched upwards, because a measurement costs as much as it finds
+    number = 1  # Search upwards, because measuring a chunk costs more the larger it is.
     while not (yield _is_heavy(seqs[: 2 * number])) and 2 * number < len(seqs):
         number *= 2
     return number
@@ -54,8 +55,8 @@ def _is_heavy(seqs: Sequence[int]) -> Statement:
 
 
 def fitting(chunk: Callable[[int], Operation[T]], size: int) -> Plan[tuple[T, int]]:
-    """Run the chunk of this size, or on a full disk a smaller one that fits. Returns its result and
-    its size, with which the caller should continue."""
+    """Runs a chunk of this size, and retries with smaller sizes while the disk is too full. Returns
+    the result and the size that worked, with which the caller should continue."""
     while True:
         try:
             return (yield chunk(size)), size

@@ -1,8 +1,8 @@
-"""Deduplication by message id within a queue's window.
+"""Deduplicates messages by id within a queue's deduplication window.
 
-The key is the message id, or the body's digest where there is none. The window is fixed
-from the first accepted send; a suppressed duplicate does not extend it. The body alone is
-compared (source: mqlite).
+The key is the message id, or the body's digest if there is no id. The window starts at the first
+accepted send, and a suppressed duplicate does not extend it. A message with a known key but another
+body is a *conflict*. Only the body is compared, as in Go mqlite.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ REMEMBER: Final = Sql.write("""
 
 
 class Screened(msgspec.Struct):
-    """What becomes of each message of a call in one queue, by its index in the call."""
+    """The result of `screen` for one queue. Messages are identified by their index in the call."""
 
     new: list[int] = []
     known: dict[int, int] = {}
-    """A duplicate of an earlier send: its sequence number."""
+    """Maps each duplicate of an earlier send to the sequence number of the original."""
     repeats: dict[int, int] = {}
-    """A duplicate within the call: the index of its first mention."""
+    """Maps each duplicate within the call to the index of the original."""
     conflicts: set[int] = set()
     keys: dict[int, tuple[str, bytes]] = {}
 
@@ -56,14 +56,14 @@ class Screened(msgspec.Struct):
 def screen(
     queue: Queue, messages: Sequence[OutMessage], indexes: Sequence[int], now: int
 ) -> Steps[Screened]:
-    """Sort the messages at `indexes` into new ones, duplicates and conflicts."""
+    """Sorts the messages at `indexes` into new ones, duplicates and conflicts."""
     window = queue.config.dedup_window_ms
     if not window:
         return Screened(new=list(indexes))
     screened = Screened()
     asked = {index: _identify(messages[index]) for index in indexes}
     keys = {key for key, _ in asked.values()}
-    # Up to migration 2 a long id was its own key.
+    # Up to migration 2, a long id was stored unchanged instead of as a digest, so look for both.
     long = {id_ for index in indexes if len(id_ := messages[index].message_id) > INDEXED}
     known = yield from _known(queue, keys | long, now - window)
     for id_ in long & known.keys():
@@ -93,13 +93,13 @@ def screen(
 
 
 def _identify(message: OutMessage) -> tuple[str, bytes]:
-    """The key of a message, and its body's digest."""
+    """Returns a message's key and the digest of its body."""
     digest = hashlib.sha256(message.body)
     return key_of(message.message_id) or digest.hexdigest(), digest.digest()
 
 
 def _known(queue: Queue, keys: set[str], since: int) -> Steps[dict[str, tuple[bytes, int]]]:
-    """What was sent under these keys: the digest of its body, and its number."""
+    """Returns the body digest and sequence number of each key that was sent after `since`."""
     found: list[Row] = []
     for some in listed(keys):
         if len(some) == 1:
@@ -110,7 +110,7 @@ def _known(queue: Queue, keys: set[str], since: int) -> Steps[dict[str, tuple[by
 
 
 def remember(queue: Queue, screened: Screened, seqs: dict[int, int], now: int) -> Steps[None]:
-    """Record the messages that were stored, in the transaction that stored them."""
+    """Records the keys of the new messages. Call it in the transaction that stores them."""
     if screened.keys and screened.new:
         yield Many(
             REMEMBER,

@@ -48,7 +48,7 @@ ACTIVATE: Final = Sql.write("UPDATE mqlite_messages SET state = 'active' WHERE s
 
 @operation()
 def activate(limit: int = CHUNK) -> Steps[int]:
-    """Make due messages active; answers how many."""
+    """Activates a chunk of due messages, and returns how many."""
     now: int = yield NOW
     rows = yield Statement(SELECT_DUE, (now, limit))
     if rows:
@@ -67,8 +67,8 @@ def activate(limit: int = CHUNK) -> Steps[int]:
 
 @operation()
 def deliver_now(queue_name: str, seqs: Iterable[int]) -> Steps[int]:
-    """Make scheduled messages active before they are due, also those that wait for another try;
-    answers how many. Raises NotFound."""
+    """Activates scheduled messages before they are due, including those that wait for a retry.
+    Returns how many. Raises NotFound."""
     queue = yield from existing_queue(queue_name)
     now: int = yield NOW
     found = yield Statement(SELECT_THESE_SCHEDULED, (json.dumps([*seqs]), queue.id))

@@ -1,4 +1,4 @@
-"""Decides why a message is failing, and so to which failure group it belongs."""
+"""Derives the cause of a message's latest failure, which determines its failure group."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ COLUMNS: Final = f"""
     substr(m.dead_letter_description, 1, {ERROR_CHARS}), f.failed_at, f.rejected,
     substr(f.error, 1, {ERROR_CHARS}), f.error_type, f.location
 """
-"""Of a message `m` that is joined to its `LATEST_FAILURE`."""
+"""The select list for a message `m` that is joined with `LATEST_FAILURE`."""
 
 _EXCEPTION: Final = re.compile(r"((?:\w+\.)*[A-Z]\w*)(?::|$)")
 _VARYING: Final = re.compile(r"\b[\w-]*\d[\w-]*")
@@ -44,7 +44,8 @@ class Cause(NamedTuple):
 
 
 def cause(row: Row) -> Cause | None:
-    """From a row of `COLUMNS`; None for a message that is not failing."""
+    """Returns the cause in a row of `COLUMNS`, or None if the message is neither a dead letter nor
+    retrying."""
     state, failures, dead_at, reason, description, at, rejected, error, error_type, location = row
     dead = state == "dead_lettered"
     if not (dead or failures):
@@ -61,15 +62,17 @@ def cause(row: Row) -> Cause | None:
 
 
 def last_error(row: Row) -> tuple[str, int]:
-    """The text and time of the latest failure in a row of `COLUMNS`, also from before a redrive."""
+    """Returns the text and time of the latest failure in a row of `COLUMNS`, even if it precedes a
+    redrive."""
     *_, at, _, error, _, _ = row
     return error or "", at or 0
 
 
 @lru_cache(1024)
 def _type_in(error: str) -> str:
-    """Where no worker reported a type: the exception that the text starts with, or else its first
-    line without numbers and ids."""
+    """Derives an error type from an error's text, for failures whose worker reported none. It is
+    the exception name that starts the text, or else the first line with numbers and ids replaced by
+    "#"."""
     line = error.strip().partition("\n")[0]
     found = _EXCEPTION.match(line)
     return (found[1] if found else _VARYING.sub("#", line[: 2 * _TYPE_CHARS]))[:_TYPE_CHARS]

@@ -18,9 +18,10 @@ from mqlite.types.limits import MAX_ERROR_BYTES, MAX_NAME_BYTES
 from mqlite.types.messages import Failure
 
 KEPT: Final = 100
-"""How many failures of one message are kept: the latest."""
+"""How many of a message's latest failures are kept."""
 SMALL_BYTES: Final = 256
-"""A settlement may store this much on a full disk: about what the row of a message takes."""
+"""A settlement may store this many bytes even on a full disk. It is about the size of a message's
+row."""
 _CUT: Final = "…[truncated]"
 LEASE_EXPIRED: Final = "delivery lease expired"
 
@@ -51,7 +52,8 @@ UNUSED: Final = """
     AND NOT EXISTS (SELECT 1 FROM mqlite_finished AS f WHERE f.seq = mqlite_failures.seq)
     AND NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = mqlite_failures.seq)
 """
-"""A history stays for as long as its message, live or finished, or its job."""
+"""The SQL condition that a failure can be deleted: its live message, finished message and job are
+all gone."""
 DELETE_FAILURES: Final = Sql.write(f"""
     DELETE FROM mqlite_failures WHERE seq IN (SELECT value FROM json_each(?)) AND {UNUSED}
 """)
@@ -59,7 +61,8 @@ DELETE_FAILURES: Final = Sql.write(f"""
 
 @operation(reads=True)
 def failures(queue_name: str, seq: int) -> Steps[list[Failure]]:
-    """All that is kept of a message, live or retained, newest first. Raises NotFound."""
+    """Returns the recorded failures of a live or retained message, newest first. Raises
+    NotFound."""
     queue = yield from existing_queue(queue_name)
     if not (yield Statement(SELECT_MESSAGE, (seq, queue.id) * 2)):
         raise NotFound(f"queue {queue_name!r} has no message {seq}")
@@ -67,8 +70,8 @@ def failures(queue_name: str, seq: int) -> Steps[list[Failure]]:
 
 
 def shortened(text: str, most: int = MAX_ERROR_BYTES) -> str:
-    """A caller's text as it is stored: without NUL, which PostgreSQL cannot store, and at most `most`
-    bytes of UTF-8, cut between characters and marked as cut."""
+    """Prepares a caller's text for storage. It replaces NUL, which PostgreSQL cannot store. A text
+    over `most` bytes of UTF-8 is cut at a character boundary, and marked as truncated."""
     text = text[: most + 1].replace("\0", "\ufffd")
     if len(text) * 4 <= most or len(text.encode()) <= most:
         return text
@@ -76,7 +79,8 @@ def shortened(text: str, most: int = MAX_ERROR_BYTES) -> str:
 
 
 def kept(text: str, most: int = MAX_ERROR_BYTES) -> Steps[str]:
-    """`shortened`, and cut further where the rest would use the disk reserve."""
+    """Like `shortened`, but cuts the text to `SMALL_BYTES` if storing more would use the disk
+    reserve."""
     text = shortened(text, most)
     size = len(text.encode())
     if size <= SMALL_BYTES or (yield HasSpace(size)):
@@ -92,8 +96,8 @@ def record(
     *,
     rejected: bool = False,
 ) -> Steps[None]:
-    """Record a failure of each message, given with its delivery count. A rejection does not add to
-    the failure count."""
+    """Records a failure of each message; `failed` pairs it with its delivery count. A rejection
+    does not increase the failure count."""
     told = "", "", "", ""
     if report is not None:
         told = (
@@ -126,19 +130,21 @@ def record(
 
 
 def timing(report: AttemptReport) -> Row:
-    """The part of a report that is stored as JSON."""
+    """Returns the fields of a report that are stored as a JSON array."""
     worker = _plain(report.worker[:MAX_NAME_BYTES])
     return worker, report.waited_ms, report.ran_ms, report.number, report.max_attempts
 
 
 @lru_cache(maxsize=64)
 def _plain(name: str) -> str:
-    """PostgreSQL parses only plain ASCII in every encoding."""
+    """Escapes the name to printable ASCII, which PostgreSQL can parse as JSON in every database
+    encoding."""
     return name if name.isascii() and name.isprintable() else name.encode("unicode_escape").decode()
 
 
 def reported(stored: str | None) -> AttemptReport:
-    """The inverse of `timing`; an empty report where nothing is stored."""
+    """Rebuilds a report from the JSON of `timing`. Returns an empty report if nothing was
+    stored."""
     if not stored:
         return AttemptReport()
     worker, waited, ran, number, most = json.loads(stored)
@@ -148,17 +154,17 @@ def reported(stored: str | None) -> AttemptReport:
 
 
 def read(seq: int, before: int, limit: int) -> Steps[list[Failure]]:
-    """The latest failures of a message whose ids are below `before`, newest first."""
+    """Returns a message's latest failures with ids below `before`, newest first."""
     rows: list[Row] = yield Statement(SELECT_FAILURES, (seq, before, limit))
     return [Failure(*row) for row in rows]
 
 
 def forget(seqs: Sequence[int]) -> Steps[None]:
-    """Delete the history of messages that are gone, unless their jobs are still kept."""
+    """Deletes the history of deleted messages, unless their jobs are still retained."""
     if seqs:
         yield Many(DELETE_FAILURES, [(json.dumps(seqs),)])
 
 
 def forget_all(refs: Sequence[MessageRef]) -> Steps[None]:
-    """`forget` for those of the messages that have ever failed."""
+    """Calls `forget` for those of the messages that have ever failed."""
     yield from forget([ref.seq for ref in refs if ref.failed])

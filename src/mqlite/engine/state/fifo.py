@@ -1,8 +1,9 @@
-"""FIFO order of message groups and strict queues.
+"""Maintains the FIFO order of message groups and strict queues.
 
-The messages of a group, or all those of a strict queue, form a *line*. Only its head can be
-claimed, so a claim never reads blocked messages. A line that is not empty has exactly one head: its
-smallest sequence number, in any live state. Only while a follow-up is pending can it have none.
+The messages of a group, or all messages of a strict queue, form a *line*, named in the `line`
+column. Only the line's `head` can be claimed, so a claim never reads blocked messages. A non-empty
+line has exactly one head: the message with its smallest sequence number, in any live state. It can
+be without a head only while a follow-up is pending (see `follow_ups`).
 """
 
 from __future__ import annotations
@@ -31,8 +32,9 @@ _PG_PROMOTE: Final = """
         RETURNING seq AS place, state)
     SELECT state, name FROM first LEFT JOIN promoted USING (place)
 """
-"""The state is NULL where another transaction holds the message. That may be waiting for the line's
-lock, or be an application's."""
+"""Returns a NULL state for a message that another transaction has locked. Waiting for it would be
+unsafe: that transaction may be waiting for our lock on the line, or may be an application's long
+transaction."""
 PROMOTE: Final = Sql.advisory(
     """
     UPDATE mqlite_messages SET head = 1
@@ -73,7 +75,8 @@ DEMOTE: Final = Sql.advisory(
            FOR UPDATE NOWAIT)
     """,
 )
-"""NOWAIT: we hold the line's lock, which whoever holds the head may be waiting for."""
+"""NOWAIT prevents a deadlock: we hold the line's lock, and the transaction that has locked the head
+may be waiting for it."""
 SELECT_TAKEN: Final = Sql.advisory(
     """
     SELECT line FROM mqlite_messages WHERE queue_id = ? AND line = ? ORDER BY seq LIMIT 1
@@ -93,7 +96,8 @@ SELECT_SEVERAL_TAKEN: Final = Sql.advisory(
         SELECT 1 FROM mqlite_messages WHERE queue_id = $2 AND line = place.name LIMIT 1) AS taken
     """,
 )
-"""With EXISTS, PostgreSQL reads all messages where it expects many."""
+"""The PostgreSQL text uses a lateral join, because with EXISTS the planner scans all messages if it
+expects many matches."""
 COUNT_READY: Final = Sql.no_lock("""
     SELECT count(*) FROM (
         SELECT 1 FROM mqlite_messages
@@ -106,9 +110,12 @@ IN_STATE: Final[dict[str, str]] = {
     "aside": "state = 'active' AND (head = 0 OR priority <> 0 OR sort_at <> 0)",
     **{state: f"state = '{state}'" for state in STATES if state != "active"},
 }
-"""The SQL conditions by which an index returns a queue's messages in sequence order. Active
-messages need two: most are in that order in the index for claims, and only the rest, `aside`, pay
-for another index."""
+"""For each state, the SQL condition under which an index returns a queue's messages in sequence
+order.
+
+Active messages need two conditions. Most are already in that order in the index for claims. The
+others, under the key `aside`, use a second index, which thus stays small.
+"""
 TO_STRICT: Final = tuple(
     Sql.exclusive(f"UPDATE mqlite_messages SET line = '', head = 0 WHERE queue_id = ? AND {found}")
     for place, found in IN_STATE.items()
@@ -130,12 +137,12 @@ _WAKE_AT_MOST: Final = 10_000
 
 
 def places(states: Collection[str]) -> list[str]:
-    """Where in `IN_STATE` the messages in these states are."""
+    """Returns the keys of `IN_STATE` that cover these states."""
     return [place for place in IN_STATE if ("active" if place == "aside" else place) in states]
 
 
 def count(state: str, queue: str = "?1") -> str:
-    """SQL: how many messages of a queue are in a state."""
+    """Returns the SQL expression that counts a queue's messages in a state."""
     return " + ".join(
         f"(SELECT count(*) FROM mqlite_messages WHERE queue_id = {queue} AND {IN_STATE[place]})"
         for place in places((state,))
@@ -143,8 +150,8 @@ def count(state: str, queue: str = "?1") -> str:
 
 
 class MessageRef(NamedTuple):
-    """What has to be known of a message that leaves: its line, its payload, its job, and whether it
-    has a history of failures."""
+    """The columns that are needed to remove a message and update the rows that depend on it: its
+    line, payload, failure history and job."""
 
     seq: int
     line: str | None
@@ -155,7 +162,8 @@ class MessageRef(NamedTuple):
 
     @property
     def failed(self) -> bool:
-        """Whether it can have a history; a redrive keeps that, and counts from 0 again."""
+        """Whether the message may have a failure history. A redrive resets `failure_count`, but
+        keeps the history and `dead_lettered_at`."""
         return bool(self.failure_count or self.dead_lettered_at)
 
 
@@ -165,15 +173,16 @@ REF_WIDTH: Final = len(MessageRef._fields)
 
 
 def ref(row: Row) -> MessageRef:
-    """The message in a row that begins with `REF`."""
+    """Builds a `MessageRef` from a row that begins with `REF`."""
     return MessageRef(*row[:REF_WIDTH])
 
 
 def leave(queue_id: int, lines: Iterable[str | None]) -> Steps[None]:
-    """After messages have left these lines: the smallest that is left of each is its head.
+    """Makes the first remaining message of each line its head, after messages have left these
+    lines.
 
-    Who was head is looked up here: what was read before another message left is not true any
-    more.
+    This does not rely on whether the removed messages were heads when the caller read them, because
+    another removal may have changed that since.
     """
     left = {line for line in lines if line is not None}
     if left and (yield IN_CALLER):
@@ -181,7 +190,7 @@ def leave(queue_id: int, lines: Iterable[str | None]) -> Steps[None]:
         return
     ready = 0
     for some in listed(left):
-        if len(some) == 1:  # a list of one takes five times as long
+        if len(some) == 1:  # a JSON list of one takes five times as long
             promoted = yield Statement(PROMOTE, (queue_id, some[0]))
         else:
             promoted = yield Statement(PROMOTE_SEVERAL, (queue_id, json.dumps(some)))
@@ -193,16 +202,16 @@ def leave(queue_id: int, lines: Iterable[str | None]) -> Steps[None]:
 
 
 def listed(texts: Collection[str]) -> Iterable[list[str]]:
-    """Split texts into lists to pass as JSON. SQLite cuts a JSON string at a NUL, so such a text
-    gets a list of its own, which callers bind as a plain parameter."""
+    """Splits texts into lists to pass as JSON. SQLite truncates a JSON string at a NUL, so a text
+    with a NUL gets a list of its own, which callers bind as a plain parameter."""
     if len(texts) > 1 and (cut := [text for text in texts if "\0" in text]):
         return [*([text] for text in cut), [text for text in texts if "\0" not in text]]
     return [[*texts]] if texts else []
 
 
 def heads(queue_id: int, places: Sequence[str | None]) -> Steps[list[int]]:
-    """Before new messages take these places, in their order: which will be the head of a line, as 1
-    or 0. Who stands in no line is always one."""
+    """Returns 1 for each new message that will be a head, and 0 for the others. `places` has the
+    line of each message, in order. A message without a line always counts as a head."""
     taken: set[str] = set()
     for some in listed({line for line in places if line is not None}):
         if len(some) == 1:
@@ -210,7 +219,9 @@ def heads(queue_id: int, places: Sequence[str | None]) -> Steps[list[int]]:
         else:
             found = yield Statement(SELECT_SEVERAL_TAKEN, (json.dumps(some), queue_id))
         taken.update(line for (line,) in found)
-    if taken and (yield IN_CALLER):  # the messages before these may leave without seeing them
+    # The earlier messages may be removed by transactions that cannot see the new ones yet, so check
+    # the heads again after the commit.
+    if taken and (yield IN_CALLER):
         yield from follow_ups.record("group", taken, queue_id)
     answer: list[int] = []
     for line in places:
@@ -221,14 +232,15 @@ def heads(queue_id: int, places: Sequence[str | None]) -> Steps[list[int]]:
 
 
 def enter(queue_id: int, lines: Collection[str]) -> Steps[None]:
-    """After messages that are not head have entered these lines, perhaps before the head."""
+    """Corrects the heads of these lines, after messages were put back into them with `head = 0`.
+    Such a message may be older than the current head."""
     if lines:
         yield Many(DEMOTE, [(queue_id, line) for line in lines])
         yield from leave(queue_id, lines)
 
 
 def reorder(queue_id: int, *, strict: bool) -> Steps[None]:
-    """Rewrite the lines of all live messages after the queue became strict, or no longer is."""
+    """Reassigns the lines of all live messages, after the queue became or stopped being strict."""
     for sql in TO_STRICT if strict else FROM_STRICT:
         yield Statement(sql, (queue_id,))
     if strict:
@@ -239,7 +251,7 @@ def reorder(queue_id: int, *, strict: bool) -> Steps[None]:
 
 
 def wake(queue_id: int) -> Steps[None]:
-    """Wake as many receivers as there are claimable messages."""
+    """Wakes as many receivers as there are claimable messages."""
     rows = yield Statement(COUNT_READY, (queue_id, _WAKE_AT_MOST))
     if rows[0][0]:
         yield Ready(queue_id, rows[0][0])

@@ -1,7 +1,8 @@
-"""Retains finished deliveries, for queues that ask for it. Live messages never depend on these
-rows.
+"""Retains completed and canceled messages, for queues with `retain_completed_ms`. Live messages
+never depend on these rows.
 
-What was published under an idempotency key is always retained for a while: the key is found by it.
+A message that was published with an idempotency key is retained in every queue, because a repeated
+publish finds the key through it.
 """
 
 from __future__ import annotations
@@ -19,13 +20,14 @@ from mqlite.engine.steps import NOW, Many, Row, Statement, Steps, operation
 
 CHUNK: Final = 1000
 KEY_RETAINED_MS: Final = 24 * 3600 * 1000
-"""For how long what has a key is retained in queues that retain nothing."""
+"""How long a message with an idempotency key is retained in a queue without
+`retain_completed_ms`."""
 
 KEYED: Final = """
     (SELECT p.fingerprint FROM mqlite_payloads AS p WHERE p.id = payload_id) IS NOT NULL
 """
-"""Whether a message was published under a key. Not EXISTS, which newer versions of SQLite turn into
-a join that can scan every message with a payload."""
+"""The SQL condition that a message was published with a key. It avoids EXISTS, which newer versions
+of SQLite turn into a join that can scan every message with a payload."""
 SELECT_KEYED: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND {KEYED}
@@ -65,8 +67,9 @@ def retain(
     *,
     keys_only: bool = False,
 ) -> Steps[list[MessageRef]]:
-    """Keep a copy of messages that are about to be deleted, or only of those that were published
-    under a key; answers those that are not kept."""
+    """Copies messages that are about to be deleted to `mqlite_finished`, and returns those that it
+    did not copy. With `keys_only`, or if the queue retains nothing, it copies only messages with an
+    idempotency key."""
     kept = {ref.seq for ref in refs}
     if keys_only or not queue.config.retain_completed_ms:
         shared = [ref.seq for ref in refs if ref.payload_id is not None]
@@ -80,8 +83,8 @@ def retain(
 
 @operation()
 def forget(limit: int = CHUNK) -> Steps[int]:
-    """Delete those that were retained for as long as their queue says; returns how many, or
-    `limit` if it has left some for the next chunk."""
+    """Deletes a chunk of messages whose retention has expired. Returns how many, or `limit` if it
+    left some for the next chunk."""
     now: int = yield NOW
     rows = yield Statement(SELECT_RETAINED_TOO_LONG, (now, limit))
     deleted = (yield from _delete(rows)) if rows else 0
@@ -89,7 +92,7 @@ def forget(limit: int = CHUNK) -> Steps[int]:
 
 
 def clear(queue_id: int, limit: int) -> Steps[int]:
-    """Delete a chunk of those of a deleted queue; answers how many."""
+    """Deletes a chunk of a deleted queue's retained messages, and returns how many."""
     return (yield from _delete((yield Statement(SELECT_OF_QUEUE, (queue_id, limit)))))
 
 

@@ -1,4 +1,5 @@
-"""Runs the follow-ups that transactions have recorded; see `follow_ups`."""
+"""Runs follow-ups: work that a transaction recorded to be done after its commit; see
+`follow_ups`."""
 
 from __future__ import annotations
 
@@ -33,14 +34,15 @@ DELETE: Final = Sql.advisory(
     """,
     key=LockKey((), each=1, kind="named"),
 )
-"""It locks all the groups and keys at once, and in order. It thereby waits for an operation that is
-running the same follow-ups, so that a claim finds their results."""
+"""Takes follow-ups, and locks all their groups and keys together, in a fixed order. So it waits for
+any other operation that is running the same follow-ups, and a claim that comes next sees their
+results."""
 
 
 @operation()
 def run_due(limit: int = CHUNK, *, waits: bool = False) -> Steps[int]:
-    """Run a chunk of the follow-ups that are due; returns how many. Unless it `waits`, it leaves
-    them to another process that is already at work."""
+    """Runs a chunk of due follow-ups, and returns how many. If another process is already running
+    them, it returns 0, unless `waits` is set."""
     now: int = yield NOW
     rows = yield Statement(SELECT_FIRST, (limit,))
     due = [row for row in rows if row[-1] <= now]

@@ -1,10 +1,11 @@
-"""Records work to be done after the commit.
+"""Records *follow-ups*: work to be done after the current transaction commits.
 
-On PostgreSQL an application's transaction can stay open for long. It therefore records a follow-up
-where it would otherwise lock something that claims, settlements or maintenance need. The engine's
-own operations do the same for a row that another transaction holds, instead of waiting.
+On PostgreSQL, an application's transaction can stay open for a long time. So it records a follow-up
+instead of locking a row that claims, settlements or maintenance need. The engine's own operations
+also record one instead of waiting for a row that another transaction has locked.
 
-A follow-up only names what to examine, so running one twice is harmless. See `follow_up_runner`.
+A follow-up only names what to examine, so running one twice is harmless. `follow_up_runner` runs
+them.
 """
 
 from __future__ import annotations
@@ -16,18 +17,19 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, SLOT_DUE, Due, Many, Statement, Steps
 
 FollowUpKind = Literal["group", "limit", "link", "followers", "superseded", "waits"]
-"""What is to be done with the name:
+"""What a follow-up does with the group, key or job that it names:
 
 - `group`: make the first message of this FIFO group its head.
-- `limit`: give out the free slots of this key.
-- `link`: attach this new job to the jobs that it comes after.
+- `limit`: give out the free slots of this limit key.
+- `link`: attach this new job to its predecessors.
 - `followers`: start or cancel the jobs that come after this job.
 - `superseded`: cancel this job if a debounced job has replaced it.
-- `waits`: wake this job or its parents if their waits are over; if it is canceled, cancel its children.
+- `waits`: wake this job or its parents if their waits are over; if it is canceled, cancel its
+  children.
 """
 
 RETRY_MS: Final = 50
-"""The pause before work on a row that another transaction holds is tried again."""
+"""The delay before retrying work on a row that another transaction has locked."""
 
 INSERT: Final = Sql.write(
     "INSERT INTO mqlite_follow_ups (kind, queue_id, name, due_at) VALUES (?, ?, ?, ?)"
@@ -39,22 +41,27 @@ TRY_ALONE: Final = Sql.no_lock(
 
 
 def record(kind: FollowUpKind, names: Iterable[str], queue_id: int = 0, at: int = 0) -> Steps[None]:
-    """Have this done right after the commit, or `at` a later time."""
+    """Records follow-ups that are due right after the commit, or `at` a later time."""
     if rows := [(kind, queue_id, name, at) for name in dict.fromkeys(names)]:
         yield Many(INSERT, rows)
         yield Due(SLOT_DUE, at or (yield NOW))
 
 
 def retry(kind: FollowUpKind, names: Iterable[str], queue_id: int = 0) -> Steps[None]:
-    """Have this done soon, because another transaction holds a row that it needs."""
+    """Records follow-ups that are due after `RETRY_MS`, for rows that another transaction has
+    locked."""
     if held := [*names]:
         now: int = yield NOW
         yield from record(kind, held, queue_id, now + RETRY_MS)
 
 
 def is_alone() -> Steps[bool]:
-    """Whether no other process is running the pass for keys; otherwise it is due again soon. All
-    processes learn of the same work, and would hold up settlements if they all waited for its locks."""
+    """Tries to take the lock of the maintenance pass for follow-ups and slots. If another process
+    has it, this schedules a retry and returns False.
+
+    All processes are notified of the same work, and would delay settlements if they all waited for
+    its locks.
+    """
     [(alone,)] = yield Statement(TRY_ALONE)
     if not alone:
         now: int = yield NOW
@@ -63,6 +70,7 @@ def is_alone() -> Steps[bool]:
 
 
 def next_pass(due: int, now: int) -> int:
-    """When a pass runs again, given its earliest remaining work. Work that is already due was
-    skipped because another transaction holds it, and the pass must not spin on it."""
+    """Returns when a pass should run again, given the `due` time of its earliest remaining work.
+    Overdue work was skipped because another transaction has locked it, so the pass pauses instead
+    of spinning."""
     return due if due > now else now + RETRY_MS

@@ -1,11 +1,14 @@
-"""Concurrency and rate limits per key: each attempt of a limited job needs a slot before it can be
-claimed. Until then its message is set aside. `admission` gives out slots, and this module ends them.
+"""Frees the slots of concurrency and rate limits; `admission` gives them out.
 
-For a rate, a slot stays taken for a period after its attempt has *ended*. Counted from when it was
-taken, all that was let in while no worker ran would start at once.
+Each attempt of a limited job needs a *slot* of its limit key. Until it has one, its message is
+deferred.
 
-A job that is canceled while a worker runs it *holds* its slot: that has both a `seq` and a `free_at`, which
-the worker's renewals move on, until the worker releases the job.
+For a rate limit, a slot stays taken for one period after its attempt has ended. If the period
+started when the slot was given out, all jobs admitted while no worker was running could start
+simultaneously.
+
+A job that is canceled while it runs *holds* its slot until the worker has stopped it. Such a slot
+has both a `seq` and a `free_at`, which the worker's renewals postpone.
 """
 
 from __future__ import annotations
@@ -55,8 +58,8 @@ SELECT_ANY_LIMITED: Final = Sql.no_lock("""
 
 
 def vacate(keys: Mapping[int, str]) -> Steps[None]:
-    """The jobs of these numbers neither hold a slot of their keys any more, nor wait for one. An
-    attempt that never began does not count for a rate."""
+    """Frees the slots of these jobs, and admits the next jobs. `keys` maps sequence numbers to
+    limit keys. An attempt that never started does not count toward a rate."""
     if not (seqs := [seq for seq, key in keys.items() if key]):
         return
     now: int = yield NOW
@@ -67,7 +70,8 @@ def vacate(keys: Mapping[int, str]) -> Steps[None]:
 
 
 def hold(keys: Mapping[int, str]) -> Steps[dict[int, str]]:
-    """These jobs were canceled. Those that workers run hold their slots; returns the others."""
+    """Holds the slots of those canceled jobs that a worker is still running. Returns the `keys` of
+    the other jobs."""
     if not (seqs := [seq for seq, key in keys.items() if key]):
         return {}
     held = dict((yield Statement(HOLD, (json.dumps(seqs),))))
@@ -77,20 +81,21 @@ def hold(keys: Mapping[int, str]) -> Steps[dict[int, str]]:
 
 
 def extend_hold(seqs: Sequence[int], until: int) -> Steps[None]:
-    """A worker still runs these jobs, which may have been canceled."""
+    """Extends the hold on the slots of any canceled jobs among these, which their worker is still
+    running."""
     if seqs:
         yield Many(EXTEND_HOLD, [(until, json.dumps(seqs))])
 
 
 def end_hold(seqs: Sequence[int]) -> Steps[None]:
-    """A worker has stopped these jobs, which may have been canceled."""
+    """Frees the held slots of any canceled jobs among these, which their worker has now stopped."""
     if seqs:
         yield from vacate(dict((yield Statement(SELECT_HELD, (json.dumps(seqs),)))))
 
 
 @operation()
 def free_slots(limit: int = CHUNK) -> Steps[int]:
-    """Hand on the slots whose period is over; answers how many it has found."""
+    """Gives the slots whose `free_at` has passed to waiting jobs, and returns how many it found."""
     now: int = yield NOW
     rows = yield Statement(SELECT_FREE_FIRST, (limit,))
     keys = [key for key, free_at in rows if free_at <= now]
@@ -103,8 +108,8 @@ def free_slots(limit: int = CHUNK) -> Steps[int]:
 
 
 def check_none(queue: Queue) -> Steps[None]:
-    """For a queue whose messages all stand in one line. Raises InvalidArgument where one is limited:
-    it could hold the slot that the one before it waits for."""
+    """Raises InvalidArgument if a strict FIFO queue has a limited job. That job could hold the slot
+    that a job ahead of it waits for, which would be a deadlock."""
     if found := (yield Statement(SELECT_ANY_LIMITED, (queue.name, queue.id))):
         raise InvalidArgument(
             f"job {found[0][0]!r} has a limit, and cannot be in a strict_fifo queue ({queue.name!r})"

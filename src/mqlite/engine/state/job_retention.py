@@ -41,9 +41,12 @@ FORGET: Final = (
 
 @operation()
 def forget_jobs(limit: int = CHUNK) -> Steps[int]:
-    """Delete jobs that were retained for as long as they asked; returns how many were that old, or
-    `limit` if it has left some for the next chunk. One stays while it can be redriven or restored, or
-    another may still ask for its result."""
+    """Deletes a chunk of jobs whose retention has expired. Returns how many expired jobs it
+    examined, or `limit` if it left some for the next chunk.
+
+    A job is kept while it can be retried or restored, or while a dependent job may still read its
+    result.
+    """
     now: int = yield NOW
     old = yield Statement(SELECT_OLD, (now, limit))
     number = yield from chunks.affordable([seq for seq, _ in old])
@@ -52,8 +55,12 @@ def forget_jobs(limit: int = CHUNK) -> Steps[int]:
 
 
 def delete_finished(ids: Sequence[str], *, spare_steps: bool = False) -> Steps[int]:
-    """Delete finished jobs now; returns how many. One stays as in `forget_jobs`, and while a worker
-    may not know that it was canceled. Only with `spare_steps` does it stay for a retry's sake."""
+    """Deletes finished jobs immediately, and returns how many.
+
+    A job is kept if it or a dependent job still has a message, or if its worker may not know yet
+    that it was canceled. With `spare_steps`, it is also kept if the retry of a failed job may need
+    it.
+    """
     now: int = yield NOW
     rows = (yield Statement(SELECT_SETTLED, (json.dumps(ids), now))) if ids else []
     return (yield from _forget({id_ for (id_,) in rows}, now, spare_steps=spare_steps))

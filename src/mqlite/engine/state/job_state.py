@@ -1,8 +1,12 @@
-"""Updates a job in the same transaction as its message, and releases the jobs that depend on it.
+"""Updates a job in the same transaction as its message, and starts or cancels its *followers*, the
+jobs that come after it.
 
-Messages that are no jobs never get this far. Where others write at the same time, the phase of a
-job is changed only by who holds the row of its message. A job is finished where it has a `forget_at`;
-a message of its number may still come back, as a plain one, when a receive-and-delete is undone.
+A job's `phase` is "open", "blocked" (by other jobs or a wait), "limited" (it needs a slot) or one
+of `ENDINGS`. With concurrent writers, only a transaction that has locked the job's message may
+change it. A *failure handler* (`if_failed`) is a follower that runs only if a predecessor failed.
+
+A job is finished if it has a `forget_at`. Its sequence number can then still reappear as a plain
+message, if a receive-and-delete is undone.
 """
 
 from __future__ import annotations
@@ -38,29 +42,33 @@ from mqlite.types.jobs import MAX_ARGUMENT_BYTES, NOT_NEEDED
 from mqlite.types.limits import MAX_WAIT_MS
 
 _DEEP: Final = 16
-"""A cancellation follows this many steps one by one; beyond, it is cheaper to read the workflow."""
+"""A cancellation follows this many levels of followers one by one. Beyond that, reading the whole
+workflow is cheaper."""
 _KEYED_ROWS: Final = 48
-"""SQLite searches a JSON object linearly, for each row: so many rows share one."""
+"""The most jobs whose results and reports share a JSON parameter. SQLite searches it linearly for
+each row."""
 _SPARE_BYTES: Final = 16 * 1024 * 1024
-"""With less space than this, arguments are dropped, so that finishing jobs frees the disk."""
+"""With less free disk space than this, ending jobs drop their arguments, so that they free
+space."""
 
 Ending = Literal["completed", "failed", "canceled"]
 ENDINGS: Final = get_args(Ending)
 RefsByQueue = dict[int, list[MessageRef]]
 
 _ORDINARY, _FAILURE_HANDLERS, _BOTH_KINDS = (0, 0), (1, 1), (0, 1)
-"""Which followers are meant, as a range of `if_failed`."""
+"""Kinds of followers, as ranges of the `if_failed` column."""
 
 PHASE: Final = """(
     SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0)"""
-"""Of the unfinished job of a message. One that is blocked or limited has its message deferred, unless
-it is a standby: see `admission`."""
+"""SQL for the phase of a message's unfinished job. A blocked or limited job's message is deferred,
+unless the job is a standby; see `admission`."""
 _THESE: Final = "seq IN (SELECT value FROM json_each(?))"
 _OF_MESSAGE: Final = "(SELECT m.{} FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)"
 ARGUMENTS: Final = f"""(
     SELECT substr({content.BODY}, 1, {MAX_ARGUMENT_BYTES + 1})
       FROM mqlite_messages AS b WHERE b.seq = {{}}.seq)"""
-"""The start of the body of the job with this alias. The extra byte shows that there is more."""
+"""SQL for the beginning of a job's body; format it with the job's table alias. The extra byte
+reveals whether the body was cut."""
 DECIDE: Final = Sql.write(f"""
     UPDATE mqlite_jobs
        SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'
@@ -91,7 +99,7 @@ REOPEN: Final = Sql.write("""
      WHERE job_id = ?4
 """)
 KEEP_ATTEMPTS: Final = Sql.write("UPDATE mqlite_jobs SET attempts = ?, arguments = ? WHERE seq = ?")
-"""For a job whose message is deleted before it ends."""
+"""Copies the delivery count and arguments to a job whose message is deleted before `END` runs."""
 _KEYED: Final = """json_extract(?, '$."' || seq || '"')"""
 
 
@@ -105,8 +113,8 @@ def set_ended(
     result: str,
     timing: str,
 ) -> str:
-    """SQL: the assignments that end a job, from an expression for each value. `failed` includes
-    `canceled`, and `keeps` is the result of `keeps_arguments`."""
+    """Returns the SQL assignments that end a job; each argument is an SQL expression. `failed` is 1
+    for a canceled job too, and `keeps` is the result of `keeps_arguments`."""
     return f"""phase = {phase}, error = {error}, finished_at = {now}, forget_at = {now} + retain_ms,
            unique_key = '', awaited = awaited + min(awaited, 1), waiting_for = 0,
            attempts = coalesce({_OF_MESSAGE.format("delivery_count")}, attempts),
@@ -162,7 +170,8 @@ SELECT_PROGRESS: Final = Sql.no_lock(f"""
                  ORDER BY d.place LIMIT 1) END
       FROM mqlite_jobs WHERE {_THESE} AND waiting_for > 0
 """)
-"""Of waiting jobs: how many predecessors have ended uncounted, and the first that did not complete."""
+"""Selects, for each waiting job, how many predecessors have ended but are still counted in
+`waiting_for`, and the first predecessor that failed or was canceled."""
 SELECT_WAITING: Final = Sql.no_lock(
     f"SELECT seq FROM mqlite_jobs WHERE {_THESE} AND waiting_for > 0"
 )
@@ -176,7 +185,7 @@ BEGIN_LIFE: Final = Sql.write(f"""
            expires_at = CASE WHEN ttl_ms > 0 THEN max(visible_at, ?) + ttl_ms ELSE 0 END
      WHERE {_THESE} RETURNING expires_at
 """)
-"""The age, the place in the queue and the time to live of a message count from when its job is no longer blocked."""
+"""When a job is unblocked, its message's age, position in the queue and time to live start anew."""
 
 
 class _Ended(NamedTuple):
@@ -191,7 +200,8 @@ class _Ended(NamedTuple):
 
 
 class _Follower(NamedTuple):
-    """A waiting job whose message is locked, and the ids of some jobs that it waits for."""
+    """A waiting job whose message we have locked. `after` has the ids of its predecessors among the
+    jobs being processed."""
 
     queue_id: int
     ref: MessageRef
@@ -199,18 +209,18 @@ class _Follower(NamedTuple):
 
 
 def end_of(job_id: str) -> Signal:
-    """What those wait for who wait for a job."""
+    """Returns the signal that is sent when this job ends."""
     return Signal.of(f"job {job_id}")
 
 
 def interruption_in(queue_name: str) -> Signal:
-    """What tells the workers of a queue that a job was canceled as it ran."""
+    """Returns the signal that notifies a queue's workers that a running job was canceled."""
     return Signal.of(f"queue {queue_name}", rare=True)
 
 
 def fall_due(seqs: Sequence[int]) -> Steps[list[int]]:
-    """Time holds these jobs no longer. Sets those aside that have to wait for other jobs or for a
-    slot, and answers the rest."""
+    """Handles jobs that have become due. It defers those that must wait for other jobs or for a
+    slot, and returns the rest."""
     if not seqs:
         return []
     rows = yield Statement(DECIDE, (json.dumps(seqs),))
@@ -221,25 +231,28 @@ def fall_due(seqs: Sequence[int]) -> Steps[list[int]]:
 
 
 def retry(due_now: Mapping[int, bool], error: str) -> Steps[None]:
-    """These jobs get another attempt, now or later, which needs a slot of its own."""
+    """Prepares jobs for another attempt, which needs a new slot. `due_now` maps each sequence
+    number to whether that attempt is due immediately."""
     rows = yield Statement(RETRY, (error, json.dumps([*due_now])))
     yield from job_limits.vacate(dict(rows))
     yield from fall_due([seq for seq, key in rows if key and due_now[seq]])
 
 
 def release(seqs: Sequence[int]) -> Steps[None]:
-    """These jobs are claimable again. They keep their slots, but other jobs may take them now."""
+    """Resets jobs that were released and are claimable again. They keep their slots, but other jobs
+    may now displace them."""
     rows = yield Statement(CLEAR_PROGRESS, (json.dumps(seqs),))
     yield from admission.admit(key for (key,) in rows if key)
 
 
 def postpone(seq: int) -> Steps[None]:
-    """A job was released until later, and gives up its slot meanwhile."""
+    """Resets a job that was released with a delay, and frees its slot."""
     yield from job_limits.vacate(dict((yield Statement(POSTPONE, (seq,)))))
 
 
 def reopen(queue: Queue, seqs: Mapping[str, int]) -> Steps[None]:
-    """The dead letters of these failed jobs were redriven, and have these numbers now."""
+    """Reopens failed jobs whose dead letters were redriven. `seqs` maps their ids to their
+    messages' current sequence numbers."""
     if seqs:
         yield Many(REOPEN, [(seq, queue.id, queue.name, id_) for id_, seq in seqs.items()])
         if queue.strict:
@@ -250,7 +263,8 @@ def reopen(queue: Queue, seqs: Mapping[str, int]) -> Steps[None]:
 
 
 def keeps_arguments(jobs: int) -> Steps[int]:
-    """The value of `keep_arguments` in those of so many ending jobs that may keep theirs."""
+    """Returns the value to compare the `keep_arguments` column with when this many jobs end: 1
+    normally, or -1, which matches no job, if disk space is low."""
     return 1 if (yield HasSpace(_SPARE_BYTES + jobs * MAX_ARGUMENT_BYTES)) else -1
 
 
@@ -262,8 +276,8 @@ def end(
     results: Mapping[int, str] | None = None,
     depth: int = 0,
 ) -> Steps[RefsByQueue]:
-    """Record how jobs have ended, unless they have before, and start or cancel what comes after
-    them. Answers the messages of what was canceled, by queue: they are to be removed."""
+    """Ends the jobs that are still unfinished, and starts or cancels their followers. Returns the
+    messages of the jobs that this cancels, by queue id; the caller must remove them."""
     ended = yield from _record(seqs, ending, error, reports, results)
     followed = [job.job_id for job in ended if job.followed]
     canceled: RefsByQueue = {}
@@ -275,7 +289,8 @@ def end(
         canceled = yield from _cancel_followers({id_: _reason(ending, id_) for id_ in followed})
     if ending == "canceled" and (parents := [job.job_id for job in ended if job.parked_in]):
         _merged(canceled, (yield from cancel_children(parents, depth)))
-    # Last, as in an enqueue: others of the key wait from here on.
+    # Limit keys are locked last, as in an enqueue, because other jobs of the key wait from here
+    # until the commit.
     keys = {job.seq: job.limit_key for job in ended}
     if any(job.lease_until for job in ended):
         keys = yield from job_limits.hold(keys)
@@ -284,7 +299,8 @@ def end(
 
 
 def cancel_children(ids: Collection[str], depth: int = 0) -> Steps[RefsByQueue]:
-    """Cancel the children of those of these jobs that are canceled. Returns what `end` returns."""
+    """Cancels the children of those jobs that are canceled. Returns the messages to remove, as
+    `end` does."""
     if depth == _DEEP or (yield IN_CALLER):
         yield from follow_ups.record("waits", ids)
         return {}
@@ -295,7 +311,8 @@ def cancel_children(ids: Collection[str], depth: int = 0) -> Steps[RefsByQueue]:
 
 
 def wake(ids: Collection[str]) -> Steps[bool]:
-    """Continue those of these jobs that are parked in a wait which is over; whether there was one."""
+    """Resumes those of the jobs that are parked in a wait that is over. Returns whether there were
+    any."""
     if seqs := (yield from waits.take_woken(ids)):
         yield from _start(dict.fromkeys(seqs, "blocked"))
     return bool(seqs)
@@ -307,8 +324,12 @@ def _reason(ending: str, cause: str) -> str:
 
 
 def _cancel_followers(reasons: Mapping[str, str]) -> Steps[RefsByQueue]:
-    """Cancel all that waits for these jobs, which have just failed or were canceled, with the reason
-    given for each. Starts the failure handlers that then wait no longer. Returns what `end` returns."""
+    """Cancels all direct and indirect followers of jobs that have just failed or were canceled.
+    `reasons` maps each job's id to the error for its followers.
+
+    It also starts the failure handlers that this unblocks. Returns the messages to remove, as `end`
+    does.
+    """
     canceled: RefsByQueue = defaultdict(list)
     over, depth = [*reasons], 0
     while followers := (yield from _followers(reasons, _ORDINARY)):
@@ -323,8 +344,8 @@ def _cancel_followers(reasons: Mapping[str, str]) -> Steps[RefsByQueue]:
 
 
 def _cancel(reasons: Mapping[int, str]) -> Steps[dict[str, str]]:
-    """Record that these waiting jobs are canceled. Returns the reasons of those that have followers,
-    by id."""
+    """Cancels waiting jobs, given their reasons by sequence number. Returns the reasons of those
+    that have followers, by job id."""
     by_reason: dict[str, list[int]] = defaultdict(list)
     for seq, reason in reasons.items():
         by_reason[reason].append(seq)
@@ -342,7 +363,8 @@ def _merged(canceled: RefsByQueue, more: RefsByQueue) -> RefsByQueue:
 
 
 def update_followers(ids: Collection[str]) -> Steps[RefsByQueue]:
-    """The follow-up for jobs that have ended or were redriven. Returns what `end` returns."""
+    """Recounts the followers of jobs that have ended or were redriven. Returns the messages to
+    remove, as `end` does."""
     rows = (yield Statement(SELECT_FOLLOWERS, (json.dumps([*ids]), *_BOTH_KINDS))) if ids else []
     canceled, skipped = yield from recount([*{seq for seq, _ in rows}])
     yield from follow_ups.retry("followers", (id_ for seq, id_ in rows if seq in skipped))
@@ -350,8 +372,9 @@ def update_followers(ids: Collection[str]) -> Steps[RefsByQueue]:
 
 
 def recount(seqs: Sequence[int]) -> Steps[tuple[RefsByQueue, set[int]]]:
-    """Start or cancel these jobs, by the present states of their predecessors. Returns what `end`
-    returns, and the jobs that were skipped because another transaction holds them."""
+    """Starts or cancels these jobs, according to the current states of their predecessors. Returns
+    the messages to remove, as `end` does, and the jobs that were skipped because another
+    transaction has locked them."""
     waiting = (yield Statement(SELECT_WAITING, (json.dumps(seqs),))) if seqs else []
     if not waiting:
         return {}, set()
@@ -373,8 +396,8 @@ def recount(seqs: Sequence[int]) -> Steps[tuple[RefsByQueue, set[int]]]:
 
 
 def cancel_unneeded(handlers: Sequence[int]) -> Steps[RefsByQueue]:
-    """All jobs before these failure handlers have ended. Cancels the handlers for which none has
-    failed; answers as `end`."""
+    """Takes failure handlers whose predecessors have all ended, and cancels those for which none
+    failed. Returns the messages to remove, as `end` does."""
     rows = (yield Statement(SELECT_UNNEEDED, (json.dumps(handlers),))) if handlers else []
     if not (seqs := [seq for (seq,) in rows]):
         return {}
@@ -386,8 +409,8 @@ def cancel_unneeded(handlers: Sequence[int]) -> Steps[RefsByQueue]:
 
 
 def _with_descendants(reasons: Mapping[str, str]) -> Steps[dict[str, str]]:
-    """These jobs, and all that wait for them, however indirectly, each with the reason that it
-    inherits. Turso has no recursive queries."""
+    """Returns `reasons` extended by all direct and indirect followers, each with the reason that it
+    inherits. The search runs in Python, because Turso has no recursive queries."""
     rows = yield Statement(SELECT_WORKFLOWS, (json.dumps([*reasons]),))
     workflows = json.dumps([workflow for (workflow,) in rows])
     followers: dict[str, list[str]] = defaultdict(list)
@@ -429,7 +452,8 @@ def _record(
         yield end_of(job.job_id)
         if job.lease_until:
             yield interruption_in(job.queue_name)
-            # Until their next poll workers would take a new job of this id for canceled.
+            # Keep the canceled job until the workers' long polls have ended. Until then, they would
+            # mistake a new job with the same id for the canceled one.
             yield Many(KEEP_UNTIL, [(job.lease_until + MAX_WAIT_MS, job.seq)])
     if awaited := [job.job_id for job in ended if job.awaited]:
         yield from wake((yield from waits.parents_of(awaited)))
@@ -437,7 +461,8 @@ def _record(
 
 
 def _followers(ids: Collection[str], kinds: tuple[int, int]) -> Steps[list[_Follower]]:
-    """The jobs that wait for these. Those that another transaction holds are left to a follow-up."""
+    """Locks and returns the jobs that wait for these jobs. Those that another transaction has
+    locked are left to a follow-up."""
     if not ids:
         return []
     after: dict[int, list[str]] = defaultdict(list)
@@ -452,7 +477,7 @@ def _followers(ids: Collection[str], kinds: tuple[int, int]) -> Steps[list[_Foll
 
 
 def _count_down(numbers: Mapping[int, int]) -> Steps[list[Row]]:
-    """Each of these jobs waits for so many fewer; for more, if the number is negative."""
+    """Subtracts from each job's `waiting_for` the number given for it, which may be negative."""
     by_number: dict[int, list[int]] = defaultdict(list)
     for seq, number in numbers.items():
         by_number[number].append(seq)
@@ -463,14 +488,16 @@ def _count_down(numbers: Mapping[int, int]) -> Steps[list[Row]]:
 
 
 def _unblock(ended: Sequence[str], kinds: tuple[int, int]) -> Steps[RefsByQueue]:
-    """Start the followers that have waited only for these jobs. Returns what `end` returns."""
+    """Starts the followers that were waiting only for these jobs. Returns the messages to remove,
+    as `end` does."""
     followers = yield from _followers(ended, kinds)
     counted = yield from _count_down({each.ref.seq: len(each.after) for each in followers})
     return (yield from _start_free(counted))
 
 
 def _start_free(counted: Sequence[Row]) -> Steps[RefsByQueue]:
-    """Start those of the jobs from `_count_down` that wait no longer. Returns what `end` returns."""
+    """Starts those jobs in the rows from `_count_down` that no longer wait. Returns the messages to
+    remove, as `end` does."""
     free = [row for row in counted if not row[1]]
     canceled = yield from cancel_unneeded([seq for seq, _, _, if_failed in free if if_failed])
     gone = {ref.seq for refs in canceled.values() for ref in refs}

@@ -44,7 +44,8 @@ CHUNK: Final = 500
 _RECHECK_MS: Final = 100
 
 _IN_PROCESS: Final = "own-"
-"""The start of a token whose holder has the database open itself. The holder's mark follows."""
+"""The prefix of a token whose holder has opened the database directly, not through a broker. The
+holder's process mark follows it."""
 _random: Final = Randoms(32)
 
 SELECT_EXPIRED: Final = Sql.skip_locked(
@@ -98,15 +99,15 @@ RELEASE_LATER: Final = Sql.write(f"""
 
 
 def new_token(holder: str | None) -> str:
-    """The token of a new lease. `holder` is what `HOLDER` answers, or None for a remote client,
-    whose lease outlives this process."""
+    """Returns the token of a new lease. `holder` is this process's mark, from the `HOLDER` step. It
+    is None for a remote client, whose lease outlives this process."""
     token = _random()
     return token if holder is None else f"{_IN_PROCESS}{holder}{token}"[: len(token)]
 
 
 @operation()
 def expire(limit: int = CHUNK) -> Steps[int]:
-    """Requeue or dead-letter messages whose lease has run out, whoever held it; answers how
+    """Requeues or dead-letters a chunk of messages whose leases have expired, and returns how
     many."""
     now: int = yield NOW
     postponed = (yield POSTPONED) > now
@@ -123,9 +124,9 @@ def expire(limit: int = CHUNK) -> Steps[int]:
 
 @operation()
 def recover(holder: str = "", limit: int = CHUNK) -> Steps[int]:
-    """Reclaim the leases of a process that has ended, or without a `holder` those of all processes,
-    except in queues that keep leases; answers how many. Those of remote clients last until they run
-    out."""
+    """Reclaims the leases of a process that has ended, or of all processes if `holder` is empty,
+    and returns how many. Leases of remote clients, and those in queues with `keep_leases`, are left
+    to expire."""
     now: int = yield NOW
     rows: list[Row] = yield Statement(SELECT_ORPHANED, (f"{_IN_PROCESS}{holder}%", limit))
     yield from _reclaim(rows, now, "recovered")
@@ -133,7 +134,7 @@ def recover(holder: str = "", limit: int = CHUNK) -> Steps[int]:
 
 
 def _reclaim(rows: list[Row], now: int, event: str) -> Steps[None]:
-    yield REPEATABLE  # a repeat finds what is still held
+    yield REPEATABLE  # a retry selects only the leases that are still held
     by_queue: dict[int, list[Row]] = defaultdict(list)
     for row in rows:
         by_queue[row[0]].append(row[1:])
@@ -149,8 +150,8 @@ def _reclaim(rows: list[Row], now: int, event: str) -> Steps[None]:
 def release(
     queue: Queue, held: Sequence[Lease], now: int, state: Literal["active", "deferred"] = "active"
 ) -> Steps[int]:
-    """Return the messages of live leases to the `state` they were claimed in, as if they had
-    not been delivered; answers how many that were."""
+    """Puts leased messages back into `state` as if they had not been delivered. Returns how many of
+    the leases were live."""
     if len(held) == 1:
         released = yield Statement(RELEASE, (state, *held[0], queue.id, now))
     else:
@@ -167,7 +168,7 @@ def release(
 
 
 def release_later(queue: Queue, lease: Lease, now: int, delay_ms: int) -> Steps[int]:
-    """`release` for one message, which is scheduled until the delay has passed."""
+    """Like `release` for one message, which is scheduled to become visible after the delay."""
     if (at := now + delay_ms) > MAX_MS:
         raise InvalidArgument("after_ms ends beyond the largest time that can be stored")
     released = yield Statement(RELEASE_LATER, (at, queue.sort_at(at), *lease, queue.id, now))

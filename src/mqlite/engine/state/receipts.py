@@ -1,7 +1,7 @@
-"""Settlement receipts, which make a repeated settlement request idempotent.
+"""Settlement receipts, which make a retried settlement request idempotent.
 
-A receipt is a digest of the whole request, written in the settlement's transaction and
-usable for 30 minutes; a replay does not extend it.
+A receipt is a digest of the whole request. It is written in the settlement's transaction and is
+valid for 30 minutes; a retry does not extend that.
 """
 
 from __future__ import annotations
@@ -35,15 +35,17 @@ INSERT_RECEIPT: Final = Sql.write(f"""
 
 
 def digest(queue_id: int, seq: int, token: str, operation: str, *arguments: str) -> bytes:
-    """What identifies a settlement: every part counts, each apart from the others."""
+    """Returns the digest that identifies a settlement request. Requests that differ in any part
+    have different digests."""
     if operation == "completed":
-        return f"{queue_id} {token}".encode()  # `COMPLETED`, which SQL makes of the row
+        # Not hashed, so that SQL can compute the same value; see `COMPLETED`.
+        return f"{queue_id} {token}".encode()
     return _hashed(queue_id, seq, token, operation, *arguments)
 
 
 def is_completed(receipts: set[Row], queue_id: int, seq: int, token: str) -> bool:
-    """Whether a completion is among the `known` receipts. Up to migration 2 it was hashed like any
-    other settlement."""
+    """Whether `receipts`, a result of `known`, has this completion. It also checks the hashed form,
+    which completions had up to migration 2."""
     return any(
         (form(queue_id, seq, token, "completed"), seq) in receipts for form in (digest, _hashed)
     )
@@ -58,15 +60,16 @@ def exists(seq: int, request: bytes, now: int) -> Steps[bool]:
 
 
 def known(seqs: Iterable[int], now: int) -> Steps[set[Row]]:
-    """The requests about these messages that have a usable receipt, as digests and numbers."""
+    """Returns the unexpired receipts of these messages, as pairs of digest and sequence number."""
     return set((yield Statement(SELECT_RECEIPTS, (json.dumps([*seqs]), now))))
 
 
 def row(seq: int, request: bytes, now: int) -> Row:
-    """What `INSERT_RECEIPT` takes; only for a settlement that really changed the message."""
+    """Returns the parameters of `INSERT_RECEIPT`. Write a receipt only if the settlement changed
+    the message."""
     return seq, request, now + LIFETIME_MS
 
 
 def receipt(seq: int, request: bytes, now: int) -> Last:
-    """Records a settlement, at its end."""
+    """Returns the step that writes a receipt, which must be the settlement's last statement."""
     return Last(Many(INSERT_RECEIPT, (row(seq, request, now),)))

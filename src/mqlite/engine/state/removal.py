@@ -44,8 +44,11 @@ def dead_letter(
     failures: int = 0,
     at: int = 0,
 ) -> Steps[None]:
-    """Move live messages of one queue to the dead letters, adding to their failure count. `at` is
-    the time of the recorded rejection that causes this, by which it is found again."""
+    """Dead-letters live messages of one queue, and adds `failures` to their failure counts.
+
+    For a rejection that is in the failure history, pass its time as `at`. `failure_causes` matches
+    the two by that time.
+    """
     now: int = at or (yield NOW)
     yield Many(DEAD_LETTER, [(failures, reason, description, now, ref.seq) for ref in refs])
     yield Event("dead_lettered", queue_id, len(refs))
@@ -61,7 +64,8 @@ def end_jobs(
     reports: Mapping[int, AttemptReport] | None = None,
     results: Mapping[int, str] | None = None,
 ) -> Steps[None]:
-    """End the jobs of messages that leave, and remove the messages of those that this cancels."""
+    """Ends the jobs of messages that are being removed, and deletes the messages of the dependent
+    jobs that this cancels."""
     if seqs := [ref.seq for ref in refs if ref.job_id]:
         error = failure_history.shortened(error)
         canceled = yield from job_state.end(seqs, ending, error, reports, results)
@@ -69,7 +73,7 @@ def end_jobs(
 
 
 def remove_canceled(by_queue: Mapping[int, Sequence[MessageRef]]) -> Steps[None]:
-    """Delete the messages of jobs that were canceled because one before them did not complete."""
+    """Deletes the messages of jobs that were canceled as a consequence of another job's end."""
     yield from canceled_steps.keep([ref.seq for refs in by_queue.values() for ref in refs])
     for queue_id, refs in by_queue.items():
         yield from remove(queue_id, refs)
@@ -77,39 +81,38 @@ def remove_canceled(by_queue: Mapping[int, Sequence[MessageRef]]) -> Steps[None]
 
 
 def delete(refs: Sequence[MessageRef]) -> Many:
-    """Deletes the rows of messages, and nothing that hangs on them."""
+    """Returns the step that deletes only the messages' own rows, not their payloads or failures."""
     return delete_numbers([ref.seq for ref in refs])
 
 
 def delete_numbers(seqs: Sequence[int]) -> Many:
-    if len(seqs) == 1:  # a list of one takes five times as long
+    if len(seqs) == 1:  # a JSON list of one takes five times as long
         return Many(DELETE, [(seqs[0],)])
     return Many(DELETE_SEVERAL, [(json.dumps(seqs),)])
 
 
 def discard(refs: Sequence[MessageRef]) -> Steps[None]:
-    """Delete messages whose queue is deleted, and their payloads where nothing else refers to
-    them."""
+    """Deletes messages of a deleted queue with their dependent rows, and cancels their jobs."""
     yield from end_jobs(refs, "canceled", "its queue was deleted")
     yield delete(refs)
     yield from forget(refs)
 
 
 def forget(refs: Sequence[MessageRef]) -> Steps[None]:
-    """Delete what hangs on messages whose rows are deleted."""
+    """Deletes the failure histories and unshared payloads of deleted messages."""
     yield from failure_history.forget_all(refs)
     yield from content.drop([ref.payload_id for ref in refs])
 
 
 def gone(queue_id: int, refs: Sequence[MessageRef]) -> Steps[None]:
-    """After the rows of messages were deleted: nothing hangs on them any more, and others follow in
-    their lines."""
+    """Cleans up after messages were deleted: deletes their dependent rows, and promotes the next
+    message in each FIFO group."""
     yield from forget(refs)
     yield from fifo.leave(queue_id, [ref.line for ref in refs])
 
 
 def remove(queue_id: int, refs: Sequence[MessageRef]) -> Steps[None]:
-    """Delete messages of a live queue whose jobs, if any, have ended."""
+    """Deletes messages of an existing queue. Their jobs, if any, must have ended."""
     yield delete(refs)
     yield from gone(queue_id, refs)
 
@@ -124,9 +127,12 @@ def finish(
     reports: Mapping[int, AttemptReport] | None = None,
     results: Mapping[int, str] | None = None,
 ) -> Steps[None]:
-    """Remove messages that are done with. What is retained of them is kept apart, with the
-    `reason`, where nothing of the live queue looks. For `keys_only` see `finished.retain`. Jobs
-    keep the `results` and the `reports` of their last attempts, given by sequence number."""
+    """Removes completed or canceled messages, and ends their jobs.
+
+    If a message is retained, it is copied to `mqlite_finished` with the `reason`; for `keys_only`,
+    see `finished.retain`. `results` and `reports` are keyed by sequence number, and are stored with
+    the jobs.
+    """
     unkept = yield from finished.retain(queue, refs, outcome, reason, keys_only=keys_only)
     yield from end_jobs(refs, outcome, reason, reports, results)
     yield delete(refs)

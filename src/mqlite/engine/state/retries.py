@@ -42,12 +42,14 @@ def fail(
     error: str = "",
     report: AttemptReport | None = None,
 ) -> Steps[list[int | None]]:
-    """Requeue or dead-letter locked messages, given as rows of `COLUMNS`; answers when each is
-    visible again, None for a dead letter. The `error` and `report` go to their history.
+    """Requeues or dead-letters locked messages, given as rows of `COLUMNS`. Returns when each
+    becomes visible again, or None for a dead letter.
 
-    Without a `delay_ms` the queue's retry policy decides for how long they are parked.
-    `visible_at` is what an immediate retry is set to, None keeps what it was. A `snooze` is
-    no failure: only its delivery can be one too many.
+    - `delay_ms`: the delay before the retry. If None, the queue's retry policy decides.
+    - `visible_at`: the new value of that column for an immediate retry. None keeps the old value.
+    - `snooze`: no failure is counted, but the message is still dead-lettered if its queue counts
+      deliveries and this was the last.
+    - `error` and `report` are recorded in the failure history.
     """
     added = 0 if snooze else 1
     failed: list[tuple[MessageRef, int]] = []
@@ -84,7 +86,9 @@ def fail(
     if jobs_due_now:
         yield from job_state.retry(jobs_due_now, error)
         yield from superseded.cancel_replaced([*jobs_due_now])
-    if dead:  # after the others: one of them may be the next head, and ready
+    # This comes after the retries, because it may promote a retried message to the head of its FIFO
+    # group, and must see it as active.
+    if dead:
         why = error or None
         yield from removal.dead_letter(
             queue.id, dead, removal.MAX_DELIVERIES, description=why, failures=added
@@ -97,7 +101,8 @@ def fail(
 
 
 def was_last(queue: Queue, deliveries: int, failures: int, added: int) -> bool:
-    """Whether the message has reached the maximum of what its queue counts."""
+    """Whether the message has reached its queue's limit of deliveries, or of failures after `added`
+    more."""
     maximum = queue.config.max_delivery_count
     if queue.config.max_counts == "deliveries":
         return deliveries >= maximum
@@ -105,9 +110,11 @@ def was_last(queue: Queue, deliveries: int, failures: int, added: int) -> bool:
 
 
 def _retry_delay_ms(config: QueueConfig, seed: str, failures: int) -> int:
-    """The delay after this many failures (from 1): exponential, capped, and spread by a
-    jitter that depends on `seed` and the failure alone (source: BlockQueue). 0 without a
-    retry policy.
+    """Returns the delay after this many failures, counted from 1, or 0 if the queue has no retry
+    policy.
+
+    The delay grows exponentially up to a cap. As in BlockQueue, its jitter depends only on `seed`
+    and the failure count.
     """
     if not config.retry_initial_delay_ms:
         return 0

@@ -1,4 +1,8 @@
-"""Moves a limit's slots between queues when a claim meets a standby; see `admission`."""
+"""Moves the slots of a limit between queues when a claim meets a standby.
+
+A *standby* is a limited job whose message is active but marked, because jobs in several queues
+compete for the slots of its key; see `admission`.
+"""
 
 from __future__ import annotations
 
@@ -18,15 +22,15 @@ SELECT_KEYS: Final = Sql.no_lock(
 
 
 class Claimant(NamedTuple):
-    """Who claims: whether it is a worker, its queues if it has several, and whether it empties them
-    in that order."""
+    """Describes the claiming receiver: whether it is a worker, its queues if it has several, and
+    whether it always tries them in that order."""
 
     worker: bool = False
     queues: Sequence[str] = ()
     strict_order: bool = False
 
     def prefers(self, other: Queue | None, own: Queue) -> bool:
-        """Whether it would claim from the other queue first."""
+        """Whether the claimant would claim from the `other` queue before `own`."""
         if not self.strict_order or other is None or other.held_back:
             return False
         names = self.queues
@@ -34,8 +38,12 @@ class Claimant(NamedTuple):
 
 
 def take_over(queue: Queue, seqs: Sequence[int], most: int, claimant: Claimant) -> Steps[None]:
-    """A claim for `most` messages has met and locked these marked ones. Afterwards each has a slot and
-    no mark, or is set aside. The jobs of their keys that wait behind them may get slots too."""
+    """Resolves the marked messages `seqs`, which a claim for up to `most` messages has met and
+    locked.
+
+    Afterwards each of them is unmarked, and either has a slot or is deferred. Other waiting jobs of
+    the same keys may get slots too.
+    """
     now: int = yield NOW
     names = {name for _, name, _ in (yield Statement(SELECT_KEYS, (json.dumps(seqs),)))}
     keys = yield from admission.lock_keys(sorted(names))
@@ -62,14 +70,15 @@ def take_over(queue: Queue, seqs: Sequence[int], most: int, claimant: Claimant) 
     yield from admission.admit({key.name for key, _ in (*losers, *chosen)}, claiming=queue.id)
     refused = yield from _unmark(seqs, missed=claimant.worker)
     yield from follow_ups.retry("limit", [key.name for key in keys if key.skipped])
-    # A slot that was refused may stay unused, if the other queue's worker does not come for it.
+    # A slot that this claim could not take stays unused if no worker claims from the other queue,
+    # so check it again when its reservation ends.
     yield from follow_ups.record("limit", refused & unused, at=now + admission.KEPT_MS)
 
 
 def _targets(
     keys: Sequence[KeyState], own: Queue, claimant: Claimant
 ) -> Steps[dict[KeyState, Queue]]:
-    """The queue whose jobs should get each key's slots."""
+    """Returns, for each key, the queue whose jobs should get its slots."""
     targets = dict.fromkeys(keys, own)
     if claimant.strict_order:
         for key, job in (yield from admission.best_of_queues(keys)):
@@ -81,7 +90,7 @@ def _targets(
 def _exposed(
     unstarted: Sequence[UnstartedJob], own: Queue, claimant: Claimant, now: int
 ) -> Steps[list[UnstartedJob]]:
-    """The jobs whose slots this claim may take."""
+    """Returns the unstarted jobs in other queues whose slots this claim may take."""
     exposed = []
     for job in unstarted:
         if job.queue_id != own.id and (job.kept_until <= now or job.queue_name in claimant.queues):
@@ -92,7 +101,8 @@ def _exposed(
 
 
 def _unmark(seqs: Sequence[int], *, missed: bool) -> Steps[set[str]]:
-    """Set aside those that have no slot, and return their keys."""
+    """Removes the marks, defers the jobs that got no slot, and returns their keys. With `missed`,
+    their next slots will be reserved for them; see `admission.KEPT_MS`."""
     rows = yield Statement(SELECT_KEYS, (json.dumps(seqs),))
     yield Many(admission.SET_STANDBY, [(0, json.dumps(seqs))])
     if left := {seq: key for seq, key, phase in rows if phase == "limited"}:

@@ -1,4 +1,4 @@
-"""Stores values under keys, each with a list of items, and deletes those that have expired."""
+"""A key-value store. Each key has a value, a version, a list of items and an optional expiry."""
 
 from __future__ import annotations
 
@@ -57,21 +57,24 @@ SELECT_ITEMS: Final = Sql.no_lock(f"SELECT data {_OF_PAGE}")
 
 
 def change_of(keys: Sequence[str]) -> Signal:
-    """What a reader of these keys waits for. A reader of several keys wakes at every write."""
+    """Returns the signal that a reader of these keys waits for. A reader of several keys is woken
+    by every write to any key."""
     return Signal.of(f"value {keys[0]}") if len(keys) == 1 else _ANY_CHANGE
 
 
 def set_value(
     key: str, data: bytes, ttl_ms: int, if_version: int | None, max_bytes: int
 ) -> Operation[int]:
-    """Raises InvalidArgument, MessageTooLarge, VersionConflict."""
+    """Stores a value, and returns its new version. Raises InvalidArgument, MessageTooLarge,
+    VersionConflict."""
     _check_write(key, data, ttl_ms, max_bytes)
     steps = partial(_set_value, key, data, ttl_ms, if_version)
     return Operation("set_value", steps, size=len(key) + len(data))
 
 
 def append_item(key: str, data: bytes, item_id: str, ttl_ms: int, max_bytes: int) -> Operation[int]:
-    """Raises InvalidArgument, MessageTooLarge."""
+    """Appends an item to the key's list unless `item_id` is already in it, and returns the item's
+    position, counted from 1. Raises InvalidArgument, MessageTooLarge."""
     _check_write(key, data, ttl_ms, max_bytes)
     check_name(item_id, "id")
     steps = partial(_append_item, key, data, item_id, ttl_ms)
@@ -114,7 +117,8 @@ def _is_live(found: list[Row], now: int) -> bool:
 def _write(
     upsert: Sql, key: str, data: bytes, items: int, ttl_ms: int, found: list[Row], now: int
 ) -> Steps[int]:
-    # Counted from the clock, so that a key that is deleted and written again gets no old version.
+    # Versions are derived from the clock, so that a key that is deleted and written again does not
+    # reuse an old version.
     version = max(found[0][0] + 1 if found else 1, now * 1000)
     expires_at = min(now + ttl_ms, _NEVER) if ttl_ms else _NEVER
     yield Statement(upsert, (_stored(key), version, expires_at, items, data))
@@ -127,7 +131,8 @@ def _write(
 
 @operation(reads=True)
 def get_values(keys: Sequence[str], known: Mapping[str, int]) -> Steps[list[StoredValue]]:
-    """A page of the values that do not have their `known` version. Raises InvalidArgument."""
+    """Returns a page of the values whose versions differ from the `known` ones. Raises
+    InvalidArgument."""
     sizes = yield Statement(SELECT_SIZES, (_checked(keys),))
     now: int = yield NOW
     changed = _page(
@@ -146,7 +151,7 @@ def get_values(keys: Sequence[str], known: Mapping[str, int]) -> Steps[list[Stor
 
 @operation(reads=True)
 def list_items(key: str, offset: int) -> Steps[list[bytes]]:
-    """A page of the key's list. Raises InvalidArgument."""
+    """Returns a page of the key's list. Raises InvalidArgument."""
     found = yield Statement(SELECT_SIZES, (_checked([key]),))
     now: int = yield NOW
     if not found or found[0][3] <= now:
@@ -170,7 +175,7 @@ def _page(sized: Iterable[tuple[T, int]]) -> list[T]:
 
 @operation(settles=True)
 def delete_values(keys: Sequence[str]) -> Steps[None]:
-    """Raises InvalidArgument."""
+    """Deletes keys with their lists. Raises InvalidArgument."""
     listed = _checked(keys)
     yield Statement(DELETE_VALUES, (listed,))
     yield Statement(DELETE_ITEMS, (listed,))
@@ -178,7 +183,7 @@ def delete_values(keys: Sequence[str]) -> Steps[None]:
 
 @operation()
 def delete_expired(limit: int = CHUNK) -> Steps[int]:
-    """Delete a chunk of expired keys; returns how many."""
+    """Deletes a chunk of expired keys, and returns how many."""
     now: int = yield NOW
     keys = [_given(key) for (key,) in (yield Statement(SELECT_EXPIRED, (now, limit)))]
     if keys:
@@ -188,7 +193,7 @@ def delete_expired(limit: int = CHUNK) -> Steps[int]:
 
 
 def _checked(keys: Sequence[str]) -> str:
-    """The keys as a JSON list."""
+    """Validates the keys, and returns their stored forms as a JSON list."""
     if len(keys) > MAX_KEYS:
         raise MessageTooLarge(f"keys must be at most {MAX_KEYS}, got {len(keys)}")
     for key in keys:
@@ -201,7 +206,8 @@ def _listed(keys: Sequence[str]) -> str:
 
 
 def _stored(key: str) -> str:
-    """Turso's json_each misreads text that has escapes or looks like a number."""
+    """Returns a key's stored form. It is prefixed and percent-encoded, because Turso's `json_each`
+    misreads text that has escapes or looks like a number."""
     return "/" + quote(key, safe="/:")
 
 

@@ -1,6 +1,7 @@
-"""Cancels a job that a later debounced job has replaced, before it starts another attempt.
+"""Cancels *superseded* jobs: those for which a later job with the same debounce key exists.
 
-Its retry would otherwise overwrite what the later job has done with newer arguments.
+A superseded job must not start another attempt. Its old arguments could overwrite the work that the
+later job has done with newer ones.
 """
 
 from __future__ import annotations
@@ -35,19 +36,21 @@ LOCK_MESSAGES: Final = Sql.skip_locked(f"""
 
 
 def successors(seqs: Sequence[int]) -> Steps[dict[str, str]]:
-    """The ids of those of these jobs that were replaced, each with that of its successor."""
+    """Maps the id of each superseded job among these to the id of its successor."""
     rows = (yield Statement(SELECT_SUCCESSORS, (json.dumps(seqs),))) if seqs else []
     return {job_id: successor for job_id, successor in rows if successor}
 
 
 def cancel_replaced(seqs: Sequence[int]) -> Steps[None]:
-    """An attempt of each of these jobs has ended, and they wait for another."""
+    """Cancels the superseded jobs among these, which have just ended an attempt and wait for
+    another."""
     yield from cancel((yield from successors(seqs)))
 
 
 def retire(ids: Collection[str]) -> Steps[None]:
-    """These jobs may have a new successor. One that is running may finish its attempt, and one
-    that has waited for its maximum still gets its first."""
+    """Cancels those of the jobs that a newly enqueued job supersedes. A running job may finish its
+    attempt. A job that has never started is spared too: it has reached its maximum debounce wait,
+    and gets its first attempt."""
     if not ids:
         return
     if (yield IN_CALLER):
@@ -58,8 +61,12 @@ def retire(ids: Collection[str]) -> Steps[None]:
 
 
 def cancel(replaced: Mapping[str, str], *, unstarted: bool = True) -> Steps[None]:
-    """Cancel the jobs that `successors` found, if `unstarted` also those that have had no attempt. A
-    running one stays locked until the commit, so that its settlement sees the successor."""
+    """Cancels the waiting jobs in a result of `successors`. Jobs that have had no attempt are
+    canceled only if `unstarted` is set.
+
+    A running job is not canceled, but its row stays locked until the commit, so that its settlement
+    sees the successor.
+    """
     if not replaced:
         return
     unfinished = dict((yield Statement(SELECT_UNFINISHED, (json.dumps([*replaced]),))))

@@ -37,7 +37,8 @@ REPRIEVE: Final = Sql.write("""
        AND 0 = (SELECT j.expire_running FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq)
     RETURNING seq
 """)
-"""A job that may finish its attempt expires soon after that has failed."""
+"""Postpones the expiry of running jobs that may finish their attempt (`expire_running` is off). If
+the attempt fails, the job expires soon after."""
 NEXT_EXPIRY: Final = Sql.no_lock("""
     SELECT expires_at FROM mqlite_messages
      WHERE expires_at > 0 AND state <> 'dead_lettered' ORDER BY expires_at LIMIT 1
@@ -45,7 +46,7 @@ NEXT_EXPIRY: Final = Sql.no_lock("""
 
 
 def expire_active(queue: Queue, now: int) -> Steps[None]:
-    """Before a claim: take expired messages out of the queue's active ones, a bounded chunk."""
+    """Expires a chunk of one queue's active messages. A claim calls this first."""
     rows = yield Statement(SELECT_EXPIRED_ACTIVE, (queue.id, now, CHUNK))
     if rows:
         yield from _retire(queue, [MessageRef(*row) for row in rows])
@@ -53,8 +54,8 @@ def expire_active(queue: Queue, now: int) -> Steps[None]:
 
 @operation()
 def expire(limit: int = CHUNK) -> Steps[int]:
-    """Take expired messages out of every live state, locked ones included (source: mqlite);
-    returns how many, or `limit` if it has left some for the next chunk."""
+    """Expires a chunk of messages in any live state, including locked ones, as Go mqlite does.
+    Returns how many, or `limit` if it left some for the next chunk."""
     now: int = yield NOW
     rows = yield Statement(SELECT_EXPIRED, (now, limit))
     number = yield from chunks.affordable([row[1] for row in rows])

@@ -1,14 +1,15 @@
-"""Finds the parked jobs whose wait is over, and the children of canceled ones.
+"""Finds the parked jobs whose wait is over, and the children of canceled jobs.
 
-A parked job's message is scheduled for the deadline of its wait. Without a deadline the message is
-deferred and the job is blocked, although it has no predecessor to wait for. Version 0.2 knows both
-states.
+A *parked* job waits for a time, a signal, or the end of its child jobs (a *gather*). If the wait
+has a deadline, the job's message is scheduled for it. Otherwise the message is deferred and the job
+is "blocked", although it has no predecessor. Version 0.2 understands both states.
 
-Children are dependencies of their parent at negative places, which keeps them, in every release, for
-as long as the parent can run. The parent's `waiting_for` stays 0, so they cannot cancel it.
+Children are stored as dependencies of their parent with a negative `place`, so every release
+retains them for as long as the parent can run. The parent's `waiting_for` stays 0, so a failed
+child does not cancel it.
 
-An operation that parks or wakes a job locks its message, and only then checks the wait. So one of them
-always sees the other's change.
+An operation that parks or wakes a job locks its message before it checks the wait. So if the two
+race, one always sees the other's change.
 """
 
 from __future__ import annotations
@@ -39,12 +40,13 @@ IS_OVER: Final = f"""CASE c.kind
     WHEN 'gather' THEN (
         SELECT a.seq FROM {CHILDREN} AND a.forget_at + 0 = 0 ORDER BY d.place DESC LIMIT 1) IS NULL
     ELSE 1 = 0 END"""
-"""SQL: whether the signal or the children of the wait `c` have come. The last child usually ends last,
-so the search ends at its first row."""
+"""SQL: whether the wait `c` is over, because its signal has arrived or all its children have ended.
+The last child usually ends last, so searching backwards finds an unfinished child quickly."""
 HAS_STEPS: Final = """(
     SELECT c.id FROM mqlite_checkpoints AS c
      WHERE c.job_id = mqlite_messages.job_id AND c.kind <> 'signal' LIMIT 1) IS NOT NULL"""
-"""SQL: whether a message's job has stored a step. Then it has started, even if no attempt has counted."""
+"""SQL: whether a message's job has stored a step or wait. If so, it has started, even if its
+delivery count is 0."""
 
 SELECT_UNFINISHED: Final = Sql.no_lock(
     f"SELECT seq, job_id FROM mqlite_jobs WHERE {_NAMED} AND forget_at + 0 = 0"
@@ -59,7 +61,8 @@ SELECT_OVER: Final = Sql.no_lock(f"""
      WHERE j.{_THESE} AND (j.phase = 'blocked' OR (m.state || '' = 'scheduled' AND m.visible_at = c.due_at))
        AND {IS_OVER}
 """)
-"""A job that is scheduled for another time has left its wait, and pauses before a retry."""
+"""A message that is scheduled for a time other than the wait's deadline is excluded: its job has
+left the wait, and is backing off before a retry."""
 UNSCHEDULE: Final = Sql.write(
     f"UPDATE mqlite_messages SET state = 'deferred', visible_at = ?, sort_at = 0 WHERE {_THESE}"
 )
@@ -79,7 +82,8 @@ SELECT_ABANDONED: Final = Sql.no_lock("""
         SELECT o.seq FROM mqlite_dependencies AS e CROSS JOIN mqlite_jobs AS o ON o.job_id = e.job_id
          WHERE e.after_id = a.job_id AND e.place + 0 < 0 AND o.forget_at + 0 = 0 LIMIT 1) IS NULL
 """)
-"""A unique child may have been enqueued by a program, or still be needed by another parent."""
+"""Finds the unfinished children of canceled parents. It excludes a unique child that the
+application enqueued itself, or that another parent still needs."""
 DELETE_ORPHANS: Final = Sql.write(f"""
     DELETE FROM mqlite_checkpoints WHERE {_NAMED} AND (
         SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = mqlite_checkpoints.job_id) IS NULL
@@ -87,7 +91,7 @@ DELETE_ORPHANS: Final = Sql.write(f"""
 
 
 def first_place(gather_id: int) -> int:
-    """The place of a gather's first child among the dependencies of its job."""
+    """Returns the `place` of a gather's first child among the dependencies of its job."""
     return -gather_id * MAX_ENQUEUE
 
 
@@ -97,8 +101,8 @@ def parents_of(ids: Collection[str]) -> Steps[set[str]]:
 
 
 def take_woken(ids: Collection[str]) -> Steps[list[int]]:
-    """Those of these jobs that are parked in a wait which is over. Their messages are deferred now,
-    for `job_state.wake` to start."""
+    """Returns the sequence numbers of those jobs that are parked in a wait that is over. It leaves
+    their messages deferred, for `job_state.wake` to start."""
     if not ids:
         return []
     if (yield IN_CALLER):
@@ -108,7 +112,9 @@ def take_woken(ids: Collection[str]) -> Steps[list[int]]:
     if not (locked := (yield from _lock(jobs))):
         return []
     if expiring := [ref.seq for _, expires_at, ref in locked if expires_at]:
-        yield Many(END_TTL, [(json.dumps(expiring),)])  # a caller's transaction could not do this
+        # An application's transaction that stored a step could not clear the time to live, and left
+        # that to this follow-up.
+        yield Many(END_TTL, [(json.dumps(expiring),)])
     rows = yield Statement(SELECT_OVER, (json.dumps([ref.seq for *_, ref in locked]),))
     if seqs := [seq for (seq,) in rows]:
         yield Many(UNSCHEDULE, [((yield NOW), json.dumps(seqs))])
@@ -116,7 +122,8 @@ def take_woken(ids: Collection[str]) -> Steps[list[int]]:
 
 
 def abandoned_children(ids: Collection[str]) -> Steps[dict[int, list[MessageRef]]]:
-    """The locked messages of the unfinished children of those of these jobs that are canceled, by queue."""
+    """Locks and returns the messages of the unfinished children of canceled jobs among these, by
+    queue id."""
     found: dict[int, list[MessageRef]] = defaultdict(list)
     rows = (yield Statement(SELECT_ABANDONED, (json.dumps([*ids]),))) if ids else []
     for queue_id, _, ref in (yield from _lock(dict(rows))):
@@ -125,14 +132,15 @@ def abandoned_children(ids: Collection[str]) -> Steps[dict[int, list[MessageRef]
 
 
 def delete_orphans(ids: Collection[str]) -> Steps[None]:
-    """A transaction may commit a signal after its job was deleted. A new job of that id must not get it."""
+    """Deletes the checkpoints of these ids if no such job exists. A transaction may commit a signal
+    after its job was deleted, and a new job with that id must not receive it."""
     if ids:
         yield Many(DELETE_ORPHANS, [(json.dumps([*ids]),)])
 
 
 def _lock(retry_ids: dict[int, str]) -> Steps[list[tuple[int, int, MessageRef]]]:
-    """Lock the messages of these numbers. For one that another transaction holds, the job whose id is
-    given with it gets a follow-up."""
+    """Locks the messages whose sequence numbers are the keys of `retry_ids`. If another transaction
+    has locked one, this records a follow-up for the job id that is its value."""
     rows = (yield Statement(LOCK_MESSAGES, (json.dumps([*retry_ids]),))) if retry_ids else []
     skipped = retry_ids.keys() - {row[2] for row in rows}
     yield from follow_ups.retry("waits", [retry_ids[seq] for seq in sorted(skipped)])

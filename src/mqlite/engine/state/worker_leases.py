@@ -1,8 +1,9 @@
-"""Leases that a worker renews by itself. They differ from those of a plain receive in three ways.
+"""Recognizes the leases of workers, by a mark in their tokens. A worker renews its leases
+automatically, and they differ from those of a plain receive in three ways:
 
-- They can be renewed and settled after their deadline, until they are reclaimed.
-- They are not reclaimed while a locked database keeps renewals out: see `Postponed`.
-- A job that is canceled under one keeps the slot of its limit until the worker has stopped it.
+- They can still be renewed and settled after their deadline, until they are reclaimed.
+- They are not reclaimed while a locked database prevents renewals; see `steps.Postponed`.
+- A job that is canceled while it runs keeps the slot of its limit until the worker has stopped it.
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ from __future__ import annotations
 from typing import Final
 
 _PLACE: Final = 24
-"""In a token: after the mark of its holder, before the part that differs within a batch."""
+"""The position of the mark in a token, counted from 1. It is after the holder's process mark, and
+before the suffix that differs within a batch."""
 _MARK: Final = "w"
 
 
@@ -23,10 +25,11 @@ def is_marked(token: str) -> bool:
 
 
 def held_by_worker(row: str = "") -> str:
-    """SQL: whether a message has such a lease. `row` is the table's alias with its dot."""
+    """Returns the SQL condition that a message has a worker's lease. `row` is a table alias with
+    its dot, such as "m."."""
     return f"substr({row}lock_token, {_PLACE}, 1) = '{_MARK}'"
 
 
 def live(now: str = "?", row: str = "") -> str:
-    """SQL: whether the lease of a locked message can be used."""
+    """Returns the SQL condition that a locked message's lease can still be renewed or settled."""
     return f"({row}locked_until > {now} OR {held_by_worker(row)})"

@@ -1,4 +1,8 @@
-"""Attaches new jobs to the stored jobs that they come after, and merges the workflows they connect."""
+"""Attaches new jobs to their stored predecessors, and merges the workflows that they connect.
+
+A *workflow* is a set of jobs connected by dependencies. Its jobs share a number in the `workflow`
+column.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ RENUMBER: Final = Sql.write(f"UPDATE mqlite_jobs SET workflow = ? WHERE {_MEMBER
 
 
 class WorkflowUnion:
-    """Workflows that become one, under the smallest of their numbers (a union-find)."""
+    """A union-find of workflow numbers. Merged workflows take the smallest of their numbers."""
 
     def __init__(self) -> None:
         self._joined_to: dict[int, int] = {}
@@ -48,8 +52,8 @@ class WorkflowUnion:
         self._joined_to.update(dict.fromkeys(others, first))
 
     def renumber(self, stored: Collection[int]) -> Steps[bool]:
-        """Give the jobs of these stored workflows their new numbers. Returns False, with nothing
-        changed, if another transaction holds one of them."""
+        """Writes the new numbers to the jobs of these stored workflows. If another transaction has
+        locked one of the jobs, it changes nothing and returns False."""
         joined: dict[int, list[int]] = defaultdict(list)
         for old in sorted(stored):
             if (workflow := self.find(old)) != old:
@@ -65,8 +69,9 @@ class WorkflowUnion:
 
 
 def link(ids: Collection[str]) -> Steps[job_state.RefsByQueue]:
-    """Do for these jobs what their enqueue left out. Their predecessors were not locked then, and may
-    have ended without seeing them. Returns what `job_state.end` returns."""
+    """Links jobs to their predecessors, as the follow-up of an enqueue that could not lock them.
+    The predecessors may have ended without seeing the new jobs, so those are recounted. Returns the
+    messages to remove, as `job_state.end` does."""
     if not ids:
         return {}
     links = yield Statement(SELECT_LINKS, (json.dumps([*ids]),))
