@@ -28,7 +28,7 @@ class Clock(Protocol):
         """Return when `event` is set or the time reaches `until` (epoch ms)."""
 
     async def wait_async(self, until: int, event: asyncio.Event) -> None:
-        """`wait` for a task of an event loop."""
+        """The async version of `wait`."""
 
 
 class SystemClock:
@@ -53,7 +53,8 @@ class SystemClock:
 
 
 class ManualClock:
-    """Time that moves only on request, forwards or backwards. Waits behave as in `SystemClock`."""
+    """A clock for tests, which moves only when `advance` or `set` is called, forwards or backwards.
+    Waits behave as in `SystemClock`."""
 
     def __init__(self, now: int = 1_700_000_000_000) -> None:
         self._now = now
@@ -114,7 +115,7 @@ class ManualClock:
 
 
 class _Wait:
-    """One wait: the event to poke, and the loop it belongs to if it is asyncio's."""
+    """One blocked wait: the event that ends it, and its event loop if it is an asyncio event."""
 
     __slots__ = ("_event", "_loop")
 
@@ -128,5 +129,5 @@ class _Wait:
         if self._loop is None:
             self._event.set()
         else:
-            with suppress(RuntimeError):  # its loop is closed: nobody waits any more
+            with suppress(RuntimeError):  # the loop is closed, so the waiting task is gone
                 self._loop.call_soon_threadsafe(self._event.set)

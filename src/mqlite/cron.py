@@ -1,15 +1,16 @@
-"""When a schedule is due: cron expressions, read in a time zone.
+"""Parses cron expressions, and computes when they are next due in a time zone.
 
-One rule decides everything: a schedule is due at each instant at which the clocks of its zone
-show a minute that the expression matches. So a time that the clocks skip in spring is not made
-up for, a time that they show twice in autumn is due twice, and `30 * * * *` is due every hour.
-With `once`, an expression that names certain hours is due once for each time that it matches: when
-the clocks jump over it, or when they first show it.
+A schedule is due at each instant at which the local time in its zone is a minute that the
+expression matches. So a time that daylight saving skips in spring does not run, a time that is
+repeated in autumn runs twice, and `30 * * * *` runs every hour.
 
-`@every 90m` is due at the multiples of its interval since the epoch, whatever the clocks show.
+With `once`, an expression that restricts the hours runs exactly once for each matching time. A
+skipped time runs when the clocks jump over it, and a repeated time at its first occurrence.
 
-The day rule is cron's. Where both day fields are restricted, either suffices; where one of them
-is a star (`*`, `?`, `*/1`), both must match. `*/2` and `1-31` are restrictions.
+`@every 90m` is due at the multiples of its interval since the epoch, regardless of local time.
+
+Days follow the usual cron rule. If both day fields are restricted, a match of either suffices. If
+one is a star (`*`, `?` or `*/1`), both must match. `*/2` and `1-31` count as restrictions.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ _LEAP_YEAR: Final = 2000
 
 
 class Cron(msgspec.Struct, frozen=True):
-    """The times at which a schedule is due. Made by `parse`; never changes."""
+    """A parsed cron expression with its time zone. Create one with `parse`."""
 
     minutes: tuple[int, ...]
     hours: tuple[int, ...]
@@ -59,13 +60,14 @@ class Cron(msgspec.Struct, frozen=True):
         strict: bool = False,
         short_steps: bool = False,
     ) -> Cron:
-        """Five fields: minute, hour, day of month, month, day of week (0 is Sunday).
+        """Parses five fields: minute, hour, day of month, month and day of week (0 is Sunday).
 
-        Unless `strict`, which is BlockQueue's dialect, also crontab's `@daily` and its like, 7 for
-        Sunday, full names, ranges such as `FRI-MON`, a time zone in any case, and `@every 90m`.
-        `short_steps` refuses a step that is larger than its field, such as `*/90` for minutes.
+        `strict` accepts only BlockQueue's dialect. Without it, these are accepted too: macros such
+        as `@daily`, `@every 90m`, 7 for Sunday, full names, ranges such as `FRI-MON`, and a time
+        zone in any letter case. `short_steps` refuses a step that is larger than its field, such as
+        `*/90` for minutes.
 
-        Raises InvalidArgument naming `cron` or `timezone`, also for a day that no year has.
+        Raises InvalidArgument naming `cron` or `timezone`, also for a date that never occurs.
         """
         for name, value in (("cron", expression), ("timezone", timezone)):
             if not isinstance(value, str):
@@ -102,9 +104,9 @@ class Cron(msgspec.Struct, frozen=True):
         )
 
     def after(self, instant: int, *, once: bool = False) -> int | None:
-        """The first time after `instant` at which this is due; both are epoch milliseconds.
+        """Returns the first due time after `instant`; both are epoch milliseconds.
 
-        None if there is none before the end of the fifth calendar year after `instant`.
+        Returns None if there is none before the end of the fifth calendar year after `instant`.
         """
         if self.every_ms:
             following = (instant // self.every_ms + 1) * self.every_ms
@@ -119,14 +121,16 @@ class Cron(msgspec.Struct, frozen=True):
         shown = now.astimezone(self.zone).replace(tzinfo=None)
         first, second = self._instants(shown)
         repeated: datetime | None = None
-        # Before clocks go back, times earlier than the one shown are still to come.
+        # During the first pass through a repeated hour, earlier local times are still to come
+        # again. So start the search earlier, by the length of the repetition.
         for wall in self._matches(shown - (second - first)):
             first, second = self._instants(wall)
             if once:
                 first = second = self._jump(second, first) if first > second else first
             if first > second:
-                continue  # PEP 495: clocks skip this time
-            # Later matches have later instants, compared first with first and second with second.
+                continue  # daylight saving skips this local time (see PEP 495)
+            # First occurrences increase from match to match, and so do second ones. So the result
+            # is the earlier of the next first and the next second occurrence.
             if first > now:
                 return min(first, repeated or first)
             if second > now:
@@ -134,7 +138,8 @@ class Cron(msgspec.Struct, frozen=True):
         return repeated
 
     def _jump(self, before: datetime, after: datetime) -> datetime:
-        """The instant between these two at which the clocks go forward."""
+        """Finds, by binary search, the instant between these two at which the clocks jump
+        forward."""
         offset = after.astimezone(self.zone).utcoffset()
         while seconds := (after - before) // timedelta(seconds=2):
             middle = before + timedelta(seconds=seconds)
@@ -145,14 +150,15 @@ class Cron(msgspec.Struct, frozen=True):
         return after
 
     def _instants(self, wall: datetime) -> tuple[datetime, datetime]:
-        """When clocks show `wall` for the first and for the second time, mostly the same."""
+        """Returns the first and second instants at which the local time is `wall`. They are equal
+        except at a clock change; for a skipped time, the first is later than the second."""
         return (
             wall.replace(tzinfo=self.zone, fold=0).astimezone(UTC),
             wall.replace(tzinfo=self.zone, fold=1).astimezone(UTC),
         )
 
     def _matches(self, start: datetime) -> Iterator[datetime]:
-        """What clocks would show at each match from the minute of `start` on, in order."""
+        """Yields the matching local times in order, starting at the minute of `start`."""
         for day in self._matching_days(start.date()):
             earliest = (start.hour, start.minute) if day == start.date() else (0, 0)
             for hour in self.hours:
@@ -180,7 +186,8 @@ class Cron(msgspec.Struct, frozen=True):
 
 
 class _Values(NamedTuple):
-    """What a field matches, ascending, and whether it is a star."""
+    """The values that a field matches, in ascending order, and whether it is an unrestricted
+    star."""
 
     values: tuple[int, ...]
     star: bool
@@ -193,7 +200,7 @@ class _Field(NamedTuple):
     names: tuple[str, ...] = ()
 
     def parse(self, text: str, strict: bool, short_steps: bool) -> _Values:
-        """Raises InvalidArgument."""
+        """Parses this field's comma-separated items. Raises InvalidArgument."""
         values: set[int] = set()
         star = False
         for item in text.split(","):
@@ -225,7 +232,8 @@ class _Field(NamedTuple):
 
     @staticmethod
     def _wraps(match: re.Match[str]) -> bool:
-        """`FRI-MON`, `6-0` and `7-4` pass the end of the week; `5-1` is more likely a mistake."""
+        """Whether a descending range is meant to wrap around, as `FRI-MON`, `6-0` and `7-4` are.
+        `5-1` is more likely a mistake."""
         return match["first"].isalpha() or match["last"] == "0" or match["first"] == "7"
 
     def _number(self, text: str, item: str, strict: bool) -> int:
@@ -274,7 +282,7 @@ _MACROS: Final = {
 
 
 def _interval_ms(text: str) -> int:
-    """Raises InvalidArgument."""
+    """Parses the interval of `@every`. Raises InvalidArgument."""
     ms = to_ms(text.strip(), "the interval")
     if ms % 1000 or not 0 < ms <= _LONGEST_INTERVAL_MS:
         raise InvalidArgument(f"the interval must be whole seconds, from 1s to 366d, got {text!r}")
@@ -282,7 +290,8 @@ def _interval_ms(text: str) -> int:
 
 
 def _expanded(expression: str) -> str:
-    """The five fields that an expression stands for. Raises InvalidArgument."""
+    """Expands a macro such as `@daily` to five fields; other text is returned as it is. Raises
+    InvalidArgument."""
     text = unwrapped(expression)
     if text.startswith(("TZ=", "CRON_TZ=")):
         raise InvalidArgument("cron takes no time zone; give it as timezone")
@@ -296,12 +305,13 @@ def _expanded(expression: str) -> str:
 
 
 _ZONE_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_+-]*(?:/[A-Za-z0-9_+-]+){0,3}")
-# What systems keep beside IANA's zones: the machine's own zone, and clocks with leap seconds.
+# Entries in a system's zone directory that are not IANA zones: the machine's own zone, copies of
+# other zones, and zones with leap seconds.
 _NOT_IANA: Final = frozenset({"local", "localtime", "posix", "posixrules", "right"})
 
 
 def _zone_name(typed: str) -> str:
-    """The name as IANA spells it, if it differs only in case or by spaces."""
+    """Corrects the letter case and spaces in a zone's name, if that gives a known zone."""
     name = unwrapped(typed).replace(" ", "_")
     if name.upper() in ("UTC", "Z"):
         return "UTC"
@@ -318,7 +328,7 @@ def _zone_names() -> dict[str, str]:
 
 
 def _zone(name: str) -> tzinfo:
-    """Raises InvalidArgument."""
+    """Loads a time zone by its IANA name. Raises InvalidArgument."""
     if name == "UTC":
         return UTC  # needs no zone data
     if _ZONE_NAME.fullmatch(name) and name.split("/")[0].lower() not in _NOT_IANA:
@@ -328,7 +338,7 @@ def _zone(name: str) -> tzinfo:
             zoneinfo.ZoneInfoNotFoundError,
             ValueError,
             OSError,
-        ):  # OSError: a directory, as Europe
+        ):  # OSError: the name is a directory, such as "Europe"
             _check_zone_data(name)
     raise InvalidArgument(f"timezone must be an IANA name such as Europe/Berlin, got {name!r}")
 

@@ -29,29 +29,31 @@ MAX_BYTES: Final = 4 * 1024 * 1024
 ARCHIVES: Final = 3
 _MODE: Final = 0o600
 _BEGINNING: Final = b'{"event":'
-"""Of every record."""
+"""Every record starts with these bytes."""
 
 _ACCEPTED: Final = "give a new or empty file, or an earlier diagnostic log"
 _PARTS: Final = ("", "-wal", "-shm", "-journal", "-reserve", ".lock", ".owner", "-state")
-"""The files of a database, by what follows its name."""
+"""The suffixes of a database's files."""
 
 _LOGGER: Final = logging.getLogger("mqlite.diagnostics")
 
 
 class RotatingFile:
-    """Adds lines to a file. Before it would grow over `MAX_BYTES` it becomes archive `.1`,
-    what was `.1` becomes `.2`, and so on. Where somebody else moves it away, or deletes it,
-    a new one is begun."""
+    """Appends lines to a log file, and rotates it before it exceeds `MAX_BYTES`.
+
+    The file then becomes archive `.1`, the former `.1` becomes `.2`, and so on. If another program
+    moves or deletes the file, a new one is created.
+    """
 
     def __init__(self, path: Path) -> None:
-        """Raises OSError."""
+        """Opens or creates the file. Raises OSError."""
         self.path = path
         self._torn = False
         self._file = self._opened()
 
     def write(self, line: bytes) -> None:
-        """Add the line; it is on the disk when this returns. Raises OSError, and then goes
-        on where it can the next time."""
+        """Appends the line, and syncs it to the disk. Raises OSError; a later call can still
+        succeed, and starts a new line if this one was written only in part."""
         self._follow()
         size = os.fstat(self._file).st_size
         if size and size + len(line) > MAX_BYTES:
@@ -70,8 +72,8 @@ class RotatingFile:
             self._file = -1
 
     def _follow(self) -> None:
-        """Have the file open that has the name now: a tool that rotates logs, or another
-        process that keeps the same one, may have moved ours away."""
+        """Reopens the path if it no longer refers to our open file. A log rotation tool, or another
+        process that writes the same log, may have moved the file."""
         if self._file >= 0 and not self._is_named():
             self.close()
         if self._file < 0:
@@ -87,7 +89,7 @@ class RotatingFile:
     def _opened(self) -> int:
         file = os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, _MODE)
         try:
-            os.chmod(self.path, _MODE)  # it may have been there with another
+            os.chmod(self.path, _MODE)  # an existing file may have had another mode
         except OSError:
             os.close(file)
             raise
@@ -102,8 +104,8 @@ class RotatingFile:
 
 
 class DiagnosticHandler(logging.Handler):
-    """Keeps the records that have a `diagnostic` attribute, and those only. What cannot be
-    written is warned about once, until writing works again."""
+    """Writes the `diagnostic` attribute of each record to the file. If writing fails, it logs one
+    warning, and no more until writing has worked again."""
 
     def __init__(self, file: RotatingFile) -> None:
         super().__init__()
@@ -155,8 +157,12 @@ def diagnostic_log(
 
 
 def _checked(path: str, database: Path | None) -> Path:
-    """The file itself: archives lie beside it, not beside a link to it. Raises InvalidArgument,
-    OSError, and has written nothing then."""
+    """Checks that the log and its archives can be used without damaging other files, and returns
+    the log's real path. Symbolic links are resolved, so that the archives are next to the file
+    itself.
+
+    Raises InvalidArgument, OSError.
+    """
     real = Path(os.path.realpath(path))
     for file in _files(real):
         if database is not None and _is_part(file, database):
@@ -169,12 +175,13 @@ def _checked(path: str, database: Path | None) -> Path:
 
 
 def _files(path: Path) -> list[Path]:
-    """The log and its archives, the newest first."""
+    """Returns the paths of the log and its archives, newest first."""
     return [path, *(Path(f"{path}.{number + 1}") for number in range(ARCHIVES))]
 
 
 def _is_part(file: Path, database: Path) -> bool:
-    """Whether it is one of the database's files, or would become one."""
+    """Whether the file is one of the database's files, or has a name that the database may use
+    later."""
     parts = [Path(f"{database}{part}") for part in _PARTS]
     names = {os.path.normcase(part) for part in parts}
     name = os.path.normcase(os.path.realpath(file))
@@ -187,11 +194,13 @@ def _is_part(file: Path, database: Path) -> bool:
 
 
 def _holds_records(file: Path) -> bool:
-    """Whether an existing file has nothing in it, or begins with a record, or with what a full
-    disk took of one."""
+    """Whether an existing file is empty or begins with a record, possibly one that a full disk cut
+    short."""
     handle = os.open(file, os.O_RDONLY)
     if not _BEGINNING.startswith(os.read(handle, len(_BEGINNING))):
-        return False  # not closed: that would end the locks of a SQLite that has it open here
+        # The descriptor is deliberately left open. The file may be a SQLite database that this
+        # process uses, and closing any descriptor of it would drop SQLite's POSIX locks.
+        return False
     os.close(handle)
     return True
 

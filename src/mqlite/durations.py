@@ -1,7 +1,7 @@
-"""Durations and points in time as callers write them, converted to milliseconds, and back.
+"""Converts the durations and times that callers give to milliseconds, and formats times.
 
-Numbers are seconds. Strings follow Go's duration syntax with the units `d` (24 hours)
-and `w` (7 days) added, or another common spelling that has only one meaning.
+Numbers are seconds. Strings use Go's duration syntax, extended by the units `d` (24 hours) and `w`
+(7 days), or another common spelling that is unambiguous.
 """
 
 from __future__ import annotations
@@ -60,7 +60,8 @@ _ZONE_SUFFIX: Final = r" ?(?:UTC|GMT)$| (Z|[+-]\d\d(?::?\d\d)?)(?: [A-Z]{2,5})?$
 _EMAIL_TIME: Final = r"(?=.*\b\d{4}\b)[\w ,]+ \d\d?:\d\d(?::\d\d)? (?:UTC|GMT|[+-]\d{4})(?: \d{4})?"
 _LONGEST_TIME: Final = 150
 _UNIX_FROM, _UNIX_UNTIL = 1.6e9, 3e9
-"""The Unix times of 2020 to 2065. As delays they are 51 to 95 years, which nobody means."""
+"""The range of Unix times from 2020 to 2065. As delays these numbers would be 51 to 95 years, so
+they are almost certainly mistakes."""
 _SYNTAX: Final = "a timedelta, a number of seconds, or text such as '30s', '1.5h' or '1d12h'"
 _DURATION: Final = f"is not a duration: {{!r}}; use {_SYNTAX}"
 _WHEN: Final = (
@@ -70,11 +71,11 @@ _WHEN: Final = (
 
 
 def parse_duration(text: str) -> Decimal:
-    """Milliseconds in `text`, exactly.
+    """Parses a duration to its exact number of milliseconds. Raises ValueError.
 
-    An optional sign, then one or more decimal numbers each with a unit of ns, us, ms, s,
-    m, h, d or w; a bare `0` is allowed (source: Go's `time.ParseDuration`, plus d and w).
-    Also `1 hour, 30 min`, `1:30:00` and `PT1H30M`. Raises ValueError.
+    The syntax is that of Go's `time.ParseDuration`, plus d and w: an optional sign, then one or
+    more decimal numbers, each with a unit of ns, us, ms, s, m, h, d or w. A bare `0` is allowed.
+    Forms such as `1 hour, 30 min`, `1:30:00` and `PT1H30M` are accepted too.
     """
     signed = text.strip()
     digits = signed[1:] if signed.startswith(("-", "+")) else signed
@@ -105,10 +106,10 @@ def _sum_of_units(text: str) -> Decimal | None:
 
 
 def to_ms(value: Duration, field: str) -> int:
-    """`value` in whole milliseconds, never negative.
+    """Converts a non-negative duration to whole milliseconds.
 
-    A positive value below one millisecond becomes 1, so that it never turns into "none".
-    Raises InvalidArgument naming `field`.
+    A positive value below one millisecond becomes 1, because 0 often means "none". Raises
+    InvalidArgument naming `field`.
     """
     if value.__class__ is int and 0 <= value <= MAX_MS // 1000:
         return value * 1000
@@ -116,8 +117,12 @@ def to_ms(value: Duration, field: str) -> int:
 
 
 def read_when(value: When, field: str) -> When:
-    """A time or a duration from now as a caller gave it, with a time in text parsed. Raises
-    InvalidArgument naming `field` for a Unix time, which would be taken for decades from now."""
+    """Normalizes a caller's time or delay: text that is a time becomes a datetime, and a leading
+    "in " is removed.
+
+    Raises InvalidArgument naming `field` for a number that looks like a Unix time, which would be
+    read as a delay of decades.
+    """
     if isinstance(value, str):
         try:
             return parse_time(value) or value.removeprefix("in ")
@@ -134,8 +139,12 @@ def read_when(value: When, field: str) -> When:
 
 
 def parse_time(text: str) -> datetime | None:
-    """A time in ISO 8601, or as `date` and e-mail write it, in UTC; None for other text. Raises
-    ValueError for a time without a zone, with a message that follows the name of the field."""
+    """Parses a time in ISO 8601, or in the format of `date` or of e-mail, and returns it in UTC.
+    Returns None for other text.
+
+    Raises ValueError for a time without a zone. The caller should prefix the error's text with the
+    field's name.
+    """
     if len(text) > _LONGEST_TIME or not text.isascii():
         return None
     words = " ".join(text.upper().split())
@@ -156,10 +165,10 @@ def parse_time(text: str) -> datetime | None:
 
 
 def to_epoch_ms(value: When, field: str, now: int) -> int:
-    """`value` as epoch milliseconds; a duration counts from `now`.
+    """Converts a time, or a duration from `now`, to epoch milliseconds.
 
-    Raises InvalidArgument naming `field`, also for a datetime without a time zone, and for a
-    time too large to be stored.
+    Raises InvalidArgument naming `field`, also for a datetime without a time zone, and for a time
+    too large to be stored.
     """
     if isinstance(value, datetime):
         if value.tzinfo is None:
@@ -173,8 +182,8 @@ def to_epoch_ms(value: When, field: str, now: int) -> int:
 
 @lru_cache(maxsize=1024)
 def rfc3339(ms: int) -> str:
-    """Epoch milliseconds in UTC as RFC 3339 has it, without a fraction that says nothing; the last
-    time of the year 9999 stands for all after it, the first of the year 1 for all before."""
+    """Formats epoch milliseconds as RFC 3339 in UTC, without trailing zeros in the fraction. Times
+    outside the years 1 to 9999 are clamped."""
     seconds, rest = divmod(min(max(ms, _FIRST_MS), _LAST_MS), 1000)
     text = _second(seconds)
     return f"{text}.{rest:03d}".rstrip("0") + "Z" if rest else text + "Z"
@@ -186,7 +195,8 @@ def _second(seconds: int) -> str:
 
 
 def read_rfc3339(text: str) -> datetime | None:
-    """The time in UTC; None for what is no such time, or none that a datetime can say."""
+    """Parses an RFC 3339 time to UTC. Returns None if it is malformed or outside the range of
+    `datetime`."""
     if not _RFC3339.fullmatch(text):
         return None
     try:
@@ -208,7 +218,7 @@ def _whole_ms(value: Duration, field: str, refusal: str) -> int:
 
 
 def _exact_ms(value: Duration) -> Decimal:
-    """Raises ValueError for what is no duration."""
+    """Returns the exact milliseconds of a duration. Raises ValueError if the value is not one."""
     if isinstance(value, timedelta):
         return Decimal(value // timedelta(microseconds=1)) / 1000
     if isinstance(value, str):

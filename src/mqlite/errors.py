@@ -1,7 +1,7 @@
-"""One exception class per failure; HTTP status and wire code live on the class.
+"""The exceptions of mqlite, with one class for each kind of failure.
 
-In-process queues and HTTP clients raise the same classes, so a handler written for
-one works with the other. `code` is the broker's error code, `status` its HTTP status.
+In-process queues and HTTP clients raise the same classes, so error handling written for one works
+with the other. A class's `code` is the broker's error code, and `status` its HTTP status.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ class MqliteError(Exception):
     status: ClassVar[int] = 500
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # The default calls the class with `args`, and some need more than these.
+        # By default, unpickling calls the class with `args`. That fails for subclasses whose
+        # constructors need other arguments, so bypass `__init__`.
         return type(self).__new__, (type(self), *self.args), vars(self)
 
 
@@ -86,15 +87,16 @@ class Unsupported(MqliteError):
 
 
 class DedupConflict(MqliteError):
-    """Inside the dedup window the same `message_id` was used with another body."""
+    """Within the dedup window, the same `message_id` was used with another body; or an
+    `idempotency_key` was used with another message."""
 
     code = "already_exists"
     status = 409
 
 
 class NameConflict(MqliteError):
-    """The name already belongs to an entity of another kind; queues, subscriptions
-    and topics share one namespace. Or a schedule of that name exists."""
+    """The name is already taken. Queues, subscriptions and topics share one namespace, and the
+    names of schedules are unique within their queue or topic."""
 
     code = "name_conflict"
     status = 409
@@ -122,7 +124,7 @@ class Finished(MqliteError):
 
 
 class KeyConflict(MqliteError):
-    """An access key with this id, or this token, exists; its token is not shown again."""
+    """An access key with this id or token already exists. Its token cannot be shown again."""
 
     code = "key_conflict"
     status = 409
@@ -150,7 +152,7 @@ class QueueChanged(MqliteError):
 
 
 class VersionConflict(MqliteError):
-    """The schedule has been changed since it had the given `version`."""
+    """The schedule or stored value no longer has the given version."""
 
     code = "version_conflict"
     status = 409
@@ -174,9 +176,9 @@ class Unavailable(MqliteError):
     """The queue cannot run the operation now; nothing was written.
 
     `reason` is `overloaded`, `database_locked`, `open_transaction`, `database_gone`, `disk_full`,
-    `read_only`,
-    `storage` or `closing`; from a client also `unreachable` or `unspecified`. `retry_after` is the
-    number of seconds to wait before retrying, or None if waiting does not help.
+    `read_only`, `storage` or `closing`. A client can also report `unreachable` or `unspecified`.
+    `retry_after` is the number of seconds to wait before retrying, or None if waiting does not
+    help.
     """
 
     code = "unavailable"
@@ -204,11 +206,11 @@ class OutcomeUnknown(MqliteError):
 
 
 class DatabaseLocked(MqliteError):
-    """Another process has this database file open and does not share it, or has it open by another
-    of its names."""
+    """Another process has this database file open exclusively, or has it open under another
+    name."""
 
     by_same_name = False
-    """Whether it is open by the same name."""
+    """Whether the other process has opened the file under the same name."""
 
 
 class SchemaMismatch(MqliteError):
@@ -225,7 +227,7 @@ class TransactionClosed(MqliteError):
 
 
 class TransactionNotWritable(MqliteError):
-    """The caller's transaction cannot write, or not any more."""
+    """The caller's transaction cannot write, or can no longer write."""
 
 
 class TransactionConflict(MqliteError):
@@ -245,7 +247,7 @@ class WrongProcess(MqliteError):
 
 
 def refused_with(code: str, message: str, status: int = 0) -> MqliteError:
-    """The error that a broker's answer with this code, and HTTP status, stands for."""
+    """Returns the exception for a broker's error response with this code and HTTP status."""
     if code in _BY_CODE:
         return _BY_CODE[code](message)
     more = f", HTTP status {status}" if status else ""
@@ -255,5 +257,6 @@ def refused_with(code: str, message: str, status: int = 0) -> MqliteError:
 _BY_CODE = {
     kind.code: kind
     for kind in MqliteError.__subclasses__()
-    if "code" in vars(kind) and kind is not Unavailable  # which is told with more than a text
+    # Unavailable is left out, because its constructor also needs a `reason`.
+    if "code" in vars(kind) and kind is not Unavailable
 }

@@ -1,8 +1,9 @@
-"""The handles of a queue, sync (`MQ`) and async (`AsyncMQ`): the operations of `mqlite.api`, and
-receivers and workers.
+"""The handles of a queue: `MQ` for sync callers and `AsyncMQ` for async ones. They add receivers
+and workers to the operations of `mqlite.api`.
 
-In-process queues and clients of a broker are both, raise the same errors, and differ in what they
-`do` with a request; so a program moves from one to the other by changing how it opens the queue.
+In-process queues and broker clients both derive from these classes and raise the same errors. They
+differ in how `do` runs a request, so a program can switch between them by changing only how it
+opens the queue.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ T = TypeVar("T")
 
 
 class Handle(BaseHandle):
-    """What sync and async handles share."""
+    """The base class of `MQ` and `AsyncMQ`."""
 
     @abstractmethod
     def blocking(self) -> MQ:
@@ -73,7 +74,7 @@ class Handle(BaseHandle):
     def worker(self, queue: str, **options: Unpack[ReceiverOptions]) -> DeclareAny: ...
 
     def worker(self, queue: str, **options: Unpack[ReceiverOptions]) -> Any:
-        """Declare the decorated function the handler of a queue; the options are those of
+        """Declare the decorated function as the handler of a queue; the options are those of
         `receiver`. `run_workers` runs it. Raises InvalidArgument."""
         return self.workers.worker(queue, **options)
 
@@ -86,7 +87,7 @@ class MQ(BaseMQ, Handle):
     """
 
     def _end_calls(self) -> None:
-        """Before the handle is closed: nobody waits for answers any more."""
+        """Stops waiting for the replies to `call`, before the handle is closed."""
         if "_inbox" in vars(self):
             self._inbox.close()
 
@@ -125,28 +126,30 @@ class MQ(BaseMQ, Handle):
         return call(self, self._inbox, queue, body, timeout, type, fields)
 
     def receiver(self, queue: str, **options: Unpack[ReceiverOptions]) -> Receiver:
-        """A consumer that claims, renews and settles automatically. Options:
+        """Create a consumer that claims, renews and settles automatically. Options:
 
-        - `concurrency`: maximum concurrent handlers, 1 by default; `prefetch`: how many
-          messages may be claimed before there is a handler for them, by default as many as are
-          handled in 50 ms, up to 512.
-        - `batch`: the handler takes a list of up to this many messages; `batch_wait`: how long the
-          first of them waits for the others, 0 by default.
-        - `type`: what the JSON body is decoded to before the handler gets it; a body that
-          does not fit is dead-lettered.
-        - `timeout`: how long a handler may take before it fails. An async handler is canceled. A
-          sync one cannot be stopped: it keeps its thread, and another one takes its place.
-        - `auto_renew`: renew leases while handlers run, by default.
-        - `retry_delay`: before the next delivery after a handler has failed, a duration or
-          a function of the message; by default the queue's retry policy decides.
-        - `drain_timeout`: how long handlers may take to finish when it stops, 30 s.
-        - `tracebacks`: whether a failed attempt is stored with its traceback; by default it is.
-        - `grace`, `weight`: for `mqlite worker` and `Workers`, see there.
-        - `wait`: the length of one long poll, 20 s.
-        - `on_error`: called with each failure, and the message or None, one at a time;
-          without it they are logged.
+        - `concurrency`: the most handlers that run concurrently, 1 by default.
+        - `prefetch`: how many messages may be claimed before a handler is free for them. By
+          default, as many as are handled in 50 ms, up to 512.
+        - `batch`: the handler takes a list of up to this many messages.
+        - `batch_wait`: how long the first message of a batch waits for the others, 0 by default.
+        - `type`: the type that the JSON body is decoded to before the handler gets it. A message
+          whose body does not match is dead-lettered.
+        - `timeout`: how long a handler may run before it fails. An async handler is canceled. A
+          sync one cannot be stopped: it keeps its thread, and a new thread takes its place.
+        - `auto_renew`: whether leases are renewed while handlers run; true by default.
+        - `retry_delay`: the delay before redelivery after a handler has failed, as a duration or a
+          function of the message. By default the queue's retry policy decides.
+        - `drain_timeout`: how long running handlers may take when the receiver stops, 30 s by
+          default.
+        - `tracebacks`: whether a failed attempt is stored with its traceback; true by default.
+        - `grace`, `weight`: used by `mqlite worker` and `Workers`, and described there.
+        - `wait`: the length of one long poll, 20 s by default.
+        - `on_error`: called with each error and its message or None, one call at a time. Without
+          it, errors are logged.
 
-        Raises InvalidArgument."""
+        Raises InvalidArgument.
+        """
         from mqlite.receiver.frontend.receivers import Receiver
 
         return Receiver(self, queue, options)
@@ -158,17 +161,18 @@ class MQ(BaseMQ, Handle):
 
 
 class AsyncMQ(AsyncBaseMQ, Handle):
-    """A queue handle for async callers; the operations of `MQ`, awaited."""
+    """A queue handle for async callers. It has the operations of `MQ`, as coroutines."""
 
     async def _end_calls(self) -> None:
-        """Before the handle is closed: nobody waits for answers any more."""
+        """Stops waiting for the replies to `call`, before the handle is closed."""
         if "_inbox" in vars(self):
             await asyncio.to_thread(self._inbox.close)
 
     def keeping(
         self, messages: Iterable[AsyncMessage], *, on_error: OnError | None = None
     ) -> AbstractContextManager[list[AsyncDelivery]]:
-        """`MQ.keeping`, also with a plain `with` block. Renewals do not wait for the event loop."""
+        """Like `MQ.keeping`; use it in a plain `with` block. Renewals continue while the event loop
+        is blocked."""
         from mqlite.receiver.dispatcher.lease_renewal import keeping_async
 
         return keeping_async(self, messages, on_error)
@@ -182,18 +186,18 @@ class AsyncMQ(AsyncBaseMQ, Handle):
         type: Any = None,
         **fields: Unpack[SendFields],
     ) -> Any:
-        """`MQ.call`."""
+        """The async version of `MQ.call`."""
         from mqlite.receiver.frontend.request_reply import call_async
 
         return await call_async(self, self._inbox, queue, body, timeout, type, fields)
 
     def receiver(self, queue: str, **options: Unpack[ReceiverOptions]) -> AsyncReceiver:
-        """`MQ.receiver`, whose handler may be a coroutine function."""
+        """Like `MQ.receiver`, but the handler may be a coroutine function."""
         from mqlite.receiver.frontend.receivers import AsyncReceiver
 
         return AsyncReceiver(self, queue, options)
 
     async def run_workers(self, *, handle_signals: bool = False) -> bool:
-        """Run everything declared with `worker` until a permanent error, cancellation or, if they
-        are handled, SIGINT or SIGTERM; see `AsyncReceiver.run`."""
+        """Run everything declared with `worker` until a permanent error or cancellation, or with
+        `handle_signals` until SIGINT or SIGTERM; see `AsyncReceiver.run`."""
         return await self.workers.run_async(self, handle_signals=handle_signals)

@@ -1,4 +1,4 @@
-"""Notices that the machine has slept."""
+"""Detects that the machine was suspended."""
 
 from __future__ import annotations
 
@@ -6,8 +6,12 @@ from mqlite.clock import Clock, SystemClock
 
 
 class SleepWatch:
-    """Notices that wall time has moved on without monotonic time, as it does while the machine sleeps.
-    `offset` is their difference. A test's clock never sleeps."""
+    """Detects a suspension by comparing wall time with monotonic time, which stands still while the
+    machine sleeps.
+
+    `offset` is wall time minus monotonic time, in milliseconds. Only the system clock is watched; a
+    test's clock never counts as having slept.
+    """
 
     _SLEPT_MS = 1000
 
@@ -17,12 +21,14 @@ class SleepWatch:
         self.offset = self._bounds()[1] if self.applies else 0
 
     def _bounds(self) -> tuple[int, int]:
-        """The thread may be paused between two readings."""
+        """Returns a lower and an upper bound of the current offset. It cannot be read exactly,
+        because the thread may be paused between two clock readings."""
         before, now, after = self._clock.elapsed(), self._clock.now(), self._clock.elapsed()
         return now - after, now - before
 
     def has_slept(self, known: int = 0) -> bool:
-        """Since the last call, or since another process had the offset `known`."""
+        """Whether the machine has slept since the last call, or since another process measured the
+        offset `known`."""
         if not self.applies:
             return False
         earlier = min(self.offset, known or self.offset)

@@ -16,15 +16,17 @@ T = TypeVar("T")
 M = TypeVar("M", bound="BaseMessage")
 
 _LEASE = 3
-"""How many arguments of a settlement the message knows: its queue, number and token."""
+"""The number of leading arguments of a settlement that the message supplies itself: queue, sequence
+number and lock token."""
 
 
 class BaseMessage(MessageData):
-    """What sync and async messages share. The fields never change after receipt; renewals
-    are reported in results, not written back.
+    """The base class of sync and async messages. Its fields never change after it is received; a
+    renewal returns the new deadline instead of updating them.
 
-    The lease lasts at least until `lease_deadline`, in seconds of the handle's clock
-    (`mq.clock.elapsed() / 1000`, by default that of `time.monotonic()`); 0 where there is none."""
+    The lease lasts at least until `lease_deadline`, which is 0 without a lease. It is in seconds on
+    the handle's clock, `mq.clock.elapsed() / 1000`, which by default is that of `time.monotonic()`.
+    """
 
     queue: str = ""
     lease_deadline: float = 0.0
@@ -74,8 +76,8 @@ class Message(BaseMessage):
     report_progress = _blocking(jobs.report_progress)
 
     def inputs(self, type: Any = None) -> list[Any]:
-        """The results of the jobs that this message's job comes `after`, in that order, each decoded
-        to the `type` if one is given."""
+        """Return the results of the jobs that this message's job comes `after`, in that order. Each
+        is decoded to `type` if that is given."""
         return run(self._doer, _inputs(self.job_id, type))
 
     @property
@@ -99,7 +101,7 @@ class AsyncMessage(BaseMessage):
     report_progress = _awaited(jobs.report_progress)
 
     async def inputs(self, type: Any = None) -> list[Any]:
-        """`Message.inputs`."""
+        """The async version of `Message.inputs`."""
         return await run_async(self._doer, _inputs(self.job_id, type))
 
     @property
@@ -121,7 +123,7 @@ def _not_received() -> TypeError:
 
 
 def hand_out(kind: Callable[..., M], queue: str, received: Received, mq: Any) -> list[M]:
-    """Claimed messages as what settles itself through `mq`."""
+    """Wraps claimed messages in the class `kind`, whose methods settle them through `mq`."""
     astuple = msgspec.structs.astuple
     return [
         kind(*astuple(message), queue, deadline, mq)

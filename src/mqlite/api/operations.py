@@ -1,6 +1,7 @@
-"""One method for each operation, sync and async.
+"""The base classes of handles, with a sync and an async method for each operation.
 
-This is all that `mqlite.receiver` needs of a queue. `mqlite.queue` adds receivers and workers.
+`blocking` and `awaited` generate these methods from the functions in `mqlite.requests`.
+`mqlite.receiver` needs only these classes; `mqlite.queue` adds receivers and workers to them.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ def _claiming_async(
 
 
 class Sending:
-    """The operations that need no lease: all that an outbox has."""
+    """The operations that an outbox offers. None of them needs a lease."""
 
     send = blocking(sending.send)
     send_batch = blocking(sending.send_batch)
@@ -88,7 +89,7 @@ class Sending:
 
 
 class Settling(Sending):
-    """What can be done inside a transaction, too."""
+    """The operations that are also available inside a transaction."""
 
     publish = blocking(publishing.publish)
     publish_batch = blocking(publishing.publish_batch)
@@ -138,13 +139,14 @@ class AsyncSettling(AsyncSending):
 
 
 class _Run(Protocol):
-    """A running receiver, which must be told when its handle closes."""
+    """A running receiver, which must be notified when its handle closes."""
 
     def closed(self) -> None: ...
 
 
 class QueueSubscription(Protocol):
-    """What a worker's loop uses in place of long polls; see `embedded/subscriptions.py`."""
+    """Notifies a worker's loop of new messages, in place of long polls; see
+    `embedded/subscriptions.py`."""
 
     def is_notified(self) -> bool: ...
     def take_woken(self) -> list[str]: ...
@@ -156,7 +158,7 @@ class QueueSubscription(Protocol):
 
 
 class BaseHandle(ABC):
-    """What sync and async handles share."""
+    """The base class of sync and async handles."""
 
     @property
     def remote(self) -> bool:
@@ -177,7 +179,7 @@ class BaseHandle(ABC):
         return WeakSet()
 
     def _end_runs(self) -> None:
-        """Tell the receivers on this handle that it is being closed."""
+        """Notifies this handle's running receivers that it is being closed."""
         for run in list(self._runs):
             run.closed()
 
@@ -267,17 +269,18 @@ class BaseMQ(Settling, BaseHandle):
         return messages
 
     def _claim(self, request: Request[T], hand: Callable[[T], R]) -> R:
-        """`do` for what claims messages, which `hand` hands to the caller; where that is interrupted
-        the claim is undone."""
+        """Runs a request that claims messages, and converts its result with `hand`. Subclasses
+        override this to undo the claim if either step is interrupted."""
         return hand(self.do(request))
 
     @property
     def _on_server(self) -> bool:
-        """Whether a request takes a round trip."""
+        """Whether each request needs a network round trip."""
         return True
 
     def _subscribe(self, wake: Callable[[], object]) -> tuple[BaseMQ, QueueSubscription]:
-        """A subscription, and the handle to claim with. Only a handle that is not `remote` has one."""
+        """Returns a handle to claim with, and a subscription that calls `wake`. Only handles that
+        are not `remote` support this."""
         raise NotImplementedError
 
     @abstractmethod

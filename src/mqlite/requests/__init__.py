@@ -1,6 +1,6 @@
-"""What can be asked of a queue: every operation once.
+"""Defines every operation of a queue, once for all kinds of handle.
 
-An operation is a struct, which is also what travels to a broker, and a function with the
-signature, the words and the checks that callers see. The methods of all handles are made of
-these functions (`mqlite.requests.base`); how a queue answers is said elsewhere.
+An operation has a request struct, which is also its JSON form for a broker, and a function with the
+public signature, docstring and argument checks. `mqlite.requests.base` turns these functions into
+methods. `mqlite.embedded` and `mqlite.client` run the requests.
 """

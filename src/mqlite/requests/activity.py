@@ -1,4 +1,4 @@
-"""Requests of operators: workers, attempts, failure groups and statistics by task."""
+"""Requests for operators: workers, attempts, failure groups and statistics by task."""
 
 from __future__ import annotations
 
@@ -26,8 +26,9 @@ from mqlite.types.times import Duration
 
 
 class Heartbeat(Request[HeartbeatReply]):
-    """For workers. The `samples` are added once for each `batch` number, so a retry is safe. Times in
-    the report are by the worker's clock, which read `sent_at_ms`."""
+    """A worker's periodic report. The `samples` are added only once for each `batch` number, so a
+    retry is safe. Times in the report use the worker's clock, whose current time is
+    `sent_at_ms`."""
 
     worker: WorkerReport | None = None
     sent_at_ms: Amount = 0
@@ -46,8 +47,9 @@ class DrainWorker(Request[None]):
 
 
 class ListAttempts(Request[list[JobAttempt]]):
-    """Of the job with this `id`, or of a message. `uncounted` adds the starts that did not count, whose
-    outcomes clients of earlier releases cannot decode."""
+    """Lists the attempts of the job with this `id`, or of a message. `uncounted` adds the runs that
+    did not count as attempts. It is optional because clients of earlier releases cannot decode
+    their outcomes."""
 
     id: str = ""
     queue: str = ""
@@ -68,9 +70,9 @@ class ListTaskStats(Request[list[TaskStats]]):
 
 
 def list_workers() -> Request[list[WorkerInfo]]:
-    """All workers, with the jobs that they run, by host and process. A worker is `dead` after 30
-    seconds without a heartbeat, and is removed after 5 minutes. Of more than 10,000, those with the
-    latest heartbeats are returned."""
+    """List the workers with their running jobs, sorted by host and process. A worker is `dead`
+    after 30 seconds without a heartbeat, and is removed after 5 minutes. If there are more than
+    10,000, those with the latest heartbeats are returned."""
     return ListWorkers()
 
 
@@ -82,15 +84,16 @@ def drain_worker(worker: WorkerInfo | str) -> Request[None]:
 
 
 def attempts(job: JobRef = "", *, queue: str = "", seq_number: int = 0) -> Asking[list[JobAttempt]]:
-    """The attempts of a job, or of the message `seq_number` of a `queue`, oldest first: worker, waiting
-    and running time, error and traceback. For a job also the starts that did not count. The latest
-    100 of those, and of the failures, are kept. Raises NotFound."""
+    """List the attempts of a job, or of the message `seq_number` in `queue`, oldest first. Each has
+    its worker, waiting and running time, error and traceback. For a job, the list includes the
+    starts that did not count as attempts. The latest 100 such starts and the latest 100 failures
+    are kept. Raises NotFound."""
     request = ListAttempts(
         id=id_of(job, "job"),
         queue=checks.text(queue, "queue"),
         seq_number=checks.bound(seq_number, "seq_number"),
     )
-    with suppress(Unsupported):  # an older broker records none
+    with suppress(Unsupported):  # an older broker does not know `uncounted`
         return [*(yield replace(request, uncounted=True))]
     return [*(yield request)]
 
@@ -98,9 +101,9 @@ def attempts(job: JobRef = "", *, queue: str = "", seq_number: int = 0) -> Askin
 def failure_groups(
     queue: str = "", *, task: str = "", fresh: bool = False
 ) -> Request[list[FailureGroup]]:
-    """Dead letters and retrying messages, grouped by task, exception type and location: the 1,000
-    largest groups, and one without an `id` that sums up the rest. Counts above 20,000 may be up to a
-    minute old, unless `fresh`. Raises NotFound."""
+    """List failed and retrying jobs and messages, grouped by task, exception type and location.
+    Returns the 1,000 largest groups, and one without an `id` that sums up the rest. Counts above
+    20,000 may be up to a minute old, unless `fresh` is true. Raises NotFound."""
     return ListFailureGroups(
         queue=checks.text(queue, "queue"),
         task=checks.text(task, "task"),
@@ -111,9 +114,9 @@ def failure_groups(
 def task_stats(
     queue: str = "", *, window: Duration = "1h", fresh: bool = False
 ) -> Request[list[TaskStats]]:
-    """For each task: counts by state, and throughput, failure rate and percentiles of waiting and
-    running time in the last `window`, at most 7 days. Counts above 20,000 may be up to a minute old,
-    unless `fresh`. Raises NotFound."""
+    """Return statistics for each task: its counts by state, and its throughput, failure rate and
+    percentiles of waiting and running time in the last `window`, which is at most 7 days. Counts
+    above 20,000 may be up to a minute old, unless `fresh` is true. Raises NotFound."""
     window_ms = checks.positive_ms(window, "window")
     if window_ms > MAX_WINDOW_MS:
         raise InvalidArgument("window must be at most 7 days")

@@ -1,6 +1,8 @@
-"""The base class of requests, and the decorators that turn a request function into a method.
+"""The base class of requests, and the helpers that turn a request function into a method of a
+handle.
 
-Handles differ only in `do`, which carries out a request.
+A request function validates its arguments and returns a `Request`. If it needs several requests, it
+is a generator that yields them. Handles differ only in `do`, which runs one request.
 """
 
 from __future__ import annotations
@@ -21,34 +23,35 @@ T = TypeVar("T")
 
 
 class Fields(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Base of requests and of what is nested in them. A field that is left out has its default,
-    which asks for nothing special."""
+    """The base class of requests and of the structs nested in them. An omitted field has its
+    default, which selects the basic behaviour."""
 
 
 class Request(Fields, Generic[T]):
-    """Something asked of a queue, which answers a `T`; also its form on the wire."""
+    """A request to a queue, whose result is a `T`. The struct is also its JSON form."""
 
 
 class WatchRequest(Request[T]):
-    """One that only reads, and may wait up to 20 s for its answer to change."""
+    """A read-only request that can wait up to 20 s for its result to change."""
 
     wait_time_ms: Int64 = 0
 
 
 class ReadClock:
-    """Instead of a request: the time by the handle's clock, in epoch milliseconds."""
+    """Yielded instead of a request to get the time on the handle's clock, in epoch milliseconds."""
 
 
 READ_CLOCK: Final = ReadClock()
 
 Asking = Generator[Request[Any] | ReadClock, Any, T]
-"""An operation that takes several requests, or the time: it yields each, and is sent the answer."""
+"""A generator for an operation that needs several requests, or the time. It yields each request,
+and is sent its result."""
 
 Asked = Request[T] | Asking[T]
 
 
 class Doer(Protocol):
-    """What requests are made of, by sync callers."""
+    """The part of a sync handle that runs requests."""
 
     @property
     def clock(self) -> Clock: ...
@@ -66,7 +69,7 @@ class AsyncDoer(Protocol):
 
 
 def blocking(ask: Callable[P, Asked[T]]) -> Callable[Concatenate[Doer, P], T]:
-    """The method of sync handles that asks this."""
+    """Turns a request function into a method of sync handles."""
     if inspect.isgeneratorfunction(ask):
 
         def method(mq: Doer, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -83,7 +86,7 @@ def blocking(ask: Callable[P, Asked[T]]) -> Callable[Concatenate[Doer, P], T]:
 
 
 def awaited(ask: Callable[P, Asked[T]]) -> Callable[Concatenate[AsyncDoer, P], Awaitable[T]]:
-    """The method of async handles that asks this."""
+    """Turns a request function into a method of async handles."""
 
     async def method(mq: AsyncDoer, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return await run_async(mq, ask(*args, **kwargs))
@@ -92,7 +95,8 @@ def awaited(ask: Callable[P, Asked[T]]) -> Callable[Concatenate[AsyncDoer, P], A
 
 
 def run(mq: Doer, asked: Asked[T]) -> T:
-    """What comes of it in the end."""
+    """Runs a request, or all requests of a generator, and returns the final result. A request's
+    exception is raised inside the generator, which may handle it."""
     if hooks.installed:
         mq = hooks.Hooked(mq)
     if isinstance(asked, Request):
@@ -112,7 +116,7 @@ def run(mq: Doer, asked: Asked[T]) -> T:
 
 
 async def run_async(mq: AsyncDoer, asked: Asked[T]) -> T:
-    """`run` for a task."""
+    """The async version of `run`."""
     if hooks.installed:
         mq = hooks.AsyncHooked(mq)
     if isinstance(asked, Request):
@@ -135,8 +139,9 @@ M = TypeVar("M", bound=Callable[..., Any])
 
 
 def described(method: M, ask: Callable[..., Any], given: int = 0) -> M:
-    """Make `help`, `inspect` and tracebacks speak of a method as of the function that it asks by;
-    the method itself gives the first `given` arguments."""
+    """Copies the name, docstring and signature of a request function to its method, for `help` and
+    `inspect`. The first `given` parameters are left out, because the method supplies them
+    itself."""
     method.__signature__ = _signature(ask, given)  # type: ignore[attr-defined]
     method.__module__ = ask.__module__
     method.__name__ = ask.__name__
@@ -156,7 +161,8 @@ def _signature(ask: Callable[..., Any], given: int) -> inspect.Signature:
 
 
 def _answer(annotation: Any) -> Any:
-    """The `T` of an annotation `Request[T]` or `Asking[T]`."""
+    """Returns the `T` of an annotation `Request[T]` or `Asking[T]`, and any other annotation
+    unchanged."""
     text = str(annotation)
     kind, bracket, rest = text.partition("[")
     return rest[:-1] if bracket and kind in ("Request", "Asking") else annotation

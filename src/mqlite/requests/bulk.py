@@ -1,4 +1,5 @@
-"""Retrying, canceling or deleting all jobs and messages that match a filter, in bounded steps."""
+"""Requests that retry, cancel or delete all jobs and messages that match a filter, in bounded
+steps."""
 
 from __future__ import annotations
 
@@ -35,7 +36,7 @@ class BulkStep(Request[BulkProgress]):
 
 
 class BulkOptions(TypedDict, total=False):
-    """What a bulk action selects, and how it runs; see `retry_matching`."""
+    """The filters and options of a bulk action; see `retry_matching`."""
 
     queue: str
     group: FailureGroup | str
@@ -54,35 +55,44 @@ class BulkOptions(TypedDict, total=False):
 
 
 def retry_matching(**options: Unpack[BulkOptions]) -> Asking[int]:
-    """Retry the dead letters that match, and those that wait for a retry; returns how many.
+    """Retry the matching failed jobs, and redrive the matching dead letters; returns how many.
+    Matching jobs and messages that are waiting for a retry become due immediately.
 
-    All given filters must match, and at least one is required: `queue`; a `group` of `failure_groups`,
-    or its id; `task`; `error`, a text in the latest error, in any case; `state`, of jobs or messages;
-    `jobs_only`; the `workflow` of a job; and `message_id`, `group_id`, `properties` and `expr`, as in `peek`.
+    All given filters must match, and at least one is required:
 
-    With `restore`, it also restores the dependents that a job's failure has canceled, as `retry_job`
-    does. Without, they stay canceled, and `progress` gets their ids.
+    - `queue` and `task`.
+    - `group`: a result of `failure_groups`, or its id.
+    - `error`: text in the latest error, ignoring case.
+    - `state`: one or more states of jobs or messages.
+    - `jobs_only`: ignore plain messages.
+    - `workflow`: the jobs that are connected to this job.
+    - `message_id`, `group_id`, `properties` and `expr`, as in `peek`.
 
-    It works in transactions of up to 500 messages, oldest first, and leaves out those that arrive
-    meanwhile. `progress` is called with the totals after each. A `dry_run` only counts. Raises
-    NotFound."""
+    With `restore`, it also restores the dependents that a job's failure canceled, as `retry_job`
+    does. Otherwise they stay canceled, and `progress` gets their ids.
+
+    It works in transactions of up to 500 messages, oldest first, and ignores messages that arrive
+    meanwhile. `progress` is called with the totals after each step. A `dry_run` only counts. Raises
+    NotFound.
+    """
     return (yield from _steps("retry", options))
 
 
 def cancel_matching(**options: Unpack[BulkOptions]) -> Asking[int]:
-    """Cancel the unfinished jobs and messages that match, as `cancel_job` does; returns how many. Dead
-    letters stay. Takes the options of `retry_matching`."""
+    """Cancel the unfinished jobs and messages that match, as `cancel_job` does; returns how many.
+    Failed jobs and dead letters are unchanged. Takes the options of `retry_matching`."""
     return (yield from _steps("cancel", options))
 
 
 def delete_matching(**options: Unpack[BulkOptions]) -> Asking[int]:
-    """Delete the messages that match, with their jobs; returns how many. Finished jobs are deleted too
-    with `jobs_only`, or the state `completed` or `canceled`. Takes the options of `retry_matching`."""
+    """Delete the messages that match, with their jobs; returns how many. Finished jobs are deleted
+    too if `jobs_only` is true, or if `state` includes `completed` or `canceled`. Takes the options
+    of `retry_matching`."""
     return (yield from _steps("delete", options))
 
 
 def _steps(action: str, options: BulkOptions) -> Asking[int]:
-    """Run an action to its end."""
+    """Sends the steps of an action until it is finished, and returns the total count."""
     request = _first_step(action, options)
     progress = options.get("progress")
     if progress is not None and not callable(progress):
@@ -99,7 +109,11 @@ def _steps(action: str, options: BulkOptions) -> Asking[int]:
 
 
 def _sum(total: BulkProgress, step: BulkProgress) -> BulkProgress:
-    """A dependent of several failed jobs is restored only by the step that retries the last."""
+    """Adds a step's progress to the total.
+
+    A dependent of several failed jobs is restored only by the step that retries the last of them,
+    so that step also removes it from `still_canceled`.
+    """
     restored = {*step.restored}
     left = (id_ for id_ in total.still_canceled + step.still_canceled if id_ not in restored)
     return BulkProgress(

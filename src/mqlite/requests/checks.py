@@ -1,7 +1,7 @@
-"""Arguments of the Python API, checked and turned into what operations take.
+"""Validates the arguments of the Python API, and converts them to the values that requests take.
 
-The wire clamps some values for the sake of existing clients; here they are refused, with
-an error that names the accepted ones.
+The HTTP API clamps some out-of-range values, for compatibility with existing clients. These checks
+refuse them instead, with an error that names the accepted values.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _IN_BATCH: Final = "mqlite.message(json=...)"
 
 
 def check_known(given: Mapping[str, object], known: type, what: str) -> None:
-    """Raises InvalidArgument for a name that is no key of the typed dict `known`."""
+    """Raises InvalidArgument if `given` has a key that the TypedDict `known` does not declare."""
     if unknown := given.keys() - known.__annotations__.keys():
         raise InvalidArgument(
             f"unknown {what} {min(unknown)!r}; expected one of {', '.join(known.__annotations__)}"
@@ -51,7 +51,7 @@ def check_known(given: Mapping[str, object], known: type, what: str) -> None:
 
 
 def out_message(body: Body, fields: SendFields) -> OutMessage:
-    """A message to send, checked."""
+    """Builds and validates a message from the arguments of `send`."""
     if not fields:
         return OutMessage(body=_bytes(body))
     if "json" in fields:
@@ -79,7 +79,7 @@ def out_messages(messages: Iterable[OutMessage | Body]) -> list[OutMessage]:
 
 
 def copied(message: M) -> M:
-    """A checked copy, which the caller's later changes do not reach."""
+    """Returns a validated copy, so that the caller's later changes do not affect the request."""
     return _checked(msgspec.structs.replace(message, body=_bytes(message.body, _IN_BATCH)))
 
 
@@ -97,7 +97,8 @@ def leases(items: Iterable[Lease | Leased]) -> list[Lease]:
 
 
 def collection(values: Iterable[T], field: str, most: int = MAX_ITEMS) -> list[T]:
-    """The values as a list. Raises MessageTooLarge for more than `most`, without reading the rest."""
+    """Returns the values as a list. Raises MessageTooLarge for more than `most`, without reading
+    the rest."""
     if isinstance(values, str | bytes) or not isinstance(values, Iterable):
         raise InvalidArgument(f"{field} must be a collection, got {type(values).__name__}")
     found = [*islice(values, most + 1)]
@@ -108,7 +109,7 @@ def collection(values: Iterable[T], field: str, most: int = MAX_ITEMS) -> list[T
 
 def lease(number: int, lock_token: str) -> Lease:
     usual = type(number) is int and type(lock_token) is str and lock_token.isascii()
-    if usual and 0 <= number <= MAX_INT64:  # a batch has hundreds
+    if usual and 0 <= number <= MAX_INT64:  # a fast path, because a batch has hundreds of leases
         return number, lock_token
     return seq_number(number), text(lock_token, "lock_token")
 
@@ -126,13 +127,14 @@ def batch_size(value: int) -> int:
 
 
 def is_uuid(value: object) -> bool:
-    """Imports nothing, because a program that has a UUID has imported its module."""
+    """Whether the value is a `UUID`. This avoids importing `uuid`: a program that has a UUID has
+    already imported it."""
     uuid = sys.modules.get("uuid")
     return type(value) is not str and isinstance(value, getattr(uuid, "UUID", ()))
 
 
 def job_id(value: Any, field: str) -> str:
-    """Text, or a UUID."""
+    """Returns a job's id as text; it may be given as a `UUID`."""
     return str(value) if is_uuid(value) else text(value, field)
 
 
@@ -141,12 +143,12 @@ def peek_size(value: int) -> int:
 
 
 def bound(value: int, field: str) -> int:
-    """A limit of which 0 means none."""
+    """Validates a non-negative integer, such as a limit for which 0 means unlimited."""
     return integer(value, field, 0, MAX_INT64)
 
 
 def visible(at: When | None, delay: Duration | None) -> When | None:
-    """When a message becomes visible, as either of them says."""
+    """Returns when a message becomes visible, from `at` or `delay`; None if neither is given."""
     if delay is None:
         return None if at is None else read_when(at, "at")
     if at is not None:
@@ -156,7 +158,7 @@ def visible(at: When | None, delay: Duration | None) -> When | None:
 
 
 def positive_ms(duration: Duration | None, field: str) -> int:
-    """A limit of time; 0 for none given."""
+    """Converts an optional duration, which must be positive, to milliseconds. None becomes 0."""
     if duration is None:
         return 0
     value = to_ms(duration, field)
@@ -200,7 +202,8 @@ def integer(value: int, field: str, low: int, high: int) -> int:
 
 
 def text(value: str, field: str) -> str:
-    """Text that can be stored: any, but no lone surrogates."""
+    """Validates text for storage: any string without lone surrogates. A subclass of `str` is
+    converted to a plain one."""
     if type(value) is not str:
         if not isinstance(value, str):
             raise InvalidArgument(f"{field} must be text, got {type(value).__name__}")
@@ -211,8 +214,8 @@ def text(value: str, field: str) -> str:
 
 
 def bearer_token(value: str, field: str) -> str:
-    """A token that a header can carry, without whitespace or quotes around it. Raises
-    InvalidArgument, which does not repeat it."""
+    """Returns a token that is valid in an HTTP header, after removing whitespace and quotes around
+    it. Raises InvalidArgument, whose message never includes the token."""
     token = unwrapped(text(value, field))
     if is_placeholder(token):
         raise InvalidArgument(f"{field}: the token is a variable that was not expanded")
@@ -229,8 +232,8 @@ def _encoded(value: str, field: str) -> bytes:
 
 
 def result(value: Any, what: str = "result", most: int = MAX_RESULT_BYTES) -> msgspec.Raw | None:
-    """The result of a job as JSON that everybody can read back. Raises InvalidArgument,
-    MessageTooLarge."""
+    """Encodes a job's result as JSON, and checks that it can be decoded again and is not nested too
+    deeply. Raises InvalidArgument, MessageTooLarge."""
     if value is None:
         return None
     encoded = to_json(value, what)
@@ -239,7 +242,8 @@ def result(value: Any, what: str = "result", most: int = MAX_RESULT_BYTES) -> ms
         level = [msgspec.json.decode(encoded)]
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise InvalidArgument(f"{what} cannot be read back: {error}") from None
-    if len(encoded) < 2 * MAX_RESULT_DEPTH:  # each level takes two brackets
+    # each level takes two brackets, so this cannot be too deep
+    if len(encoded) < 2 * MAX_RESULT_DEPTH:
         return msgspec.Raw(encoded)
     for _ in range(MAX_RESULT_DEPTH):
         nested = [each for each in level if isinstance(each, dict | list)]
@@ -250,7 +254,7 @@ def result(value: Any, what: str = "result", most: int = MAX_RESULT_BYTES) -> ms
 
 
 def result_size(size: int, most: int, what: str = "result") -> None:
-    """Raises MessageTooLarge."""
+    """Raises MessageTooLarge if `size` is over `most`."""
     if size > most:
         adjustable = what == "result" and size <= LARGEST_RESULT_BYTES
         raise MessageTooLarge(
@@ -260,7 +264,7 @@ def result_size(size: int, most: int, what: str = "result") -> None:
 
 
 def json_text(value: str, field: str) -> Any:
-    """What a text says in JSON, for a result. Raises InvalidArgument, MessageTooLarge."""
+    """Parses a result that is given as JSON text. Raises InvalidArgument, MessageTooLarge."""
     if len(value) > LARGEST_RESULT_BYTES:
         raise MessageTooLarge(f"{field} is over the limit of {LARGEST_RESULT_BYTES} bytes of JSON")
     try:
@@ -272,7 +276,8 @@ def json_text(value: str, field: str) -> Any:
 
 
 def json_or_text(value: str, field: str) -> Any:
-    """`json_text`, but a word that is no JSON is a text. Broken JSON is still refused."""
+    """Like `json_text`, but returns text that is not JSON unchanged. Text that starts like a JSON
+    object, array or string must still be valid."""
     try:
         return json_text(value, field)
     except InvalidArgument:

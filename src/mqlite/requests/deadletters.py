@@ -1,4 +1,4 @@
-"""Dead letters: bringing them back, and deleting them."""
+"""Requests that redrive or purge dead letters."""
 
 from __future__ import annotations
 
@@ -40,9 +40,13 @@ def redrive(
     rate_per_second: int = 0,
     dry_run: bool = False,
 ) -> Request[MoveResult]:
-    """Reactivate dead letters, in place or in the `target` queue, oldest first, or only those in
-    `seq_numbers`. A bound of 0 is no bound. `dry_run` only counts them. Jobs that a failure has
-    canceled stay canceled, and the result names them; `retry_job` restores them. Raises NotFound."""
+    """Make dead letters active again, oldest first, in their own queue or in `target`.
+    `seq_numbers` restricts this to the given messages. A limit of 0 means unlimited, and `dry_run`
+    only counts.
+
+    For a failed job, use `retry_job`, which also restores the dependents that the failure canceled.
+    `redrive` leaves them canceled, and lists them in its result. Raises NotFound.
+    """
     return Redrive(
         queue=queue,
         target=checks.text(target, "target"),

@@ -1,7 +1,7 @@
 """Tracing hooks around requests and handler calls.
 
-Hooks are process-wide, like tracers. Without one, a request only checks `installed`, and a handler
-call costs nothing extra.
+Hooks are process-wide, like tracers. If none is installed, a request only checks `installed`, and a
+handler call costs nothing extra.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ T = TypeVar("T")
 
 
 class Requesting:
-    """A request under way, which a hook may replace. Afterwards it has an `answer` or an `error`."""
+    """A request in progress. A hook may replace `request` before it runs. Afterwards, `answer` or
+    `error` is set."""
 
     answer: Any = None
     error: BaseException | None = None
@@ -28,7 +29,7 @@ class Requesting:
 
 
 class Handling:
-    """A call of a handler. Afterwards an outcome or an exception is `decided` for each message."""
+    """A call of a handler. Afterwards, `decided` has the outcome or exception for each message."""
 
     decided: Sequence[BaseException] = ()
 
@@ -38,8 +39,11 @@ class Handling:
 
 
 class Hook(Protocol):
-    """Its blocks run in the thread or task that does the work. No exception is raised into them,
-    and what they raise is only logged."""
+    """Provides context managers that wrap each request and each handler call.
+
+    They run in the thread or task that does the work. Exceptions of that work are not raised into
+    them, and their own exceptions are only logged.
+    """
 
     def requesting(self, call: Requesting, /) -> AbstractContextManager[None]: ...
 
@@ -50,7 +54,8 @@ installed: tuple[Hook, ...] = ()
 
 
 def install(hook: Hook) -> None:
-    """It replaces any other of its class. Receivers that run already do not show it their handlers."""
+    """Installs a hook, replacing any other of its class. It does not see the handlers of receivers
+    that are already running."""
     global installed
     uninstall(type(hook))
     installed += (hook,)
@@ -67,7 +72,7 @@ def _logged() -> Generator[None]:
         yield
     except Exception:
         from mqlite.runtime.safe_logging import (
-            get_logger,  # slow to import, for a script that only sends
+            get_logger,  # imported late, because it would slow down a script that only sends
         )
 
         get_logger("mqlite").exception("tracing failed; the operation continues")
@@ -76,7 +81,7 @@ def _logged() -> Generator[None]:
 def _enter(blocks: Iterable[AbstractContextManager[None]]) -> ExitStack:
     with ExitStack() as stack:
         for block in blocks:
-            stack.enter_context(_logged())  # for the end of the block
+            stack.enter_context(_logged())  # logs an exception from the block's exit
             with _logged():
                 stack.enter_context(block)
         return stack.pop_all()
@@ -85,7 +90,8 @@ def _enter(blocks: Iterable[AbstractContextManager[None]]) -> ExitStack:
 def handling(
     queue: str, messages: Sequence[MessageData]
 ) -> Callable[[Sequence[BaseException]], None]:
-    """A handler is about to be called; answers what has to be told its decisions."""
+    """Enters the hooks for a handler call. Returns the function to call with the outcomes when the
+    handler has ended."""
     call = Handling(queue, messages)
     blocks = _enter(hook.handling(call) for hook in installed)
 
@@ -98,7 +104,8 @@ def handling(
 
 @contextmanager
 def requesting(request: Request[Any]) -> Generator[Requesting]:
-    """The block does the `request` of what it is given, and sets the `answer`."""
+    """Enters the hooks for a request. The `with` block must run the yielded call's `request`, and
+    set its `answer`."""
     call = Requesting(request)
     blocks = _enter(hook.requesting(call) for hook in installed)
     try:
@@ -111,7 +118,7 @@ def requesting(request: Request[Any]) -> Generator[Requesting]:
 
 
 class Hooked:
-    """A handle whose requests the hooks see."""
+    """Wraps a handle, so that its requests pass through the hooks."""
 
     def __init__(self, mq: Doer) -> None:
         self.clock = mq.clock

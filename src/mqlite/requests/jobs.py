@@ -1,4 +1,5 @@
-"""Jobs: enqueueing them, alone or one after the other; their state and result; canceling them."""
+"""Requests that enqueue, query, cancel and retry jobs, and helpers that build jobs, chains and
+limits."""
 
 from __future__ import annotations
 
@@ -35,7 +36,7 @@ JobRef = Job | OutJob | str
 
 
 class JobOptions(MessageFields, total=False):
-    """What `enqueue` takes beside what is sent."""
+    """The keyword arguments of `enqueue`: the message's fields and the job's options."""
 
     id: str
     at: When | None
@@ -61,14 +62,15 @@ _NO_MESSAGE: Final = OutMessage()
 
 
 class Enqueue(Request[list[Job]]):
-    """A client repeats the `call_id` when it retries, so that its own jobs are no duplicates."""
+    """Enqueues jobs. A client reuses the `call_id` when it retries, so that the jobs of its first
+    try are not reported as duplicates."""
 
     jobs: list[OutJob] = []
     call_id: Int64 = 0
 
 
 class GetJob(WatchRequest[Job]):
-    """Waits until the job is finished."""
+    """Returns a job, after waiting up to `wait_time_ms` for it to finish."""
 
     id: str = ""
 
@@ -102,8 +104,9 @@ class RetryJob(Request[Job]):
 
 
 class CanceledJobs(WatchRequest[list[str]]):
-    """For workers: the ids of the jobs of a queue that were canceled under a lease which would
-    still last. Waits until there is one that is not `known`. `queues` asks about several instead."""
+    """For workers: returns the ids of a queue's jobs that were canceled while running, until their
+    leases would have expired. It waits for an id that is not in `known`. To watch several queues,
+    give `queues` instead of `queue`."""
 
     queue: str = ""
     queues: list[str] = []
@@ -154,8 +157,8 @@ def enqueue_batch(jobs: Iterable[OutJob | list[OutJob]]) -> Request[list[Job]]:
 
 
 def job(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> OutJob:
-    """A job for `enqueue_batch` or `chain`, with the fields of `enqueue`. Its `id` is assigned now,
-    so enqueueing it twice creates one job."""
+    """Build a job for `enqueue_batch` or `chain`, with the fields of `enqueue`. Its `id` is
+    assigned now, so enqueueing it twice creates one job."""
     if fields:
         checks.check_known(fields, JobFields, "field")
     made = OutJob(queue=checks.text(queue, "queue"), message=_NO_MESSAGE)
@@ -167,7 +170,8 @@ def job(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> OutJob:
 
 
 def _take_options(made: OutJob, fields: JobFields) -> None:
-    """Check the job's own fields, and move them from `fields` to the job."""
+    """Validates the job options in `fields`, and moves them to the job. The message's fields
+    remain."""
     when = checks.visible(fields.pop("at", None), fields.pop("delay", None))
     if isinstance(when, datetime):
         made.scheduled_at_ms = to_epoch_ms(when, "at", 0)
@@ -203,8 +207,8 @@ class _Chain(list[OutJob]):
 
 
 def chain(*steps: OutJob | Iterable[OutJob], on_failure: OutJob | None = None) -> list[OutJob]:
-    """Jobs for `enqueue_batch`, in steps that run in order. A step is a job, or a group of jobs
-    that may run concurrently.
+    """Build a list of jobs for `enqueue_batch`, in steps that run in order. A step is a job, or a
+    group of jobs that may run concurrently.
 
     `on_failure` is last in the list. It runs once, when all steps have ended, if any job in them
     failed; otherwise it is canceled.
@@ -232,9 +236,9 @@ def chain(*steps: OutJob | Iterable[OutJob], on_failure: OutJob | None = None) -
 
 
 def limit(key: str, *, concurrency: int = 0, rate: int = 0, per: Duration = "1m") -> Limit:
-    """A limit for `enqueue`: of the jobs with this key, in all queues and processes, at most
-    `concurrency` run at a time, and at most `rate` during any period `per`. Every attempt counts.
-    Raises InvalidArgument."""
+    """Build a limit for `enqueue`. It applies to all jobs with this key, in all queues and
+    processes: at most `concurrency` run at a time, and at most `rate` during any period `per`.
+    Every attempt counts. Raises InvalidArgument."""
     return Limit(
         checks.text(key, "key"),
         checks.integer(concurrency, "concurrency", 0 if rate else 1, MAX_LIMIT),
@@ -244,8 +248,8 @@ def limit(key: str, *, concurrency: int = 0, rate: int = 0, per: Duration = "1m"
 
 
 def get_job(job: JobRef, *, wait: Duration | None = 0) -> Asking[Job]:
-    """A job's state, progress, attempts, and result or error. Waits up to `wait` for the job to
-    finish; None waits indefinitely. Raises NotFound."""
+    """Return a job with its state, progress, attempts, and result or error. Waits up to `wait` for
+    the job to finish; None waits indefinitely. Raises NotFound."""
     id_ = id_of(job, "job")
     left = MAX_MS if wait is None else to_ms(wait, "wait")
     while True:
@@ -287,9 +291,9 @@ def list_jobs(
     before_seq: int = 0,
     limit: int = DEFAULT_LISTED,
 ) -> Request[list[Job]]:
-    """Jobs, newest first, without their results: all, or those in a queue, a state, or the
-    `workflow` of a job, meaning all jobs connected to it by `after`. For the next page, pass the
-    last `seq_number` as `before_seq`. Raises NotFound for an unknown queue."""
+    """List jobs, newest first, without their results. `queue`, `state` and `workflow` narrow the
+    list; a job's `workflow` is all jobs that are connected to it by `after`. For the next page,
+    pass the last `seq_number` as `before_seq`. Raises NotFound for an unknown queue."""
     return ListJobs(
         queue=checks.text(queue, "queue"),
         state=checks.text(state or "", "state"),
@@ -310,9 +314,9 @@ def find_jobs(
     before_seq: int = 0,
     limit: int = DEFAULT_LISTED,
 ) -> Request[JobPage]:
-    """`list_jobs` that also filters by `task`, and by a text in the `error` or the `arguments`, in
-    any case. One call examines about 10,000 jobs or 32 MiB of arguments: it may find none, and still
-    return a `next_before_seq` to continue with."""
+    """Like `list_jobs`, but also filters by `task`, and by text in the `error` or the `arguments`,
+    ignoring case. One call examines about 10,000 jobs or 32 MiB of arguments, so it may find none
+    and still return a `next_before_seq` to continue with."""
     return FindJobs(
         queue=checks.text(queue, "queue"),
         state=checks.text(state or "", "state"),
@@ -333,11 +337,13 @@ def cancel_job(job: JobRef, reason: str = "") -> Request[Job]:
 
 
 def retry_job(job: JobRef) -> Request[Job]:
-    """Run a failed job again, with all its attempts, and restore the dependents that its failure has
-    canceled. Returns the job, which names those that are `restored` and `still_canceled`. It also
-    takes a dependent that an earlier `redrive` has left canceled.
+    """Retry a failed job with a fresh set of attempts, and restore the dependents that its failure
+    canceled. Returns the job, whose `restored` and `still_canceled` list the ids of those
+    dependents. It also accepts a dependent that an earlier `redrive` left canceled.
 
-    Raises InvalidArgument for any other job, and NotFound, also if the dead letter was deleted."""
+    Raises InvalidArgument for any other job. Raises NotFound if the job does not exist, or if its
+    message or queue was deleted.
+    """
     return RetryJob(id=id_of(job, "job"))
 
 
@@ -367,7 +373,8 @@ def id_of(job: JobRef, field: str) -> str:
 
 
 def _out_jobs(jobs: Iterable[Any], field: str) -> list[OutJob]:
-    """Each has an id, so that a request can be repeated."""
+    """Returns validated copies of the jobs. Each must have an id, which makes the request safe to
+    retry."""
     made = checks.collection(jobs, field)
     for each in made:
         if not isinstance(each, OutJob) or not each.id:

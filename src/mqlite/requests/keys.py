@@ -1,4 +1,4 @@
-"""Access keys: creating, listing and revoking them."""
+"""Requests that create, list and revoke access keys."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ def create_key(
     permissions: Iterable[Permission],
     expires_at: When | None = None,
 ) -> Asking[CreatedKey]:
-    """Create a key with a public id from `generate_key_id`. Keep the id: after a lost response it
-    shows whether there is a key to revoke.
+    """Create a key with a public id from `generate_key_id`. Keep the id: if the response is lost,
+    you need it to check whether the key was created, and to revoke it.
 
     The returned token cannot be retrieved again. `manage` includes the other permissions. Raises
     KeyConflict if the id is taken.
@@ -63,9 +63,9 @@ def create_key(
 def list_keys(
     *, after_id: str = "", limit: int = DEFAULT_KEY_PAGE, sort: KeySort = "id_asc"
 ) -> Request[KeyPage]:
-    """Up to 1000 keys, including expired and revoked ones, without secrets.
+    """List up to 1000 keys, including expired and revoked ones, without secrets.
 
-    Sorted by id, or newest first (`created_desc`). `after_id` is the previous page's
+    They are sorted by id, or newest first (`created_desc`). `after_id` is the previous page's
     `next_after_id`, with the same `sort`; with `created_desc` it must be an existing key's id.
     Raises InvalidArgument.
     """
@@ -82,18 +82,18 @@ def revoke_key(id: str) -> Request[None]:
 
 
 def _expiry_ms(expires_at: When | None, now: int) -> int:
-    """When a key expires (epoch ms), 0 for never. Raises InvalidArgument."""
+    """Returns a key's expiry in epoch milliseconds, or 0 for never. Raises InvalidArgument."""
     if expires_at is None:
         return 0
     expiry = to_epoch_ms(read_when(expires_at, "expires_at"), "expires_at", now)
-    if expiry <= 0:  # which would mean never
+    if expiry <= 0:  # 0 would be read as "never expires"
         raise InvalidArgument("expires_at must be in the future; leave it out for no expiry")
     return expiry
 
 
 def _permission_list(permissions: Iterable[str]) -> list[str]:
-    """What is asked for a key, once gone through; which there are is for the engine to say.
-    Raises InvalidArgument."""
+    """Returns the permissions as a list; the engine validates their names. Raises
+    InvalidArgument."""
     if isinstance(permissions, str) or not isinstance(permissions, Iterable):
         raise InvalidArgument(f"permissions must be a list of {', '.join(PERMISSIONS)}")
     return [*permissions]

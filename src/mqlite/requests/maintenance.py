@@ -22,24 +22,24 @@ class Maintain(Request[None]):
 
 
 def vacuum(*, full: bool = False) -> Request[None]:
-    """Give free pages back to the file system; `full` rewrites the whole file, during
-    which nothing else can use it. Raises Unavailable."""
+    """Return free pages to the file system. `full` rewrites the whole file, and nothing else can
+    use the database meanwhile. Raises Unavailable."""
     return Vacuum(full=full)
 
 
 def examine() -> Request[list[str]]:
-    """The database's integrity problems, one per item; empty if there are none. Runs SQLite's
-    checks first, which read the whole file. Raises Unavailable."""
+    """List the database's integrity problems; the list is empty if there are none. It runs SQLite's
+    own checks first, which read the whole file. Raises Unavailable."""
     return Examine()
 
 
 def repair() -> Request[None]:
-    """Fix the problems that `examine` reports, where that loses no message. Any that remain cannot
-    be repaired. Raises Unavailable for a damaged file."""
+    """Fix the problems that `examine` reports, if that is possible without losing a message. Any
+    that remain cannot be repaired. Raises Unavailable for a damaged file."""
     return Repair()
 
 
 def maintain() -> Request[None]:
-    """Run every maintenance pass once, in the documented order. With an injected clock
-    nothing else does."""
+    """Run every maintenance pass once, in the documented order. With an injected clock, maintenance
+    runs only when this is called."""
     return Maintain()

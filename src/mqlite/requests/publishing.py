@@ -1,4 +1,5 @@
-"""Publishing to topics: messages with an identity, and what has become of them."""
+"""Requests that publish messages to topics, and that query or cancel a published message by its
+id."""
 
 from __future__ import annotations
 
@@ -23,14 +24,15 @@ from mqlite.types.times import Duration, When
 
 
 class Publish(Request[list[Published]]):
-    """Messages for a topic, in one transaction; without `wait` they are answered before that."""
+    """Publishes messages to a topic in one transaction. If `wait` is false, it returns as soon as
+    they are buffered."""
 
     topic: str = ""
     messages: list[Publication] = []
     wait: bool = True
 
     def __post_init__(self) -> None:
-        """Raises InvalidArgument."""
+        """Raises InvalidArgument if a message has an id, because the topic assigns ids."""
         for message in self.messages:
             if message.message_id:
                 raise _not_yours()
@@ -57,13 +59,16 @@ def publish(
     wait: bool = True,
     **fields: Unpack[SendFields],
 ) -> Asking[Published]:
-    """Publish a message to every subscription of a topic; committed when it returns. `fields` are
-    those of `send`, except that the topic assigns the `message_id`.
+    """Publish a message to every subscription of a topic; it is committed when the call returns.
+    `fields` are those of `send`, except that the topic assigns the `message_id`. `at` or `delay`
+    schedules the message.
 
-    A retry with the same `idempotency_key` is a `duplicate` and is not delivered again, until a day
-    after its last delivery finished, or the queues' `retain_completed`. `at` or `delay` schedules
-    it. With `wait=False` it returns once the message is buffered, and is written within about 50
-    ms: a crash can lose it, but `close()` and a normal exit flush it. Raises NotFound,
+    A retry with the same `idempotency_key` is a `duplicate` and is not delivered again. The key is
+    remembered for a day after the last delivery finished, or for the queues' `retain_completed` if
+    that is set.
+
+    With `wait=False` the call returns once the message is buffered, and it is written within about
+    50 ms. A crash can lose it, but `close()` and a normal exit flush it. Raises NotFound,
     NoSubscription, MessageTooLarge, and DedupConflict if the key belongs to another message.
     """
     message = publication(body, idempotency_key=idempotency_key, at=at, delay=delay, **fields)
@@ -101,7 +106,7 @@ def publication(
     delay: Duration | None = None,
     **fields: Unpack[SendFields],
 ) -> Publication:
-    """A message for `publish_batch`; see `publish`."""
+    """Build a message for `publish_batch`, with the fields of `publish`."""
     if fields.get("message_id"):
         raise _not_yours()
     message = checks.out_message(body, fields)
@@ -116,8 +121,8 @@ def publication(
 
 
 def get_message(topic: str, message_id: str) -> Request[MessageStatus]:
-    """A published message and the status of its deliveries, available while any of them is
-    retained. Raises NotFound."""
+    """Return a published message and the status of its deliveries. It is available while any
+    delivery is unfinished or retained. Raises NotFound."""
     return GetMessage(topic=topic, message_id=checks.text(message_id, "message_id"))
 
 

@@ -1,4 +1,4 @@
-"""Queues: creating, changing, pausing and deleting them."""
+"""Requests that create, update, pause, delete and list queues."""
 
 from __future__ import annotations
 
@@ -37,10 +37,12 @@ class ListQueues(Request[list[QueueInfo]]):
 def create_queue(
     name: str, *, kind: QueueKind = "queue", **settings: Unpack[QueueSettings]
 ) -> Request[None]:
-    """Create a queue, or update the settings of one of the same kind.
+    """Create a queue, or update the settings of an existing one of the same kind.
 
-    Settings of the mqlite contract that are left out take their default, also in an
-    update; the others keep their value. Raises NameConflict."""
+    In an update, an omitted setting is reset to its default, as in Go mqlite. The exceptions are
+    the `retry_` settings, `max_counts`, `retain_completed`, `keep_leases` and `claim_order`, which
+    keep their values. Raises NameConflict.
+    """
     config = ConfigFields(kind=checks.text(kind, "kind"), **stored(settings))
     return CreateQueue(name=name, config=config)
 
@@ -60,7 +62,7 @@ def delete_queue(
 
 
 def present_generation(queues: list[QueueInfo], name: str) -> str:
-    """Raises NotFound."""
+    """Returns the generation of the named queue in a listing. Raises NotFound."""
     for queue in queues:
         if queue.name == name:
             return queue.generation
@@ -73,10 +75,10 @@ def pause_queue(name: str) -> Request[None]:
 
 
 def resume_queue(name: str) -> Request[None]:
-    """Allow claims again. Raises NotFound."""
+    """Resume deliveries. Raises NotFound."""
     return ResumeQueue(name=name)
 
 
 def list_queues() -> Request[list[QueueInfo]]:
-    """Queues and backing queues, ascending by name."""
+    """List the queues and backing queues, sorted by name."""
     return ListQueues()

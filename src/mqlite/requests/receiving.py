@@ -1,4 +1,4 @@
-"""Receiving messages, and looking at them."""
+"""Requests that receive messages, and that inspect them without a lease."""
 
 from __future__ import annotations
 
@@ -18,11 +18,16 @@ RECEIVE_AND_DELETE = 1
 
 
 class Receive(Request[Received]):
-    """`receive_mode` 1 is receive-and-delete; every other number is peek-lock. With `report_due` each
-    message has `visible_at_ms`, from which workers measure how long it waited. `worker`: the caller renews
-    the leases for as long as it works. `max_last_deliveries`: at most so many of the messages may be on
-    their last delivery. `served_queues` are all queues of the worker, which it empties in that order if
-    `strict_order` is set. They decide which queue gets a limit's slot."""
+    """Claims messages.
+
+    - `receive_mode`: 1 is receive-and-delete, and any other number is peek-lock.
+    - `report_due`: each message includes `visible_at_ms`, from which workers measure how long it
+      waited.
+    - `worker`: the caller renews the leases for as long as it works on the messages.
+    - `max_last_deliveries`: the most messages that may be on their last allowed delivery.
+    - `served_queues`: all queues of the worker, which it tries in that order if `strict_order` is
+      set. These two fields decide which queue gets a limit's slot.
+    """
 
     queue: str = ""
     max_messages: Int64 = 0
@@ -37,8 +42,12 @@ class Receive(Request[Received]):
 
 
 class Readiness(msgspec.Struct, omit_defaults=True):
-    """`ready` has a value for each queue with a message, which changes with the next delivery.
-    `single_attempt` are the queues that deliver no message twice."""
+    """The result of `WaitForMessages`.
+
+    `ready` maps each queue that has a claimable message to an opaque value that identifies its next
+    delivery. `missing` lists the queues that do not exist, and `single_attempt` those that never
+    deliver a message twice.
+    """
 
     ready: dict[str, str] = {}
     missing: list[str] = []
@@ -46,8 +55,8 @@ class Readiness(msgspec.Struct, omit_defaults=True):
 
 
 class WaitForMessages(WatchRequest[Readiness]):
-    """Waits until a queue has a message, other than it had when it was `known`, or is missing and not
-    listed as `missing`."""
+    """Waits until a queue has a next delivery that differs from the `known` one, or until a queue
+    that is not listed in `missing` turns out not to exist."""
 
     queues: list[str] = []
     known: dict[str, str] = {}
@@ -55,8 +64,11 @@ class WaitForMessages(WatchRequest[Readiness]):
 
 
 class CancelReceive(Request[None]):
-    """Undo a receive whose answer its client will not read. `repeated`: also where the attempt was
-    answered more than once, which only a client can ask for that nobody shares the id with."""
+    """Undoes a receive whose response the client will not read.
+
+    With `repeated`, it is undone even if a retry has returned the same batch. A client may set that
+    only if no other client uses the attempt id.
+    """
 
     queue: str = ""
     receive_attempt_id: str = ""
@@ -69,8 +81,11 @@ class ReceiveDeferred(Request[Received]):
 
 
 class Peek(Request[PeekedMessages]):
-    """`explain`: tell what holds each message and what failed, and refuse an unknown queue.
-    `body_bytes`: so much of each body, unless it is 0."""
+    """Lists messages without locking them.
+
+    With `explain`, each message includes why it is not being delivered and its latest failure, and
+    an unknown queue is an error. A `body_bytes` above 0 truncates each body to that size.
+    """
 
     queue: str = ""
     from_seq: Int64 = 0
@@ -108,8 +123,9 @@ def receive(
 ) -> Request[Received]:
     """Claim up to 256 messages, waiting up to 20 s for the first.
 
-    At-least-once under a lease (`peek_lock`) or at-most-once (`receive_and_delete`). A retry with
-    the same `attempt_id` returns the same batch instead of claiming another. Raises NotFound.
+    The `mode` is at-least-once delivery under a lease (`peek_lock`) or at-most-once delivery
+    (`receive_and_delete`). A retry with the same `attempt_id` returns the same batch instead of
+    claiming another. Raises NotFound.
     """
     return Receive(
         queue=queue,
@@ -121,8 +137,9 @@ def receive(
 
 
 def wait_for_messages(queues: Iterable[str], *, wait: Duration = 0) -> Asking[list[str]]:
-    """Those of up to 10,000 queues that have a message to receive, waiting up to 20 s for the first.
-    Nothing is claimed, so another receiver may be quicker. Raises NotFound."""
+    """Return the names of the queues that have a message to receive, waiting up to 20 s for the
+    first. It takes up to 10,000 queues. Nothing is claimed, so another receiver may get the message
+    first. Raises NotFound."""
     names = [checks.text(name, "queue") for name in checks.collection(queues, "queues")]
     found: Readiness = yield WaitForMessages(queues=names, wait_time_ms=checks.wait_ms(wait))
     if found.missing:
@@ -152,9 +169,9 @@ def peek(
     error: str = "",
     failure_group: str = "",
 ) -> Asking[PeekedMessages]:
-    """Up to 1000 messages in sequence order, or `newest_first`, without locking them. Each has the
-    reason it is held, and its last error. The result's `next_from_seq` starts the next page.
-    `body_bytes` truncates bodies; `body_size` is then the full size.
+    """List up to 1000 messages in sequence order, or `newest_first`, without locking them. Each has
+    its last error, and the reason why it is not being delivered. The result's `next_from_seq`
+    starts the next page. `body_bytes` truncates bodies; `body_size` is then the full size.
 
     The other arguments select by state, id, group, subject, properties, the filter `expr`, text in
     the latest `error`, or `failure_group` id. A search examines about 10,000 messages per call, so
@@ -184,16 +201,17 @@ def peek(
     try:
         found: PeekedMessages = yield request
     except Unsupported:
-        request.explain = False  # an older broker, which may at least know the rest
+        request.explain = False  # an older broker may still support the other fields
         found = yield request
     return found
 
 
 def failures(queue: str, seq_number: int) -> Request[list[Failure]]:
-    """A message's last 100 failures, newest first, kept as long as the message. Raises NotFound."""
+    """List a message's last 100 failures, newest first. They are kept as long as the message.
+    Raises NotFound."""
     return Failures(queue=queue, seq_number=checks.seq_number(seq_number))
 
 
 def stats(queue: str) -> Request[QueueStats]:
-    """Counts by state. Raises NotFound."""
+    """Return a queue's message counts by state. Raises NotFound."""
     return Stats(queue=queue)

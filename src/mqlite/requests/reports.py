@@ -1,4 +1,4 @@
-"""What a queue tells of itself."""
+"""Requests for a queue's status, metrics and statistics."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ class Observe(Request[Observation]):
 
 
 class ObserveRecent(Observe):
-    """For a page that refreshes: counts above 20,000 may be up to a minute old."""
+    """Like `Observe`, but cheaper, for a page that refreshes: counts above 20,000 may be up to a
+    minute old."""
 
 
 class History(Request[Samples]):
@@ -40,35 +41,37 @@ class ListStats(Request[list[QueueOverview]]):
 
 
 class ListRecentStats(Request[list[QueueOverview]]):
-    """`ListStats` for a page that refreshes: counts above 20,000 may be up to a minute old."""
+    """Like `ListStats`, but cheaper, for a page that refreshes: counts above 20,000 may be up to a
+    minute old."""
 
 
 def status() -> Request[StoreStatus]:
-    """A snapshot of the store, without secrets."""
+    """Return a snapshot of the store's status, without secrets."""
     return Status()
 
 
 def observe() -> Request[Observation]:
-    """A metrics snapshot: queue contents, and counters since the queue was opened. If the database
-    cannot be read, `queues` is None and the counters are still present."""
+    """Return a metrics snapshot: the contents of the queues, and counters since the database was
+    opened. If the database cannot be read, `queues` is None and the counters are still present."""
     return Observe()
 
 
 def history(queue: str = "", *, since_ms: int = 0) -> Request[Samples]:
-    """Samples per minute after `since_ms`: a day for all queues
-    together, or six hours for one of the first hundred queues.
+    """Return one sample per minute after `since_ms`. The history covers a day for the total of all
+    queues, and six hours for each of the first hundred queues.
 
-    A broker samples from its start; a program samples only when this is called. Earlier minutes
-    have the traffic that the database still shows, and no backlog.
+    A broker takes samples from its start, but an embedded queue only when this is called. For
+    earlier minutes, the traffic is reconstructed from the rows that are still in the database, and
+    there is no backlog.
     """
     return History(queue=checks.text(queue, "queue"), since_ms=checks.bound(since_ms, "since_ms"))
 
 
 def list_stats() -> Asking[list[QueueOverview]]:
-    """Counts of all queues and backing queues, sorted by name, from one read."""
+    """Return the counts of all queues and backing queues, sorted by name, from one read."""
     try:
         found: list[QueueOverview] = yield ListStats()
-    except Unsupported:  # an older broker, which is asked for one after the other
+    except Unsupported:  # an older broker needs a request for each queue
         found = []
         for queue in (yield ListQueues()):
             stats = asdict((yield Stats(queue=queue.name)))

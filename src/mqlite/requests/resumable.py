@@ -1,4 +1,5 @@
-"""Jobs that save their place: checkpoints, parking, signals and children."""
+"""Requests for resumable jobs, which save their progress and can wait for a time, a signal or child
+jobs."""
 
 from __future__ import annotations
 
@@ -14,9 +15,11 @@ from mqlite.types.jobs import Job, OutJob, new_call_id
 
 
 class SaveCheckpoint(Request[bool]):
-    """Stores a value for the job of a locked message, and returns whether it did. A `step` keeps its
-    first value, and a `checkpoint` its last. The kind `wait` records that a wait has timed out, and
-    `gather` that a child did not complete."""
+    """Stores a value for the job of a leased message, and returns whether it was stored.
+
+    The `kind` "step" keeps its first value, and "checkpoint" its latest. "wait" records that a wait
+    has timed out, and "gather" that a child job did not complete.
+    """
 
     queue: str = ""
     seq_number: Int64 = 0
@@ -28,22 +31,27 @@ class SaveCheckpoint(Request[bool]):
 
 
 class Park(Release):
-    """Releases a job until its `sleep` or `wait` of this name is over. `after_ms` sets the deadline
-    the first time; a wait without one has 0. Without a `kind` the job can continue immediately."""
+    """Releases a job until its wait called `name` is over. The `kind` is "sleep", or "wait" for a
+    signal; if it is empty, the job can continue immediately.
+
+    `after_ms` sets the deadline when the wait first starts. For a signal, 0 means no deadline.
+    """
 
     kind: str = ""
     name: str = ""
 
 
 class Gather(Release):
-    """Releases a job until its children of this name have ended. They are enqueued the first time."""
+    """Releases a job until its group of child jobs called `name` has ended. The first such request
+    enqueues the children."""
 
     name: str = ""
     jobs: list[OutJob] = []
 
 
 class SignalJob(Request[Job]):
-    """A client repeats the `call_id` when it retries, so that its own signal is no duplicate."""
+    """Sends a signal to a job. A client reuses the `call_id` when it retries, so that the signal of
+    its first try is not reported as a duplicate."""
 
     id: str = ""
     name: str = ""
@@ -52,7 +60,8 @@ class SignalJob(Request[Job]):
 
 
 class ListSteps(Request[StepPage]):
-    """Up to `limit` steps with a number above `after`; with a `name`, only those that have it."""
+    """Lists up to `limit` steps whose numbers are above `after`. If `name` is given, it lists only
+    steps with that name."""
 
     id: str = ""
     name: str = ""
@@ -68,11 +77,12 @@ class ListChildren(Request[ChildPage]):
 
 
 def signal_job(job: JobRef, name: str, value: Any = None) -> Request[Job]:
-    """Send a job the signal that its `wait_signal(name)` returns, before or during the wait. The `value`
-    is up to 64 KiB of JSON.
+    """Send a signal to a job, before or during its `wait_signal(name)`, which then returns the
+    `value`. The value is up to 64 KiB of JSON.
 
-    Returns the job. It is a `duplicate` if it already has a signal of this name, which stays; and it
-    is `finished` if the signal came too late. Raises NotFound, MessageTooLarge."""
+    Returns the job. Its `duplicate` is true if it already has a signal with this name, which is
+    kept. Its `finished` is true if the signal came too late. Raises NotFound, MessageTooLarge.
+    """
     return SignalJob(
         id=id_of(job, "job"),
         name=checks.text(name, "name"),
@@ -82,8 +92,8 @@ def signal_job(job: JobRef, name: str, value: Any = None) -> Request[Job]:
 
 
 def list_steps(job: JobRef) -> Asking[list[JobStep]]:
-    """A job's steps, checkpoints, waits and signals, oldest first. The one whose state is `waiting` is
-    what the job waits for. Raises NotFound."""
+    """List a job's steps, checkpoints, waits and signals, oldest first. If the job is waiting, the
+    state of that wait is `waiting`. Raises NotFound."""
     steps: list[JobStep] = []
     id_, after = id_of(job, "job"), 0
     while True:
@@ -94,8 +104,8 @@ def list_steps(job: JobRef) -> Asking[list[JobStep]]:
 
 
 def list_children(job: JobRef, name: str) -> Asking[list[Job]]:
-    """The children of a job's `gather` of this name, in order and with their results; none before it
-    has created them. Raises NotFound."""
+    """List the child jobs of the job's `gather` with this name, in order and with their results.
+    The list is empty until the job has created them. Raises NotFound."""
     children: list[Job] = []
     id_, offset = id_of(job, "job"), 0
     while True:

@@ -1,4 +1,5 @@
-"""Schedules: what is sent to a queue or topic at the times of a cron expression."""
+"""Requests that manage schedules, which send a message to a queue or topic at the times of a cron
+expression."""
 
 from __future__ import annotations
 
@@ -37,14 +38,14 @@ class CreateSchedule(Request[Schedule]):
 
 
 class OfSchedule(Request[T]):
-    """Asked of a schedule; its `queue` is needed only where several have one of that name."""
+    """A request about one schedule. `queue` is needed only if several schedules have that name."""
 
     queue: str = ""
     name: str = ""
 
 
 class UpdateSchedule(OfSchedule[Schedule]):
-    """Without a `version` it replaces whatever there is."""
+    """Replaces a schedule. Without a `version`, it does so unconditionally."""
 
     schedule: ScheduleConfig = msgspec.field(default_factory=ScheduleConfig)
     version: Int64 | None = None
@@ -67,7 +68,7 @@ class RunSchedule(OfSchedule[ScheduleRun]):
 
 
 class ScheduleRuns(OfSchedule[list[ScheduleRun]]):
-    """Those for times before `before_ms`, if it is given."""
+    """Lists a schedule's runs; if `before_ms` is given, only those scheduled before that time."""
 
     before_ms: Int64 = 0
     limit: Int64 = 0
@@ -84,7 +85,7 @@ class ListSchedules(Request[list[Schedule]]):
 
 
 class PageSchedules(Request[list[Schedule]]):
-    """The schedules after the one that is named."""
+    """Lists the page of schedules that follows the named one."""
 
     after_queue: str = ""
     after_name: str = ""
@@ -145,9 +146,9 @@ def run_schedule(name: str, *, queue: str = "", force: bool = False) -> Request[
 def schedule_runs(
     name: str, *, queue: str = "", before_ms: int = 0, limit: int = DEFAULT_RUNS
 ) -> Request[list[ScheduleRun]]:
-    """A schedule's latest runs, newest first; `before_ms` is the previous page's last
-    `scheduled_for_ms`. Finished runs are kept for 30 days, or for the `retain_runs` of
-    `mqlite.open`. Raises NotFound."""
+    """List a schedule's latest runs, newest first. For the next page, pass the last
+    `scheduled_for_ms` as `before_ms`. Finished runs are kept for 30 days, or for the `retain_runs`
+    of `mqlite.open`. Raises NotFound."""
     return ScheduleRuns(
         queue=queue,
         name=name,
@@ -159,8 +160,8 @@ def schedule_runs(
 def next_runs(
     cron: str, *, timezone: str = "UTC", limit: int = DEFAULT_NEXT_RUNS
 ) -> Asking[list[datetime]]:
-    """The times at which a schedule with this cron expression would be due next, in UTC. Raises
-    InvalidArgument."""
+    """Return the next times at which a schedule with this cron expression would be due, in UTC.
+    Raises InvalidArgument."""
     found: list[int] = yield NextRuns(
         cron=checks.text(cron, "cron"),
         timezone=checks.text(timezone, "timezone"),
@@ -170,8 +171,9 @@ def next_runs(
 
 
 def list_schedules(*, after: Schedule | None = None, limit: int = 0) -> Asking[list[Schedule]]:
-    """All schedules, ascending by queue or topic, then name; or those `after` one. With a `limit`,
-    one page, which also stops at 32 MiB: the listing ends with an empty page."""
+    """List the schedules, sorted by queue or topic and then by name, optionally starting `after` a
+    given one. With a `limit`, it returns one page, which also ends at 32 MiB; continue until a page
+    is empty."""
     size = checks.integer(limit, "limit", 0, PAGE) or PAGE
     found: list[Schedule] = []
     while True:
@@ -192,7 +194,7 @@ def list_schedules(*, after: Schedule | None = None, limit: int = 0) -> Asking[l
 
 
 def schedule_config(name: str, cron: str, settings: ScheduleSettings) -> ScheduleConfig:
-    """What was asked for. Raises InvalidArgument."""
+    """Builds a schedule's configuration from a caller's arguments. Raises InvalidArgument."""
     checks.check_known(settings, ScheduleSettings, "setting")
     fields: SendFields = {  # type: ignore[assignment]
         field: value for field, value in settings.items() if field in SendFields.__annotations__

@@ -1,4 +1,4 @@
-"""Sending messages, now or later, and taking back what is scheduled."""
+"""Requests that send messages, now or later, and that cancel or advance scheduled ones."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from mqlite.types.messages import Body, OutMessage, SendFields
 from mqlite.types.times import Duration, When
 
 _SKEW_MS: Final = 5000
-"""A broker's clock may be so far ahead without a short delay being refused."""
+"""How far a broker's clock may be ahead of ours without a short delay causing an error."""
 
 
 class Send(Request[list[int]]):
-    """Messages for a queue or topic in one transaction; answered with a number for each. A
-    positive `ttl_ms` limits their life. `results` asks a broker for what became of each message
-    by itself."""
+    """Sends messages to a queue or topic in one transaction, and returns a sequence number for
+    each. A positive `ttl_ms` is their time to live. With `results`, a broker also returns a
+    separate result or error for each message."""
 
     queue: str = ""
     messages: list[OutMessage] = []
@@ -58,13 +58,13 @@ def send(
     ttl: Duration | None = None,
     **fields: Unpack[SendFields],
 ) -> Asking[int]:
-    """Send one message to a queue or topic; committed when it returns. `fields` are those of
-    `OutMessage`, and `json` in place of a body: a dict, a dataclass, a `msgspec.Struct`, a pydantic
-    model, or anything else that msgspec can encode.
+    """Send one message to a queue or topic; it is committed when the call returns. `fields` are
+    those of `OutMessage`. Instead of a body, `json` takes a dict, a dataclass, a `msgspec.Struct`,
+    a pydantic model, or anything else that msgspec can encode.
 
-    Returns its sequence number: for a topic, that of the last subscription that accepted it, or 0.
-    `at` or `delay` schedules it, and `ttl` counts from when it is visible. Raises NotFound,
-    GroupRequired, MessageTooLarge, DedupConflict.
+    Returns its sequence number. For a topic, that is its number in the last subscription that
+    accepted it, or 0 if none did. `at` or `delay` schedules the message, and `ttl` counts from when
+    it becomes visible. Raises NotFound, GroupRequired, MessageTooLarge, DedupConflict.
     """
     request = Send(queue=queue, messages=[checks.out_message(body, fields)])
     plain = at is None and delay is None and ttl is None
@@ -73,7 +73,7 @@ def send(
 
 
 def message(body: Body = b"", **fields: Unpack[SendFields]) -> OutMessage:
-    """A message for `send_batch`, with the fields of `send`."""
+    """Build a message for `send_batch`, with the fields of `send`."""
     return checks.out_message(body, fields)
 
 
@@ -109,7 +109,8 @@ def _timed(
     except InvalidArgument:
         if delay is None or (yield READ_CLOCK) + _SKEW_MS < scheduled.scheduled_enqueue_time_ms:
             raise
-    # The contract knows only points in time, and refuses one that has passed on the way.
+    # The HTTP API takes only an absolute time, and refuses one in the past. This delay was so short
+    # that it may have passed before the request arrived, so send the message unscheduled.
     return (yield request)
 
 
@@ -126,9 +127,9 @@ def _schedule(request: Send, at: When, now: int) -> ScheduleMessage:
 
 
 def cancel(queue: str, seq_number: int, *, force: bool = False, reason: str = "") -> Request[None]:
-    """Delete a scheduled message that was never delivered, or with `force` a message in any state,
-    revoking its lease. The `reason` is stored if the queue retains finished messages. Raises
-    NotFound; Finished for a dead letter."""
+    """Delete a scheduled message that was never delivered. With `force`, cancel a message in any
+    unfinished state, and revoke its lease. The `reason` is stored if the queue retains finished
+    messages. Raises NotFound, and Finished for a dead letter."""
     seq_number = checks.seq_number(seq_number)
     reason = checks.text(reason, "reason")
     if checks.flag(force, "force"):

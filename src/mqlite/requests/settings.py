@@ -1,6 +1,7 @@
-"""The settings of a queue: as callers give them, and as they travel.
+"""Converts queue settings from the form in which callers give them to the form of a request.
 
-`QueueConfig` names each once, in the unit in which it is stored; everything here is made of it.
+`QueueConfig` defines each setting once, in its stored unit. The request's struct is derived from
+it.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ _UNBOUNDED: Final = -1
 
 
 def _on_the_wire(kind: Any) -> Any:
-    """The type of a setting in a request. Which words there are is for the engine to say."""
+    """Returns the optional type of a setting in a request. A `Literal` becomes `str`, because the
+    engine validates the choices."""
     if kind is int:
         return Int64 | None
     return (str if get_origin(kind) else kind) | None
@@ -31,7 +33,7 @@ def _on_the_wire(kind: Any) -> Any:
 if TYPE_CHECKING:
 
     class ConfigFields(Fields):
-        """The settings of a request; None for one that is left out."""
+        """The settings in a request. An omitted setting is None."""
 
         kind: str | None
 
@@ -51,14 +53,14 @@ else:
 
 
 def named(config: ConfigFields | None) -> dict[str, Any]:
-    """The settings that a request names; what is left out is for the engine to decide."""
+    """Returns the settings that the request sets. The engine decides the values of the others."""
     values = {} if config is None else msgspec.structs.asdict(config)
     return {name: values[name] for name in SETTING_TYPES if values.get(name) is not None}
 
 
 def stored(settings: QueueSettings) -> dict[str, Any]:
-    """Settings as a caller gives them, under the names and in the units of `QueueConfig`; only
-    those given. Raises InvalidArgument."""
+    """Converts a caller's settings to the names and units of `QueueConfig`, without adding
+    defaults. Raises InvalidArgument."""
     checks.check_known(settings, QueueSettings, "setting")
     fields: dict[str, Any] = {}
     for name, value in settings.items():
@@ -69,7 +71,8 @@ def stored(settings: QueueSettings) -> dict[str, Any]:
 
 
 def _stored(name: str, value: Any, stored_as: str) -> Any:
-    """One setting in its stored form. Ranges are the engine's to check, kinds are checked here."""
+    """Converts one setting to its stored form. This checks its type; the engine checks most
+    ranges."""
     if value is None and name.startswith("dlq_"):
         return _UNBOUNDED
     kind = SETTING_TYPES[stored_as]

@@ -1,4 +1,4 @@
-"""Settling locked messages, and keeping them locked."""
+"""Requests that settle leased messages or renew their leases."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _report_decoder = msgspec.msgpack.Decoder(list[AttemptReport | None])
 
 
 class Settlement(Request[T]):
-    """What is asked of one locked message; each kind reads the fields that concern it."""
+    """A request about one leased message. Each subclass uses only the fields that apply to it."""
 
     queue: str = ""
     seq_number: Int64 = 0
@@ -47,7 +47,8 @@ class Abandon(Settlement[bool]):
 
 class Release(Settlement[None]):
     after_ms: Int64 = 0
-    """Not `delay_ms`, which older brokers accept here and ignore."""
+    """This is separate from `delay_ms`, which older brokers would accept here and silently
+    ignore."""
     attempt: AttemptReport | None = None
 
 
@@ -60,16 +61,19 @@ class Defer(Settlement[None]):
 
 
 class Renew(Settlement[None]):
-    """Answers nothing: `RenewBatch` reports the new deadline. `attempt` is a start that was interrupted,
-    after which the job starts again under the same lease. With `durable` the lease then survives a crash
-    of PostgreSQL, whose claims and renewals otherwise do not wait for the disk."""
+    """Renews one lease. Unlike `RenewBatch`, it does not return the new deadline.
+
+    `attempt` reports an interrupted run of a job that restarts under the same lease. With
+    `durable`, the lease survives a crash of PostgreSQL; otherwise claims and renewals do not wait
+    for the disk.
+    """
 
     attempt: AttemptReport | None = None
     durable: bool = False
 
 
 class LeaseItem(Fields):
-    """One of a batch."""
+    """One lease in a batch request."""
 
     seq_number: Int64 = 0
     lock_token: str = ""
@@ -101,9 +105,9 @@ def complete(
     result: Any = None,
     attempt: AttemptReport | None = None,
 ) -> Request[None]:
-    """Finish the message and remove it. A job stores the `result`: any value that `send` takes as
-    `json`, up to the queue's `max_result_bytes`. It also stores the `attempt`, for `attempts`. Safe to
-    retry for 30 minutes. Raises LockLost, MessageTooLarge."""
+    """Finish the message and remove it. A job stores the `result`, which is any value that `send`
+    takes as `json`, up to the queue's `max_result_bytes`. It also stores the `attempt` report,
+    which `attempts` lists. Safe to retry for 30 minutes. Raises LockLost, MessageTooLarge."""
     seq_number, lock_token = checks.lease(seq_number, lock_token)
     return Complete(
         queue=queue,
@@ -144,7 +148,7 @@ def abandon(
     except Unsupported:
         if not error or attempt:
             raise
-        request.error = ""  # an older broker keeps no history
+        request.error = ""  # an older broker has no failure history, so retry without the error
         dead = yield request
     return dead
 
@@ -194,8 +198,8 @@ def complete_batch(
     attempts: Iterable[AttemptReport | None] = (),
 ) -> Asking[list[SettleResult]]:
     """Complete messages in one transaction; returns a result for each, in order. `results` and
-    `attempts` are those of their jobs, as in `complete`: one for each, or none. If results above
-    64 KiB add up to more than 16 MiB, it takes several transactions."""
+    `attempts` are as in `complete`; give one for each message, or none. A batch is split into
+    several transactions if it has a result above 64 KiB and its results total more than 16 MiB."""
     kept = [*map(_result, checks.collection(results, "results"))]
     reports = _reports(checks.collection(attempts, "attempts"))
     items = _items(leases)
@@ -208,12 +212,13 @@ def complete_batch(
 
 
 def _result(value: Any) -> msgspec.Raw | None:
-    """Only the queue knows its own limit."""
+    """Encodes a result. This checks only the absolute maximum size; the queue checks its configured
+    limit."""
     return checks.result(value, most=LARGEST_RESULT_BYTES)
 
 
 def _parts(results: Sequence[msgspec.Raw | None]) -> list[slice]:
-    """Split a batch with large results, so that each part fits into a request."""
+    """Splits a batch with large results, so that each part fits into a request."""
     sizes = [0 if each is None else len(each) for each in results]
     if max(sizes, default=0) <= MAX_RESULT_BYTES:
         return [slice(None)]
@@ -227,16 +232,16 @@ def _parts(results: Sequence[msgspec.Raw | None]) -> list[slice]:
 
 
 def release_batch(queue: str, leases: Iterable[Lease | Leased]) -> Request[list[SettleResult]]:
-    """`release` for messages in one transaction; positional results."""
+    """Release messages in one transaction; returns a result for each, in order."""
     return ReleaseBatch(queue=queue, messages=_items(leases))
 
 
 def renew(queue: str, seq_number: int, lock_token: str) -> Asking[RenewResult]:
-    """Extend the lease by the queue's lock duration, never shortening it. Raises
+    """Extend the lease to the queue's lock duration from now, but never shorten it. Raises
     NotFound, LockLost."""
     try:
         [result] = yield renew_batch(queue, [(seq_number, lock_token)])
-    except Unsupported:  # an older broker, which does not tell the new deadline
+    except Unsupported:  # an older broker has only `Renew`, which returns no deadline
         yield Renew(queue=queue, seq_number=seq_number, lock_token=lock_token)
         return RenewResult(seq_number, True)
     if not result.ok:
@@ -246,12 +251,14 @@ def renew(queue: str, seq_number: int, lock_token: str) -> Asking[RenewResult]:
 
 
 def renew_batch(queue: str, leases: Iterable[Lease | Leased]) -> Request[list[RenewResult]]:
-    """Extend up to 512 leases in one statement; positional results. Raises NotFound."""
+    """Renew up to 512 leases in one statement; returns a result for each, in order. Raises
+    NotFound."""
     return RenewBatch(queue=queue, messages=_items(leases))
 
 
 def _report(attempt: AttemptReport | None) -> AttemptReport | None:
-    """Validated as a broker would, since a struct's constructor checks nothing."""
+    """Validates a report by encoding and decoding it, as a broker would. A struct's constructor
+    checks nothing."""
     return None if attempt is None else _reports([attempt])[0]
 
 

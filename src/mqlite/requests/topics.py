@@ -1,4 +1,4 @@
-"""Topics: their subscriptions, and the filters of those."""
+"""Requests that manage topics and subscriptions, and that test filters."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from mqlite.types.times import When
 
 
 class SubscriptionFilter(Fields):
-    """What a subscription lets through."""
+    """The expression that selects a subscription's messages."""
 
     expr: str = ""
 
@@ -56,22 +56,22 @@ class ListSubscriptions(Request[list[SubscriptionInfo]]):
 
 
 class SampleMessage(OutMessage, kw_only=True, forbid_unknown_fields=True):
-    """A message to try a filter on; a time of 0 is now."""
+    """A message to test a filter on. A time of 0 means now."""
 
     enqueued_at_ms: Int64 = 0
     visible_at_ms: Int64 = 0
 
 
 class TestFilter(Request[FilterTest]):
-    __test__ = False  # pytest takes a class of this name for a test
+    __test__ = False  # stops pytest from collecting this class because of its name
 
     expr: str = ""
     message: SampleMessage | None = None
 
 
 def create_topic(name: str) -> Request[None]:
-    """Create a permanent topic. One created by `subscribe` disappears with its last subscription.
-    Raises NameConflict."""
+    """Create a permanent topic. A topic that `subscribe` creates is instead deleted with its last
+    subscription. Raises NameConflict."""
     return CreateTopic(name=name)
 
 
@@ -92,7 +92,7 @@ def resume_topic(name: str) -> Request[None]:
 
 
 def list_topics() -> Request[list[TopicInfo]]:
-    """Topics, ascending by name."""
+    """List the topics, sorted by name."""
     return ListTopics()
 
 
@@ -120,7 +120,7 @@ def unsubscribe(
 
 
 def list_subscriptions() -> Request[list[SubscriptionInfo]]:
-    """Subscriptions, ascending by topic, then name."""
+    """List the subscriptions, sorted by topic and then by name."""
     return ListSubscriptions()
 
 

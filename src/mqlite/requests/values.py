@@ -1,4 +1,4 @@
-"""Stored values: writing, reading and waiting for them, and the list that each key has."""
+"""Requests for the key-value store. Each key has a value and a list of items."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ class SetValue(Request[int]):
 
 
 class GetValues(WatchRequest[list[StoredValue]]):
-    """Waits until one of the keys has a value of another version than the `known` one."""
+    """Returns the values whose versions differ from the `known` ones, and waits if there is
+    none."""
 
     keys: list[str] = []
     known: dict[str, Int64] = {}
@@ -48,9 +49,8 @@ def set_value(
     key: str, data: Body, *, ttl: Duration | None = None, if_version: int | None = None
 ) -> Request[int]:
     """Store data under a key, until it is deleted or `ttl` has passed; returns its new version.
-
-    With `if_version` the key must have that version, or no value for 0. Raises VersionConflict,
-    MessageTooLarge."""
+    With `if_version`, the key must have that version; 0 means that it must not exist. Raises
+    VersionConflict, MessageTooLarge."""
     return SetValue(
         key=checks.text(key, "key"),
         data=_data(data),
@@ -62,8 +62,9 @@ def set_value(
 def get_values(
     keys: Iterable[str], *, known: Mapping[str, int] | None = None, wait: Duration = 0
 ) -> Asking[dict[str, StoredValue]]:
-    """The values of up to 1000 keys, by key. Keys without a value are left out, and so are those
-    that still have their `known` version. Waits up to 20 s for the first value to return."""
+    """Return the values of up to 1000 keys, by key. Keys without a value are left out, and so are
+    those that still have their `known` version. If that leaves none, it waits for one, for at most
+    `wait` (up to 20 s)."""
     wanted, wait_ms = _keys(keys), checks.wait_ms(wait)
     known = known or {}
     versions = {key: checks.bound(known[key], "known") for key in wanted if key in known}
@@ -83,9 +84,9 @@ def delete_values(keys: Iterable[str]) -> Request[None]:
 
 
 def append_item(key: str, data: Body, *, id: str = "", ttl: Duration | None = None) -> Request[int]:
-    """Add data to the key's list; returns its position, counted from 1. The whole key then expires
-    after `ttl`, or never. An `id` that is already in the list changes nothing, and gets the same
-    position again. Raises MessageTooLarge."""
+    """Append data to the key's list; returns its position, counted from 1. The whole key then
+    expires after `ttl`, or never. If the `id` is already in the list, nothing changes and its
+    position is returned. Raises MessageTooLarge."""
     return AppendItem(
         key=checks.text(key, "key"),
         data=_data(data),
@@ -95,7 +96,8 @@ def append_item(key: str, data: Body, *, id: str = "", ttl: Duration | None = No
 
 
 def list_items(key: str) -> Asking[list[bytes]]:
-    """The key's list, in the order in which it was appended; empty for a missing key."""
+    """Return the key's list, in the order in which it was appended; it is empty for a missing
+    key."""
     items: list[bytes] = []
     while True:
         page = yield ListItems(key=checks.text(key, "key"), offset=len(items))

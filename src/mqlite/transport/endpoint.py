@@ -14,15 +14,16 @@ DEFAULT_PORT: Final = 6754
 _PLAIN: Final = ("http", "https")
 _OURS: Final = {"mqlite": "http", "mqlites": "https"}
 _TLS: Final = ("tls=true", "tls=false")
-_TOKEN: Final = re.compile(r"mqk_\w+")  # given in the place of an endpoint
+_TOKEN: Final = re.compile(r"mqk_\w+")  # a token given by mistake instead of an endpoint
 _SECRETS: Final = re.compile(r"(?<=://)(?:[^?#]*[?#].*@.*|.*@)|[?#].*", re.DOTALL)
-"""What may be a credential or a query, where either holds the other's delimiters unescaped."""
+"""Matches the parts of a URL that may be secret: the credentials, query and fragment. It also
+covers credentials with an unescaped "?" or "#", and a query with an "@"."""
 _HARMLESS: Final = re.compile(r"(?!mqk_)[A-Za-z_]{1,16}")
 _EXAMPLES: Final = "http://127.0.0.1:6754, https://mq.example.com or mqlite://token@host"
 
 
 class Endpoint(NamedTuple):
-    """A broker's base URL, and the token that was written into the string, if any.
+    """A broker's base URL, and the token from the endpoint string, if it had one.
 
     Two strings name the same broker exactly when their `base_url` is equal.
     """
@@ -35,11 +36,11 @@ class Endpoint(NamedTuple):
 
 
 def parse_endpoint(text: str) -> Endpoint:
-    """Read `http(s)://...`, `mqlite://[token@]host[:port]` or `mqlites://...`.
+    """Parses `http(s)://...`, `mqlite://[token@]host[:port]` or `mqlites://...`.
 
-    An http(s) URL keeps everything but trailing slashes. The others carry a token, default
-    to port 6754, and take `?tls=true` or `?tls=false`; their path is dropped. Raises
-    InvalidArgument, without repeating a credential.
+    An http(s) URL is kept as it is, except for trailing slashes. The other forms may carry a token,
+    default to port 6754, and take `?tls=true` or `?tls=false`; their path is dropped. Raises
+    InvalidArgument, whose message never includes a credential.
     """
     text = unwrapped(text)
     parts = _split(text)
@@ -54,7 +55,7 @@ def parse_endpoint(text: str) -> Endpoint:
 
 
 def without_credentials(text: str) -> str:
-    """The same string without its user name, password or token."""
+    """Returns the string without its user name, password or token."""
     head, separator, tail = text.partition("://")
     ends = [at for at in map(tail.find, "/?#") if at >= 0]
     authority = tail[: min(ends)] if ends else tail
@@ -65,8 +66,7 @@ def without_credentials(text: str) -> str:
 
 
 def same_endpoint(one: str, other: str) -> bool:
-    """Whether both strings dial the same base URL; a string that cannot be read dials
-    none."""
+    """Whether both strings have the same base URL. False if either is invalid."""
     try:
         return parse_endpoint(one).base_url == parse_endpoint(other).base_url
     except InvalidArgument:
@@ -74,7 +74,7 @@ def same_endpoint(one: str, other: str) -> bool:
 
 
 def holds_token(text: str) -> bool:
-    """Whether a token is written into the string; not into one that cannot be read."""
+    """Whether the string is a valid endpoint that contains a token."""
     try:
         return bool(parse_endpoint(text).token)
     except InvalidArgument:
@@ -101,15 +101,15 @@ def _split(text: str) -> SplitResult:
 
 
 def _options(parts: SplitResult) -> list[str]:
-    """What stands in the query. Raises InvalidArgument for what it knows nothing of, naming that
-    only where it cannot be a part of a secret."""
+    """Returns the options in the query. Raises InvalidArgument for an unknown one, and names it
+    only if the name cannot be part of a secret."""
     options = parts.query.split("&") if parts.query else []
     ours = parts.scheme in _OURS
     known = "expected tls=true or tls=false" if ours else f"an {parts.scheme} URL takes none"
     for option in options:
         if not (ours and option in _TLS):
             name, _, value = option.partition("=")
-            # No value, or one of "=" alone, ends what may be a secret of its own: base64 is padded.
+            # If the value is empty or only "=", the name may really be a secret in padded base64.
             named = value.strip("=") and "@" not in f"{parts.query}{parts.fragment}"
             shown = f" {name!r}" if named and _HARMLESS.fullmatch(name) else ""
             raise InvalidArgument(f"unknown option{shown} in the endpoint; {known}")

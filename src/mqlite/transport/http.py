@@ -1,7 +1,8 @@
 """HTTP/1.1 client connections with keep-alive, and their pool.
 
-A request ends with a complete response, or with an error that says whether the server may have
-received it. Threads use `HttpClientConnection`; async clients share its `AnswerReader`.
+A request ends with a complete response, or with a result that says whether the server may have
+received it. Threads use `HttpClientConnection`; async clients reuse only its parser,
+`AnswerReader`.
 """
 
 from __future__ import annotations
@@ -21,15 +22,15 @@ if TYPE_CHECKING:
     import ssl
 
 IDLE_SECONDS: Final = 30.0
-"""How long a connection may be idle and still be used. Brokers keep them for 120 s; what is
-in between may forget them sooner, and does not say so."""
+"""How long an idle connection may still be reused. Brokers keep one open for 120 s, but a proxy or
+firewall may silently drop it sooner."""
 _ONE_WRITE: Final = 64 * 1024
 _ONE_READ: Final = 64 * 1024
 _MOST_OVERHEAD: Final = 64 * 1024
 
 
 class Response(msgspec.Struct, frozen=True):
-    """A whole HTTP answer; the names of its headers are in lower case."""
+    """A complete HTTP response. Header names are in lower case."""
 
     status: int
     headers: Mapping[str, str]
@@ -37,13 +38,13 @@ class Response(msgspec.Struct, frozen=True):
 
 
 class Lost(NamedTuple):
-    """The request was handed over and no answer came: it may or may not have been done."""
+    """The request was sent, but no response arrived, so its outcome is unknown."""
 
     reason: str
 
 
 class Unreached(NamedTuple):
-    """The request cannot have reached the broker whole: it was not done."""
+    """The server cannot have received the whole request, so it was not executed."""
 
     reason: str
 
@@ -51,12 +52,13 @@ class Unreached(NamedTuple):
 AttemptResult = Response | Lost | Unreached
 
 CUT_OFF: Final = Lost("the response was cut off, or has no length")
-"""An end that only the connection's is might be a cut; brokers always say how long an answer is."""
+"""The connection closed before the response was complete. A response without a length counts as cut
+off too, because brokers always send a length."""
 TOO_LATE: Final = Lost("timed out waiting for the response")
 
 
 class Origin:
-    """A server: where connections to it lead, and how requests for it begin."""
+    """A server's address, and the fixed part of the head of every request to it."""
 
     def __init__(
         self, base_url: str, headers: Mapping[str, str], tls: ssl.SSLContext | None
@@ -70,14 +72,15 @@ class Origin:
         self._head = "{}%s HTTP/1.1\r\n{}\r\nContent-Length: %d\r\n\r\n".format(*fixed)
 
     def request(self, path: str, body: bytes) -> tuple[bytes, ...]:
-        """A POST request, in the pieces in which it is to be written: mostly one, since the server would
-        be woken by each."""
+        """Returns a POST request as the byte strings to write. A small request is a single string,
+        because each write wakes the server."""
         head = (self._head % (path, len(body))).encode()
         return (head + body,) if len(body) <= _ONE_WRITE else (head, body)
 
 
 class AnswerReader:
-    """Reads the answers that come over one connection."""
+    """Parses the responses on one connection. The `on_` methods are the callbacks of
+    `httptools`."""
 
     def __init__(self) -> None:
         self._parser = httptools.HttpResponseParser(self)
@@ -86,15 +89,17 @@ class AnswerReader:
         self._overhead = 0
         self._answer: Response | None = None
         self.reusable = False
-        """Whether another request may follow the one whose answer was read last."""
+        """Whether the connection can take another request after the latest response."""
 
     def feed(self, data: bytes) -> Response | None:
-        """The answer, once it is whole. Raises ValueError for what is none."""
+        """Parses more data, and returns the response once it is complete. Raises ValueError for
+        invalid HTTP."""
         self._overhead += len(data)
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserCallbackError as error:
-            raise error.__context__ or error from None  # it came out of a signal handler
+            # A signal handler raised inside a callback, so raise its exception unwrapped.
+            raise error.__context__ or error from None
         except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
             self.reusable = False
             if self._answer is None:
@@ -106,7 +111,7 @@ class AnswerReader:
 
     def on_message_begin(self) -> None:
         if self._answer is not None:
-            self.reusable = False  # a second answer to one request is nobody's
+            self.reusable = False  # a second response to one request: the connection is out of step
 
     def on_header(self, name: bytes, value: bytes) -> None:
         self._headers[name.decode("latin-1").lower()] = value.decode("latin-1")
@@ -120,24 +125,24 @@ class AnswerReader:
 
     def on_message_complete(self) -> None:
         status = self._parser.get_status_code()
-        if self._answer is None and status >= 200:  # others only announce one
+        if self._answer is None and status >= 200:  # ignore interim 1xx responses
             self._answer = Response(status, self._headers, b"".join(self._body))
         self._headers, self._body, self._overhead = {}, [], 0
 
 
 class HttpClientConnection:
-    """A connection to a server, for one thread and one request at a time. It is made when it is first used,
-    and can be made anew after `close`."""
+    """A connection to a server, for one thread and one request at a time. It can `connect` again
+    after `close`."""
 
     def __init__(self, origin: Origin, timeout: float | None = None) -> None:
         self._origin = origin
         self._reader = AnswerReader()
         self.timeout = timeout
-        """For how long to try to connect."""
+        """The timeout for connecting, in seconds."""
         self.sock: socket.socket | None = None
 
     def connect(self) -> None:
-        """Raises OSError."""
+        """Opens the connection. Raises OSError."""
         origin = self._origin
         self._reader = AnswerReader()
         self.sock = socket.create_connection((origin.host, origin.port), self.timeout)
@@ -146,13 +151,13 @@ class HttpClientConnection:
             self.sock = origin.tls.wrap_socket(self.sock, server_hostname=origin.host)
 
     def hand_over(self, path: str, body: bytes) -> None:
-        """Send a whole request. Raises OSError."""
+        """Sends a whole request. Raises OSError."""
         assert self.sock is not None
         for piece in self._origin.request(path, body):
             self.sock.sendall(piece)
 
     def read_answer(self) -> Response | Lost:
-        """What comes of a request that was handed over."""
+        """Reads the response to the request that was sent, or returns `Lost`."""
         assert self.sock is not None
         try:
             while data := self.sock.recv(_ONE_READ):
@@ -176,18 +181,19 @@ class HttpClientConnection:
 
 
 def is_the_callers(error: Exception) -> bool:
-    """Whether it comes out of a signal handler, by which the caller has set a time of its own. No
-    socket has raised it then."""
+    """Whether this is a TimeoutError from the caller's own signal handler, such as an alarm, rather
+    than from a socket. It must then propagate."""
     return isinstance(error, TimeoutError) and error.errno is None and "timed out" not in str(error)
 
 
 def reason(error: Exception) -> str:
-    """What an error of the network says, in a word or two."""
+    """Returns a short description of a network error."""
     return (isinstance(error, OSError) and error.strerror) or str(error) or type(error).__name__
 
 
 class IdleConnections:
-    """Kept-alive connections to one server, the most recently used first. The caller locks."""
+    """Idle keep-alive connections to one server; the most recently used is taken first. It is not
+    thread-safe, so callers must hold a lock."""
 
     def __init__(self) -> None:
         self._idle: list[tuple[HttpClientConnection, float]] = []
@@ -196,13 +202,13 @@ class IdleConnections:
         return len(self._idle)
 
     def put(self, connection: HttpClientConnection) -> None:
-        """Keep a connection for reuse, unless it is closed."""
+        """Keeps a connection for reuse, unless it is closed."""
         if connection.sock is not None:
             self._idle.append((connection, time.monotonic()))
 
     def take(self) -> HttpClientConnection | None:
-        """A reusable connection, if any. Closes those that were idle for too long, and those that the
-        server has closed, which shows as data to read."""
+        """Returns a reusable connection, or None. It closes connections that were idle for too
+        long, and those that the server has closed, which makes their sockets readable."""
         while self._idle:
             connection, since = self._idle.pop()
             sock = connection.sock
@@ -212,7 +218,7 @@ class IdleConnections:
         return None
 
     def close(self) -> None:
-        """Close all of them."""
+        """Closes all idle connections."""
         while self._idle:
             self._idle.pop()[0].close()
 

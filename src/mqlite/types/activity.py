@@ -14,13 +14,13 @@ DEAD_AFTER_MS: Final = 30_000
 REMOVED_AFTER_MS: Final = 5 * 60_000
 MAX_WORKERS: Final = 10_000
 MAX_RUNNING: Final = 1_000
-"""Running jobs that one heartbeat lists."""
+"""The most running jobs that one heartbeat lists."""
 MAX_TRACEBACK_BYTES: Final = 16 * 1024
 MAX_TASK_CHARS: Final = 255
 MAX_TASKS: Final = 2_000
 MAX_TASKS_OF_QUEUE: Final = 200
 OTHER: Final = "(other)"
-"""The name under which tasks beyond these limits are counted."""
+"""The name under which tasks beyond `MAX_TASKS` or `MAX_TASKS_OF_QUEUE` are counted."""
 MAX_WINDOW_MS: Final = 7 * 24 * 3600 * 1000
 DEFAULT_WINDOW_MS: Final = 3600 * 1000
 
@@ -33,7 +33,8 @@ BOUNDS_MS: Final[tuple[int, ...]] = tuple(
         }
     )
 )
-"""Upper bounds of the buckets of a duration histogram. Stored histograms depend on them."""
+"""The upper bounds of the buckets of a duration histogram. Do not change them: stored histograms
+refer to them by index."""
 
 Amount = Annotated[int, msgspec.Meta(ge=0, le=2**53)]
 WorkerState = Literal["running", "draining", "dead"]
@@ -48,17 +49,19 @@ AttemptOutcome = Literal[
     "snoozed",
     "deferred",
 ]
-"""The last four do not count against the limit of attempts."""
+"""The outcome of an attempt. The last four do not count toward the limit of attempts."""
 UNKNOWN_TASK: Final = "UnknownTask"
-"""Begins the reason why a job was released by a worker that does not know its task."""
+"""The prefix of the reason that a worker gives when it releases a job whose task it does not
+know."""
 
 
 class AttemptReport(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
-    """What a worker adds to a settlement, for `attempts` and `failure_groups`.
+    """The details that a worker adds to a settlement, which `attempts` and `failure_groups` show.
 
     `waited_ms` is the time from when the message was due until its handler started. `number` and
-    `max_attempts` default to those of the queue. `location` is where the exception was raised.
-    `reason` says why a start that does not count has ended."""
+    `max_attempts` default to those of the queue. `location` is where the exception was raised. For
+    a start that does not count as an attempt, `reason` says why it ended.
+    """
 
     worker: str = ""
     waited_ms: Amount | None = None
@@ -72,8 +75,8 @@ class AttemptReport(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
 
 
 class JobAttempt(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """Attempt `number` of `max_attempts` of a job or message. Worker, times and traceback are empty
-    if no worker reported them, as when a lease expired."""
+    """One attempt of a job or message: attempt `number` of `max_attempts`. The worker, times and
+    traceback are empty if no worker reported them, for example because the lease expired."""
 
     number: int
     max_attempts: int
@@ -106,9 +109,9 @@ class RunningJob(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 class WorkerReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The status that a worker reports. `capacity` is how many jobs it can run concurrently, `busy`
-    how many it is running, and `running` lists up to 1,000 of them. `memory_bytes` includes its
-    child processes. `problem` says why it cannot run jobs. `process_mark` lets a process on the same
-    machine recognize the worker's."""
+    is how many it is running, and `running` lists up to 1,000 of them. `memory_bytes` includes its
+    child processes. `problem` says why it cannot run jobs, if that is so. `process_mark` identifies
+    the worker's process to other processes on the same machine."""
 
     id: str
     host: str = ""
@@ -144,13 +147,13 @@ class TimeHistogram(msgspec.Struct, omit_defaults=True):
         self.sum_ms = min(self.sum_ms + other.sum_ms, 2**53)
 
     def percentiles(self) -> Percentiles | None:
-        """None for an empty histogram."""
+        """Returns the estimated percentiles, or None for an empty histogram."""
         if not (total := sum(self.buckets.values())):
             return None
         return Percentiles(*(self._at(share * total) for share in (0.5, 0.95, 0.99)))
 
     def _at(self, rank: float) -> int:
-        """Interpolates inside the bucket."""
+        """Returns the duration at this rank, interpolated within its bucket."""
         for bucket, count in sorted(self.buckets.items()):
             if count >= rank:
                 low = BOUNDS_MS[bucket - 1] if bucket else 0
@@ -185,11 +188,12 @@ class TaskSample(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class TaskStats(msgspec.Struct, kw_only=True):
-    """One task of one queue; `task` is empty for messages without a subject.
+    """The statistics of one task in one queue; `task` is empty for messages without a subject.
 
-    `counts` maps job states to the number of its jobs and messages at `counted_at_ms`. The rest
-    describes the attempts that ended in the last `window_ms`, in all workers: `per_second` counts the
-    successful ones, and `failure_rate` is the share that failed."""
+    `counts` maps job states to the number of its jobs and messages at `counted_at_ms`. The other
+    fields describe the attempts that ended in the last `window_ms`, in all workers: `per_second`
+    counts the successful ones, and `failure_rate` is the share that failed.
+    """
 
     queue: str
     task: str
@@ -203,13 +207,16 @@ class TaskStats(msgspec.Struct, kw_only=True):
     waiting: Percentiles | None
     running: Percentiles | None
     job_counts: dict[str, int] = {}
-    """As `counts`, but without plain messages, and without the states that have no job."""
+    """Like `counts`, but only for jobs, not plain messages. States with no job are omitted."""
 
 
 class FailureGroup(msgspec.Struct, kw_only=True):
-    """Messages of one task whose latest failure has the same type and location: `dead` letters, and
-    those that are `retrying`. `error` is the most recent one, of message `seq_number`. The `id` is
-    stable, and selects these messages in `peek` and in bulk actions."""
+    """The jobs and messages of one task whose latest failure has the same type and location.
+
+    `dead` counts failed jobs and dead letters, and `retrying` counts those that get another
+    attempt. `error` is the most recent error, which belongs to the message `seq_number`. The `id`
+    is stable, and selects the group in `peek` and in bulk actions.
+    """
 
     id: str
     queue: str
@@ -231,11 +238,12 @@ class FailureGroup(msgspec.Struct, kw_only=True):
 
 
 class BulkProgress(msgspec.Struct, kw_only=True, frozen=True):
-    """The progress of a bulk action. Of the `examined` messages, `count` matched and were changed,
-    or would be in a dry run. `cursor` continues the action, and is empty at the end.
+    """The progress of a bulk action. Of the `examined` messages, `count` matched and were changed
+    (in a dry run, would be changed). `cursor` continues the action, and is empty at the end.
 
-    A retry also gives the ids of the dependent jobs that it has `restored`, and of those that are
-    `still_canceled`; at most 1,000 of each."""
+    A retry also lists the ids of the dependent jobs that it has `restored`, and of those that are
+    `still_canceled`, at most 1,000 of each.
+    """
 
     examined: int = 0
     count: int = 0
@@ -245,7 +253,7 @@ class BulkProgress(msgspec.Struct, kw_only=True, frozen=True):
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True):
-    """The store's time, and whether the worker was told to drain."""
+    """The response to a heartbeat: the store's time, and whether the worker should drain."""
 
     now_ms: int
     drain: bool

@@ -1,4 +1,4 @@
-"""The integers that are stored and that travel: 64 bits with a sign."""
+"""The range of integers that databases store and the HTTP API accepts: signed, with 64 bits."""
 
 from __future__ import annotations
 
@@ -9,4 +9,4 @@ import msgspec
 MIN_INT64: Final = -(2**63)
 MAX_INT64: Final = 2**63 - 1
 Int64 = Annotated[int, msgspec.Meta(ge=MIN_INT64, le=MAX_INT64)]
-"""An integer as it is stored and travels: 64 bits with a sign."""
+"""An integer field whose range msgspec checks when it decodes a request."""

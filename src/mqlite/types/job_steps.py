@@ -1,4 +1,4 @@
-"""Public types for the steps of a job that saves its place. Units are those of `mqlite.types`."""
+"""Public types for the steps of a resumable job. Units are those of `mqlite.types`."""
 
 from __future__ import annotations
 
@@ -12,22 +12,26 @@ StepKind = Literal["step", "checkpoint", "sleep", "gather", "wait", "signal"]
 StepState = Literal["completed", "waiting", "timed_out", "failed", "abandoned"]
 
 MAX_STEPS: Final = 10_000
-"""The steps, checkpoints and waits of one job. It can also be sent this many signals."""
+"""The most steps, checkpoints and waits of one job. Separately, it can receive this many
+signals."""
 
 
 class JobStep(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """Something that a job has stored, by `kind`:
+    """A record that a resumable job has stored. Its meaning depends on `kind`:
 
-    - `step`, `checkpoint`: the `value` is its result, or its latest value.
-    - `signal`: it was sent to the job, with this `value`.
-    - `sleep`: it lasts until `due_at_ms`.
-    - `wait`: for the signal of this name, until `due_at_ms` unless that is 0. It can be `timed_out`;
-      the `value` counts how often it was.
-    - `gather`: of `children` jobs. If it has `failed`, the `value` is the child that did not complete.
+    - `step`: the `value` is the step's result.
+    - `checkpoint`: the `value` is the latest one that was saved.
+    - `signal`: a signal that was sent to the job, with this `value`.
+    - `sleep`: a pause until `due_at_ms`.
+    - `wait`: a wait for the signal of this name, until `due_at_ms` unless that is 0. The `value`
+      counts how often it has `timed_out`.
+    - `gather`: a wait for `children` child jobs. If it has `failed`, the `value` is the child that
+      did not complete.
 
-    At most one step is `waiting`, and that is what the job waits for. A wait is `abandoned` if the job
-    ended or went on without it. `fatal` marks the timeout or failed child that failed the job's last
-    attempt, which `retry_job` clears. Steps were first stored in the order of their `number`.
+    At most one record is `waiting`: the job's current wait. A wait is `abandoned` if the job ended
+    or continued without it. `fatal` marks the timeout or failed child that made the job's last
+    attempt fail; `retry_job` clears it. `number` gives the order in which the records were first
+    stored.
     """
 
     number: int
@@ -41,13 +45,14 @@ class JobStep(msgspec.Struct, kw_only=True, omit_defaults=True):
     value: Any = None
 
     def __repr__(self) -> str:
-        """Never the value."""
+        """Omits the value, which may be large or confidential."""
         return f"<JobStep {self.kind} {self.name!r} {self.state}>"
 
 
 class StepPage(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """Some steps of a job, at the store's time `now_ms`. The next page starts after `next_after`,
-    which is 0 at the end. Every page has the step that the job is `waiting` in."""
+    """A page of a job's steps, read at the store's time `now_ms`. The next page starts after
+    `next_after`, which is 0 at the end. `waiting` is the job's current wait, and is set on every
+    page."""
 
     steps: list[JobStep] = []
     next_after: int = 0
@@ -56,7 +61,8 @@ class StepPage(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class ChildPage(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """Some children of a `gather`. The next page starts at `next_offset`, which is 0 at the end."""
+    """A page of the child jobs of a `gather`. The next page starts at `next_offset`, which is 0 at
+    the end."""
 
     jobs: list[Job] = []
     next_offset: int = 0

@@ -1,5 +1,8 @@
-"""The nouns of jobs. A job is a message that is kept track of: it has a state and a result, and may
-have to wait for other jobs, or for room under a limit. Units are those of `mqlite.types`."""
+"""Public types for jobs.
+
+A job is a tracked message: it has a state and a result, and may wait for other jobs or for a slot
+of a limit. Units are those of `mqlite.types`.
+"""
 
 from __future__ import annotations
 
@@ -25,22 +28,22 @@ JobState = Literal[
 JOB_STATES: Final[tuple[JobState, ...]] = get_args(JobState)
 
 STATE_OF_JOB: Final = {"active": "queued", "locked": "running", "dead_lettered": "failed"}
-"""By the state of its message, where the two differ."""
+"""Maps a message's state to its job's state, for the states whose names differ."""
 
 NOT_NEEDED: Final = "not needed: no job before it has failed"
-"""The error of a failure job that is canceled for that reason."""
+"""The error of a failure handler (`if_failed`) that is canceled because nothing failed."""
 
 MAX_ENQUEUE: Final = 10_000
 MAX_DEPENDENCIES: Final = 100_000
-"""In all the `after` of one request."""
+"""The most ids in all `after` lists of one request."""
 MAX_LIMIT: Final = 10_000
 MAX_RESULT_BYTES: Final = 64 * 1024
 """The default of `max_result_bytes`."""
 LARGEST_RESULT_BYTES: Final = 30 * 1024 * 1024
-"""Whatever `max_result_bytes` is, a result must fit into one HTTP request."""
+"""The upper limit of `max_result_bytes`, because a result must fit into one HTTP request."""
 MAX_RESULT_DEPTH: Final = 100
 MAX_ARGUMENT_BYTES: Final = 4096
-"""How much of its body a job shows as `arguments`, and keeps when it has finished."""
+"""How many bytes of its body a job shows as `arguments`, and keeps after it has finished."""
 MAX_NOTE_CHARS: Final = 1000
 MAX_LISTED: Final = 1000
 DEFAULT_LISTED: Final = 100
@@ -48,13 +51,14 @@ DEFAULT_RETAIN_MS: Final = 24 * 3600 * 1000
 
 
 def new_call_id() -> int:
-    """Identifies one enqueue and its automatic retries."""
+    """Returns a random id that a request shares with its automatic retries."""
     return int.from_bytes(os.urandom(6)) + 1  # small enough for every JSON parser
 
 
 class Limit(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Of the jobs with one `key`, in all queues, at most `concurrency` run at a time, and at most
-    `rate` during any `per_ms`. 0 is no bound. `mqlite.limit` makes one."""
+    """A limit on all jobs with this `key`, in any queue: at most `concurrency` run at a time, and
+    at most `rate` during any period of `per_ms`. 0 means unlimited. Create one with
+    `mqlite.limit`."""
 
     key: str = ""
     concurrency: Int64 = 0
@@ -86,18 +90,18 @@ class OutJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fi
 class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A snapshot of a job.
 
-    Before it is `queued` for a worker it may be `scheduled` until `due_at_ms`, also for a retry;
-    `blocked` while it is `waiting_for` jobs that it comes `after`; or `limited` under its
-    `limit_key`. It ends `completed`, with a `result`; `failed`, as a dead letter; or `canceled`.
-    `error` holds the reason, or the last attempt's error.
+    Before a job is `queued` for a worker, it may be `scheduled` until `due_at_ms`, also for a
+    retry; `blocked` while it is `waiting_for` jobs that it comes `after`; or `limited` until its
+    `limit_key` has a free slot. It ends as `completed`, with a `result`, or as `failed` or
+    `canceled`. `error` holds the reason, or the last attempt's error.
 
-    `progress`, from 0 to 1, and `note` are reported by its handler. `step` is its depth in the
-    workflow. `duplicate` means that an enqueue returned this earlier job with the same `id` or
-    `unique` key. Only `get_job` and `cancel_job` return `result` and `after`.
+    Its handler reports `progress`, from 0 to 1, and `note`. `step` is its depth in the workflow.
+    `duplicate` means that an enqueue returned this earlier job with the same `id` or `unique` key.
+    Only `get_job`, `cancel_job` and `retry_job` return `result` and `after`.
 
-    `arguments` is the body of its message as text, or the start of that if `arguments_cut`. An
-    enqueue does not return it. Only `retry_job` returns the ids of the dependents that it has
-    `restored`, and of those that are `still_canceled`; at most 1,000 of each.
+    `arguments` is the body of its message as text, or only its beginning if `arguments_cut` is
+    true. An enqueue does not return it. Only `retry_job` returns the ids of the dependents that it
+    has `restored`, and of those that are `still_canceled`, at most 1,000 of each.
     """
 
     id: str
@@ -139,13 +143,13 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
         return not self == other
 
     def __repr__(self) -> str:
-        """Never the result or the arguments."""
+        """Omits the result and the arguments, which may be large or confidential."""
         return f"<Job {self.id} of {self.queue!r} {self.state}>"
 
 
 class JobPage(msgspec.Struct, kw_only=True):
-    """What `find_jobs` found among the jobs that it `examined`. The search continues with
-    `next_before_seq`, which is 0 at the end."""
+    """The result of `find_jobs`: the matching `jobs`, and how many were `examined`. The search
+    continues at `next_before_seq`, which is 0 at the end."""
 
     jobs: list[Job] = []
     next_before_seq: int = 0

@@ -1,7 +1,7 @@
-"""Access keys: what they are, and the operations on them.
+"""Public types for access keys, and the generators of their ids and tokens.
 
-A key lets a client of a broker send, listen or manage. Its secret is the *token*, which
-exists in clear only in the answer of its creation; its *id* is public.
+A key permits a broker's client to send, listen or manage. Its *id* is public. Its secret, the
+*token*, is returned only once, when the key is created, and is never stored in plain text.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ class CreatedKey(msgspec.Struct, frozen=True):
     token: str
 
     def __repr__(self) -> str:
-        """Never the token."""
+        """Omits the token."""
         return f"<CreatedKey {self.key.id} token=(hidden)>"
 
     def __rich_repr__(self) -> list[tuple[str, Any]]:
-        """Nor here, where msgspec's own would show it."""
+        """Omits the token, which msgspec's default implementation would show."""
         return [("key", self.key)]
 
 
@@ -58,10 +58,11 @@ class KeyPage(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def generate_key_id() -> str:
-    """A new public id of a key: 128 random bits, as 32 lower-case hexadecimal characters."""
+    """Return a new public key id: 128 random bits, as 32 lower-case hexadecimal characters."""
     return secrets.token_hex(16)
 
 
 def generate_token() -> str:
-    """A new secret: 256 random bits, as `mqk_` and 64 lower-case hexadecimal characters."""
+    """Return a new secret token: `mqk_` followed by 256 random bits, as 64 lower-case hexadecimal
+    characters."""
     return f"mqk_{secrets.token_hex(32)}"

@@ -7,10 +7,10 @@ from typing import Final
 MAX_SEND: Final = 100_000
 MAX_SEND_BYTES: Final = 1024 * 1024 * 1024
 MAX_ITEMS: Final = 1_000_000
-"""In any list argument that has no lower limit."""
+"""The most items in a list argument that has no stricter limit."""
 MAX_SUBSCRIPTIONS: Final = 10_000
 MAX_FAN_OUT: Final = 1_000_000
-"""Deliveries that one call makes to the subscriptions of a topic."""
+"""The most deliveries that one call creates in the subscriptions of a topic."""
 MAX_BATCH: Final = 256
 MAX_WAIT_MS: Final = 20_000
 MAX_RENEW_BATCH: Final = 512
@@ -25,4 +25,5 @@ MAX_TEXT_BYTES: Final = 64 * 1024
 MAX_PROPERTIES: Final = 2_000
 MAX_PROPERTIES_BYTES: Final = 1024 * 1024
 RESPONSE_BODY_BYTES: Final = 32 * 1024 * 1024
-"""Of the messages in one response: their bodies, properties and text fields."""
+"""The size at which a response takes no more messages. It counts their bodies, properties and text
+fields."""

@@ -21,16 +21,17 @@ STATES: Final[tuple[State, ...]] = ("active", "locked", "deferred", "scheduled",
 RECEIVE_MODES: Final[tuple[ReceiveMode, ...]] = ("peek_lock", "receive_and_delete")
 
 TRACE_PROPERTIES: Final = frozenset({"traceparent", "tracestate", "baggage", "sentry-trace"})
-"""They differ between attempts to publish the same message, so an idempotency key ignores them."""
+"""Tracing properties. They differ between retries of a publish, so the check for duplicates ignores
+them."""
 
 
 Body = bytes | bytearray | memoryview | str
 Lease = tuple[int, str]
-"""A sequence number and the lock token that holds it."""
+"""A message's sequence number and lock token."""
 
 
 class Leased(Protocol):
-    """What knows its lease, as a received message does."""
+    """An object that has a `lease`, such as a received message."""
 
     @property
     def lease(self) -> Lease: ...
@@ -39,10 +40,10 @@ class Leased(Protocol):
 class OutMessage(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
     """A message to send.
 
-    `body` is opaque bytes, at most the queue's size limit (1 MiB by default).
-    `message_id` is the dedup key where the queue has a dedup window; `group_id` the
-    ordering key; `priority` -1000 to 1000, higher first. Each text field is at most 64 KiB, the
-    `properties` at most 1 MiB of JSON.
+    `body` is opaque bytes, up to the queue's size limit (1 MiB by default). `message_id` is the
+    deduplication key if the queue has a dedup window. `group_id` is the ordering key. `priority` is
+    from -1000 to 1000, and higher priorities are delivered first. Each text field is at most 64
+    KiB, and the `properties` are at most 1 MiB of JSON.
     """
 
     body: bytes = b""
@@ -73,8 +74,8 @@ class Publication(OutMessage, kw_only=True, omit_defaults=True, forbid_unknown_f
 
 
 class Published(msgspec.Struct, frozen=True):
-    """A published message. If `duplicate` is true, the fields describe the earlier message; it is
-    None while the message is only buffered."""
+    """The result of a publish. If `duplicate` is true, the fields describe the earlier message.
+    `duplicate` is None if the message is only buffered so far."""
 
     message_id: str
     scheduled_at_ms: int
@@ -100,8 +101,9 @@ class DeliveryStatus(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=Tr
 
 
 class MessageStatus(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
-    """A published message and its deliveries, sorted by subscription. `conflicts` counts different
-    messages published under its key with `wait=False`."""
+    """A published message and its deliveries, sorted by subscription. `conflicts` counts the
+    different messages that were published with its key and `wait=False`, and were therefore
+    dropped."""
 
     message: OutMessage
     idempotency_key: str = ""
@@ -112,7 +114,7 @@ class MessageStatus(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=Tru
 
 
 class MessageFields(TypedDict, total=False):
-    """What a message has beside its body; see `OutMessage`."""
+    """The fields of a message other than its body; see `OutMessage`."""
 
     message_id: str
     group_id: str
@@ -125,17 +127,20 @@ class MessageFields(TypedDict, total=False):
 
 
 class SendFields(MessageFields, total=False):
-    """What `send` takes beside the body, or `json` in its place: what msgspec can encode, or a
-    pydantic model. Its `content_type` is application/json, if none is given."""
+    """The keyword arguments of `send`.
+
+    `json` replaces the body, and takes a pydantic model or anything that msgspec can encode. With
+    it, `content_type` defaults to application/json.
+    """
 
     json: Any
 
 
 class MessageData(msgspec.Struct, omit_defaults=True):
-    """A stored message as receive and peek return it; also its form on the wire.
+    """A stored message, as receive and peek return it. The struct is also its JSON form.
 
     `lease_ms` is the lease's remaining time when the response was built, so a client needs no
-    synchronized clock. `job_id` is empty unless it was enqueued as a job.
+    synchronized clock. `job_id` is empty unless the message was enqueued as a job.
     """
 
     seq_number: int = 0
@@ -180,7 +185,7 @@ class MessageData(msgspec.Struct, omit_defaults=True):
         return from_epoch_ms(self.locked_until_ms) if self.locked_until_ms else None
 
     def __repr__(self) -> str:
-        """Never the body, the properties or the lock token."""
+        """Omits the body, the properties and the lock token, which may be confidential."""
         return (
             f"<{type(self).__name__} seq_number={self.seq_number} "
             f"{f'state={self.state} ' if self.state else ''}"
@@ -189,8 +194,9 @@ class MessageData(msgspec.Struct, omit_defaults=True):
 
 
 class Hold(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Why a message is not delivered now: a word of `HOLDS`. `until_ms` is when a scheduled message
-    is due, or a lease runs out; `seq_number` the message that has to go before it."""
+    """Why a message is not being delivered now; `reason` is one of `HOLDS`. `until_ms` is when a
+    scheduled message is due or a lease expires. `seq_number` is the message that must be delivered
+    first."""
 
     reason: str
     until_ms: int = 0
@@ -210,14 +216,20 @@ HOLDS: Final = (
     "expired",
     "dead_lettered",
 )
-"""`ready`: nothing holds it, the next receiver gets it. `behind` another of its group, or of all in
-a `strict_fifo` queue. `blocked` and `limited` are states of its job."""
+"""The values of `Hold.reason`.
+
+`ready` means that the message can be received now. `behind` means that an earlier message of its
+group or `strict_fifo` queue comes first. `blocked` and `limited` are states of its job.
+"""
 
 
 class PeekedMessage(MessageData):
-    """A message as `peek` answers it, with what the latest failed delivery said, up to 1000
-    characters; `failures` tells all of them. `body_size` is that of a body that was cut.
-    `failure_group` is the id of its group, for a dead letter or a retrying message."""
+    """A message as `peek` returns it.
+
+    `last_error` is the first 1000 characters of the latest failure's error; `failures` lists all
+    failures. `body_size` is the full size of a truncated body. `failure_group` is the id of the
+    failure group of a dead letter or a retrying message.
+    """
 
     hold: Hold | None = None
     last_error: str = ""
@@ -228,8 +240,8 @@ class PeekedMessage(MessageData):
 
 
 class PeekedMessages(list[PeekedMessage]):
-    """What `peek` answers. The next page begins at `next_from_seq`, which is 0 where there is none;
-    `examined` is how many messages a search looked at."""
+    """The result of `peek`. The next page starts at `next_from_seq`, which is 0 at the end.
+    `examined` is how many messages a search checked."""
 
     def __init__(
         self, messages: Iterable[PeekedMessage] = (), next_from_seq: int = 0, examined: int = 0
@@ -259,8 +271,8 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Received(msgspec.Struct, frozen=True):
-    """Claimed messages, and until when the lease of each surely lasts, in seconds of the handle's
-    clock; 0 where there is none."""
+    """Claimed messages. `deadlines` has the time until which each lease is certain to last, in
+    seconds on the handle's clock, or 0 without a lease."""
 
     messages: list[MessageData]
     deadlines: list[float]
@@ -287,8 +299,8 @@ class RenewResult(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class MoveResult(msgspec.Struct, frozen=True):
-    """How many dead letters were moved or purged; `complete` is false if the call stopped early.
-    `still_canceled` has the ids of up to 1,000 jobs that come after the redriven ones, and do not run."""
+    """How many dead letters were redriven or purged; `complete` is false if the call stopped early.
+    `still_canceled` has the ids of up to 1,000 dependents of redriven jobs, which stay canceled."""
 
     count: int
     complete: bool = True

@@ -18,7 +18,7 @@ ORDERING_MODES: Final[tuple[OrderingMode, ...]] = ("standard", "group_fifo", "st
 
 
 class QueueConfig(msgspec.Struct, kw_only=True, frozen=True):
-    """A queue's settings. For `dlq_*`, 0 inherits the bound given to `mqlite.open` or the broker,
+    """A queue's settings. For `dlq_*`, 0 inherits the limit given to `mqlite.open` or the broker,
     and -1 is unlimited."""
 
     lock_duration_ms: Annotated[int, "lease of a delivery (0: 30s)"] = 30_000
@@ -48,8 +48,8 @@ SETTING_TYPES: Final[dict[str, Any]] = get_type_hints(QueueConfig)
 EXTENSION_SETTINGS: Final = frozenset(
     dropwhile(lambda name: name != "retry_initial_delay_ms", SETTING_TYPES)
 )
-"""Settings beyond the mqlite contract, which come last: left out of an update they keep their
-value, because a client that does not know them cannot mean to reset them."""
+"""The settings that Go mqlite does not have; they come last in `QueueConfig`. An update that omits
+one keeps its value, because a client that does not know the setting cannot mean to reset it."""
 
 
 class QueueSettings(TypedDict, total=False):
@@ -103,8 +103,9 @@ class TopicInfo(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
 
 
 class FilterTest(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
-    """The result of `test_filter`. `valid`: it compiles; `ran`: there was a sample message;
-    `matched`: the filter accepts it; `error`: why it does not compile, or failed."""
+    """The result of `test_filter`. `valid` means that the filter compiles, `ran` that a sample
+    message was given, and `matched` that the filter accepts it. `error` says why it failed to
+    compile or to run."""
 
     valid: bool
     error: str = ""
@@ -113,8 +114,8 @@ class FilterTest(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
 
 
 class QueueStats(msgspec.Struct, kw_only=True, frozen=True):
-    """Messages of a queue by state. The age is that of the oldest active or locked
-    message, 0 when there is none."""
+    """A queue's message counts by state. `oldest_message_age_ms` is the age of the oldest active or
+    locked message, or 0 if there is none."""
 
     queue: str
     active: int = 0
@@ -127,9 +128,10 @@ class QueueStats(msgspec.Struct, kw_only=True, frozen=True):
 
 
 class QueueOverview(QueueStats, kw_only=True, frozen=True):
-    """`QueueStats` in a list of all queues. `retrying` are the live messages that have failed; `topic`
-    is that of a subscription; `next_lease_end_ms` is when the first lease ends if nobody renews it, 0
-    where there is none."""
+    """`QueueStats` with further details, as `list_stats` returns them. `retrying` counts the
+    messages that have failed and are not dead letters. `topic` is set for a subscription.
+    `next_lease_end_ms` is when the earliest lease expires unless it is renewed, or 0 if there is
+    none."""
 
     kind: QueueKind
     topic: str = ""

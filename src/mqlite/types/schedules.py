@@ -1,5 +1,5 @@
-"""The nouns of schedules: what is sent at the times of a cron expression, and what came of each
-time. Units are those of `mqlite.types`."""
+"""Public types for schedules and their runs. A schedule sends a message at the times of a cron
+expression. Units are those of `mqlite.types`."""
 
 from __future__ import annotations
 
@@ -60,7 +60,8 @@ class ScheduleConfig(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_un
 
 
 class ScheduleSettings(SendFields, total=False):
-    """What `create_schedule` takes beside name, queue and `cron`; see `ScheduleConfig`."""
+    """The keyword arguments of `create_schedule` other than `queue` and `cron`; see
+    `ScheduleConfig`."""
 
     body: Body
     timezone: str

@@ -1,4 +1,5 @@
-"""Values that programs store under keys, next to their queues: results, progress, checkpoints."""
+"""Public types of the key-value store, in which programs keep data such as results or progress next
+to their queues."""
 
 from __future__ import annotations
 
@@ -7,15 +8,15 @@ from typing import Final
 import msgspec
 
 MAX_KEYS: Final = 1000
-"""In one read or deletion."""
+"""The most keys in one read or deletion."""
 PAGE_ITEMS: Final = 1000
 PAGE_BYTES: Final = 2 * 1024 * 1024
 """A response ends with the value or item that reaches this size."""
 
 
 class StoredValue(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What is stored under a key. `version` grows with each write. `item_count` is the length of
-    the key's list. `expires_at_ms` is 0 if it never expires."""
+    """The value of a key. `version` increases with each write. `item_count` is the length of the
+    key's list. `expires_at_ms` is 0 if the key never expires."""
 
     key: str
     version: int
@@ -24,5 +25,5 @@ class StoredValue(msgspec.Struct, frozen=True, omit_defaults=True):
     expires_at_ms: int = 0
 
     def __repr__(self) -> str:
-        """Never the data."""
+        """Omits the data, which may be large or confidential."""
         return f"<StoredValue {self.key!r} version={self.version} data={len(self.data)} bytes>"

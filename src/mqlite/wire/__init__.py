@@ -1,5 +1,5 @@
-"""What travels between a broker and its clients: the mqlite.v1 contract.
+"""The formats of mqlite's HTTP API, `mqlite.v1`, which brokers and clients share.
 
-`contract` is the table of its operations, `responses` has their response bodies; the requests are
-those of `mqlite.requests`. Times are epoch milliseconds, durations milliseconds.
+`contract` is the table of operations, and `responses` has their response bodies. The requests are
+the structs of `mqlite.requests`. Times are epoch milliseconds, and durations are milliseconds.
 """

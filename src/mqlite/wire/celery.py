@@ -10,9 +10,11 @@ import msgspec
 
 ROUTES_KEY: Final = "kombu/routing"
 IN_USE_PREFIX: Final = "kombu/in-use/"
-"""With a digest of its name, the key of the value that keeps a temporary queue."""
+"""This prefix plus the digest of a temporary queue's name is the key of a stored value that marks
+the queue as in use."""
 DIGEST_PREFIX: Final = "celery-"
-"""With its digest, replaces a key of the result backend that is too long or not printable."""
+"""A result backend key that is too long or not printable is replaced by this prefix plus its
+digest."""
 ENVELOPE: Final = "kombu"
 """The property that holds the encoding, headers and properties of the kombu message."""
 
@@ -30,7 +32,8 @@ class ExchangeBinding(NamedTuple):
 
 
 def _words_match(pattern: Sequence[str], words: Sequence[str]) -> bool:
-    """`*` stands for one word, and `#` for any number."""
+    """Matches a routing key against an AMQP topic pattern, in which `*` stands for one word and `#`
+    for any number of words."""
     consumed = {0}
     for part in pattern:
         if part == "#":

@@ -1,9 +1,12 @@
-"""Encodes and decodes request bodies.
+"""Decodes the request bodies of mqlite's HTTP API, and encodes its responses.
 
-Requests are decoded strictly: exact field names, nothing unknown at any depth, integers within 64
-bits. What existing clients may send all the same is read a second time, only where the first
-reading failed: `null` for a field that is left out, line breaks in base64, and in a message to
-be sent what only a broker sets.
+Requests are decoded strictly: field names must be exact, unknown fields are refused at any depth,
+and integers must fit into 64 bits. If that fails, a second, lenient pass accepts what existing
+clients send:
+
+- `null` for an omitted field;
+- line breaks in base64;
+- fields that only a broker sets, in a message to be sent.
 """
 
 from __future__ import annotations
@@ -25,24 +28,28 @@ R = TypeVar("R", bound=Request[Any])
 _UNSCANNED_BYTES: Final = 1024 * 1024
 _MAX_OBJECTS: Final = 400_000
 _MAX_VALUES: Final = 2_000_000
-# An empty object or array takes three bytes of a request and hundreds of memory.
+# These limits bound memory: an empty object or array takes three bytes in a request, but hundreds
+# once it is decoded.
 
 _UNKNOWN: Final = re.compile(r"Object contains unknown field `.*?`(?: - at `\$(.*)`)?", re.DOTALL)
-_LONGEST: Final = 1000  # a field's name may be as long as the request
+# Longer errors are not parsed; they quote a field's name, which may be as long as the request.
+_LONGEST: Final = 1000
 _STEP: Final = re.compile(r"\.(\w+)")
 _encoder: Final = msgspec.json.Encoder(order="deterministic")
 
 
 def encode(answer: Any) -> bytes:
-    """One line of JSON."""
+    """Encodes a response as one line of JSON, normally with sorted keys."""
     if isinstance(answer, StepPage | ChildPage):
-        # A job that continues must get its dicts in the order in which it has stored them.
+        # Keys are not sorted here, because a resumed job must get its dicts in the order in which
+        # it stored them.
         return msgspec.json.encode(answer) + b"\n"
     return _encoder.encode(answer) + b"\n"
 
 
 def decode(decoder: msgspec.json.Decoder[R], body: bytes | bytearray) -> R:
-    """Read one request. Raises InvalidArgument, naming the field where one is at fault."""
+    """Decodes one request. Raises InvalidArgument, which names the invalid field if there is one,
+    and MessageTooLarge."""
     if not body:
         raise InvalidArgument("the request body is empty, expected a JSON object")
     if len(body) > _UNSCANNED_BYTES and (
@@ -62,7 +69,8 @@ def decode(decoder: msgspec.json.Decoder[R], body: bytes | bytearray) -> R:
 
 
 def _as_utf8(body: bytes, problem: Exception) -> bytes:
-    """A request that had a byte order mark, without it. Raises InvalidArgument for any other."""
+    """Converts a body with a byte order mark to plain UTF-8. For any other body, it raises
+    InvalidArgument with the original `problem`."""
     try:
         plain = decode_text(body).encode()
     except ValueError as error:
@@ -81,12 +89,13 @@ def _decode_leniently(kind: Any, body: bytes | bytearray, problem: Exception) ->
         msgspec.DecodeError,
         UnicodeDecodeError,
         RecursionError,
-    ):  # what follows the first fault is worse
+    ):  # the JSON is also malformed further on, so report the first error
         raise InvalidArgument(_with_known_fields(str(problem), kind)) from None
 
 
 def _relaxed(given: Any, kind: Any) -> Any:
-    """What is meant where a value of this type is expected."""
+    """Rewrites the lenient forms in decoded JSON to the strict ones that the type `kind`
+    accepts."""
     if isinstance(given, list):
         return [_relaxed(each, kind) for each in given]
     struct = _struct(kind)
@@ -123,8 +132,8 @@ _SET_BY_BROKERS: Final = frozenset(PeekedMessage.__struct_fields__) - set(
 
 
 def _with_known_fields(problem: str, kind: Any) -> str:
-    """msgspec's text for a failed decoding of `kind`; of an unknown field with the known ones
-    of the object it stands in."""
+    """Extends msgspec's error for an unknown field with the list of fields that the object may
+    have. Other errors are returned unchanged."""
     found = _UNKNOWN.fullmatch(problem) if len(problem) <= _LONGEST else None
     if found is None:
         return problem
@@ -139,7 +148,8 @@ def _types(struct: type[msgspec.Struct]) -> dict[str, Any]:
 
 
 def _struct(kind: Any) -> type[msgspec.Struct] | None:
-    """The struct among what a field may hold: itself, in a list, or None."""
+    """Returns the struct class in a field's type, looking inside lists and unions; None if it has
+    none."""
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
         return kind
     return next(filter(None, map(_struct, get_args(kind))), None)

@@ -1,4 +1,5 @@
-"""The mqlite.v1 contract, an operation a line: what brokers serve and clients call."""
+"""The table of operations in mqlite's HTTP API, `mqlite.v1`, which brokers serve and clients
+call."""
 
 from __future__ import annotations
 
@@ -50,28 +51,31 @@ PREFIX: Final = "/mqlite.v1."
 Right = Literal[
     "send", "listen", "send or listen", "manage", "observe", "listen or observe", "keys"
 ]
-"""What a caller must have."""
+"""The permission that a caller needs."""
 
 
 class Safety(Enum):
-    """What a second delivery of the same request would do."""
+    """Whether a client may retry a request whose response was lost."""
 
     READ = auto()
-    """Nothing: it changes nothing."""
+    """Safe to retry: the request changes nothing."""
     REPEATABLE = auto()
-    """Nothing beyond the first: receipts, attempt ids and generations see to that, or it
-    says what shall be so."""
+    """Safe to retry: the request is idempotent. Either it sets a state, or a receipt, id or
+    generation detects the repetition."""
     ONCE = auto()
-    """It might be done twice."""
+    """Not safe to retry: the request might take effect twice."""
 
 
 READ, REPEATABLE, ONCE = Safety
 
 
 class Rpc(msgspec.Struct, frozen=True, dict=True):
-    """An operation. `settles` may use the part of a broker's budget that is kept for settlements.
-    The broker may work on one for `work_ms`. Where a repeat is refused with one of `done_if`, the
-    first attempt has done it."""
+    """One operation of the API.
+
+    - `settles`: it may use the part of a broker's budget that is reserved for settlements.
+    - `work_ms`: how long the broker may work on it before responding.
+    - `done_if`: if a retry fails with one of these errors, the first try has succeeded.
+    """
 
     name: str
     request: type[Request[Any]]
@@ -87,7 +91,7 @@ class Rpc(msgspec.Struct, frozen=True, dict=True):
         return PREFIX + self.name
 
     def told(self, result: Any) -> msgspec.Struct:
-        """The answer, where the queue answers this."""
+        """Builds the response body from the queue's result."""
         told: msgspec.Struct = (
             self.answer.of(result) if issubclass(self.answer, responses.Answer) else result
         )
@@ -95,7 +99,7 @@ class Rpc(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def takes_fields(self) -> bool:
-        """Whether there is anything to ask for; otherwise nobody looks at the request's body."""
+        """Whether the request has any fields. If not, the broker ignores its body."""
         return bool(self.request.__struct_fields__)
 
     @cached_property
@@ -116,7 +120,7 @@ def _rpc(
     method: str = "",
     **more: Any,
 ) -> Rpc:
-    """Mostly called as its request is."""
+    """Builds an operation. Its `method` defaults to the name of the request's class."""
     name = f"{service}/{method or request.__name__}"
     return Rpc(name, request, answer, right, safety, **more)
 
@@ -133,12 +137,16 @@ def _settle(request: type[Request[Any]], answer: type[msgspec.Struct] = response
 
 _GONE: Final = (NotFound, QueueChanged)
 
-# Sends are never repeated: one might be stored twice. Whoever wants to repeat one gives it a
-# `message_id` and the queue a dedup window. Nor is what is published, even under an idempotency key:
-# that holds for as long as a delivery is kept, and the first one may be completed and gone.
-# Creating, pausing and subscribing say what shall be so, and deletions of queues are fenced by a
-# generation, so all of them may be. A broker remembers for 30 minutes what it has settled, and
-# answers a repeat alike; a renewal never shortens a lease.
+# The reasons for the retry rules in the table:
+#
+# - A send is never retried, because it might be stored twice. A caller that wants to retry gives
+#   the message a `message_id`, and the queue a dedup window.
+# - A publish is not retried either, even with an idempotency key. The key lasts only while a
+#   delivery is stored, and the first one may already be gone.
+# - Creating, pausing and subscribing set a state, and deleting a queue checks its generation, so
+#   these can be retried.
+# - A broker remembers a settlement for 30 minutes, and gives a retry the same response. A renewal
+#   never shortens a lease.
 TABLE: Final = (
     _queue(sending.Send, responses.Sent, ONCE, right="send"),
     _queue(receiving.Receive, responses.Claimed, REPEATABLE),
@@ -193,7 +201,7 @@ TABLE: Final = (
     _admin(schedules.NextRuns, holding("at_ms", list[int]), READ),
     _admin(schedules.ListSchedules, holding("schedules", list[Schedule]), READ),
     _admin(schedules.PageSchedules, holding("schedules", list[Schedule]), READ),
-    # Our clients give every job an id, under which it is enqueued once.
+    # Our clients give every job an id, so a retry cannot enqueue it twice.
     _queue(jobs.Enqueue, holding("jobs", list[Job]), REPEATABLE, right="send"),
     _queue(jobs.GetJob, Job, READ, right="send or listen"),
     _queue(jobs.ListJobs, holding("jobs", list[Job]), READ),
@@ -224,17 +232,19 @@ TABLE: Final = (
     _queue(reports.GetResultLimit, holding("max_result_bytes", int), READ),
     _settle(resumable.SaveCheckpoint, holding("stored", bool)),
     _settle(resumable.Park),
-    # Its lock token shows that the caller may also listen.
+    # Gather enqueues jobs, so it needs "send". Its lock token proves that the caller could listen
+    # too.
     _queue(resumable.Gather, responses.Settled, REPEATABLE, right="send"),
     _queue(resumable.SignalJob, Job, REPEATABLE, right="send"),
     _queue(resumable.ListSteps, StepPage, READ),
     _queue(resumable.ListChildren, ChildPage, READ),
-    # The answer to a repeated creation would be a conflict, and the token lost.
+    # A retried creation would fail with a conflict, and the token would be lost.
     _keys(keys.CreateKey, CreatedKey, ONCE),
     _keys(keys.ListKeys, KeyPage, READ),
     _keys(keys.RevokeKey, responses.Settled, REPEATABLE),
 )
-"""In the order in which the discovery card lists them: upstream's, then the newer ones."""
+"""The order is that of the discovery card at `GET /`: the operations of Go mqlite, and then
+ours."""
 
 BY_REQUEST: Final = {rpc.request: rpc for rpc in TABLE}
 BY_PATH: Final = {rpc.path: rpc for rpc in TABLE}

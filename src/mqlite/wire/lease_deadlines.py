@@ -1,9 +1,8 @@
-"""Computes by the client's own clock until when a lease is certain to hold.
+"""Computes, on the client's own clock, until when a lease is certain to last.
 
-The broker's wall clock may be hours away from ours, so what counts is how much of the lease
-was left when the answer was made (`lease_ms`), counted from before the request was sent. A
-long poll says how long it was waiting (`waited_ms`), which is counted too: the lease began
-after that.
+The broker's wall clock may differ from ours by hours. So we take the lease's remaining time when
+the response was built (`lease_ms`), and count it from before the request was sent. A long poll also
+reports how long it waited (`waited_ms`). That is added, because the lease began after the wait.
 """
 
 from __future__ import annotations
@@ -18,15 +17,15 @@ _DATE_PRECISION_MS: Final = 1000
 
 
 class Arrival(msgspec.Struct, frozen=True):
-    """What else there is to know about an answer: when its request was sent, in milliseconds
-    of `Clock.elapsed`, and its `Date`."""
+    """The timing of a response: when its request was `sent`, in milliseconds of `Clock.elapsed`,
+    and its `Date` header."""
 
     sent: int
     date: str
 
     def deadline(self, lease: MessageData | RenewResult, waited_ms: int = 0) -> float:
-        """When a lease in the answer ends, in seconds of `Clock.elapsed`; 0 where there is none,
-        or nothing tells its end."""
+        """Returns when a lease in the response ends, in seconds of `Clock.elapsed`. Returns 0 if
+        there is no lease, or if its remaining time is unknown."""
         if not lease.locked_until_ms:
             return 0.0
         left = lease.lease_ms or self._left_by_date(lease.locked_until_ms)
@@ -35,9 +34,10 @@ class Arrival(msgspec.Struct, frozen=True):
         return (self.sent + waited_ms + left) / 1000
 
     def _left_by_date(self, locked_until_ms: int) -> int | None:
-        """What is left of the lease of a broker that does not say so: by its own clock, as the
-        answer's `Date` has it, which may be behind by up to a second."""
-        from email.utils import parsedate_to_datetime  # few brokers are so old, and it loads slowly
+        """Estimates the remaining lease time for a broker that does not send `lease_ms`. It reads
+        the broker's clock from the `Date` header, which may be up to a second behind."""
+        # imported late: it loads slowly, and few brokers need this
+        from email.utils import parsedate_to_datetime
 
         try:
             now = parsedate_to_datetime(self.date)

@@ -22,36 +22,37 @@ from mqlite.wire.lease_deadlines import Arrival
 T = TypeVar("T")
 
 MOVE_MS: Final = 20_000
-"""Redrive and Purge answer with what is done by then: below the time a client or a stop
-waits for an answer."""
+"""Redrive and Purge stop after this time, and report what they have done so far. It is shorter than
+a client's timeout, and than the time that a stopping broker waits for requests."""
 
 NO_SUCH_PATH: Final = "no such path"
-"""So begins what a broker says of a path that it does not know; clients tell by it that it is
-older than an operation."""
+"""The start of a broker's error for an unknown path. Clients use it to detect a broker that is too
+old for an operation, so it must not change."""
 
 _MAX_ERROR_TEXT: Final = 1000
 
 
 class Answer(msgspec.Struct, Generic[T], omit_defaults=True):
-    """The answer to a request for a `T`, which most hold in their first field."""
+    """The response to a request whose result is a `T`. By default, the first field holds the
+    result."""
 
     @classmethod
     def of(cls, result: T) -> Self:
         return cls(result)
 
     def result(self, arrival: Arrival) -> T:
-        """What a client makes of it."""
+        """Converts the response back to the result, on the client."""
         held: T = getattr(self, self.__struct_fields__[0])
         return held
 
 
 def holding(field: str, kind: type) -> type[msgspec.Struct]:
-    """An answer that says no more than what it holds."""
+    """Creates a response class whose only field holds the result."""
     return msgspec.defstruct("Holding", [(field, kind)], bases=(Answer,))
 
 
 class Done(Answer[None]):
-    """What makes, pauses or resumes a queue, topic or subscription answers nothing."""
+    """The empty response of a request without a result, such as creating or pausing a queue."""
 
     @classmethod
     def of(cls, result: None) -> Self:
@@ -62,13 +63,13 @@ class Done(Answer[None]):
 
 
 class Deleted(Done, omit_defaults=False):
-    """DeleteQueue, DeleteTopic and Unsubscribe."""
+    """The response of DeleteQueue, DeleteTopic and Unsubscribe."""
 
     deleted: bool = True
 
 
 class Settled(Done, omit_defaults=False):
-    """Every settlement, Cancel and RevokeKey."""
+    """The response of most settlements, and of Cancel and RevokeKey."""
 
     ok: bool = True
 
@@ -78,7 +79,7 @@ class Settled(Done, omit_defaults=False):
 
 
 class Abandoned(Answer[bool], omit_defaults=False):
-    """`Settled`, which tells of a message that has become a dead letter."""
+    """Like `Settled`, but also reports whether the message was dead-lettered."""
 
     ok: bool = True
     dead_lettered: bool | UnsetType = UNSET
@@ -93,8 +94,8 @@ class Abandoned(Answer[bool], omit_defaults=False):
 
 
 class SlotResult(msgspec.Struct, omit_defaults=True):
-    """What became of one message: its number, 0 where no subscription accepted it; or, where
-    it was refused by itself, the code and message of the error."""
+    """The result for one message of a send: its sequence number (0 if no subscription accepted it),
+    or the code and message of its error."""
 
     seq_number: int | UnsetType = UNSET
     code: str = ""
@@ -102,8 +103,12 @@ class SlotResult(msgspec.Struct, omit_defaults=True):
 
 
 class Sent(Answer[list[int | MqliteError]]):
-    """One number per message; None from a broker that was sent no messages. `results` only
-    where the request asked for them: what was refused by itself is then answered as its error."""
+    """The response of a send. `seq_numbers` has one number per message, or is None if the request
+    had no messages.
+
+    `results` is present only if the request asked for it. `result` then returns an error in place
+    of the number of each refused message.
+    """
 
     seq_numbers: list[int] | None
     results: list[SlotResult] | UnsetType = UNSET
@@ -119,8 +124,8 @@ class Sent(Answer[list[int | MqliteError]]):
 
 
 class Claimed(Answer[Received]):
-    """`waited_ms`: for how long the broker waited, so that its client, who counts from before
-    it asked, can tell when the leases began."""
+    """The response of Receive. `waited_ms` is how long the broker waited for a message. The client
+    adds it to the time at which it sent the request, to find when the leases began."""
 
     messages: list[MessageData]
     waited_ms: int = 0
@@ -131,7 +136,8 @@ class Claimed(Answer[Received]):
 
 
 class Undeferred(Answer[Received]):
-    """`truncated`: ReceiveDeferred stopped at the byte budget before the last number."""
+    """The response of ReceiveDeferred. `truncated` means that it reached the size limit before the
+    last requested number."""
 
     messages: list[MessageData]
     truncated: bool = False
@@ -141,8 +147,8 @@ class Undeferred(Answer[Received]):
 
 
 class Peeked(Answer[PeekedMessages]):
-    """`next_from_seq`: the `from_seq` of the next page, where there is one; `examined`: how many
-    messages a search looked at."""
+    """The response of Peek. `next_from_seq` is the `from_seq` of the next page, if there is one.
+    `examined` is how many messages a search checked."""
 
     messages: list[PeekedMessage]
     next_from_seq: int = 0
@@ -167,7 +173,7 @@ class Renewed(Answer[list[RenewResult]]):
 
 
 class Queues(Answer[list[QueueInfo]]):
-    """Each queue with its settings beside its name."""
+    """The response of ListQueues. Each queue is one flat object with its name and its settings."""
 
     queues: list[dict[str, Any]]
 
@@ -183,14 +189,15 @@ class Queues(Answer[list[QueueInfo]]):
 
 
 def listed(queue: QueueInfo) -> dict[str, Any]:
-    """A queue as a listing shows it."""
+    """Flattens a queue and its settings into one dict, as listings show it."""
     about = msgspec.structs.asdict(queue)
     config = msgspec.structs.asdict(about.pop("config"))
     return {"name": queue.name, "kind": queue.kind} | config | about
 
 
 class Redriven(Answer[MoveResult]):
-    """`complete` is false when the call was cut short; asking again goes on."""
+    """The response of Redrive. `complete` is false if the call stopped early; another call
+    continues the work."""
 
     moved: int
     complete: bool = True
@@ -205,7 +212,7 @@ class Redriven(Answer[MoveResult]):
 
 
 class Purged(Answer[MoveResult]):
-    """The same of Purge."""
+    """The response of Purge. `complete` is as in `Redriven`."""
 
     purged: int
     complete: bool = True
@@ -219,7 +226,7 @@ class Purged(Answer[MoveResult]):
 
 
 class BrokerStatus(StoreStatus, kw_only=True, frozen=True, omit_defaults=True):
-    """A snapshot for an operator: that of the store, and what only a broker has."""
+    """The store's status, extended by the broker's own fields."""
 
     version: str
     remote: bool
@@ -228,8 +235,8 @@ class BrokerStatus(StoreStatus, kw_only=True, frozen=True, omit_defaults=True):
 
 
 class ErrorBody(msgspec.Struct, omit_defaults=True):
-    """The answer of every request that failed. `reason`, an addition of this broker, says why
-    it is `unavailable`."""
+    """The response of every failed request. `reason`, which Go mqlite does not send, gives the
+    cause of an `unavailable` error."""
 
     code: str
     message: str
@@ -237,13 +244,14 @@ class ErrorBody(msgspec.Struct, omit_defaults=True):
 
     @classmethod
     def of(cls, problem: MqliteError) -> ErrorBody:
-        """Its text is cut: a name in it may be as long as the request was."""
+        """Builds the body for an error. Its text is truncated, because it may quote a name that is
+        as long as the request."""
         reason = problem.reason if isinstance(problem, Unavailable) else ""
         return cls(problem.code, str(problem)[:_MAX_ERROR_TEXT], reason)
 
 
 class DiscoveryCard(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """`GET /`: what this is, and the paths it serves."""
+    """The response of `GET /`: it describes the broker, and lists the paths that it serves."""
 
     name: str
     description: str

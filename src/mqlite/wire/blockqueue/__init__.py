@@ -1,1 +1,1 @@
-"""What travels in BlockQueue's contract, `/v1`. Names and numbers are BlockQueue's, v0.3.0."""
+"""The requests and responses of the `/v1` API. Names and limits are those of BlockQueue v0.3.0."""

@@ -1,4 +1,4 @@
-"""What fields of requests and answers have in common: limits, formats, descriptions."""
+"""The limits, formats and descriptions that the fields of `/v1` requests and responses share."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ STATES: Final[dict[str, DeliveryState]] = {
     "dead_lettered": "dead_letter",
     "canceled": "cancelled",
 }
-"""The contract's words for the states of a delivery."""
+"""Maps the engine's delivery states to those of `/v1`."""
 
 
 def about(text: str, **more: Any) -> msgspec.Meta:
-    """What the description of the contract says of a field."""
+    """Returns a field's description, and any constraints, for the OpenAPI document."""
     return msgspec.Meta(description=text, **more)
 
 
@@ -41,7 +41,8 @@ def _format(name: str, *examples: str) -> msgspec.Meta:
 ResourceName = Annotated[
     str, msgspec.Meta(min_length=1, max_length=MAX_NAME_BYTES), _format("name", "orders")
 ]
-"""Of a topic or subscriber. What else is asked of one, JSON Schema cannot say."""
+"""The name of a topic or subscriber. JSON Schema cannot express its further rules, which the broker
+checks."""
 GoDuration = Annotated[str, _format("go-duration", "30s")]
 Timestamp = Annotated[str, _format("date-time")]
 Id = Annotated[str, _format("uuid")]

@@ -1,4 +1,7 @@
-"""Requests of `/v1`, and how they are read. A field that is `null` is left out."""
+"""The request bodies of the `/v1` API, and their decoding. A `null` field counts as omitted.
+
+Docstrings and `about` texts become the API's OpenAPI descriptions.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ _RetryDelay = Annotated[
 
 
 class _Input(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Part of a request."""
+    """The base class of request structs. Unknown fields are refused."""
 
 
 class RetryPolicy(_Input):
@@ -248,8 +251,8 @@ class ScheduleUpdate(ScheduleInput, kw_only=True):
 
 
 def read(decoder: msgspec.json.Decoder[T], body: bytes | bytearray) -> T:
-    """A request's body. Raises InvalidArgument, and MessageTooLarge for one of so many values that
-    only to read it would hold up everybody else."""
+    """Decodes a request's body. Raises InvalidArgument, and MessageTooLarge if it has so many
+    values that decoding it would delay other requests."""
     if len(body) > _UNCOUNTED_BYTES and _values(body) > _MOST_VALUES:
         raise MessageTooLarge(f"the request holds more than {_MOST_VALUES:,} values; split it")
     try:
@@ -268,7 +271,8 @@ def read(decoder: msgspec.json.Decoder[T], body: bytes | bytearray) -> T:
 
 
 def _values(body: bytes | bytearray) -> int:
-    """How many texts, or other values, there are in JSON, counting none that a text quotes."""
+    """Estimates the number of values in a JSON text without decoding it. Commas and brackets inside
+    strings are not counted."""
     plain = body.replace(b"\\\\", b"").replace(b'\\"', b"")
     texts = plain.count(b'"') // 2
     if texts > _MOST_VALUES:
@@ -278,7 +282,8 @@ def _values(body: bytes | bytearray) -> int:
 
 
 def _without_nulls(given: Any) -> Any:
-    """A field that is null is one that is left out; a header that is, is empty."""
+    """Removes the null fields from decoded JSON. A null value in `headers` becomes an empty string
+    instead."""
     if isinstance(given, list):
         return [_without_nulls(each) for each in given]
     if not isinstance(given, dict):

@@ -1,4 +1,4 @@
-"""How `/v1` writes durations, times and cursors."""
+"""Parses and formats the durations, times and page cursors of the `/v1` API."""
 
 from __future__ import annotations
 
@@ -15,16 +15,19 @@ from mqlite.durations import parse_duration, read_rfc3339, rfc3339, to_epoch_ms
 from mqlite.errors import InvalidArgument
 
 _LONGEST_TEXT: Final = 100
-"""No sensible duration is longer; what is remembered must be short."""
+"""Longer texts are refused before parsing, so that they cannot fill the cache of `_exact`. No
+sensible duration is this long."""
 _GO_DURATION: Final = re.compile(r"[+-]?(0|([0-9.]+(ns|us|µs|μs|ms|s|m|h))+)")
 _UNITS: Final = ((3_600_000, "h"), (60_000, "m"), (1000, "s"), (1, "ms"))
 _LONGEST: Final = Decimal(2**63) / 1_000_000
 
 
 def milliseconds(text: str, field: str, *, above: str = "", most: str = "") -> int:
-    """A duration as Go writes it, in whole milliseconds; one below a millisecond is 1.
+    """Parses a duration in Go's syntax to whole milliseconds. A positive duration below one
+    millisecond becomes 1.
 
-    Raises InvalidArgument unless it is at least 0, more than `above` and not more than `most`."""
+    Raises InvalidArgument if it is negative, not greater than `above`, or greater than `most`.
+    """
     exact = _exact(text) if len(text) <= _LONGEST_TEXT else None
     if exact is None or exact < 0 or exact >= _LONGEST:
         raise InvalidArgument(f"{field} must be a duration such as 500ms, 30s or 1h30m")
@@ -35,13 +38,14 @@ def milliseconds(text: str, field: str, *, above: str = "", most: str = "") -> i
 
 
 def duration(ms: int) -> str:
-    """Milliseconds as a duration that Go can read."""
+    """Formats milliseconds as a duration in Go's syntax."""
     size, unit = next(each for each in _UNITS if ms % each[0] == 0)
     return f"{ms // size}{unit}"
 
 
 def below_a_millisecond(text: str) -> bool:
-    """Whether a duration is positive, and shorter than what is stored."""
+    """Whether a duration is positive but below one millisecond, the smallest unit that is
+    stored."""
     return 0 < (_exact(text) or 0) < 1
 
 
@@ -54,8 +58,8 @@ def _exact(text: str) -> Decimal | None:
 
 
 def instant(text: str, field: str) -> int:
-    """An RFC 3339 time in epoch milliseconds. Raises InvalidArgument, also for one that is no time
-    in UTC that the contract can write."""
+    """Parses an RFC 3339 time to epoch milliseconds. Raises InvalidArgument if it is malformed, or
+    outside the years 1 to 9999 in UTC."""
     time = read_rfc3339(text)
     if time is None:
         raise InvalidArgument(
@@ -65,24 +69,24 @@ def instant(text: str, field: str) -> int:
 
 
 def optional_time(ms: int) -> str:
-    """Epoch milliseconds as `rfc3339`; empty for 0, which stands for no time."""
+    """Formats epoch milliseconds as RFC 3339. 0 means "no time", and gives an empty string."""
     return rfc3339(ms) if ms else ""
 
 
 class _CursorPosition(msgspec.Struct):
-    """What a cursor by name says."""
+    """The content of a name cursor: the name (`sort`) and id of a page's last item."""
 
     sort: Annotated[str, msgspec.Meta(min_length=1)]
     id: str
 
 
 def name_cursor(name: str, id_: str) -> str:
-    """Where a list that is ordered by names goes on."""
+    """Returns the cursor for the page after this item, in a list sorted by name."""
     return _encoded(msgspec.json.encode(_CursorPosition(name, id_)).decode())
 
 
 def read_name_cursor(cursor: str) -> str:
-    """The name after which the list goes on. Raises InvalidArgument."""
+    """Returns the name after which the list continues. Raises InvalidArgument."""
     try:
         found = msgspec.json.decode(_decoded(cursor), type=_CursorPosition)
         UUID(found.id)
@@ -92,12 +96,12 @@ def read_name_cursor(cursor: str) -> str:
 
 
 def time_cursor(ms: int, id_: str) -> str:
-    """Where a list that is ordered by time goes on."""
+    """Returns the cursor for the page after this item, in a list sorted by time."""
     return _encoded(f"{rfc3339(ms)}|{id_}")
 
 
 def read_time_cursor(cursor: str) -> tuple[int, str]:
-    """The time, in epoch milliseconds, and the id after which the list goes on. Raises
+    """Returns the time, in epoch milliseconds, and the id after which the list continues. Raises
     InvalidArgument."""
     text, _, id_ = _decoded(cursor).partition("|")
     time = read_rfc3339(text)
@@ -118,5 +122,5 @@ def _decoded(cursor: str) -> str:
 
 
 def bad_cursor() -> InvalidArgument:
-    """What is raised for a cursor that is none."""
+    """Returns the error for an invalid cursor."""
     return InvalidArgument("cursor must be the next_cursor of an earlier response")

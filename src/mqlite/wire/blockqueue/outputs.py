@@ -1,4 +1,5 @@
-"""Answers of `/v1`."""
+"""The response bodies of the `/v1` API. Docstrings and `about` texts become its OpenAPI
+descriptions."""
 
 from __future__ import annotations
 
@@ -13,7 +14,8 @@ T = TypeVar("T")
 
 
 class _Output(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """Part of an answer. What has a default is left out where it has it."""
+    """The base class of response structs. A field that equals its default is omitted from the
+    JSON."""
 
 
 class Topic(_Output):
@@ -244,7 +246,7 @@ class ScheduleRuns(_Output):
 
 
 class Data(msgspec.Struct, Generic[T]):
-    """Every successful answer that has a body."""
+    """The envelope of every successful response that has a body."""
 
     data: T
 
