@@ -273,7 +273,9 @@ class PostgresStore(RemoteStore):
         def begin() -> PostgresTransaction:
             connection = self.pool_of_work.getconn(deadline - monotonic())
             try:
-                return PostgresTransaction(self, connection, self.runner(connection))
+                return PostgresTransaction(
+                    self, self.pool_of_work, connection, self.runner(connection)
+                )
             except BaseException:
                 self.pool_of_work.putconn(connection)
                 raise

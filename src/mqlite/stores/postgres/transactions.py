@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import psycopg
 from psycopg import errors
@@ -17,12 +17,11 @@ from mqlite.errors import MqliteError
 from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.failures import committing, overtaken, reraise
 from mqlite.stores.postgres.notifications.wakeups import has_follow_ups
+from mqlite.stores.postgres.pool import ConnectionPool
 from mqlite.stores.postgres.runner import PostgresRunner
+from mqlite.stores.remote import RemoteStore
 from mqlite.stores.store import WAIT_S
 from mqlite.stores.transactions.lifecycle import BackendTransaction, Parameters
-
-if TYPE_CHECKING:
-    from mqlite.stores.postgres.store import PostgresStore
 
 T = TypeVar("T")
 
@@ -31,14 +30,19 @@ class PostgresTransaction(BackendTransaction):
     """A caller's transaction. Other writers continue, and wait only for the rows that it has
     locked."""
 
-    store: PostgresStore
+    store: RemoteStore
 
     def __init__(
-        self, store: PostgresStore, connection: Connection, runner: PostgresRunner
+        self,
+        store: RemoteStore,
+        pool: ConnectionPool,
+        connection: Connection,
+        runner: PostgresRunner,
     ) -> None:
         super().__init__(store, store.recorder.storage)
         self.give_back = self._return_connection
         self._open = True
+        self._pool = pool
         self._connection = connection
         self._runner = runner
         self._canceling = threading.Lock()
@@ -54,7 +58,7 @@ class PostgresTransaction(BackendTransaction):
         if self._open:
             with self._canceling:
                 self._open = False
-            self.store.pool_of_work.putconn(self._connection)
+            self._pool.putconn(self._connection)
 
     def cancel(self) -> None:
         with self._canceling, suppress(psycopg.Error):
