@@ -5,18 +5,16 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from time import monotonic
-from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
+from typing import Final, NoReturn, TypeVar
 
 from mqlite.engine.steps import Effect, Operation, Row
 from mqlite.stores.futures import TransactionTurn
 from mqlite.stores.libsql.failures import LOST, reraise
 from mqlite.stores.libsql.hrana import Query, QueryResult
 from mqlite.stores.libsql.runner import LibsqlRunner
+from mqlite.stores.remote import RemoteStore
 from mqlite.stores.store import WAIT_S
 from mqlite.stores.transactions.lifecycle import BackendTransaction, Parameters
-
-if TYPE_CHECKING:
-    from mqlite.stores.libsql.store import LibsqlStore
 
 T = TypeVar("T")
 
@@ -50,9 +48,9 @@ class LibsqlTransaction(BackendTransaction):
     """A caller's transaction, which blocks all other writers. The server ends it if it stays idle.
     Its statements cannot be canceled."""
 
-    store: LibsqlStore
+    store: RemoteStore
 
-    def __init__(self, store: LibsqlStore, runner: LibsqlRunner, turn: TransactionTurn) -> None:
+    def __init__(self, store: RemoteStore, runner: LibsqlRunner, turn: TransactionTurn) -> None:
         super().__init__(store, store.recorder.storage)
         self._runner = runner
         self._turn = turn
