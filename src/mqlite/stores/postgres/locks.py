@@ -13,10 +13,14 @@ keeps its processes out during an upgrade, and makes no transaction of this vers
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
-from mqlite.engine.statements import LockKind
+from psycopg.errors import LockNotAvailable
+
+from mqlite.engine.statements import LockKey, LockKind
+from mqlite.engine.steps import Row
+from mqlite.errors import Unavailable
 
 _CLASS: Final = "'mqlite_messages'::regclass::oid::int4"
 _BUCKETS: Final = 1024
@@ -53,6 +57,7 @@ LOCK_BOTH: Final = f"""
 while it holds an engine lock."""
 TRY_ENGINE: Final = f"SELECT 1 FROM unnest($1::text[]) AS name WHERE NOT {try_engine_lock('name')}"
 """Tries to take the engine locks. Returns no row if it got all of them."""
+SET_TIMEOUT: Final = "SELECT set_config('lock_timeout', $1, true)"
 
 
 class KeyLocks(NamedTuple):
@@ -86,6 +91,91 @@ class KeyLocks(NamedTuple):
 
 
 NO_LOCKS: Final = KeyLocks()
+
+
+class LockedLate(Exception):
+    """The operation holds locks and needs another one that is taken. Waiting could deadlock, so it
+    must restart and take all of `locks` first."""
+
+    def __init__(self, locks: KeyLocks) -> None:
+        super().__init__()
+        self.locks = locks
+
+
+class KeyLocker:
+    """Takes the key locks of one connection's transactions, and tracks their lock timeout.
+
+    `execute` runs a statement in the current transaction, and opens one if needed.
+    """
+
+    def __init__(self, execute: Callable[[str, Sequence[Any]], list[Row]]) -> None:
+        self._execute = execute
+        self.reset(NO_LOCKS, 0, in_caller=True, no_wait=False)
+
+    def reset(self, locks: KeyLocks, wait_ms: int, *, in_caller: bool, no_wait: bool) -> None:
+        """Prepares for a transaction that starts with `locks` and a lock timeout of `wait_ms`.
+
+        `in_caller` means that it is an application's transaction. With `no_wait`, a timeout on a
+        row lock raises Unavailable, so that the operation is not retried.
+        """
+        self.timeout_ms = wait_ms
+        """The transaction's current `lock_timeout`."""
+        self._wait_ms = wait_ms
+        self._held = locks
+        self._in_caller = in_caller
+        self._no_wait = no_wait
+
+    def take_initial(self) -> None:
+        """Takes the locks given to `reset`. Call it right after the transaction has begun."""
+        if any(self._held):
+            self._take(self._held)
+
+    def lock(self, key: LockKey, rows: Sequence[Sequence[Any]]) -> None:
+        """Locks the keys in a statement's parameters until the transaction ends.
+
+        An operation that already holds engine locks does not wait, and raises LockedLate instead.
+        """
+        names = (name for row in rows for name in key.names(row))
+        wanted = KeyLocks.of(key.kind, names, in_caller=self._in_caller).minus(self._held)
+        if not any(wanted):
+            return
+        if not self._held.engine:
+            self.set_timeout(self._wait_ms)
+            self._take(wanted)
+        elif not self._try_take(wanted):
+            raise LockedLate(self._held.plus(wanted))
+        if not self._in_caller:  # a caller may lose locks by rolling back to a savepoint
+            self._held = self._held.plus(wanted)
+
+    def set_timeout(self, ms: int) -> None:
+        if ms != self.timeout_ms:
+            self.timeout_ms = ms
+            self._execute(SET_TIMEOUT, (str(ms),))
+
+    def _take(self, wanted: KeyLocks) -> None:
+        try:
+            self._execute(*wanted.statement())
+        except LockNotAvailable as error:
+            if self._no_wait and wanted.rows:
+                raise held_open("key") from error
+            raise
+
+    def _try_take(self, wanted: KeyLocks) -> bool:
+        if not wanted.rows:
+            return not self._execute(TRY_ENGINE, ([*wanted.engine],))
+        timeout_ms = self.timeout_ms
+        self.set_timeout(1)  # an INSERT has no NOWAIT
+        try:
+            self._execute(*wanted.statement())
+        except LockNotAvailable:
+            return False
+        self.set_timeout(timeout_ms)
+        return True
+
+
+def held_open(what: str) -> Unavailable:
+    """Returns the error for an operation that may not wait for a locked key or message."""
+    return Unavailable(f"an open transaction holds the {what}", reason="open_transaction")
 
 
 def row_name(kind: LockKind, name: str) -> str:

@@ -34,13 +34,13 @@ from mqlite.engine.steps import (
     Statement,
     key_column,
 )
-from mqlite.errors import MqliteError, Unavailable
+from mqlite.errors import MqliteError
 from mqlite.stores.driver import Driver, know_nothing
 from mqlite.stores.name_cache import NameCache
 from mqlite.stores.postgres import autocommit_send, columns, fence, floors, settings, statements
 from mqlite.stores.postgres.columns import Columns
 from mqlite.stores.postgres.failures import FenceBusy, committing
-from mqlite.stores.postgres.locks import NO_LOCKS, TRY_ENGINE, KeyLocks
+from mqlite.stores.postgres.locks import NO_LOCKS, SET_TIMEOUT, KeyLocker, KeyLocks, held_open
 from mqlite.stores.postgres.name_cache import KnownNames, SharedNames
 from mqlite.stores.remote import MustBeAlone
 
@@ -61,8 +61,7 @@ SAME: Final = (
 """Takes the shared fence, and returns a row if the catalogue's version is `$1`. It needs READ
 COMMITTED: a higher level would read the version from before the wait for the fence."""
 NEXT_VERSION: Final = "UPDATE mqlite_catalogue SET version = version + 1 RETURNING version"
-WAIT: Final = "SELECT set_config('lock_timeout', $1, true)"
-WAIT_BY_INDEX: Final = f"{WAIT}, " + ", ".join(
+WAIT_BY_INDEX: Final = f"{SET_TIMEOUT}, " + ", ".join(
     f"set_config('{setting}', '0', true)"
     for setting in (
         "enable_seqscan",
@@ -95,15 +94,6 @@ class Outdated(Exception):
 
 class NeedsTransaction(Exception):
     """The operation cannot run as a single statement. Nothing was written."""
-
-
-class LockedLate(Exception):
-    """The operation holds locks and needs another one that is taken. Waiting could deadlock, so it
-    must restart and take all of `locks` first."""
-
-    def __init__(self, locks: KeyLocks) -> None:
-        super().__init__()
-        self.locks = locks
 
 
 class PostgresRunner(Driver):
@@ -139,6 +129,7 @@ class PostgresRunner(Driver):
         self._schema = schema
         self._encoding = encoding
         self._floors = floors.QueueFloors() if queue_floors is None else queue_floors
+        self._locker = KeyLocker(self.execute)
         self._autocommits = True
         self._same = f"{SAME} AND {statements.UNFLUSHED}" if synchronous == "OFF" else SAME
         self._flushes_leases = synchronous not in ("NORMAL", "OFF")
@@ -170,13 +161,14 @@ class PostgresRunner(Driver):
         self._among_jobs = self._has_committed = False
         self.in_caller = operation is None
         self._single = operation is not None
-        self._locks, self._began_locked = locks, any(locks)
+        self._began_locked = any(locks)
         self._leases = operation is not None and not self._flushes_leases
         self._reads = operation is not None and operation.reads
         self.repeatable = operation is not None and operation.repeatable
         self._no_wait = operation is not None and operation.no_wait
         self._alone = alone
-        self._wait_ms = self._timeout_ms = math.ceil(wait_s * 1000)
+        self._wait_ms = math.ceil(wait_s * 1000)
+        self._locker.reset(locks, self._wait_ms, in_caller=self.in_caller, no_wait=self._no_wait)
         self._catalogue = 0
 
     def run(self, operation: Operation[T]) -> T:
@@ -241,8 +233,7 @@ class PostgresRunner(Driver):
                 self._shared.latest = KnownNames(catalogue)
                 raise Outdated
             self._names = self._known = self._shared.at(catalogue)
-        if any(self._locks):
-            self._take(self._locks)
+        self._locker.take_initial()
 
     def _opening(self) -> str:
         """Returns the statements that begin a transaction. The last reads the catalogue's
@@ -261,41 +252,6 @@ class PostgresRunner(Driver):
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
         """Runs one of the store's own statements, which needs no translation."""
         return self._fetch(qualified(self._schema, sql), parameters)
-
-    def _lock(self, key: LockKey, rows: Sequence[Sequence[Any]]) -> None:
-        """Lock the keys of a statement's parameters until the transaction ends. An operation that has
-        engine locks waits for no further lock, and raises LockedLate instead."""
-        names = (name for row in rows for name in key.names(row))
-        wanted = KeyLocks.of(key.kind, names, in_caller=self.in_caller).minus(self._locks)
-        if not any(wanted):
-            return
-        if not self._locks.engine:
-            self._wait_at_most(self._wait_ms)
-            self._take(wanted)
-        elif not self._try_lock(wanted):
-            raise LockedLate(self._locks.plus(wanted))
-        if self._single:  # a caller's transaction may lose locks by rolling back to a savepoint
-            self._locks = self._locks.plus(wanted)
-
-    def _take(self, wanted: KeyLocks) -> None:
-        try:
-            self.execute(*wanted.statement())
-        except LockNotAvailable as error:
-            if self._no_wait and wanted.rows:
-                raise _held_open("key") from error
-            raise
-
-    def _try_lock(self, wanted: KeyLocks) -> bool:
-        if not wanted.rows:
-            return not self.execute(TRY_ENGINE, ([*wanted.engine],))
-        timeout_ms = self._timeout_ms
-        self._wait_at_most(1)  # an INSERT has no NOWAIT
-        try:
-            self.execute(*wanted.statement())
-        except LockNotAvailable:
-            return False
-        self._wait_at_most(timeout_ms)
-        return True
 
     def _fetch(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
         if not self.in_transaction:
@@ -341,13 +297,13 @@ class PostgresRunner(Driver):
         if text.alone and not self._alone:
             raise MustBeAlone
         if text.lock is not None:
-            self._lock(text.lock, [step.params])
+            self._locker.lock(text.lock, [step.params])
         self._prepare_for(text)
         try:
             return self._rows_of(step, text.sql, self._fetch)
         except LockNotAvailable as error:
             if self._no_wait and not self._among_jobs:
-                raise _held_open("message") from error
+                raise held_open("message") from error
             raise
 
     def _statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
@@ -401,18 +357,13 @@ class PostgresRunner(Driver):
         """
         first = text.of_jobs and self._single and not (self._reads or self._among_jobs)
         self._among_jobs |= first
-        ms = self._timeout_ms
+        ms = self._locker.timeout_ms
         if self._among_jobs or self._began_locked:
             ms = min(self._wait_ms, _OUT_OF_ORDER_MS)
         if first:
-            self._timeout_ms = ms
+            self._locker.timeout_ms = ms
             self.execute(WAIT_BY_INDEX, (str(ms),))
-        self._wait_at_most(ms)
-
-    def _wait_at_most(self, ms: int) -> None:
-        if ms != self._timeout_ms:
-            self._timeout_ms = ms
-            self.execute(WAIT, (str(ms),))
+        self._locker.set_timeout(ms)
 
     def _last(self, step: Last) -> list[Row] | list[int]:
         last = step.step
@@ -458,7 +409,7 @@ class PostgresRunner(Driver):
             return
         text = text_of(self._schema, step.sql)
         if text.lock is not None:
-            self._lock(text.lock, step.rows)
+            self._locker.lock(text.lock, step.rows)
         self._prepare_for(text)
         parts = columns.parted(step.sql.text)
         rows = [self._encodable(step.sql, row) for row in step.rows]
@@ -500,10 +451,6 @@ class PostgresRunner(Driver):
         if alone:
             return [key for (key,) in self._commit(sql, [self._known.catalogue, *parameters])]
         return [key for (key,) in self._fetch(sql, parameters)]
-
-
-def _held_open(what: str) -> Unavailable:
-    return Unavailable(f"an open transaction holds the {what}", reason="open_transaction")
 
 
 @cache

@@ -32,12 +32,11 @@ from mqlite.stores.postgres.connections import (
 )
 from mqlite.stores.postgres.failures import committing, reraise
 from mqlite.stores.postgres.floors import QueueFloors
-from mqlite.stores.postgres.locks import NO_LOCKS
+from mqlite.stores.postgres.locks import NO_LOCKS, LockedLate
 from mqlite.stores.postgres.name_cache import SharedNames
 from mqlite.stores.postgres.notifications.wakeups import Wakeups
 from mqlite.stores.postgres.pool import ConnectionPool
 from mqlite.stores.postgres.runner import (
-    LockedLate,
     NeedsTransaction,
     Outdated,
     PostgresRunner,
