@@ -9,6 +9,7 @@ if not TYPE_CHECKING:
         __name__,
         "batching",
         "browse",
+        "claimed",
         "deadletters",
         "deliveries",
         "dependents",

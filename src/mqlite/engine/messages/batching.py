@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from mqlite.engine.messages import receive, settle, settle_batch
-from mqlite.engine.messages.receive import ClaimedMessages, Taker
+from mqlite.engine.messages.claimed import ClaimedMessages
+from mqlite.engine.messages.receive import Taker
 from mqlite.engine.steps import Merge, Operation, Steps, operation
 from mqlite.errors import LockLost
 from mqlite.types.messages import Lease

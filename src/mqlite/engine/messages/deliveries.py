@@ -17,7 +17,7 @@ from mqlite.engine.catalog import Queue, backing_queue, existing_queue
 from mqlite.engine.content import Room
 from mqlite.engine.ids import is_uuid, number_of, uuid_of
 from mqlite.engine.messages import browse, deadletters, receive, settle
-from mqlite.engine.messages.receive import ClaimedMessages
+from mqlite.engine.messages.claimed import ClaimedMessages
 from mqlite.engine.state import failure_history, fifo, removal, retries
 from mqlite.engine.state.fifo import REF, MessageRef
 from mqlite.engine.statements import Sql

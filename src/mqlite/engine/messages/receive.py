@@ -11,7 +11,7 @@ Terms that this module uses:
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from operator import itemgetter
 from typing import Final
@@ -20,7 +20,7 @@ from mqlite.engine import columns
 from mqlite.engine.catalog import Queue, existing_queue
 from mqlite.engine.content import Room
 from mqlite.engine.messages import receive_attempts, restoring
-from mqlite.engine.messages.restoring import Taken
+from mqlite.engine.messages.claimed import ClaimedMessages as ClaimedMessages
 from mqlite.engine.names import key_of
 from mqlite.engine.sizes import SIZE, page, portions, size_of
 from mqlite.engine.state import (
@@ -57,7 +57,7 @@ from mqlite.engine.steps import (
 from mqlite.errors import InvalidArgument
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES
 from mqlite.types.limits import MAX_DEFERRED_BATCH, RESPONSE_BODY_BYTES
-from mqlite.types.messages import Lease, MessageData, ReceiveMode
+from mqlite.types.messages import MessageData, ReceiveMode
 
 _READY: Final = """
     queue_id = ? AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > ?)
@@ -207,50 +207,6 @@ _ROUNDS: Final = 100
 """The most tries of one claim. It bounds the transaction if the claim keeps meeting standbys that
 get no slot."""
 _VISIBLE_AT: Final = columns.WIDTH + 1
-
-
-class ClaimedMessages(list[MessageData]):
-    """The messages that a claim returns to a receiver.
-
-    - `queue_id`: the queue that they were claimed from.
-    - `more`: that queue has further claimable messages.
-    - `replayed`: this is the batch of an earlier receive with the same attempt id.
-    - `truncated`: the size limit ended the batch.
-    - `deferred`: the messages were deferred before the claim.
-    - `taken`: the data needed to restore the messages of a receive-and-delete.
-    - `batch_id`: identifies this batch in the record of the receive attempt.
-    - `visible_at`: when each locked message became claimable, by sequence number.
-    """
-
-    more = False
-    replayed = False
-    truncated = False
-    deferred = False
-    batch_id = b""
-
-    def __init__(
-        self, messages: Iterable[MessageData] = (), *, queue_id: int = 0, attempt_id: str = ""
-    ) -> None:
-        self.extend(messages)
-        self.queue_id = queue_id
-        self.attempt_id = attempt_id
-        self.taken: list[Taken] = []
-        self.visible_at: dict[int, int] = {}
-
-    def leases(self) -> list[Lease]:
-        return [(message.seq_number, message.lock_token) for message in self]
-
-    def recheck(self, now: int) -> ClaimedMessages:
-        """Drops the messages whose leases have expired, and updates `lease_ms` of the others."""
-        lost = False
-        for message in self:
-            if message.locked_until_ms > now:
-                message.lease_ms = message.locked_until_ms - now
-            elif message.locked_until_ms:
-                message.lease_ms, lost = 0, True
-        if lost:
-            self[:] = [m for m in self if not m.locked_until_ms or m.lease_ms]
-        return self
 
 
 Taker = Callable[[ClaimedMessages], object]

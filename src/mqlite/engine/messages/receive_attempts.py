@@ -9,21 +9,19 @@ from __future__ import annotations
 
 import json
 import os
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from mqlite.engine import columns
 from mqlite.engine.catalog import Queue
+from mqlite.engine.messages.claimed import ClaimedMessages
 from mqlite.engine.messages.restoring import Taken
 from mqlite.engine.names import stored_keys
 from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import Statement, Steps
 from mqlite.errors import InvalidArgument
 from mqlite.types.messages import Lease, MessageData, ReceiveMode
-
-if TYPE_CHECKING:
-    from mqlite.engine.messages.receive import ClaimedMessages
 
 LIFETIME_MS: Final = 5 * 60 * 1000
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from mqlite.engine.catalog import Queue, resolve_queue
 from mqlite.engine.messages import receive_attempts, restoring
-from mqlite.engine.messages.receive import ClaimedMessages
+from mqlite.engine.messages.claimed import ClaimedMessages
 from mqlite.engine.messages.receive_attempts import ReceiveAttempt
 from mqlite.engine.messages.restoring import Taken
 from mqlite.engine.names import check_present, stored_keys

@@ -1,0 +1,52 @@
+"""The result of a claim."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from mqlite.engine.messages.restoring import Taken
+from mqlite.types.messages import Lease, MessageData
+
+
+class ClaimedMessages(list[MessageData]):
+    """The messages that a claim returns to a receiver.
+
+    - `queue_id`: the queue that they were claimed from.
+    - `more`: that queue has further claimable messages.
+    - `replayed`: this is the batch of an earlier receive with the same attempt id.
+    - `truncated`: the size limit ended the batch.
+    - `deferred`: the messages were deferred before the claim.
+    - `taken`: the data needed to restore the messages of a receive-and-delete.
+    - `batch_id`: identifies this batch in the record of the receive attempt.
+    - `visible_at`: when each locked message became claimable, by sequence number.
+    """
+
+    more = False
+    replayed = False
+    truncated = False
+    deferred = False
+    batch_id = b""
+
+    def __init__(
+        self, messages: Iterable[MessageData] = (), *, queue_id: int = 0, attempt_id: str = ""
+    ) -> None:
+        self.extend(messages)
+        self.queue_id = queue_id
+        self.attempt_id = attempt_id
+        self.taken: list[Taken] = []
+        self.visible_at: dict[int, int] = {}
+
+    def leases(self) -> list[Lease]:
+        return [(message.seq_number, message.lock_token) for message in self]
+
+    def recheck(self, now: int) -> ClaimedMessages:
+        """Drops the messages whose leases have expired, and updates `lease_ms` of the others."""
+        lost = False
+        for message in self:
+            if message.locked_until_ms > now:
+                message.lease_ms = message.locked_until_ms - now
+            elif message.locked_until_ms:
+                message.lease_ms, lost = 0, True
+        if lost:
+            self[:] = [m for m in self if not m.locked_until_ms or m.lease_ms]
+        return self
