@@ -68,6 +68,34 @@ class AsyncDoer(Protocol):
     def do(self, request: Request[T], /) -> Awaitable[T]: ...
 
 
+class _Hooked:
+    """Wraps a handle, so that its requests pass through the hooks."""
+
+    def __init__(self, mq: Doer) -> None:
+        self.clock = mq.clock
+        self._mq = mq
+
+    def do(self, request: Request[T], /) -> T:
+        with hooks.requesting(request) as call:
+            answer: T = self._mq.do(call.request)
+            call.answer = answer
+        return answer
+
+
+class _AsyncHooked:
+    """`_Hooked` for async callers."""
+
+    def __init__(self, mq: AsyncDoer) -> None:
+        self.clock = mq.clock
+        self._mq = mq
+
+    async def do(self, request: Request[T], /) -> T:
+        with hooks.requesting(request) as call:
+            answer: T = await self._mq.do(call.request)
+            call.answer = answer
+        return answer
+
+
 def blocking(ask: Callable[P, Asked[T]]) -> Callable[Concatenate[Doer, P], T]:
     """Turns a request function into a method of sync handles."""
     if inspect.isgeneratorfunction(ask):
@@ -98,7 +126,7 @@ def run(mq: Doer, asked: Asked[T]) -> T:
     """Runs a request, or all requests of a generator, and returns the final result. A request's
     exception is raised inside the generator, which may handle it."""
     if hooks.installed:
-        mq = hooks.Hooked(mq)
+        mq = _Hooked(mq)
     if isinstance(asked, Request):
         return mq.do(asked)
     try:
@@ -118,7 +146,7 @@ def run(mq: Doer, asked: Asked[T]) -> T:
 async def run_async(mq: AsyncDoer, asked: Asked[T]) -> T:
     """The async version of `run`."""
     if hooks.installed:
-        mq = hooks.AsyncHooked(mq)
+        mq = _AsyncHooked(mq)
     if isinstance(asked, Request):
         return await mq.do(asked)
     try:

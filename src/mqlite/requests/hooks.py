@@ -1,20 +1,17 @@
 """Tracing hooks around requests and handler calls.
 
 Hooks are process-wide, like tracers. If none is installed, a request only checks `installed`, and a
-handler call costs nothing extra.
+handler call costs nothing extra. This module treats requests as opaque values; `base` defines them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
-    from mqlite.requests.base import AsyncDoer, Doer, Request
     from mqlite.types.messages import MessageData
-
-T = TypeVar("T")
 
 
 class Requesting:
@@ -24,7 +21,7 @@ class Requesting:
     answer: Any = None
     error: BaseException | None = None
 
-    def __init__(self, request: Request[Any]) -> None:
+    def __init__(self, request: Any) -> None:
         self.request = request
 
 
@@ -103,7 +100,7 @@ def handling(
 
 
 @contextmanager
-def requesting(request: Request[Any]) -> Generator[Requesting]:
+def requesting(request: Any) -> Generator[Requesting]:
     """Enters the hooks for a request. The `with` block must run the yielded call's `request`, and
     set its `answer`."""
     call = Requesting(request)
@@ -115,31 +112,3 @@ def requesting(request: Request[Any]) -> Generator[Requesting]:
         raise
     finally:
         blocks.close()
-
-
-class Hooked:
-    """Wraps a handle, so that its requests pass through the hooks."""
-
-    def __init__(self, mq: Doer) -> None:
-        self.clock = mq.clock
-        self._mq = mq
-
-    def do(self, request: Request[T], /) -> T:
-        with requesting(request) as call:
-            answer: T = self._mq.do(call.request)
-            call.answer = answer
-        return answer
-
-
-class AsyncHooked:
-    """`Hooked` for async callers."""
-
-    def __init__(self, mq: AsyncDoer) -> None:
-        self.clock = mq.clock
-        self._mq = mq
-
-    async def do(self, request: Request[T], /) -> T:
-        with requesting(request) as call:
-            answer: T = await self._mq.do(call.request)
-            call.answer = answer
-        return answer
