@@ -71,7 +71,7 @@ class Monitoring:
     ) -> None:
         """Counts a finished request. `seconds` is its total duration, and `handler_seconds` the
         part after authentication, or None if authentication failed."""
-        self._meter.answered(label, code, seconds, handler_seconds)
+        self._meter.count_request(label, code, seconds, handler_seconds)
         if self._auth and handler_seconds is not None and label not in EXEMPT:
             denied = code == PermissionDenied.code
             self._meter.authenticated("permission_denied" if denied else "success")

@@ -1,4 +1,4 @@
-"""The `mqlite` command: which commands there are, and what their outcome means to a shell."""
+"""The entry point of the `mqlite` command: the list of commands, dispatch and exit codes."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ OK: Final = 0
 FAILED: Final = 1
 MISUSED: Final = 2
 TERMINATED: Final = 143
-"""By SIGTERM, as a shell says it: 128 and the number of the signal."""
+"""The shell's convention for SIGTERM: 128 plus the signal number."""
 
 
 class Entry(NamedTuple):
-    """A command in the usage text; its target, `module.name`, is imported only
-    when it runs."""
+    """A command in the usage text. `target` is its `module.name`, which is imported only when the
+    command runs."""
 
     name: str
     target: str
@@ -158,22 +158,21 @@ _INTRODUCTION: Final = (
 
 
 class Sigterm:
-    """For a `with` block SIGTERM raises KeyboardInterrupt in the main thread; `came` tells it
-    from Ctrl-C.
+    """A context manager in which SIGTERM raises KeyboardInterrupt in the main thread. `came`
+    distinguishes that from Ctrl-C.
 
-    Nothing is changed where somebody else has said what SIGTERM does, nor on another thread
-    than the main one, which alone may change it. (Windows has no SIGTERM that could be caught:
-    there it ends the process.)
+    It does nothing if SIGTERM already has a handler or is ignored, or outside the main thread,
+    where handlers cannot be installed. On Windows SIGTERM cannot be caught, and ends the process.
     """
 
     def __init__(self) -> None:
-        self._came = 0
+        self._count = 0
         self._owner = os.getpid()
         self._installed = False
 
     @property
     def came(self) -> bool:
-        return self._came > 0
+        return self._count > 0
 
     def __enter__(self) -> Sigterm:
         if threading.current_thread() is threading.main_thread():
@@ -188,21 +187,22 @@ class Sigterm:
 
     def _interrupt(self, number: int, frame: FrameType | None) -> None:
         if os.getpid() != self._owner:
-            # A forked child inherits this, and is no command: it shall end as it would have.
+            # A forked child inherits this handler, but should keep the default behaviour.
             signal.signal(number, signal.SIG_DFL)
             os.kill(os.getpid(), number)
             return
-        self._came += 1
-        if self._came != 2:  # `timeout` sends two at once; that must not end the cleaning up
+        self._count += 1
+        # `timeout` sends the signal twice, and the second must not interrupt the cleanup.
+        if self._count != 2:
             raise KeyboardInterrupt
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command and answer its exit code: 0, 1 (it failed), 2 (it was misused), or 143
-    (SIGTERM ended it)."""
+    """Runs one command and returns its exit code: 0 for success, 1 for a failure, 2 for a usage
+    error, or 143 after SIGTERM."""
     streams.prepare()
     for name in [each for each in os.environ if each.startswith("\ufeffMQLITE_")]:
-        # The first line of an env file that was saved with a byte order mark.
+        # An env file that was saved with a byte order mark leaves it in the first variable's name.
         os.environ.setdefault(name[1:], os.environ[name])
     failure: streams.CommandError | None = None
     code = OK
@@ -214,14 +214,14 @@ def main(argv: Sequence[str] | None = None) -> int:
             failure = streams.CommandError("terminated" if sigterm.came else "interrupted")
         except streams.CommandError as error:
             failure = error
-    # Told when a signal can no longer come between.
+    # Report the failure outside the block, where SIGTERM no longer raises an exception.
     if isinstance(failure, streams.OutputLost):
         streams.discard_output()
     if failure is not None:
         code = _failed(str(failure), failure.detail)
     if argv is None and sys.argv[1:2] != ["worker"]:
-        # The collections at exit take a tenth of a short command. Only a worker has objects of
-        # somebody else's, which may need them.
+        # Skip the garbage collections at exit, which take a tenth of a short command's time. A
+        # worker keeps them, because the application's objects may need finalizing.
         gc.freeze()
     return TERMINATED if sigterm.came else code
 
@@ -237,13 +237,13 @@ def _dispatch(args: list[str]) -> int:
     if rest and f"{name} {rest[0]}" in COMMANDS:
         name, *rest = f"{name} {rest[0]}", *rest[1:]
     if name not in COMMANDS:
-        longer = _longer(name)
-        if not longer:
+        subcommands = _subcommands(name)
+        if not subcommands:
             return _unknown(name)
         if rest and _META.get(rest[0]) == "help":
             streams.note(_usage_of(name))
             return OK
-        words = "|".join(each.removeprefix(f"{name} ") for each in longer)
+        words = "|".join(each.removeprefix(f"{name} ") for each in subcommands)
         return _failed(f"usage: mqlite {name} {words} [flags]")
     module, _, attribute = COMMANDS[name].target.rpartition(".")
     from mqlite.cli import command
@@ -253,7 +253,7 @@ def _dispatch(args: list[str]) -> int:
 
 def _meta(name: str, rest: list[str]) -> int:
     if rest:
-        known = rest[0] in COMMANDS or _longer(rest[0])
+        known = rest[0] in COMMANDS or _subcommands(rest[0])
         instead = f"; try 'mqlite {rest[0]} -h'" if name == "help" and known else ""
         return _failed(f"usage: mqlite {name}; got {rest[0]!r}{instead}")
     streams.write(f"mqlite {mqlite.__version__}\n" if name == "version" else usage())
@@ -268,7 +268,7 @@ def _failed(message: str, detail: str = "") -> int:
 def _unknown(name: str) -> int:
     if name.startswith("-"):
         streams.error(f"the command comes before its flags, got {name!r}")
-    elif name == "http":  # BlockQueue's command
+    elif name == "http":  # BlockQueue's command for starting its server.
         streams.error("unknown command 'http'; use 'mqlite serve --config FILE' to run a broker")
     else:
         streams.error(f"unknown command {name!r}{streams.nearest(name, COMMANDS)}")
@@ -276,14 +276,14 @@ def _unknown(name: str) -> int:
     return MISUSED
 
 
-def _longer(name: str) -> list[str]:
-    """The commands of two words of which `name` is the first."""
+def _subcommands(name: str) -> list[str]:
+    """Returns the two-word commands whose first word is `name`."""
     return [known for known in COMMANDS if known.startswith(f"{name} ")]
 
 
 def _usage_of(name: str) -> str:
     lines = [f"Usage: mqlite {name} <command> [flags]", ""]
-    lines.extend(_summary(COMMANDS[known]) for known in _longer(name))
+    lines.extend(_summary(COMMANDS[known]) for known in _subcommands(name))
     return "\n".join([*lines, "", f"'mqlite {name} <command> -h' lists the flags of a command."])
 
 
@@ -292,7 +292,7 @@ def _summary(entry: Entry) -> str:
 
 
 def usage() -> str:
-    """The text of `mqlite help`; it names every command."""
+    """Returns the text of `mqlite help`, which lists every command."""
     lines = [_INTRODUCTION]
     for title, entries in GROUPS.items():
         lines.append(f"{title}:")

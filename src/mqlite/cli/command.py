@@ -1,9 +1,11 @@
-"""What every command has in common: its command line, its flags, and how it fails.
+"""What all commands share: command-line parsing, common flags and error handling.
 
-Command lines are in the manner of Go, and are put into the one form that click reads without doubt.
-Long flags take one dash or two, `--flag value` or `--flag=value`; a boolean takes a value only
-after `=`; flags and positionals mix until a bare `--`; the value of a flag is the next word,
-whatever it looks like.
+Command lines follow Go's conventions, and are normalized before click parses them:
+
+- Long flags take one dash or two, as `--flag value` or `--flag=value`.
+- A boolean flag takes a value only after `=`.
+- Flags and positional arguments can be mixed, until a bare `--`.
+- The word after any other flag is its value, even if it starts with a dash.
 """
 
 from __future__ import annotations
@@ -41,39 +43,41 @@ class Command(click.Command):
         return super().parse_args(ctx, line.words())
 
     def get_help_option(self, ctx: click.Context) -> None:
-        """None: `-h` is ours, since it may be spelled in any of Go's ways."""
+        """Disables click's help option. `parse` handles it, because Go also accepts `-h` and
+        `-help`."""
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
-        """Click's, and the flags that have to be given."""
+        """Adds the required flags to click's usage line."""
         needed = [one for one in self.params if isinstance(one, click.Option) and one.required]
         flags = [f"{one.opts[0]} {one.make_metavar(ctx)}" for one in needed]
         return [*super().collect_usage_pieces(ctx), *flags]
 
     def misused(self, ctx: click.Context, how: str) -> CommandError:
-        """The error for a word or a flag too few, or a word too many, as scripts know it."""
+        """Returns the error for a missing flag or a wrong number of arguments. Scripts rely on its
+        `usage:` format."""
         usage = " ".join([ctx.command_path, *self.collect_usage_pieces(ctx)])
         return CommandError(f"usage: {usage}; {how}")
 
     def _check_arity(self, ctx: click.Context, words: list[str]) -> None:
         given = len(words)
         wanted = [param for param in self.params if isinstance(param, click.Argument)]
-        least = sum(param.required for param in wanted)
-        most = given if any(param.nargs < 0 for param in wanted) else len(wanted)
-        if not least <= given <= most:
+        minimum = sum(param.required for param in wanted)
+        maximum = given if any(param.nargs < 0 for param in wanted) else len(wanted)
+        if not minimum <= given <= maximum:
             count = "1 argument" if given == 1 else f"{given} arguments"
             hint = "; a boolean flag takes its value after '='" if words[-1:] in _BOOLEANS else ""
             raise self.misused(ctx, f"got {count}{hint}")
 
 
 class Integer(click.ParamType[int]):
-    """An integer from `least` to `most`. What is no number is a misused flag; what is out
-    of range is refused with the accepted values."""
+    """An integer within a range. A non-number is a usage error, while a number out of range is a
+    command error that names the range."""
 
     name = "n"
 
-    def __init__(self, least: int, most: int = MAX_MS) -> None:
-        self.least = least
-        self.most = most
+    def __init__(self, minimum: int, maximum: int = MAX_MS) -> None:
+        self.minimum = minimum
+        self.maximum = maximum
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         try:
@@ -83,22 +87,23 @@ class Integer(click.ParamType[int]):
         return self._bounded(number, param)
 
     def _bounded(self, number: int, param: click.Parameter | None) -> int:
-        if self.least <= number <= self.most:
+        if self.minimum <= number <= self.maximum:
             return number
-        open_end = self.most == MAX_MS and number < self.least
-        bounds = f"{self.least} or more" if open_end else f"{self.least} to {self.most}"
+        open_end = self.maximum == MAX_MS and number < self.minimum
+        bounds = f"{self.minimum} or more" if open_end else f"{self.minimum} to {self.maximum}"
         raise CommandError(f"{_named(param)} must be {bounds}, got {number}")
 
 
 class Clamped(Integer):
-    """An integer that counts as the nearest from `least` to `most`, as existing scripts rely on."""
+    """An integer that is clamped to its range instead of rejected, because existing scripts rely on
+    that."""
 
     def _bounded(self, number: int, param: click.Parameter | None) -> int:
-        return min(max(number, self.least), self.most)
+        return min(max(number, self.minimum), self.maximum)
 
 
 class OneOf(click.ParamType[str | None]):
-    """One of a few words; an empty one counts as not given."""
+    """One of a fixed set of words. An empty value counts as not given."""
 
     name = "word"
 
@@ -115,7 +120,7 @@ class OneOf(click.ParamType[str | None]):
 
 
 class AnyCaseOf(OneOf):
-    """`OneOf` in upper or lower case."""
+    """A case-insensitive `OneOf`."""
 
     def convert(
         self, value: str, param: click.Parameter | None, ctx: click.Context | None
@@ -124,7 +129,8 @@ class AnyCaseOf(OneOf):
 
 
 class DurationText(click.ParamType[str]):
-    """A duration in Go's syntax plus `d` and `w`; passed on as text."""
+    """A duration in Go's syntax, plus the units `d` and `w`. It is validated, but stays a
+    string."""
 
     name = "duration"
 
@@ -137,7 +143,7 @@ class DurationText(click.ParamType[str]):
 
 
 class ValueOption(click.Option):
-    """An option that takes a value, described by the name of its kind."""
+    """An option that takes a value. The help shows the name of its type as the placeholder."""
 
     def make_metavar(self, ctx: click.Context) -> str:
         return self.metavar or self.type.name
@@ -148,7 +154,7 @@ DURATION: Final = DurationText()
 _FORM: Final = OneOf(*FORMS)
 _BOOLEANS: Final = (["true"], ["false"])
 _CREATING: Final = ("create-queue", "subscribe", "topics create", "key create", "demo")
-"""The commands that can write something to a new database."""
+"""The commands that create the database if it does not exist."""
 _LISTING: Final = (
     *("list", "list-subscriptions", "topics list", "jobs list", "schedules list", "key list"),
     *("status", "observe"),
@@ -157,12 +163,12 @@ _LISTING: Final = (
 
 
 def option(*names: str, **settings: Any) -> Callable[[CommandFunction], CommandFunction]:
-    """An option that takes a value."""
+    """Declares an option that takes a value."""
     return _declare(lambda: ValueOption(names, **settings))
 
 
 def flag(*names: str, help: str) -> Callable[[CommandFunction], CommandFunction]:
-    """A boolean option; None when it was not given."""
+    """Declares a boolean option, whose value is None if it was not given."""
     return _declare(lambda: Flag(*names, help=help))
 
 
@@ -175,10 +181,10 @@ def positional(
 def several(
     *declare: Callable[[CommandFunction], CommandFunction],
 ) -> Callable[[CommandFunction], CommandFunction]:
-    """Parameters that some commands have in common, in their order."""
+    """Combines parameter decorators into one, so that several commands can share them."""
 
     def decorate(body: CommandFunction) -> CommandFunction:
-        for each in reversed(declare):  # as decorators are applied
+        for each in reversed(declare):  # Decorators apply from last to first.
             body = each(body)
         return body
 
@@ -186,13 +192,13 @@ def several(
 
 
 def command(name: str, *, help: str) -> Callable[[CommandFunction], Command]:
-    """A command that is not addressed to a store."""
+    """Declares a command that manages its own connection, if it needs one."""
     return click.command(name, cls=Command, help=help, options_metavar="[flags]")
 
 
 def located(body: CommandFunction) -> CommandFunction:
-    """Adds `--app` and `--db`. They replace the variables that name the queue while the command
-    runs, so they also take precedence over a configuration file."""
+    """Adds `--app` and `--db` to a command. While it runs, they override the environment variables
+    that select the queue, so they also take precedence over a configuration file."""
 
     @wraps(body)
     def call(*, app: str | None, db: str | None, **params: Any) -> None:
@@ -218,8 +224,8 @@ def located(body: CommandFunction) -> CommandFunction:
 
 
 def check_one_location(**flags: str | None) -> None:
-    """Raises CommandError. A blank flag is usually an unset variable, and must not select the
-    default database."""
+    """Raises CommandError if more than one flag is given, or if one is blank. A blank flag usually
+    comes from an unset shell variable, and must not select the default database."""
     given = [f"--{name}" for name, value in flags.items() if value is not None]
     if len(given) > 1:
         raise CommandError(f"{given[0]} and {given[1]} are mutually exclusive")
@@ -237,9 +243,12 @@ def is_located() -> bool:
 def store_command(
     name: str, *, help: str, piped: str = "text", locate: bool = True
 ) -> Callable[[CommandFunction], Command]:
-    """A command on an embedded store or a broker; it is given a `Session` first. `piped` is the
-    default of `--output` when standard output is not a terminal. Without `locate` the command
-    declares `--app` and `--db` itself."""
+    """Declares a command that works on a database or a broker. Its function gets a `Session` as the
+    first argument.
+
+    `piped` is the default of `--output` when standard output is not a terminal. With
+    `locate=False`, the command declares `--app` and `--db` itself.
+    """
 
     def decorate(body: CommandFunction) -> Command:
         @wraps(body)
@@ -255,8 +264,11 @@ def store_command(
 
 
 def _if_missing(name: str) -> IfMissing:
-    """A new, empty file would hide that the command looks in the wrong place. Only a file that
-    MQLITE_DB names is created by any command, because scripts rely on that."""
+    """Returns what a command does if the database file does not exist.
+
+    Creating an empty file would hide a wrong path, so most commands do not. The exception is a file
+    that MQLITE_DB names, because scripts rely on any command creating it.
+    """
     if name in _CREATING:
         return "create"
     if is_located():
@@ -266,20 +278,22 @@ def _if_missing(name: str) -> IfMissing:
     return "empty" if name in _LISTING else "refuse"
 
 
-def doing(
+def method_command(
     name: str,
-    do: Callable[..., object],
-    takes: Callable[[CommandFunction], CommandFunction],
+    method: Callable[..., object],
+    parameters: Callable[[CommandFunction], CommandFunction],
     help: str,
 ) -> Command:
-    """A command that does one thing, and says to what. Its positionals are what `do` takes, after
-    the queue's handle."""
+    """Builds a command that calls one method of the queue's handle and prints a confirmation.
+
+    `method` gets the handle and the positional arguments that `parameters` declares.
+    """
 
     @store_command(name, help=help)
-    @takes
+    @parameters
     def act(session: Session, **given: Any) -> None:
         with session.connect() as mq:
-            do(mq, *given.values())
+            method(mq, *given.values())
         given.pop("lock_token", None)
         session.out.done(action=name.replace(" ", "-"), **given)
 
@@ -313,7 +327,7 @@ def _named(param: click.Parameter | None) -> str:
 
 
 def run(chosen: Command, name: str, args: list[str]) -> int:
-    """Run one command; answers the exit code. Raises CommandError."""
+    """Runs one command and returns its exit code. Raises CommandError."""
     ctx = click.Context(chosen, info_name=f"mqlite {name}")
     try:
         with chosen.make_context(ctx.info_name, args) as ctx:
@@ -361,11 +375,11 @@ class Flag(click.Option):
 
 
 class HelpRequested(Exception):
-    """The command line asks for the command's flags."""
+    """The command line contains `-h` or `--help`."""
 
 
 class CommandLine(NamedTuple):
-    """A command line taken apart: `--name=value` words, and what is not a flag."""
+    """A parsed command line: the flags as `--name=value` words, and the positional arguments."""
 
     flags: list[str]
     positionals: list[str]
@@ -375,7 +389,8 @@ class CommandLine(NamedTuple):
 
 
 def parse(args: Sequence[str], options: dict[str, click.Option]) -> CommandLine:
-    """Take `args` apart. `options` maps names without dashes.
+    """Splits `args` into flags and positional arguments. The keys of `options` are names without
+    dashes.
 
     Raises HelpRequested, and click's NoSuchOption and BadOptionUsage.
     """

@@ -1,8 +1,8 @@
-"""The configuration file: BlockQueue's keys with their defaults and rules, and one of our own,
+"""Parses and validates the configuration file. It has BlockQueue's keys, defaults and rules, plus
 `http.tokens`.
 
-Every value is read from its text, whatever YAML would take that for: a password may look like a
-number, and `off` is no boolean where a word is asked for.
+Values are parsed from their text, ignoring YAML's implicit types: a password may look like a
+number, and `off` may be a word rather than a boolean.
 """
 
 from __future__ import annotations
@@ -27,34 +27,34 @@ if TYPE_CHECKING:
 
 
 class Rule(NamedTuple):
-    """What a key takes. `read` makes a value of its text, and raises ValueError or KeyError for
-    what is not accepted."""
+    """The values that a key accepts. `accepted` describes them for error messages. `read` parses a
+    value, and raises ValueError or KeyError if it is invalid."""
 
     accepted: str
     read: Callable[[str], Any]
 
 
-def _whole(least: int, most: int = MAX_INT64) -> Rule:
+def _integer(minimum: int, maximum: int = MAX_INT64) -> Rule:
     def read(text: str) -> int:
         number = int(text)
-        if not least <= number <= most:
+        if not minimum <= number <= maximum:
             raise ValueError(text)
         return number
 
-    bounds = f"of {least} or more" if most == MAX_INT64 else f"from {least} to {most}"
+    bounds = f"of {minimum} or more" if maximum == MAX_INT64 else f"from {minimum} to {maximum}"
     return Rule(f"a whole number {bounds}", read)
 
 
-def _duration(least: str) -> Rule:
-    """In seconds."""
+def _duration(minimum: str) -> Rule:
+    """Returns a rule for a duration with a minimum. The parsed value is in seconds."""
 
     def read(text: str) -> float:
         exact = parse_duration(text)
-        if not parse_duration(least) <= exact <= _LONGEST_MS:
+        if not parse_duration(minimum) <= exact <= _LONGEST_MS:
             raise ValueError(text)
         return float(exact / 1000)
 
-    return Rule(f"a duration of {least} or more, such as 90s or 1h30m", read)
+    return Rule(f"a duration of {minimum} or more, such as 90s or 1h30m", read)
 
 
 def _one_of(*words: str) -> Rule:
@@ -62,7 +62,7 @@ def _one_of(*words: str) -> Rule:
     return Rule(f"{', '.join(words[:-1])} or {words[-1]}", lambda text: known[text.strip().lower()])
 
 
-_LONGEST_MS: Final = MAX_INT64 // 1_000_000  # as Go holds a duration, in nanoseconds
+_LONGEST_MS: Final = MAX_INT64 // 1_000_000  # Go stores a duration as 64-bit nanoseconds.
 _SWITCH: Final = dict.fromkeys(("true", "yes", "on"), True) | dict.fromkeys(
     ("false", "no", "off"), False
 )
@@ -77,7 +77,8 @@ _METRICS: Final = Rule(
 
 
 def _tokens(text: str) -> str:
-    """A word by which other keys are switched would let in whoever guesses it."""
+    """Rejects boolean words other than `off`. A value such as `true` would otherwise become a token
+    that anyone can guess."""
     word = unwrapped(text).lower()
     if word not in _SWITCH:
         return text
@@ -86,16 +87,16 @@ def _tokens(text: str) -> str:
     return "off"
 
 
-NonNegative = Annotated[int, _whole(0)]
-Size = Annotated[int, _whole(-MAX_INT64)]
-Port = Annotated[int, _whole(1, 65535)]
+NonNegative = Annotated[int, _integer(0)]
+Size = Annotated[int, _integer(-MAX_INT64)]
+Port = Annotated[int, _integer(1, 65535)]
 Timeout = Annotated[float, _duration("0s")]
 Period = Annotated[float, _duration("1ms")]
 Durability = Annotated[str, _one_of("strict", "balanced")]
 
 
 class Section(msgspec.Struct, frozen=True):
-    """Keys that belong together. Some hold secrets: none is shown."""
+    """A section of the file. Its repr shows no values, because some are secrets."""
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(...)"
@@ -139,7 +140,7 @@ class PgsqlSection(Section, frozen=True):
     name: str = ""
     password: str = ""
     timezone: str = ""
-    port: Annotated[int, _whole(0, 65535)] = 0
+    port: Annotated[int, _integer(0, 65535)] = 0
     max_open_conns: NonNegative = 25
     max_idle_conns: NonNegative = 10
     ssl_mode: Annotated[
@@ -156,7 +157,8 @@ class WriterSection(Section, frozen=True):
 
 
 class MaintenanceSection(Section, frozen=True):
-    """In seconds; dead letters are kept for good where 0 says nothing of them."""
+    """Retention periods in seconds. `dead_letter_retention` defaults to 0, which keeps dead letters
+    forever."""
 
     processed_retention: Period = 7 * 24 * 3600
     schedule_run_retention: Period = 30 * 24 * 3600
@@ -168,7 +170,8 @@ class MetricSection(Section, frozen=True):
 
 
 class Configuration(Section, frozen=True):
-    """What a file says. `given` are the keys that stand in it, as `section.key`."""
+    """The contents of a configuration file. `given` lists the keys that the file sets, as
+    `section.key`."""
 
     http: HttpSection = HttpSection()
     logging: LoggingSection = LoggingSection()
@@ -182,12 +185,12 @@ class Configuration(Section, frozen=True):
 
     @property
     def database(self) -> str:
-        """The section that `http.driver` selects."""
+        """The name of the section that `http.driver` selects."""
         return self.http.driver if self.http.driver in _DATABASES else "pgsql"
 
 
 def rules(section: type[Section]) -> dict[str, Rule]:
-    """What each key of a section takes."""
+    """Returns the rule for each key of a section."""
     hints = get_type_hints(section, include_extras=True)
     return {
         key: _BY_TYPE.get(hint) or hint.__metadata__[0]
@@ -206,7 +209,7 @@ _DATABASES: Final = ("sqlite", "turso", "pgsql")
 _CREDENTIALS: Final = ("http.tokens", "pgsql.password", "turso.url")
 _REFERENCE: Final = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)(?:(:?)([-?])([^{}]*))?\}")
 _BARE_REFERENCE: Final = re.compile(r"\$([A-Z_][A-Z0-9_]*)")
-_LEFT_OVER: Final = (
+_UNEXPANDED: Final = (
     r"\$\{.*\}|^\$\{|^(?:\$[A-Z_][A-Z0-9_]*|\$\(\w+\)|\{\{.*\}\}|%[A-Z_][A-Z0-9_]*%)$"
 )
 MAX_FILE_BYTES: Final = 256 * 1024
@@ -214,8 +217,8 @@ _YAML: Final = "tag:yaml.org,2002:"
 
 
 def read(path: str) -> Configuration:
-    """The configuration in a file. Raises CommandError, which names the line, the key, and what
-    is accepted."""
+    """Reads a configuration file. Raises CommandError, which names the line, the key and the
+    accepted values."""
     return _File(path).read()
 
 
@@ -228,23 +231,28 @@ class _File(NamedTuple):
             name: [*self._pairs(node, name, rules(SECTIONS[name]))]
             for name, node in sections.items()
         }
-        said = self._with(Configuration(), "http", given.get("http", []))
+        config = self._with_section(Configuration(), "http", given.get("http", []))
         for name, pairs in given.items():
-            if name in _DATABASES and name != said.database:  # switched off, so not validated
-                said = replace(said, given=(*said.given, *(f"{name}.{key}" for key, _ in pairs)))
+            # The sections of unused databases are not validated.
+            if name in _DATABASES and name != config.database:
+                config = replace(
+                    config, given=(*config.given, *(f"{name}.{key}" for key, _ in pairs))
+                )
             elif name != "http":
-                said = self._with(said, name, pairs)
-        return said
+                config = self._with_section(config, name, pairs)
+        return config
 
-    def _with(self, said: Configuration, name: str, pairs: list[tuple[str, Node]]) -> Configuration:
-        """The configuration with one more section read."""
+    def _with_section(
+        self, config: Configuration, name: str, pairs: list[tuple[str, Node]]
+    ) -> Configuration:
+        """Parses one section, and returns a copy of the configuration that includes it."""
         accepted, values = rules(SECTIONS[name]), {}
         for key, node in pairs:
             text = self._text(node, f"{name}.{key}", accepted[key])
-            if text:  # else as if it were not there: a variable that is not set
+            if text:  # An empty value, as from an unset variable, counts as omitted.
                 values[key] = self._value(node, text, f"{name}.{key}", accepted[key])
-        given = (*said.given, *(f"{name}.{key}" for key in values))
-        return replace(said, **{name: SECTIONS[name](**values)}, given=given)
+        given = (*config.given, *(f"{name}.{key}" for key in values))
+        return replace(config, **{name: SECTIONS[name](**values)}, given=given)
 
     def _compose(self) -> Node:
         try:
@@ -260,7 +268,7 @@ class _File(NamedTuple):
         try:
             root = yaml.compose(text, yaml.SafeLoader)
         except (yaml.YAMLError, RecursionError) as error:
-            # What they say of it may quote a secret.
+            # Do not include the parser's message, which may quote a secret.
             mark = getattr(error, "problem_mark", None)
             line = f", line {mark.line + 1}" if mark else ""
             raise CommandError(
@@ -272,7 +280,8 @@ class _File(NamedTuple):
         return root
 
     def _pairs(self, node: Node, place: str, known: Collection[str]) -> Iterator[tuple[str, Node]]:
-        """The keys of a mapping that have a value, each once."""
+        """Yields the keys and values of a mapping, and skips null values. Raises CommandError for
+        an unknown or duplicate key."""
         if node.tag == f"{_YAML}null":
             return
         if node.tag != f"{_YAML}map":
@@ -298,9 +307,9 @@ class _File(NamedTuple):
         text = node.value
         if bare := _BARE_REFERENCE.fullmatch(text.strip()):
             text = f"${{{bare[1]}?}}"
-        # What a variable holds is never taken for a reference, so any password can be given in one.
+        # The value of a variable is never expanded again, so a variable can hold any password.
         written = _REFERENCE.sub(lambda found: found[4] if found[3] == "-" else "", text)
-        if key in _CREDENTIALS and re.search(_LEFT_OVER, written):
+        if key in _CREDENTIALS and re.search(_UNEXPANDED, written):
             raise self._refused(
                 node,
                 f"{key} has a variable that cannot be expanded; write ${{NAME}},"
@@ -309,14 +318,15 @@ class _File(NamedTuple):
         return _REFERENCE.sub(lambda found: self._expanded(node, key, found), text)
 
     def _expanded(self, node: Node, key: str, reference: re.Match[str]) -> str:
-        """As a shell does: `-` gives a default and `?` requires the variable; after a colon, an empty
-        variable counts as unset."""
+        """Expands a variable as a shell does: `-` gives a default, and `?` makes it required. After
+        a colon, an empty variable counts as unset."""
         name, colon, operator, word = reference.groups()
         value = os.environ.get(name)
         if value or (value is not None and not colon):
-            return value.rstrip("\r\n")  # as an env file from Windows leaves it
+            return value.rstrip("\r\n")  # An env file from Windows leaves a line ending.
         if operator == "?":
-            # A password that starts with $ may have been taken for the name.
+            # Do not print the name of a bare `$NAME`, which may really be a password that starts
+            # with $.
             named = name if reference[0] in node.value else "that it names"
             raise self._refused(
                 node, f"{key} needs the environment variable {named}, which is not set"
@@ -327,7 +337,7 @@ class _File(NamedTuple):
         try:
             return rule.read(text)
         except (ValueError, KeyError):
-            # As it is written: what a variable holds may be a secret in the wrong place.
+            # Quote the unexpanded text, because the variable may hold a secret.
             raise self._refused(
                 node, f"{key} must be {rule.accepted}, got {node.value!r}"
             ) from None

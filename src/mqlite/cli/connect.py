@@ -1,4 +1,5 @@
-"""Which store a command talks to, with which credential, and what the environment says of it."""
+"""Chooses a command's database or broker and its token from the flags and the environment, and
+connects to it."""
 
 from __future__ import annotations
 
@@ -28,11 +29,13 @@ T = TypeVar("T")
 U = TypeVar("U")
 
 IfMissing = Literal["create", "empty", "refuse"]
-"""What a command does without its database file. "empty" reads an empty queue, with a warning."""
+"""What a command does if its database file is missing. "empty" uses an empty in-memory queue and
+prints a warning."""
 
 
 class Address(NamedTuple):
-    """A broker and its token, or the embedded database where `endpoint` is empty."""
+    """A broker's endpoint and token. An empty `endpoint` means that the command opens the database
+    itself."""
 
     endpoint: str
     token: str
@@ -42,7 +45,7 @@ class Address(NamedTuple):
 
 
 class Session(NamedTuple):
-    """What a command works with: where it is sent, and where it prints."""
+    """A command's context: its database or broker, and its output."""
 
     target: Address
     out: Output
@@ -50,13 +53,13 @@ class Session(NamedTuple):
 
     @contextmanager
     def connect(self) -> Iterator[MQ]:
-        """The store, open until the block ends."""
+        """Opens the queue for the duration of a `with` block."""
         opened = closing(self.open_client()) if self.target.endpoint else embedded(self._database())
         with opened as mq:
             yield mq
 
     def _database(self) -> str:
-        if self.if_missing == "create" or not (problem := _absence(database())):
+        if self.if_missing == "create" or not (problem := _missing_file_error(database())):
             return database()
         if self.if_missing == "refuse":
             raise CommandError(problem)
@@ -64,15 +67,16 @@ class Session(NamedTuple):
         return ":memory:"
 
     def visit(self) -> AbstractContextManager[MQ]:
-        """`connect` for a command that inspects a running application."""
+        """Like `connect`, for a command that inspects a running application. See `visited`."""
         return self.connect() if self.target.endpoint else visited()
 
     def connect_stateless(self) -> AbstractContextManager[MQ]:
-        """For a question that needs no data: the broker, or else a queue in memory."""
+        """Connects to the broker, or else opens an in-memory queue. For commands that need no
+        stored data."""
         return self.connect() if self.target.endpoint else mqlite.open(":memory:")
 
     async def connect_async(self) -> AsyncEmbedded | mqlite.AsyncClient:
-        """The store for async callers, to be closed by the caller."""
+        """Opens the queue for async callers. The caller must close it."""
         if not self.target.endpoint:
             from mqlite.embedded import AsyncEmbedded
 
@@ -80,15 +84,15 @@ class Session(NamedTuple):
         return await mqlite.connect_async(self.target.endpoint, token=self.target.token)
 
     def open_client(self) -> mqlite.Client:
-        """A client of the broker that `target` names."""
+        """Returns a client of the broker that `target` names."""
         return mqlite.Client(self.target.endpoint, token=self.target.token)
 
 
 def choose_target(endpoint: str | None, token: str | None) -> Address:
-    """Where a command goes, by its flags (None: not given) and the environment.
+    """Chooses a command's broker and token from its flags (None if not given) and the environment.
 
-    The environment's token belongs to the environment's endpoint: another broker named by
-    `--endpoint` does not get it.
+    MQLITE_TOKEN belongs to MQLITE_ENDPOINT, so it is not sent to a different broker that
+    `--endpoint` names.
     """
     from_environment = os.environ.get("MQLITE_ENDPOINT", "")
     chosen = from_environment if endpoint is None else endpoint
@@ -108,7 +112,8 @@ def choose_target(endpoint: str | None, token: str | None) -> Address:
 
 
 def sendable(token: str, name: str) -> str:
-    """The token, if there is one. Raises InvalidArgument naming where it came from."""
+    """Validates a token, which may be empty. Raises InvalidArgument with `name` as the token's
+    source."""
     return bearer_token(token, name) if token else ""
 
 
@@ -118,11 +123,18 @@ DEFAULT_DATABASE: Final = "file:./mq.db"
 SYNC_LEVELS: Final = ("NORMAL", "FULL", "OFF", "EXTRA")
 DEFAULT_DLQ_AGE: Final = "14d"
 DEFAULT_DLQ_COUNT: Final = 1_000_000
-_OF_THE_FILE: Final = ("database_locked", "database_gone", "disk_full", "read_only", "storage")
+_FILE_ERROR_REASONS: Final = (
+    "database_locked",
+    "database_gone",
+    "disk_full",
+    "read_only",
+    "storage",
+)
 
 
 def variable(name: str) -> str | None:
-    """An environment variable without the whitespace and quotes that env files leave around it."""
+    """Returns an environment variable without the whitespace and quotes that env files leave around
+    it."""
     value = os.environ.get(name)
     return value and unwrapped(value)
 
@@ -147,37 +159,42 @@ def overridden(variables: Mapping[str, str | None]) -> Iterator[None]:
 
 
 def open_embedded(name: str | None = None, /, **options: Unpack[OpenOptions]) -> Embedded:
-    """The database of MQLITE_DB, opened in this process."""
-    said: OpenOptions = {"synchronous": synchronous(), "max_message_bytes": max_message_bytes()}
-    said["max_result_bytes"] = _tolerant("MQLITE_MAX_RESULT_BYTES", MAX_RESULT_BYTES, _positive)
-    return mqlite.open(name or database(), **(said | options))
+    """Opens a database in this process, by default that of MQLITE_DB, with the settings from the
+    environment."""
+    defaults: OpenOptions = {"synchronous": synchronous(), "max_message_bytes": max_message_bytes()}
+    defaults["max_result_bytes"] = _variable_or_default(
+        "MQLITE_MAX_RESULT_BYTES", MAX_RESULT_BYTES, _positive
+    )
+    return mqlite.open(name or database(), **(defaults | options))
 
 
 @contextmanager
 def embedded(name: str | None = None, /, **options: Unpack[OpenOptions]) -> Iterator[Embedded]:
-    """The database of MQLITE_DB, open until the block ends. What it cannot do then because of
-    its file is told with the name of that."""
+    """Like `open_embedded`, as a context manager. Errors that concern the database file are
+    reported with its location."""
     with closing(open_embedded(name, **options)) as mq:
-        mq.core.store.leaves_leases = True  # a later command settles what this one has received
+        # Keep the leases at exit, because a later command settles the received messages.
+        mq.core.store.leaves_leases = True
         try:
             yield mq
         except Unavailable as error:
-            if error.reason not in _OF_THE_FILE:
+            if error.reason not in _FILE_ERROR_REASONS:
                 raise
             raise CommandError(f"{mq.opened.location}: {error}") from None
 
 
 def visited(name: str | None = None) -> AbstractContextManager[Embedded]:
-    """`embedded` beside the application that uses the database. A missing file is an error: a new,
-    empty one would hide a wrong path."""
+    """Like `embedded`, for a database that a running application uses. A missing file is an error,
+    because creating an empty one would hide a wrong path."""
     name = name or database()
-    if problem := _absence(name):
+    if problem := _missing_file_error(name):
         raise CommandError(problem)
     return embedded(name, visit=True)
 
 
-def _absence(name: str) -> str:
-    """The message for a database file that does not exist; otherwise empty."""
+def _missing_file_error(name: str) -> str:
+    """Returns an error message if the database is a file that does not exist, and otherwise an
+    empty string."""
     from mqlite.stores.urls import on_server
 
     if on_server(name):
@@ -195,8 +212,8 @@ def database() -> str:
 
 
 def synchronous() -> str:
-    """MQLITE_SYNC. Raises CommandError for a value it does not know, since a typo must not
-    quietly lower the durability."""
+    """Returns the value of MQLITE_SYNC. Raises CommandError for an unknown value, because a typo
+    must not silently lower the durability."""
     value = variable("MQLITE_SYNC") or ""
     level = value.upper() or "NORMAL"
     if level not in SYNC_LEVELS:
@@ -205,24 +222,24 @@ def synchronous() -> str:
 
 
 def max_message_bytes() -> int:
-    return _tolerant("MQLITE_MAX_MESSAGE_BYTES", MAX_MESSAGE_BYTES, _positive)
+    return _variable_or_default("MQLITE_MAX_MESSAGE_BYTES", MAX_MESSAGE_BYTES, _positive)
 
 
 def retention() -> OpenOptions:
-    """MQLITE_DLQ_*, how long and how many dead letters a broker keeps: a bound that is zero or
-    negative is no bound."""
+    """Returns a broker's limits on dead letters, from the MQLITE_DLQ_* variables. Zero or a
+    negative value means no limit."""
     if (variable("MQLITE_DLQ_RETENTION") or "").lower() == "off":
         return {}
     return {
-        "dlq_max_age": _tolerant("MQLITE_DLQ_MAX_AGE", DEFAULT_DLQ_AGE, _age),
-        "dlq_max_count": _tolerant("MQLITE_DLQ_MAX_COUNT", DEFAULT_DLQ_COUNT, _bound),
-        "dlq_max_bytes": _tolerant("MQLITE_DLQ_MAX_BYTES", None, _bound),
+        "dlq_max_age": _variable_or_default("MQLITE_DLQ_MAX_AGE", DEFAULT_DLQ_AGE, _age),
+        "dlq_max_count": _variable_or_default("MQLITE_DLQ_MAX_COUNT", DEFAULT_DLQ_COUNT, _bound),
+        "dlq_max_bytes": _variable_or_default("MQLITE_DLQ_MAX_BYTES", None, _bound),
     }
 
 
-def _tolerant(name: str, default: T, read: Callable[[str], U]) -> T | U:
-    """What `read` makes of a setting; a bad value is warned about, then the default holds
-    (as existing deployments expect)."""
+def _variable_or_default(name: str, default: T, read: Callable[[str], U]) -> T | U:
+    """Parses an environment variable with `read`. For an invalid value it warns and returns the
+    default, as existing deployments expect."""
     value = variable(name)
     if not value:
         return default
@@ -234,18 +251,18 @@ def _tolerant(name: str, default: T, read: Callable[[str], U]) -> T | U:
 
 
 def _positive(value: str) -> int:
-    number = _whole(value)
+    number = _integer(value)
     if number <= 0:
         raise ValueError(f"it must be positive, got {value!r}")
     return number
 
 
 def _bound(value: str) -> int | None:
-    number = _whole(value)
+    number = _integer(value)
     return number if number > 0 else None
 
 
-def _whole(value: str) -> int:
+def _integer(value: str) -> int:
     try:
         return int(value)
     except ValueError:

@@ -1,5 +1,8 @@
-"""Commands on dead letters: why they are some, and what empties a dead-letter queue, in chunks, so
-that a long run shows progress and can be interrupted between two of them."""
+"""Commands that redrive or purge dead letters, and list a message's failures.
+
+Redrive and purge work in chunks, so that a long run shows progress and can be interrupted between
+chunks.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ from mqlite.queue import MQ
 from mqlite.types.messages import Failure, MoveResult
 
 CHUNK: Final = 1000
-_NAMED: Final = 10
+_MAX_LISTED_IDS: Final = 10
 _HOW_TO_RESTORE: Final = "'mqlite jobs retry <id>' restores one, and the jobs after it"
 
 _CHOSEN: Final = several(
@@ -40,14 +43,14 @@ _CHOSEN: Final = several(
 @store_command("redrive", help="Make dead letters active again, oldest first.")
 @positional("queue", "<queue>")
 @option("--to", "target", default="", metavar="queue", help="move them to this queue instead")
-@option("--max", "most", type=Integer(0), default=0, help="at most this many (0: all)")
+@option("--max", "limit", type=Integer(0), default=0, help="at most this many (0: all)")
 @option("--older-than", type=DURATION, default="0", help="only those sent longer ago (0: any age)")
 @_CHOSEN
 def redrive(
     session: Session,
     queue: str,
     target: str,
-    most: int,
+    limit: int,
     older_than: str,
     numbers: str | None,
     dry_run: bool | None,
@@ -70,16 +73,16 @@ def redrive(
             return result
 
         if dry_run:
-            facts = {"would_move": move(most, dry_run=True).count}
+            facts = {"would_move": move(limit, dry_run=True).count}
         else:
-            facts = {"moved": in_chunks("redriving", move, limit=_limit(mq, queue, most))}
+            facts = {"moved": in_chunks("redriving", move, limit=_limit(mq, queue, limit))}
     session.out.done(action="redrive", **facts, **dependents(session, still_canceled=[*left]))
     note_still_canceled([*left])
 
 
 @contextmanager
 def _not_a_job(mq: MQ, queue: str) -> Iterator[None]:
-    """Names the right command if the missing queue's name is the id of a job."""
+    """If the queue is not found but its name is a job's id, suggests `jobs retry` in the error."""
     try:
         yield
     except NotFound as error:
@@ -91,14 +94,15 @@ def _not_a_job(mq: MQ, queue: str) -> Iterator[None]:
 
 
 def dependents(session: Session, **ids: Sequence[str]) -> dict[str, Any]:
-    """The facts about dependent jobs, if there are any: their ids in JSON, otherwise their numbers."""
+    """Returns the output fields for dependent jobs: lists of ids for JSON, and counts for text.
+    Empty lists are omitted."""
     return {name: [*each] if session.out.json else len(each) for name, each in ids.items() if each}
 
 
 def note_still_canceled(ids: Sequence[str], advice: str = _HOW_TO_RESTORE) -> None:
     if ids:
-        more = ", and more" if len(ids) > _NAMED else ""
-        names = ", ".join(map(shown, ids[:_NAMED]))
+        more = ", and more" if len(ids) > _MAX_LISTED_IDS else ""
+        names = ", ".join(map(shown, ids[:_MAX_LISTED_IDS]))
         streams.note(f"these dependent jobs stay canceled: {names}{more}; {advice}")
 
 
@@ -107,25 +111,25 @@ def note_still_canceled(ids: Sequence[str], advice: str = _HOW_TO_RESTORE) -> No
     help="Delete dead letters, oldest first. Needs --max, --older-than, --seq or --all.",
 )
 @positional("queue", "<queue>")
-@option("--max", "most", type=Integer(0), help="at most this many")
+@option("--max", "limit", type=Integer(0), help="at most this many")
 @option("--older-than", type=DURATION, help="only those sent longer ago, 1ms or more")
 @flag("--all", "everything", help="delete the whole dead-letter queue")
 @_CHOSEN
 def purge_dlq(
     session: Session,
     queue: str,
-    most: int | None,
+    limit: int | None,
     older_than: str | None,
     everything: bool | None,
     numbers: str | None,
     dry_run: bool | None,
 ) -> None:
     chosen = None if numbers is None else read_numbers(numbers)
-    if everything and (most is not None or older_than is not None or chosen is not None):
+    if everything and (limit is not None or older_than is not None or chosen is not None):
         raise CommandError("--all deletes everything; it cannot be combined with a bound")
     age = older_than or "0"
     _check_age(age)
-    bounded = everything or most or parse_duration(age) or chosen is not None
+    bounded = everything or limit or parse_duration(age) or chosen is not None
     if not bounded and not dry_run:
         raise CommandError("give a bound (--max, --older-than), sequence numbers (--seq), or --all")
     with session.connect() as mq:
@@ -134,9 +138,9 @@ def purge_dlq(
             return mq.purge(queue, chosen, max_messages=count, older_than=age, dry_run=dry_run)
 
         if dry_run:
-            session.out.done(action="purge-dlq", would_purge=delete(most or 0, dry_run=True).count)
+            session.out.done(action="purge-dlq", would_purge=delete(limit or 0, dry_run=True).count)
             return
-        purged = in_chunks("purging", delete, limit=_limit(mq, queue, most or 0))
+        purged = in_chunks("purging", delete, limit=_limit(mq, queue, limit or 0))
     session.out.done(action="purge-dlq", purged=purged)
 
 
@@ -162,25 +166,26 @@ def _line(failure: Failure) -> str:
 
 
 def in_chunks(verb: str, move: Callable[[int], MoveResult], *, limit: int) -> int:
-    """Call `move` until `limit` messages are done or none are left; answers how many.
+    """Calls `move` until `limit` messages are done or none are left, and returns their number.
 
-    The limit is what makes this end: a message may be dead-lettered again meanwhile.
+    The limit guarantees an end, because a redriven message may become a dead letter again
+    meanwhile.
     """
     done = 0
     with Progress() as progress:
         while done < limit:
-            asked = min(CHUNK, limit - done)
-            result = move(asked)
+            requested = min(CHUNK, limit - done)
+            result = move(requested)
             done += result.count
             progress.show(f"{verb} {done:,} of {limit:,}")
-            if result.count == 0 or (result.complete and result.count < asked):
+            if result.count == 0 or (result.complete and result.count < requested):
                 break
     return done
 
 
-def _limit(mq: MQ, queue: str, most: int) -> int:
+def _limit(mq: MQ, queue: str, limit: int) -> int:
     dead = mq.stats(queue).dead_lettered
-    return min(most, dead) if most else dead
+    return min(limit, dead) if limit else dead
 
 
 def _check_age(age: str) -> None:

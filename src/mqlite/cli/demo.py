@@ -1,4 +1,5 @@
-"""`mqlite demo`: the queues of a small shop, with everything that happens in real ones."""
+"""`mqlite demo`: fills a database with the queues of a small shop, including typical failures and
+delays."""
 
 from __future__ import annotations
 
@@ -26,15 +27,16 @@ _RETRY: Final[QueueSettings] = {
     "retry_max_delay": "15m",
     "max_delivery_count": 4,
 }
-_LASTING: Final[QueueSettings] = {"lock_duration": "1h", "keep_leases": True}
-"""What is locked at the end can be looked at for a while."""
+_LONG_LEASES: Final[QueueSettings] = {"lock_duration": "1h", "keep_leases": True}
+"""Long leases that outlive this process, so that the console still shows locked messages
+afterwards."""
 _QUEUES: Final[dict[str, QueueSettings]] = {
     "emails": _RETRY,
-    "payments": {**_RETRY, "ordering_mode": "group_fifo", **_LASTING},
-    "thumbnails": _LASTING,
+    "payments": {**_RETRY, "ordering_mode": "group_fifo", **_LONG_LEASES},
+    "thumbnails": _LONG_LEASES,
     "reports": {"default_ttl": "7d"},
     "imports": {"dedup_window": "1h"},
-    "documents": _LASTING,
+    "documents": _LONG_LEASES,
     "webhooks": _RETRY,
 }
 _TOPIC: Final = "orders"
@@ -54,19 +56,19 @@ _CUSTOMERS: Final = ("ada", "ben", "chiara", "dmitri", "elif", "fatou", "goran",
 )
 @flag("--live", help="keep generating traffic until Ctrl-C")
 def demo(session: Session, live: bool | None) -> None:
-    if session.target.endpoint or not _fill_with_a_past():
+    if session.target.endpoint or not _fill_with_history():
         with session.connect() as mq:
             if _is_empty(mq):
                 fill(mq, 12, lambda: None)
     session.out.done(action="demo", queues=len(_QUEUES) + len(_SUBSCRIPTIONS))
     if live:
         with session.connect() as mq:
-            _go_on(mq)
+            _generate_traffic(mq)
 
 
-def _fill_with_a_past() -> bool:
-    """On a clock of our own: hours pass while the database is filled. False where another process
-    has the file, whose clock then counts."""
+def _fill_with_history() -> bool:
+    """Fills the database on a manual clock, which simulates several hours of history. Returns False
+    if another process has the file open, which rules out a manual clock."""
     now = time.time_ns() // 1_000_000
     clock = ManualClock(now - _HOURS * 3600_000)
     with suppress(DatabaseLocked), embedded(clock=clock) as mq:
@@ -82,18 +84,20 @@ def _fill_with_a_past() -> bool:
 
 
 def _is_empty(mq: MQ) -> bool:
-    """False where the shop is there already. Raises CommandError where something else is."""
-    there = {queue.name for queue in mq.list_queues()}
-    if strange := there - {*_QUEUES, *_SUBSCRIPTIONS}:
+    """Whether the database has no queues. Raises CommandError if it has queues that are not the
+    demo's."""
+    existing = {queue.name for queue in mq.list_queues()}
+    if foreign := existing - {*_QUEUES, *_SUBSCRIPTIONS}:
         raise CommandError(
-            f"there are queues already, such as {min(strange)!r}: give an empty database, as"
+            f"there are queues already, such as {min(foreign)!r}: give an empty database, as"
             " MQLITE_DB=file:demo.db does, or another broker"
         )
-    return not there
+    return not existing
 
 
 def fill(mq: MQ, rounds: int, pass_time: Callable[[], None]) -> None:
-    """Make the queues, and let people buy and work; time passes after each round."""
+    """Creates the queues and simulates `rounds` rounds of orders and work. `pass_time` is called
+    after each round."""
     for name, settings in _QUEUES.items():
         mq.create_queue(name, **settings)
     for name, expr in _SUBSCRIPTIONS.items():
@@ -126,7 +130,8 @@ def fill(mq: MQ, rounds: int, pass_time: Callable[[], None]) -> None:
 
 
 def _enqueue_jobs(mq: MQ) -> None:
-    """A workflow that a failure has stopped, one that is under way, a limit and a debounce."""
+    """Enqueues a failed workflow, a running workflow, jobs with a concurrency limit and a debounced
+    job."""
     mq.enqueue_batch(
         mqlite.chain(
             _document("tax-export", "Export the bookings", quarter=3),
@@ -165,7 +170,7 @@ def _document(job_id: str, subject: str, **content: object) -> mqlite.OutJob:
     return mqlite.job("documents", json=content, id=job_id, subject=subject, retain="7d")
 
 
-def _go_on(mq: MQ) -> None:
+def _generate_traffic(mq: MQ) -> None:
     shop = _Shop(mq)
     streams.note("a few orders a second; Ctrl-C ends it")
     while True:
@@ -175,7 +180,8 @@ def _go_on(mq: MQ) -> None:
 
 
 class _Shop:
-    """Sells, and does what follows from it; some of that fails, and some always will."""
+    """Simulates orders and processes their messages. Some fail transiently, and some
+    permanently."""
 
     def __init__(self, mq: MQ) -> None:
         self._mq = mq
@@ -204,9 +210,9 @@ class _Shop:
                 **about,
             )
 
-    def work(self, most: int) -> None:
+    def work(self, limit: int) -> None:
         for queue in ("emails", "payments", "billing", "warehouse", "analytics", "reports"):
-            for message in self._mq.receive(queue, max_messages=most):
+            for message in self._mq.receive(queue, max_messages=limit):
                 problem = self._problem(queue, message.body)
                 if problem.startswith("KeyError"):
                     message.reject("InvalidOrder", problem)
@@ -216,7 +222,7 @@ class _Shop:
                     message.complete()
 
     def _problem(self, queue: str, body: bytes) -> str:
-        """What goes wrong, if anything."""
+        """Returns a simulated error for a message, or an empty string for success."""
         chance = self._random.random()
         if queue == "emails" and b"goran" in body:
             return "SMTPRecipientsRefused: 550 5.1.1 <goran@example.org>: mailbox unavailable"

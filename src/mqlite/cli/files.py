@@ -1,4 +1,4 @@
-"""Files that a command line names, read up to a limit."""
+"""Reads the files that a command line names, with a size limit."""
 
 from __future__ import annotations
 
@@ -9,12 +9,13 @@ from typing import Final
 from mqlite.cli.streams import CommandError
 
 PIPE_BYTES: Final = 64 * 1024 * 1024
-"""The most that is read from a pipe or device, whose size is not known beforehand."""
+"""The size limit for a pipe or device, whose size is not known in advance."""
 _CHUNK: Final = 1024 * 1024
 
 
 def read_file(path: str, limit: int) -> bytes:
-    """The content of a file. Raises CommandError for more than `limit` bytes, and OSError."""
+    """Returns the content of a file. Raises CommandError if it exceeds `limit` bytes, and
+    OSError."""
     with open(os.path.expanduser(path), "rb") as file:
         status = os.fstat(file.fileno())
         if not stat.S_ISREG(status.st_mode):

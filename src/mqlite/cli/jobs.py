@@ -1,4 +1,4 @@
-"""Commands on jobs."""
+"""The `mqlite jobs` commands."""
 
 from __future__ import annotations
 
@@ -36,9 +36,10 @@ from mqlite.types.jobs import JOB_STATES, MAX_LIMIT, MAX_LISTED, Job, JobState, 
 _ID: Final = positional("job_id", "<id>")
 _BOUND: Final = Integer(1, MAX_LIMIT)
 _ARGUMENT_CHARS: Final = 80
-_SHOWN_OF_STEP: Final = 10
+_MAX_JOBS_PER_STEP: Final = 10
 _RANKS: Final = {"failed": -3, "running": -2, "canceled": -1, "completed": 1}
-"""Which jobs of a large step are shown: the lowest first. Those that wait have 0."""
+"""The order, by state, in which the jobs of a large workflow step are shown: lowest first. Other
+states rank 0."""
 
 
 @store_command(
@@ -136,18 +137,19 @@ def list_jobs(
 
 
 def _line(job: Job) -> str:
-    told = {"queue": job.queue, "subject": job.subject, **_standing(job), "error": job.error}
-    return f"{job.state:<9} {shown(job.id)}{named(told)}{_arguments(job, _ARGUMENT_CHARS, ' arguments=')}"
+    values = {"queue": job.queue, "subject": job.subject, **_status_fields(job), "error": job.error}
+    return f"{job.state:<9} {shown(job.id)}{named(values)}{_arguments(job, _ARGUMENT_CHARS, ' arguments=')}"
 
 
-def _arguments(job: Job, most: int | None = None, prefix: str = "") -> str:
-    text = job.arguments[:most]
+def _arguments(job: Job, max_chars: int | None = None, prefix: str = "") -> str:
+    text = job.arguments[:max_chars]
     text += "…" if job.arguments_cut or text != job.arguments else ""
     return text and prefix + text
 
 
-def _standing(job: Job) -> dict[str, str]:
-    """What a job waits for, and how far it has come; empty where there is nothing to say."""
+def _status_fields(job: Job) -> dict[str, str]:
+    """Returns the output fields for a job's waits and progress. Those that do not apply are
+    empty."""
     return {
         "due": moment(job.due_at_ms) if job.due_at_ms else "",
         "waiting-for": str(job.waiting_for or ""),
@@ -168,7 +170,7 @@ def show(session: Session, job_id: str) -> None:
         job = mq.get_job(job_id)
         try:
             workflow, saved = _workflow(mq, job), SavedSteps.read(mq, job)
-        except PermissionDenied:  # a `send` key may read a job by its id, but not list jobs
+        except PermissionDenied:  # A `send` key may read a job by its id, but not list jobs.
             workflow, saved = [job], SavedSteps()
             streams.note(
                 "its arguments, its steps and other jobs of its workflow are shown only with the permission listen"
@@ -189,7 +191,7 @@ def show(session: Session, job_id: str) -> None:
 
 
 def _workflow(mq: MQ, job: Job) -> list[Job]:
-    """All the jobs of its workflow, by step, the oldest first."""
+    """Returns all jobs of a job's workflow, sorted by step and then by age."""
     found: list[Job] = []
     while True:
         before = found[-1].seq_number if found else 0
@@ -199,7 +201,7 @@ def _workflow(mq: MQ, job: Job) -> list[Job]:
 
 
 def _facts(job: Job) -> dict[str, str]:
-    after = job.after[:_SHOWN_OF_STEP]
+    after = job.after[:_MAX_JOBS_PER_STEP]
     if more := len(job.after) - len(after):
         after.append(f"and {more} more")
     return {
@@ -212,13 +214,13 @@ def _facts(job: Job) -> dict[str, str]:
         "enqueued": moment(job.enqueued_at_ms),
         "finished": moment(job.finished_at_ms) if job.finished else "",
         "after": "\n".join(after),
-        **_standing(job),
+        **_status_fields(job),
         "result": "" if job.result is None else msgspec.json.encode(job.result).decode(),
         "error": job.error,
     }
 
 
-def _steps(workflow: list[Job], asked: Job) -> Iterator[str]:
+def _steps(workflow: list[Job], selected: Job) -> Iterator[str]:
     steps: dict[int, list[Job]] = defaultdict(list)
     for job in workflow:
         steps[job.step].append(job)
@@ -226,15 +228,16 @@ def _steps(workflow: list[Job], asked: Job) -> Iterator[str]:
         states = Counter(job.state for job in jobs)
         yield ""
         yield f"step {step + 1}: " + ", ".join(f"{n} {state}" for state, n in states.items())
-        yield from _listed(jobs, asked)
+        yield from _listed(jobs, selected)
 
 
-def _listed(jobs: list[Job], asked: Job) -> Iterator[str]:
-    """Of many jobs the one that was asked for is shown, and those that hold it up."""
-    if more := max(len(jobs) - _SHOWN_OF_STEP, 0):
-        jobs = sorted(jobs, key=lambda job: (job.id != asked.id, _RANKS.get(job.state, 0)))
-    for job in jobs[:_SHOWN_OF_STEP]:
-        yield f"{'*' if job.id == asked.id else ' '} {_line(job)}"
+def _listed(jobs: list[Job], selected: Job) -> Iterator[str]:
+    """Yields a line for each job. A long list is cut, keeping the `selected` job and the jobs most
+    likely to block it."""
+    if more := max(len(jobs) - _MAX_JOBS_PER_STEP, 0):
+        jobs = sorted(jobs, key=lambda job: (job.id != selected.id, _RANKS.get(job.state, 0)))
+    for job in jobs[:_MAX_JOBS_PER_STEP]:
+        yield f"{'*' if job.id == selected.id else ' '} {_line(job)}"
     if more:
         yield f"  and {more} more"
 

@@ -1,4 +1,4 @@
-"""Commands on access keys."""
+"""The `mqlite key` commands, which manage access keys."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from mqlite.types.keys import (
 from mqlite.types.times import from_epoch_ms
 
 _LAST_MS: Final = 253_402_300_799_999
-"""The end of the year 9999, with which dates end."""
+"""The end of the year 9999, the last time that `datetime` can represent."""
 
 
 @store_command(
@@ -54,10 +54,10 @@ def create(
             "was created"
         )
     id_ = generate_key_id() if id_ is None else id_
-    # The engine says which there are; what is none reaches it as it was given.
+    # The engine validates the permissions, so unknown ones are passed on unchanged.
     wanted = cast("list[Permission]", [word.strip() for word in permissions.split(",")])
     expiry = _expiry(expires, expires_at_ms)
-    with session.connect() as mq, _told_by_its_id(id_):
+    with session.connect() as mq, _naming_key_id(id_):
         created = mq.create_key(id_, name=name, permissions=wanted, expires_at=expiry)
     try:
         _show_created(session.out, created)
@@ -75,23 +75,27 @@ def _expiry(expires: str | None, expires_at_ms: int | None) -> datetime | None:
 
 
 @contextmanager
-def _told_by_its_id(id_: str) -> Iterator[None]:
-    """Say which key to look for where it is not known whether it was made. A refusal has a
-    class of its own; what has none is an answer that nobody understands."""
-    told = f"the requested key id was {id_}"
+def _naming_key_id(id_: str) -> Iterator[None]:
+    """Adds the key's id to an error that leaves it unknown whether the key was created, so that the
+    user can look it up.
+
+    Those errors are an interrupt, OutcomeUnknown, and a plain MqliteError, which means an
+    unrecognized response. A definite refusal has its own subclass.
+    """
+    hint = f"the requested key id was {id_}"
     try:
         yield
     except KeyboardInterrupt:
-        streams.warn(told)
+        streams.warn(hint)
         raise
     except MqliteError as error:
         if type(error) not in (MqliteError, OutcomeUnknown):
             raise
-        raise CommandError(f"{error} ({told})") from None
+        raise CommandError(f"{error} ({hint})") from None
 
 
 def _show_created(out: Output, created: CreatedKey) -> None:
-    """The one place that prints a token."""
+    """Prints a new key. This is the only place that prints its token."""
     if out.json:
         out.document(created)
         return
@@ -146,5 +150,5 @@ def revoke(session: Session, id_: str) -> None:
 
 
 def _moment(ms: int) -> str:
-    """As RFC 3339 in UTC; `never` for 0."""
+    """Formats epoch milliseconds as RFC 3339 in UTC, or as `never` for 0."""
     return from_epoch_ms(ms).strftime("%Y-%m-%dT%H:%M:%SZ") if ms else "never"

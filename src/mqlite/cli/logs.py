@@ -1,4 +1,4 @@
-"""Where the log of a broker or worker goes, from which level, and in which form."""
+"""Configures the log of a broker or worker: its stream, level and format."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ _NOT_EXTRA: Final = {
 
 
 class JsonFormatter(logging.Formatter):
-    """An object a line, with `time`, `level` and `msg`, the attributes of a job and any `extra`;
-    a line of its own for every request."""
+    """Formats a record as one line of JSON with `time`, `level`, `msg`, the job's attributes and
+    any `extra` fields. A batch of request records gets one line for each request."""
 
     def format(self, record: logging.LogRecord) -> str:
         requests: list[RequestRecord] | None = getattr(record, "requests", None)
         if requests is not None and record.name == LOGGER.name:
             return "\n".join(map(_request, requests))
-        message = super().format(record)  # with the traceback, if there is one
+        message = super().format(record)  # This includes the traceback, if there is one.
         fields = vars(record)
         names = [*ATTRIBUTES, *(name for name in fields if name not in _NOT_EXTRA)]
         extra = {_plain(str(name)): _plain(fields[name]) for name in names if name in fields}
@@ -37,7 +37,8 @@ class JsonFormatter(logging.Formatter):
 
 
 def _plain(value: Any) -> Any:
-    """What JSON can hold; the application may have set an attribute to anything."""
+    """Converts a value to one that JSON can encode, because the application can attach anything to
+    a record."""
     if value is None or type(value) in (int, bool, float):
         return value
     if type(value) in (dict, list, tuple):
@@ -54,8 +55,8 @@ def _request(one: RequestRecord) -> str:
 
 def _line(seconds: float, level: int, message: str, /, **more: Any) -> str:
     time = datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds")
-    said = {"time": time, "level": logging.getLevelName(level), "msg": message, **more}
-    return safe_json(msgspec.json.encode(said))
+    entry = {"time": time, "level": logging.getLevelName(level), "msg": message, **more}
+    return safe_json(msgspec.json.encode(entry))
 
 
 def log_to(*, stdout: bool = False, level: str = "info", form: str = "text") -> None:

@@ -1,4 +1,4 @@
-"""Commands on the store as a whole: status, vacuum, migrate, backup, copy, doctor."""
+"""Commands for the whole database: status, vacuum, migrate, backup, copy and doctor."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from mqlite.wire.responses import BrokerStatus
 
 _MIB: Final = 1024 * 1024
 _SYNCHRONOUS: Final[dict[str | int, str]] = {0: "OFF", 1: "NORMAL", 2: "FULL", 3: "EXTRA"}
-"""As SQLite numbers them."""
+"""The names of the values of SQLite's `PRAGMA synchronous`."""
 _NEXT_STEP: Final = "see 'The database fails' in docs/operations.md"
 _LOCAL_ONLY: Final = (
     "{} opens the database itself, not through a broker: give --endpoint= and MQLITE_DB"
@@ -46,7 +46,7 @@ def status(session: Session) -> None:
     else:
         for label, value in _facts(report, broker=bool(session.target.endpoint)):
             session.out.line(f"{label + ':':<15}{value}")
-    if not _answers(report):
+    if not _responds(report):
         raise CommandError(
             f"the database {report.location} does not respond to a read; {_NEXT_STEP}"
         )
@@ -65,7 +65,7 @@ def vacuum(session: Session, full: bool | None) -> None:
         progress.show(f"vacuuming {_mib(store.db_size_bytes)}")
         mq.vacuum(full=bool(full))
         after = mq.status().db_size_bytes
-    if not store.remote:  # only closing folds the write-ahead log back into the file
+    if not store.remote:  # Measure after closing, which merges the write-ahead log into the file.
         after = _footprint(store.location)
     before = store.db_size_bytes
     freed, grew = max(before - after, 0), max(after - before, 0)
@@ -96,7 +96,8 @@ def migrate(session: Session, config: str | None) -> None:
         raise CommandError(_LOCAL_ONLY.format("migrate"))
     from mqlite.stores.factory import open_store
 
-    # An application may open its file when `--app` imports it, and runs during a deployment.
+    # With `--app` or `--db` the file is shared: importing the application may have opened it, and
+    # it may be running during a deployment.
     with (
         read_settings(config).in_environment(),
         closing(open_store(database(), share=is_located())) as store,
@@ -203,7 +204,7 @@ def doctor(session: Session, repair: bool | None) -> None:
         progress.show("examining the database")
         problems = examine(database())
         if repair and problems:
-            # Not opened as a queue, which would begin to work.
+            # Open only the store, because a full queue would start maintenance.
             with closing(open_store(database())) as store:
                 store.repair()
             before, problems = problems, examine(database())
@@ -236,26 +237,26 @@ def _report(session: Session) -> BrokerStatus:
     return BrokerStatus(**fields, version=mqlite.__version__, uptime_ms=0, auth=False)
 
 
-def _answers(report: BrokerStatus) -> bool:
+def _responds(report: BrokerStatus) -> bool:
     return report.ping_ms >= 0
 
 
 def _facts(report: BrokerStatus, *, broker: bool) -> Iterator[tuple[str, str]]:
-    """What is known: a broker from before an addition does not tell it, and one whose database
-    does not answer has counted nothing."""
+    """Yields the labels and values of the status text. It omits values that an older broker does
+    not report, and the counts if the database does not respond."""
     if report.version:
         yield "version", report.version
     yield "backend", report.backend
     yield "location", report.location
     yield "schema", report.schema_version
-    yield "ping", f"{report.ping_ms}ms" if _answers(report) else "failed"
+    yield "ping", f"{report.ping_ms}ms" if _responds(report) else "failed"
     if not report.remote and report.db_size_bytes:
         yield "size", _mib(report.db_size_bytes)
     if report.pragmas.get("journal_mode") == "wal":
         yield "log", _mib(report.wal_size_bytes)
     if (level := report.pragmas.get("synchronous")) is not None:
         yield "synchronous", _SYNCHRONOUS.get(level, str(level))
-    if _answers(report):
+    if _responds(report):
         yield "queues", str(report.queues)
         yield "subscriptions", str(report.subscriptions)
     if broker:

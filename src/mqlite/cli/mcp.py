@@ -15,7 +15,7 @@ from mqlite.types.keys import generate_token
 
 
 def main() -> int:
-    """The `mqlite-mcp` program."""
+    """The entry point of the `mqlite-mcp` program."""
     return cli.main(["mcp", *sys.argv[1:]])
 
 
@@ -32,7 +32,7 @@ def mcp() -> None:
     try:
         from mqlite.mcp.broker import BrokerClient, endpoint_setting
         from mqlite.mcp.server import serve
-    except ImportError as error:  # also where the SDK is older
+    except ImportError as error:  # An SDK that is too old fails here too.
         raise CommandError(
             f"this command needs the mcp extra: {install_hint('mcp')} ({error})"
         ) from None
@@ -44,14 +44,16 @@ def mcp() -> None:
             endpoint = endpoint_setting(variable("MQLITE_ENDPOINT") or "")
             token = sendable(variable("MQLITE_TOKEN") or "", "MQLITE_TOKEN")
         broker = BrokerClient(Target(endpoint, token, {}))
-        # The thread that reads the protocol cannot be interrupted: let a signal end the process.
+        # The thread that reads standard input cannot be interrupted, so let a signal end the
+        # process.
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, signal.SIG_DFL)
         serve(broker)
 
 
 def _own_broker(stack: ExitStack) -> tuple[str, str]:
-    """The URL and token of a broker on the loopback interface, since the tools speak HTTP."""
+    """Starts a broker on the loopback interface, because the tools use HTTP. Returns its URL and
+    token."""
     mq, token = stack.enter_context(visited()), generate_token()
     try:
         return stack.enter_context(mq.serving(tokens=[token])), token

@@ -1,4 +1,4 @@
-"""Commands on messages that need no lock: send, schedule, cancel, peek."""
+"""The message commands that need no lock token: send, schedule, cancel, deliver-now and peek."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ PRIORITY: Final = Integer(-MAX_PRIORITY, MAX_PRIORITY)
 
 
 class _BatchLine(PeekedMessage, forbid_unknown_fields=True):
-    """One line of a batch: the wire's message object, strictly read. What only the broker
-    sets is ignored, so that what `peek` or `receive` printed can be sent again."""
+    """One line of a batch file: a JSON message object without unknown fields. Fields that only the
+    broker sets are ignored, so that the output of `peek` or `receive` can be sent again."""
 
 
 description_options: Final = several(
@@ -120,21 +120,23 @@ def _send_batch(
 
 
 def read_batch(data: bytes) -> list[OutMessage]:
-    """Messages from JSON lines; blank lines are skipped."""
+    """Parses messages from JSON lines, skipping blank lines."""
     decoder = msgspec.json.Decoder(_BatchLine)
     try:
         data = decode_text(data).encode()
     except ValueError as error:
         raise CommandError(f"the batch cannot be read: {error}") from None
     messages: list[OutMessage] = []
-    lines = io.BytesIO(data.replace(b"\r\n", b"\n").replace(b"\r", b"\n"))  # no list of them all
+    # Iterating over a stream avoids building a list of all lines.
+    lines = io.BytesIO(data.replace(b"\r\n", b"\n").replace(b"\r", b"\n"))
     for number, line in enumerate(lines, 1):
         if not line.strip():
             continue
         if len(messages) == MAX_SEND:
             raise CommandError(f"the batch is over the limit of {MAX_SEND} messages")
         try:
-            decoded = decoder.decode(without_bom(line))  # files may have been concatenated
+            # Concatenated files can have a byte order mark on any line.
+            decoded = decoder.decode(without_bom(line))
         except (msgspec.DecodeError, RecursionError) as error:
             raise CommandError(f"line {number} of the batch is not a message: {error}") from None
         fields = OutMessage.__struct_fields__
@@ -190,7 +192,7 @@ def deliver_now(session: Session, queue: str, numbers: str) -> None:
 @positional("queue", "<queue>")
 @option("--state", type=OneOf(*STATES), help=f"only this state: {', '.join(STATES)}")
 @option("--from", "from_seq", type=Clamped(0), default=0, metavar="seq", help="first number")
-@option("--max", "most", type=Clamped(0, MAX_PEEK), default=16, help=f"1 to {MAX_PEEK}")
+@option("--max", "limit", type=Clamped(0, MAX_PEEK), default=16, help=f"1 to {MAX_PEEK}")
 @flag("--newest", help="the newest first")
 @option("--message-id", default="", help="only with this message id")
 @option("--group", default="", help="only in this group")
@@ -212,22 +214,22 @@ def peek(session: Session, queue: str, newest: bool | None, **given: Any) -> Non
         "failure_group": given["failure_group"],
     }
     with session.connect() as mq:
-        found = _look(mq, queue, given["from_seq"], given["most"] or DEFAULT_PEEK, wanted)
+        found = _peek_pages(mq, queue, given["from_seq"], given["limit"] or DEFAULT_PEEK, wanted)
         session.out.rows(found, peeked_line, none="(empty)")
 
 
-def _look(
-    mq: MQ, queue: str, following: int, most: int, wanted: dict[str, Any]
+def _peek_pages(
+    mq: MQ, queue: str, following: int, limit: int, wanted: dict[str, Any]
 ) -> Iterator[PeekedMessage]:
-    """So many messages, or all there are, however long it has to be searched."""
+    """Yields up to `limit` matching messages, and fetches as many pages as that takes."""
     examined = 0
     with Progress() as progress:
-        while most:
-            page = mq.peek(queue, from_seq=following, max_messages=most, **wanted)
+        while limit:
+            page = mq.peek(queue, from_seq=following, max_messages=limit, **wanted)
             examined += page.examined
-            progress.show("")  # or the first row would continue that line
+            progress.show("")  # Clear the progress line, or the first row would be appended to it.
             yield from page
-            most -= len(page)
+            limit -= len(page)
             following = page.next_from_seq
             if not following:
                 return
@@ -236,20 +238,21 @@ def _look(
 
 
 def read_fields(given: dict[str, Any]) -> dict[str, Any]:
-    """What the flags of a command give for a message, beside the body."""
+    """Returns the message fields that the flags set, apart from the body."""
     named = given | {"group_id": given["group"], "properties": read_properties(given["prop"])}
     return {name: named[name] for name in MessageFields.__annotations__ if named.get(name)}
 
 
 def _ttl(given: dict[str, Any]) -> str | None:
-    """None for zero and less: existing scripts say "no limit of its own" that way."""
+    """Returns the `--ttl` value, or None if it is zero or negative. Existing scripts use those to
+    mean that the message has no TTL of its own."""
     ttl: str | None = given["ttl"]
     return ttl if ttl and parse_duration(ttl) > 0 else None
 
 
 def read_body(words: tuple[str, ...], given: Mapping[str, Any]) -> bytes:
-    """The body a command line gives: words, a file, or standard input. One that is declared to be JSON
-    loses its byte order mark, which JSON does not allow."""
+    """Returns the body from the arguments, a file or standard input. For a JSON content type it
+    removes a byte order mark, which JSON does not allow."""
     body = _read_bytes(words, given["file"])
     return without_bom(body) if "json" in (given.get("content_type") or "").lower() else body
 
@@ -269,7 +272,8 @@ def _read_bytes(words: tuple[str, ...], file: str | None) -> bytes:
 
 
 def read_stdin(limit: int = MAX_STDIN_BYTES) -> bytes:
-    """Standard input up to `limit` bytes. Raises CommandError beyond, never cuts."""
+    """Reads standard input. Raises CommandError if it exceeds `limit` bytes, rather than truncating
+    it."""
     data = sys.stdin.buffer.read(limit + 1)
     if len(data) > limit:
         raise CommandError(f"standard input is over the limit of {limit} bytes; give a file")
@@ -277,7 +281,7 @@ def read_stdin(limit: int = MAX_STDIN_BYTES) -> bytes:
 
 
 def read_properties(pieces: tuple[str, ...]) -> dict[str, str]:
-    """`k=v,k=v` texts: keys are trimmed, values are kept as they are."""
+    """Parses `k=v,k=v` strings. Keys are trimmed, and values are kept as they are."""
     properties = {}
     for piece in (piece for text in pieces for piece in text.split(",")):
         key, equals, value = piece.partition("=")

@@ -1,4 +1,4 @@
-"""`mqlite observe`: everything that is measured, as a page for people or as JSON."""
+"""`mqlite observe`: prints the queue's metrics, as a summary for people or in full as JSON."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from mqlite.durations import rfc3339
 from mqlite.observation.schema import Observation, QueueGauges, StorageOperation
 from mqlite.types.messages import STATES
 
-_LONGEST: Final = 5
-"""So many queues are named of each kind."""
+_TOP_QUEUES: Final = 5
+"""How many queues are listed as the most active, and as the oldest."""
 
 
 @store_command(
@@ -58,10 +58,10 @@ def _summary(found: Observation) -> Iterator[tuple[str, str]]:
             f"{failed:,} messages missed a subscription because its filter failed",
         )
     if found.http.requests:
-        answered: Counter[str] = Counter()
+        by_code: Counter[str] = Counter()
         for request in found.http.requests:
-            answered[request.code] += request.count
-        yield "requests", _counted(answered)
+            by_code[request.code] += request.count
+        yield "requests", _counted(by_code)
 
 
 def _queues(queues: Iterable[QueueGauges]) -> Iterator[tuple[str, str]]:
@@ -72,10 +72,10 @@ def _queues(queues: Iterable[QueueGauges]) -> Iterator[tuple[str, str]]:
         state: sum(getattr(queue, state) for queue in queues) for state in STATES
     }
     yield "they hold", _counted(held) or "nothing"
-    longest = sorted(queues, key=lambda queue: -queue.active)[:_LONGEST]
-    if most := [f"{shown(queue.queue)} {queue.active:,}" for queue in longest if queue.active]:
-        yield "most active", ", ".join(most)
-    oldest = sorted(queues, key=lambda queue: -queue.oldest_message_age_seconds)[:_LONGEST]
+    longest = sorted(queues, key=lambda queue: -queue.active)[:_TOP_QUEUES]
+    if busiest := [f"{shown(queue.queue)} {queue.active:,}" for queue in longest if queue.active]:
+        yield "most active", ", ".join(busiest)
+    oldest = sorted(queues, key=lambda queue: -queue.oldest_message_age_seconds)[:_TOP_QUEUES]
     if ages := [
         f"{shown(queue.queue)} {age(int(1000 * queue.oldest_message_age_seconds))}"
         for queue in oldest

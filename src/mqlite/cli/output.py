@@ -1,4 +1,4 @@
-"""The two forms of a result: lines for people and shells, JSON for programs."""
+"""Prints a command's result, as text for people and shells or as JSON for programs."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ T = TypeVar("T")
 
 FORMS: Final = ("text", "json")
 
-_ALIKE: Final = 1000
-"""Characters of an error by which a dead letter's description is known to be the same."""
+_COMPARED_CHARS: Final = 1000
+"""A dead letter's description counts as the same text as its last error if this many leading
+characters match."""
 
 _PEEK_ONLY: Final = ("state", "visible_at_ms", "expires_at_ms")
 
@@ -30,7 +31,7 @@ class Output:
         self.json = form == "json"
 
     def done(self, **facts: str | int | list[int]) -> None:
-        """What a mutation did: `ok: key=value ...`, or an object of the same keys."""
+        """Confirms a change, as `ok: key=value ...` or as a JSON object with the same keys."""
         if self.json:
             self.document(facts)
         else:
@@ -38,14 +39,14 @@ class Output:
             self.ok(pairs)
 
     def ok(self, text: str) -> None:
-        streams.write(f"{streams.painted('ok:', streams.GREEN, sys.stdout)} {in_one_line(text)}\n")
+        streams.write(f"{streams.colored('ok:', streams.GREEN, sys.stdout)} {in_one_line(text)}\n")
 
     def line(self, text: str) -> None:
-        """One line, whatever the text holds."""
+        """Prints the text as one line, with control characters escaped."""
         streams.write(in_one_line(text) + "\n")
 
     def indented(self, text: str) -> None:
-        """A text of many lines, such as a traceback, below the line that it belongs to."""
+        """Prints a multi-line text, such as a traceback, with indentation."""
         for line in text.splitlines():
             self.line(f"    {line}")
 
@@ -53,7 +54,8 @@ class Output:
         streams.write(_pretty(value) + "\n")
 
     def rows(self, values: Iterable[T], line: Callable[[T], str], none: str) -> None:
-        """A listing: an array, or a line each, or `none`. Written one by one."""
+        """Prints the values as they arrive, as a JSON array or with one line each. In text form,
+        `none` is printed if there are no values."""
         separator = "[\n  "
         empty = True
         for value in values:
@@ -70,8 +72,8 @@ class Output:
 
 
 class Progress:
-    """A line on a terminal's standard error that is gone when the work is done; nothing
-    anywhere else."""
+    """A progress line on standard error, which is erased at the end. It is shown only on a
+    terminal."""
 
     def __init__(self) -> None:
         self._on = sys.stderr.isatty()
@@ -88,7 +90,8 @@ class Progress:
 
 
 def received(message: MessageData, *, lock_token: bool) -> MessageData:
-    """The wire's message object as a receive reports it, without what only peek shows."""
+    """Returns a copy of a received message without the fields that only `peek` shows, and
+    optionally without its lock token."""
     hidden = _PEEK_ONLY if lock_token else (*_PEEK_ONLY, "lock_token")
     fields = (name for name in MessageData.__struct_fields__ if name not in hidden)
     return MessageData(**{name: getattr(message, name) for name in fields})
@@ -110,7 +113,7 @@ def received_line(message: MessageData) -> str:
 
 def peeked_line(message: PeekedMessage) -> str:
     why = {"reason": message.dead_letter_reason, "detail": message.dead_letter_description}
-    if message.last_error[:_ALIKE] != message.dead_letter_description[:_ALIKE]:
+    if message.last_error[:_COMPARED_CHARS] != message.dead_letter_description[:_COMPARED_CHARS]:
         why["error"] = message.last_error
     return (
         f"seq={message.seq_number} state={message.state}{_held(message.hold, message.state)}"
@@ -120,7 +123,8 @@ def peeked_line(message: PeekedMessage) -> str:
 
 
 def _held(hold: Hold | None, state: str) -> str:
-    """What holds a message, as far as its state does not say it."""
+    """Describes what keeps a message from being delivered, unless its state already explains
+    that."""
     if hold is None or hold.reason == "ready":
         return ""
     if hold.seq_number:
@@ -131,19 +135,20 @@ def _held(hold: Hold | None, state: str) -> str:
 
 
 def named(values: dict[str, str]) -> str:
-    """` key=value` for each that is not empty."""
+    """Formats each non-empty value as ` key=value`."""
     return "".join(f" {key}={shown(value)}" for key, value in values.items() if value)
 
 
 def shown(value: str | int | list[int]) -> str:
-    """A value inside a line, quoted where it would break the line or a terminal."""
+    """Formats a value for a `key=value` line, and quotes it if it has spaces, quotes or control
+    characters."""
     text = ",".join(map(str, value)) if isinstance(value, list) else str(value)
     plain = text.isprintable() and " " not in text and '"' not in text
     return text if plain else quoted(text.encode(errors="surrogateescape"))
 
 
 def age(ms: int) -> str:
-    """In the largest unit of which there is one."""
+    """Formats a duration in its largest whole unit, such as `3h`."""
     for unit, size in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000)):
         if ms >= size:
             return f"{ms // size}{unit}"
@@ -151,14 +156,15 @@ def age(ms: int) -> str:
 
 
 def span(ms: int | None) -> str:
-    """A measured time; empty where it is unknown."""
+    """Formats a measured duration, or returns an empty string for None."""
     if ms is None:
         return ""
     return f"{ms}ms" if ms < 1000 else f"{ms / 1000:.1f}s" if ms < 120_000 else age(ms)
 
 
 def quoted(body: bytes) -> str:
-    """`body` in double quotes with Go's escapes, so that any bytes stay one safe line."""
+    """Returns `body` in double quotes with Go's escapes, so that any bytes are safe to print on one
+    line."""
     return quote(body.decode(errors="surrogateescape"))
 
 

@@ -1,4 +1,4 @@
-"""Commands on queues, their settings, and subscriptions."""
+"""Commands for queues, their settings and subscriptions."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from mqlite.cli.command import (
     CommandFunction,
     DurationText,
     OneOf,
-    doing,
     flag,
+    method_command,
     option,
     positional,
     store_command,
@@ -41,37 +41,37 @@ from mqlite.types.queues import (
 from mqlite.wire.responses import listed
 
 _UNBOUNDED = "-1"
-_OWN_DEFAULTS: Final = ("lock_duration", "max_delivery_count")
-"""0 stands for the default of these."""
+_ZERO_MEANS_DEFAULT: Final = ("lock_duration", "max_delivery_count")
+"""The settings for which 0 selects the default."""
 _QUEUE: Final = positional("queue", "<queue>")
 _COUNTED: Final = ("active", "locked", "scheduled", "deferred", "dead_lettered", "retrying")
 _CLEAR: Final = "\x1b[H\x1b[J"
-_RENEWED_S: Final = 2
+_REFRESH_S: Final = 2
 
 
 class _DeadLetterAge(DurationText):
-    """A duration, or -1 for no bound."""
+    """A duration, or -1 for no limit."""
 
     def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> str:
         return value if value == _UNBOUNDED else super().convert(value, param, ctx)
 
 
-_SHORT: Final = {
+_FLAG_NAMES: Final = {
     "lock_duration": "--lock",
     "max_delivery_count": "--max-delivery",
     "default_ttl": "--ttl",
     "dedup_window": "--dedup",
     "ordering_mode": "--ordering",
 }
-"""The options that are not called as their setting."""
+"""The settings whose flag is not derived from their name."""
 
 
 def _setting_options(body: CommandFunction) -> CommandFunction:
-    """An option for each setting of `QueueConfig`."""
-    for field in reversed(fields(QueueConfig)):  # decorators apply from the last to the first
+    """Declares an option for each setting of `QueueConfig`."""
+    for field in reversed(fields(QueueConfig)):  # Decorators apply from last to first.
         kind, help = get_args(field.type)
         setting = field.name.removesuffix("_ms")
-        name = _SHORT.get(setting, "--" + setting.replace("_", "-"))
+        name = _FLAG_NAMES.get(setting, "--" + setting.replace("_", "-"))
         if kind is bool:
             flag(name, help=help)(body)
         else:
@@ -101,13 +101,14 @@ def create_queue(session: Session, name: str, kind: QueueKind | None, **given: A
         if str(settings.get(setting)).startswith("-"):
             settings[setting] = None
     for setting in ("lock_duration", "default_ttl", "dedup_window"):
-        if settings.get(setting, "").startswith("-"):  # the Go program reads it as 0
+        # The Go version of mqlite treats a negative duration as 0.
+        if settings.get(setting, "").startswith("-"):
             settings[setting] = "0s"
-    defaults = [each for each in _OWN_DEFAULTS if _is_zero(settings.get(each))]
+    defaults = [each for each in _ZERO_MEANS_DEFAULT if _is_zero(settings.get(each))]
     with session.connect() as mq:
-        there = next((queue for queue in mq.list_queues() if queue.name == name), None)
-        if there is not None:
-            settings = _given(there.config) | settings
+        existing = next((queue for queue in mq.list_queues() if queue.name == name), None)
+        if existing is not None:
+            settings = _current_settings(existing.config) | settings
         for setting in defaults:
             del settings[setting]
         mq.create_queue(name, kind=kind or "queue", **settings)
@@ -121,8 +122,9 @@ def _is_zero(value: str | int | None) -> bool:
     return parse_duration(value) == 0 if isinstance(value, str) else value == 0
 
 
-def _given(config: QueueConfig) -> dict[str, Any]:
-    """Settings that a queue has, as `create_queue` takes them: those that it would set back."""
+def _current_settings(config: QueueConfig) -> dict[str, Any]:
+    """Converts a queue's current settings to arguments of `create_queue`, which would reset them if
+    they were omitted. It preserves `EXTENSION_SETTINGS` anyway, so those are left out."""
     settings: dict[str, Any] = {}
     for name, value in asdict(config).items():
         if name in EXTENSION_SETTINGS:
@@ -147,10 +149,10 @@ def delete_queue(
     session.out.done(action="delete-queue", queue=name)
 
 
-pause = doing(
+pause = method_command(
     "pause", MQ.pause_queue, _QUEUE, "Stop deliveries from a queue; it still accepts messages."
 )
-resume = doing("resume", MQ.resume_queue, _QUEUE, "Resume deliveries from a paused queue.")
+resume = method_command("resume", MQ.resume_queue, _QUEUE, "Resume deliveries from a paused queue.")
 
 
 @store_command(
@@ -165,7 +167,7 @@ def list_queues(session: Session, watch: bool | None) -> None:
             counts = {each.queue: asdict(each) for each in mq.list_stats()}
             try:
                 found = [listed(queue) | counts.get(queue.name, {}) for queue in mq.list_queues()]
-            except PermissionDenied:  # a monitor token may read counts, but not settings
+            except PermissionDenied:  # A monitor token may read counts, but not settings.
                 found = [{"name": name} | each for name, each in counts.items()]
                 streams.note("settings are shown only with the permission manage")
             for each in found:
@@ -180,11 +182,11 @@ def list_queues(session: Session, watch: bool | None) -> None:
             if not watch:
                 return
             streams.flush()
-            time.sleep(_RENEWED_S)
+            time.sleep(_REFRESH_S)
 
 
 def _table(queues: list[QueueOverview]) -> list[str]:
-    """A line for each queue below the names of the columns; nothing without queues."""
+    """Returns a header line and one line for each queue, or no lines if there are no queues."""
     rows = [
         (
             shown(queue.queue),
@@ -289,7 +291,8 @@ def test_filter(session: Session, expr: str, **given: Any) -> None:
 
 
 def _sample(given: dict[str, Any]) -> OutMessage | None:
-    """The message that the command line describes; None if it says nothing of one."""
+    """Returns the sample message that the command line describes, or None if it has no body and no
+    message flags."""
     if all(value in (None, ()) for value in given.values()):
         return None
     words = () if given["body"] is None else (given["body"],)

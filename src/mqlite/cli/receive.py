@@ -1,5 +1,5 @@
-"""Commands that take messages, and that settle or renew one taken earlier; a broker holds the lock
-between."""
+"""Commands that receive messages, and that settle (complete, abandon and so on) or renew a message
+received earlier. The lease outlives the command that took it."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from mqlite.cli.command import (
     DURATION,
     SEQ,
     Clamped,
-    doing,
     flag,
+    method_command,
     option,
     positional,
     several,
@@ -36,7 +36,7 @@ from mqlite.types.limits import MAX_BATCH, MAX_WAIT_MS
     " redelivered.",
 )
 @positional("queue", "<queue>")
-@option("--max", "most", type=Clamped(1, MAX_BATCH), default=1, help=f"1 to {MAX_BATCH}")
+@option("--max", "limit", type=Clamped(1, MAX_BATCH), default=1, help=f"1 to {MAX_BATCH}")
 @option("--wait", type=DURATION, default="0", help="wait this long for a message, up to 20s")
 @flag("--no-ack", help="leave the messages locked and print their lock tokens")
 @flag("--delete", help="receive and delete: at most once, no lock")
@@ -44,7 +44,7 @@ from mqlite.types.limits import MAX_BATCH, MAX_WAIT_MS
 def receive(
     session: Session,
     queue: str,
-    most: int,
+    limit: int,
     wait: str,
     no_ack: bool | None,
     delete: bool | None,
@@ -52,7 +52,7 @@ def receive(
 ) -> None:
     if no_ack and delete:
         raise CommandError("--no-ack and --delete are mutually exclusive")
-    wait_ms = min(max(int(parse_duration(wait)), 0), MAX_WAIT_MS)  # clamped like `--max`
+    wait_ms = min(max(int(parse_duration(wait)), 0), MAX_WAIT_MS)  # Clamped, like `--max`.
     acknowledge = not (no_ack or delete)
     if acknowledge and not streams.deliverable():
         raise CommandError(
@@ -63,7 +63,7 @@ def receive(
     with session.connect() as mq:
         messages = mq.receive(
             queue,
-            max_messages=most,
+            max_messages=limit,
             wait=wait_ms / 1000,
             mode="receive_and_delete" if delete else "peek_lock",
             attempt_id=attempt_id,
@@ -87,7 +87,7 @@ def receive_deferred(session: Session, queue: str, numbers: str) -> None:
 
 
 def read_numbers(text: str) -> list[int]:
-    """Positive integers separated by commas; blanks are skipped."""
+    """Parses comma-separated positive integers, skipping empty items."""
     pieces = [piece.strip() for piece in text.split(",") if piece.strip()]
     for piece in pieces:
         if not re.fullmatch("[0-9]{1,19}", piece) or int(piece) == 0:
@@ -116,7 +116,8 @@ def _not_renewed(error: BaseException, _: object) -> None:
 
 
 def _print(messages: Sequence[Message], out: Output, *, lock_token: bool) -> None:
-    """Print what was received, up to the operating system."""
+    """Prints the messages and flushes the output, so that a write error is noticed before they are
+    completed."""
     views = (received(message, lock_token=lock_token) for message in messages)
     out.rows(views, received_line, none="(no messages)")
     streams.flush()
@@ -127,7 +128,7 @@ _lease: Final = several(
     positional("seq", "<seq>", type=SEQ),
     positional("lock_token", "<lock-token>"),
 )
-"""The positionals that name a locked message."""
+"""The positional arguments that identify a locked message."""
 
 
 @store_command("complete", help="Complete a locked message, which removes it.")
@@ -140,16 +141,16 @@ def complete(session: Session, queue: str, seq: int, lock_token: str, result: st
     session.out.done(action="complete", queue=queue, seq=seq)
 
 
-release = doing(
+release = method_command(
     "release",
     MQ.release,
     _lease,
     "Unlock a message immediately, without counting the delivery.",
 )
-defer = doing(
+defer = method_command(
     "defer", MQ.defer, _lease, "Set a locked message aside; receive-deferred gets it back."
 )
-renew = doing(
+renew = method_command(
     "renew", MQ.renew, _lease, "Extend the lease of a locked message by the lock duration."
 )
 
@@ -180,7 +181,7 @@ def abandon(
 
 
 def _delay(delay: str) -> str:
-    """A negative delay is none, as existing scripts expect."""
+    """Treats a negative delay as zero, as existing scripts expect."""
     return "0" if parse_duration(delay) < 0 else delay
 
 

@@ -1,4 +1,4 @@
-"""Commands on schedules."""
+"""The `mqlite schedules` commands."""
 
 from __future__ import annotations
 
@@ -144,7 +144,8 @@ def list_schedules(session: Session) -> None:
 
 
 def _all(mq: MQ) -> Iterator[Schedule]:
-    """Page by page, since each schedule holds a message."""
+    """Yields all schedules. They are fetched in pages, because each contains a message that may be
+    large."""
     last = None
     while page := mq.list_schedules(after=last, limit=PAGE):
         yield from page
@@ -207,7 +208,7 @@ def run(session: Session, name: str, queue: str, force: bool | None) -> None:
 
 
 def _is_job(mq: MQ, message_id: str) -> bool:
-    """The job of a periodic task's run has the id of its message."""
+    """Whether a run's message is a job. A periodic task's job has the same id as its message."""
     try:
         mq.get_job(message_id)
     except MqliteError:

@@ -1,4 +1,4 @@
-"""`mqlite serve`: the broker, its settings, and what it says when it starts."""
+"""`mqlite serve`: reads the broker's settings, runs it and prints its start-up messages."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ _ON: Final = ("on", "true", "1", "yes")
 
 
 class Auth(NamedTuple):
-    """The tokens to accept, or "off"; `generated` is one made up for this run."""
+    """The tokens to accept, or "off". `generated` is the token that was generated for this run, if
+    any."""
 
     tokens: list[str] | Literal["off"]
     generated: str = ""
@@ -125,8 +126,8 @@ def _run(mq: Embedded, address: str, auth: Auth, options: ServeOptions, configur
 
 
 def _announce(url: str, auth: Auth, configuration: str) -> None:
-    """Say that connections are accepted, and what to type next where nobody has chosen a
-    token yet. The token is printed here and nowhere else."""
+    """Prints that the broker is ready. If its token was generated, also prints commands to try;
+    this is the only place that prints that token."""
     streams.note(f"ready: {url}")
     if auth.generated:
         streams.note(
@@ -143,7 +144,7 @@ def _announce(url: str, auth: Auth, configuration: str) -> None:
 
 
 def _program() -> str:
-    """How to call this program from another shell."""
+    """Returns the command that runs this program from another shell."""
     path = os.path.abspath(sys.argv[0])
     if os.path.basename(path) == "__main__.py":
         return f"{shlex.quote(sys.executable)} -m mqlite"
@@ -151,7 +152,8 @@ def _program() -> str:
 
 
 def listen_address(flag: str | None, setting: str | None) -> str:
-    """The address by precedence; one that was given blank is an error, not the default."""
+    """Returns the address from the flag, the variable or the default, in that order. A blank value
+    is an error."""
     for name, value in (("--addr", flag), ("MQLITE_ADDR", setting)):
         if value is not None:
             if not value.strip():
@@ -161,7 +163,8 @@ def listen_address(flag: str | None, setting: str | None) -> str:
 
 
 def broker_auth(setting: str | None) -> Auth:
-    """MQLITE_TOKENS: unset or blank makes up a token, `off` disables, else a comma list."""
+    """Parses MQLITE_TOKENS: a comma-separated list, or `off` to disable authentication. If it is
+    unset or blank, generates a token."""
     value = (setting or "").strip()
     if not value:
         if setting is not None:
@@ -179,7 +182,8 @@ def broker_auth(setting: str | None) -> Auth:
 
 
 def monitor_tokens(setting: str | None, auth: Auth) -> list[str]:
-    """MQLITE_MONITOR_TOKENS: a comma list; unset, blank or `off` is none."""
+    """Parses MQLITE_MONITOR_TOKENS, a comma-separated list. Unset, blank or `off` means no
+    tokens."""
     if not _is_set(setting):
         return []
     tokens = _listed(setting or "")
@@ -193,12 +197,12 @@ def monitor_tokens(setting: str | None, auth: Auth) -> list[str]:
 
 
 def _listed(text: str) -> list[str]:
-    """The tokens of a comma list."""
+    """Splits a comma-separated list of tokens."""
     return [token for token in map(unwrapped, text.split(",")) if token]
 
 
 def host_names(flag: str | None, setting: str | None) -> list[str]:
-    """The names in a comma list, by precedence."""
+    """Returns the comma-separated host names from the flag, or else from the variable."""
     from mqlite.broker.crossorigin import host_name
 
     text = (setting if flag is None else flag) or ""
@@ -206,7 +210,8 @@ def host_names(flag: str | None, setting: str | None) -> list[str]:
 
 
 def is_loopback(address: str) -> bool:
-    """Whether only this machine can reach `address`; any name but localhost may be more."""
+    """Whether only this machine can reach `address`. Any host name other than localhost is assumed
+    to be reachable from outside."""
     host = address.rpartition(":")[0].removeprefix("[").removesuffix("]")
     if host == "localhost":
         return True
@@ -222,7 +227,8 @@ def _port(address: str) -> str:
 
 
 def metrics_setting(flag: bool | None, auth: Auth) -> MetricsSetting:
-    """Whether to serve /metrics, by precedence. Without authentication the variable must allow it."""
+    """Returns whether to serve /metrics, from the flag or else MQLITE_METRICS. Without
+    authentication, the variable must be `anonymous`."""
     if flag is not False and (connect.variable("MQLITE_METRICS") or "").lower() == "anonymous":
         if auth.tokens != "off":
             raise CommandError(
@@ -241,7 +247,7 @@ def metrics_setting(flag: bool | None, auth: Auth) -> MetricsSetting:
 
 
 def switch(name: str, *, default: bool) -> bool:
-    """What a variable that is on or off says; unset or blank, the default."""
+    """Parses a boolean environment variable. Returns `default` if it is unset or blank."""
     value = connect.variable(name)
     if not value:
         return default
@@ -251,17 +257,17 @@ def switch(name: str, *, default: bool) -> bool:
 
 
 def _stop_on_hang_up(stack: ExitStack) -> None:
-    """Until the stack unwinds the end of its terminal stops the broker as SIGTERM does, unless
-    `nohup` has said otherwise."""
-    number = getattr(signal, "SIGHUP", None)  # not on Windows
+    """Makes SIGHUP, which closing the terminal sends, stop the broker like SIGTERM until `stack` is
+    closed. If `nohup` ignores SIGHUP, that stays."""
+    number = getattr(signal, "SIGHUP", None)  # Windows has no SIGHUP.
     if number is not None and signal.getsignal(number) == signal.SIG_DFL:
         signal.signal(number, lambda *_: signal.raise_signal(signal.SIGTERM))
         stack.callback(signal.signal, number, signal.SIG_DFL)
 
 
 def _keep_diagnostics(stack: ExitStack, flag: str | None) -> None:
-    """The diagnostic log by precedence, until the stack unwinds; one that was given blank is
-    none."""
+    """Opens the diagnostic log that the flag, or else the variable, names, until `stack` is closed.
+    A blank value or `off` disables it."""
     path = connect.variable("MQLITE_DIAGNOSTIC_LOG") if flag is None else flag
     if not _is_set(path):
         return

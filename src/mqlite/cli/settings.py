@@ -1,4 +1,5 @@
-"""What a configuration file means to a broker of ours."""
+"""Maps a configuration file in BlockQueue's format to this broker's environment variables and
+options."""
 
 from __future__ import annotations
 
@@ -35,57 +36,61 @@ NO_EFFECT: Final = (
     "writer.batch_size",
     "writer.flush_interval",
 )
-"""Accepted and checked, no more. Keys of databases that `http.driver` does not choose are not even
-checked."""
+"""Keys that are accepted and validated, but ignored. The keys of databases that `http.driver` does
+not select are not even validated."""
 
 _NEEDED: Final = {"sqlite": ["db_name"], "turso": ["url"], "pgsql": ["host", "username", "name"]}
-_MOST_CONNECTIONS: Final = 1000
+_MAX_CONNECTIONS: Final = 1000
 _EVEN_IF_BLANK: Final = ("MQLITE_ADDR", "MQLITE_TOKENS")
-"""A blank one is no choice of the file's: a secret that nobody filled in must not turn
-authentication off."""
+"""The file does not override these variables even if they are blank. Otherwise a secret that was
+left empty could let the file turn authentication off."""
 
 
 class LoadedConfiguration(NamedTuple):
-    """A configuration, and the file that it is from; without one, the defaults of `mqlite serve`."""
+    """A parsed configuration and its path. Without a file, `parsed` is None and the defaults of
+    `mqlite serve` apply."""
 
     path: str = ""
-    said: Configuration | None = None
+    parsed: Configuration | None = None
 
     @contextmanager
     def in_environment(self) -> Iterator[None]:
-        """For a `with` block the file speaks where the environment is silent, so that whatever reads
-        a variable has the one order of precedence. Errors name the file's keys."""
-        silent = {
-            name: said
-            for name, said in self._variables().items()
+        """Sets unset environment variables from the file, for the duration of a `with` block.
+
+        All code that reads a variable then follows the same precedence: the environment first, then
+        the file. Errors in the block are rewritten to name the file's key instead of the variable.
+        """
+        from_file = {
+            name: setting
+            for name, setting in self._variables().items()
             if not os.environ.get(name, "").strip()
             and not (name in _EVEN_IF_BLANK and name in os.environ)
         }
-        os.environ.update({name: value for name, (_, value) in silent.items()})
+        os.environ.update({name: value for name, (_, value) in from_file.items()})
         try:
             yield
         except (CommandError, MqliteError) as error:
             text = str(error)
-            for name, (key, _) in silent.items():
+            for name, (key, _) in from_file.items():
                 text = text.replace(name, key)
             raise CommandError(text) from None
         finally:
-            for name in silent:
+            for name in from_file:
                 del os.environ[name]
 
     def _variables(self) -> dict[str, tuple[str, str]]:
-        """The file's key for a variable, and its value."""
-        if self.said is None:
+        """Maps each environment variable to the file's corresponding key and value."""
+        if self.parsed is None:
             return {}
-        http, kept = self.said.http, self.said.maintenance
-        section = self.said.database
+        http, kept = self.parsed.http, self.parsed.maintenance
+        section = self.parsed.database
         credential = ""
         if section == "sqlite":
-            database, durability = self.said.sqlite.db_name, self.said.sqlite.durability
+            database, durability = self.parsed.sqlite.db_name, self.parsed.sqlite.durability
         elif section == "turso":
-            (database, credential), durability = _parted(self.said.turso.url), "relaxed"
+            (database, credential), durability = _split_token(self.parsed.turso.url), "relaxed"
         else:
-            database, durability = _url(self.said.pgsql), self.said.pgsql.durability
+            database, durability = _url(self.parsed.pgsql), self.parsed.pgsql.durability
         host = f"[{http.host.strip('[]')}]" if ":" in http.host else http.host
         found = {
             "MQLITE_ADDR": ("http.host", f"{host}:{http.port}"),
@@ -94,24 +99,25 @@ class LoadedConfiguration(NamedTuple):
                 f"{section}.durability",
                 "FULL" if durability == "strict" else "NORMAL",
             ),
-            "MQLITE_METRICS": ("metric.enable", str(self.said.metric.enable).lower()),
+            "MQLITE_METRICS": ("metric.enable", str(self.parsed.metric.enable).lower()),
             "MQLITE_DLQ_MAX_AGE": (
                 "maintenance.dead_letter_retention",
                 f"{kept.dead_letter_retention}s",
             ),
             "MQLITE_DLQ_MAX_COUNT": ("maintenance.dead_letter_retention", "0"),
         }
-        if credential and not os.environ.get("MQLITE_DB", "").strip():  # not for another server
+        # If MQLITE_DB overrides the URL, the file's token must not be sent to that other server.
+        if credential and not os.environ.get("MQLITE_DB", "").strip():
             found["MQLITE_DB_AUTH_TOKEN"] = ("turso.url", credential)
         return found | ({"MQLITE_TOKENS": ("http.tokens", http.tokens)} if http.tokens else {})
 
     @property
     def options(self) -> OpenOptions:
-        """Of the queue. A bound of 0 is the default."""
-        if self.said is None:
+        """The options for opening the queue. A limit of 0 selects the default."""
+        if self.parsed is None:
             return {}
-        writer = self.said.writer
-        found: OpenOptions = {"retain_runs": self.said.maintenance.schedule_run_retention}
+        writer = self.parsed.writer
+        found: OpenOptions = {"retain_runs": self.parsed.maintenance.schedule_run_retention}
         if writer.max_pending_messages:
             found["max_pending_messages"] = writer.max_pending_messages
         if writer.max_pending_bytes:
@@ -120,14 +126,14 @@ class LoadedConfiguration(NamedTuple):
 
     @property
     def serving(self) -> ServeOptions:
-        """Of the broker. Where a connection has a timeout of 0, it has none."""
-        if self.said is None:
+        """The options for the broker. A header or idle timeout of 0 means no timeout."""
+        if self.parsed is None:
             return {}
         from mqlite.broker.limits import Timeouts
 
-        http = self.said.http
+        http = self.parsed.http
         return {
-            "retain_completed": self.said.maintenance.processed_retention,
+            "retain_completed": self.parsed.maintenance.processed_retention,
             "timeouts": Timeouts(
                 header=http.read_header_timeout or inf,
                 idle=http.idle_timeout or inf,
@@ -137,36 +143,36 @@ class LoadedConfiguration(NamedTuple):
         }
 
     def log(self) -> None:
-        """Set up the log, whose first line names the keys that say nothing to this broker."""
+        """Sets up logging, and logs which of the file's keys have no effect."""
         from mqlite.cli.logs import log_to
 
-        if self.said is None:
+        if self.parsed is None:
             log_to()
             return
-        chosen = self.said.logging
+        chosen = self.parsed.logging
         log_to(stdout=not chosen.stderr, level=chosen.level, form=chosen.type)
-        others = {"sqlite", "pgsql", "turso"} - {self.said.database}
-        idle = [
-            key for key in self.said.given if key in NO_EFFECT or key.partition(".")[0] in others
+        others = {"sqlite", "pgsql", "turso"} - {self.parsed.database}
+        ignored = [
+            key for key in self.parsed.given if key in NO_EFFECT or key.partition(".")[0] in others
         ]
-        if idle:
-            LOGGER.info("%s: these keys have no effect: %s", self.path, ", ".join(idle))
+        if ignored:
+            LOGGER.info("%s: these keys have no effect: %s", self.path, ", ".join(ignored))
 
 
 def read_settings(path: str | None) -> LoadedConfiguration:
-    """What the file of `--config` says, if there is one. Raises CommandError."""
+    """Reads the file that `--config` names, if any. Raises CommandError."""
     if path is None:
         return LoadedConfiguration()
-    said = read(path)
-    section = said.database
+    parsed = read(path)
+    section = parsed.database
     for key in _NEEDED[section]:
-        if not getattr(getattr(said, section), key):
+        if not getattr(getattr(parsed, section), key):
             raise CommandError(f"{path}: {section}.{key} is missing; it names the database")
-    return LoadedConfiguration(path, said)
+    return LoadedConfiguration(path, parsed)
 
 
-def _parted(url: str) -> tuple[str, str]:
-    """The URL of a libSQL database without its `authToken`, and that."""
+def _split_token(url: str) -> tuple[str, str]:
+    """Splits a libSQL URL into the URL without `authToken`, and that token."""
     place, _, query = unwrapped(url).partition("?")
     options = query.split("&") if query else []
     tokens = [each for each in options if each.startswith("authToken=")]
@@ -176,7 +182,7 @@ def _parted(url: str) -> tuple[str, str]:
 
 
 def _url(server: PgsqlSection) -> str:
-    """Whatever is in names and passwords."""
+    """Builds a PostgreSQL URL, escaping special characters in the names and the password."""
     user, password, name = (
         quote(text, safe="") for text in (server.username, server.password, server.name)
     )
@@ -185,5 +191,5 @@ def _url(server: PgsqlSection) -> str:
     place = f"{host}:{server.port}" if server.port else host
     options = f"sslmode={server.ssl_mode}"
     if server.max_open_conns:
-        options += f"&connections={min(server.max_open_conns, _MOST_CONNECTIONS)}"
+        options += f"&connections={min(server.max_open_conns, _MAX_CONNECTIONS)}"
     return f"postgresql://{credentials}@{place}/{name}?{options}"

@@ -1,4 +1,5 @@
-"""The standard streams of the command: written with care, never with a traceback."""
+"""Writes to the command's standard streams, so that a closed or broken stream never causes a
+traceback."""
 
 from __future__ import annotations
 
@@ -18,12 +19,13 @@ GREEN: Final = 32
 YELLOW: Final = 33
 
 _EXCERPT: Final = re.compile(r"\n( \| .*\n \| \.*\^(?:\n.*)?)\Z")
-"""The line of a filter, the mark below it, and perhaps a hint."""
+"""Matches the end of a filter's error message: the line of the filter, the caret below it, and an
+optional hint."""
 _STREAMS: Final = (("stdin", "r"), ("stdout", "w"), ("stderr", "w"))
 
 
 class CommandError(Exception):
-    """A command failed; the text is what the user is told, with `detail` in lines below."""
+    """A command failed. The text is shown to the user, with `detail` on the lines below it."""
 
     def __init__(self, text: str, detail: str = "") -> None:
         super().__init__(text)
@@ -31,20 +33,21 @@ class CommandError(Exception):
 
 
 def refusal(reason: str) -> CommandError:
-    """The error for what a queue refused. That of a filter shows the place in lines of its own."""
+    """Converts the queue's error message to a CommandError. A filter's excerpt, which marks the
+    error's position, becomes the detail."""
     found = _EXCERPT.search(reason)
     return CommandError(reason[: found.start()], found[1]) if found else CommandError(reason)
 
 
 class OutputLost(CommandError):
-    """Standard output took less than it was given."""
+    """Writing to standard output failed."""
 
 
 def prepare() -> None:
-    """Make the standard streams usable whatever the parent process left of them.
+    """Makes the standard streams usable, even if the parent process closed them.
 
-    A closed descriptor is opened on the null device, so that no database file can land on
-    it and be printed into.
+    A closed descriptor is reopened on the null device. Otherwise a database file could get that
+    number, and output would corrupt it.
     """
     for descriptor, (name, mode) in enumerate(_STREAMS):
         try:
@@ -58,8 +61,8 @@ def prepare() -> None:
 
 
 def deliverable() -> bool:
-    """Whether what is printed can reach anyone: false for the null device, which is also
-    what `prepare` puts in the place of a closed standard output."""
+    """Whether standard output goes anywhere. It does not if it is the null device, which `prepare`
+    also substitutes for a closed stream."""
     try:
         out = os.fstat(sys.stdout.fileno())
     except io.UnsupportedOperation:
@@ -67,7 +70,7 @@ def deliverable() -> bool:
     if sys.platform == "win32":
         if not stat.S_ISCHR(out.st_mode):
             return True
-        try:  # NUL claims to be a terminal, but only a console has a size
+        try:  # NUL claims to be a terminal, but only a real console has a size.
             os.get_terminal_size(sys.stdout.fileno())
         except (OSError, ValueError):
             return False
@@ -84,7 +87,7 @@ def write(text: str) -> None:
 
 
 def flush() -> None:
-    """Hand everything printed so far to the operating system. Raises OutputLost."""
+    """Flushes standard output. Raises OutputLost."""
     try:
         sys.stdout.flush()
     except OSError as error:
@@ -92,7 +95,7 @@ def flush() -> None:
 
 
 def discard_output() -> None:
-    """Drop what standard output still buffers, which would fail again at exit."""
+    """Discards what standard output still buffers, because flushing it at exit would fail again."""
     null = os.open(os.devnull, os.O_WRONLY)
     os.dup2(null, sys.stdout.fileno())
     os.close(null)
@@ -104,38 +107,41 @@ def note(text: str) -> None:
 
 
 def styled(text: str) -> None:
-    """Print sanitized text with our own escape sequences on standard error, if that takes it."""
+    """Prints text on standard error, ignoring write errors. The text may have colour codes, so the
+    caller must sanitize it."""
     with suppress(OSError):
         print(text, file=sys.stderr, flush=True)
 
 
-def tell(kind: str, message: str, color: int) -> None:
-    """Print `kind: message` on standard error, as one line whatever the message holds."""
-    styled(f"{painted(f'{kind}:', color, sys.stderr)} {in_one_line(message)}")
+def _print_labeled(kind: str, message: str, color: int) -> None:
+    """Prints `kind: message` on standard error, always as one line."""
+    styled(f"{colored(f'{kind}:', color, sys.stderr)} {in_one_line(message)}")
 
 
 def error(message: str, detail: str = "") -> None:
-    tell("error", message, RED)
+    _print_labeled("error", message, RED)
     if detail:
         note(detail)
 
 
 def warn(message: str) -> None:
-    tell("warning", message, YELLOW)
+    _print_labeled("warning", message, YELLOW)
 
 
 def nearest(word: str, known: Iterable[str], dashes: str = "") -> str:
-    """`, did you mean 'receive'?`, or nothing where no known word is near enough."""
+    """Returns a suggestion such as `, did you mean 'receive'?`, or an empty string if no known word
+    is similar."""
     from difflib import get_close_matches
 
     word, known = word.lower(), list(known)
-    shorter = [each for each in known if f"-{each}-" in f"-{word}-"]  # 'lock' for 'lock-duration'
+    # This suggests 'lock' for 'lock-duration'.
+    shorter = [each for each in known if f"-{each}-" in f"-{word}-"]
     found = get_close_matches(word, known, n=1, cutoff=0.7) or shorter
     return f", did you mean '{dashes}{found[0]}'?" if found else ""
 
 
-def painted(text: str, color: int, stream: TextIO) -> str:
-    """`text` in a colour, on a terminal that may have one."""
+def colored(text: str, color: int, stream: TextIO) -> str:
+    """Returns `text` in colour if the stream is a terminal and NO_COLOR is not set."""
     if not stream.isatty() or "NO_COLOR" in os.environ:
         return text
     return f"\x1b[{color}m{text}\x1b[0m"

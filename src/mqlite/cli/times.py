@@ -1,4 +1,4 @@
-"""Points in time on a command line: a time with its zone, or as a duration from now."""
+"""Parses and formats the times of commands."""
 
 from __future__ import annotations
 
@@ -9,8 +9,11 @@ from mqlite.durations import parse_duration, read_when, rfc3339
 
 
 def read_time(text: str, flag: str, now: int) -> datetime:
-    """A time with its zone, or a duration from `now` (epoch ms); in the future either way. Raises
-    CommandError or InvalidArgument naming `flag`."""
+    """Parses an RFC 3339 time, or a duration from `now` (epoch milliseconds). The result must be in
+    the future.
+
+    Raises CommandError or InvalidArgument, naming `flag`.
+    """
     when = read_when(text, flag)
     time = when if isinstance(when, datetime) else _after(str(when), flag, now)
     if time.timestamp() * 1000 <= now:
@@ -29,5 +32,5 @@ def _after(text: str, flag: str, now: int) -> datetime:
 
 
 def moment(ms: int) -> str:
-    """Epoch milliseconds as RFC 3339; `never` for 0."""
+    """Formats epoch milliseconds as RFC 3339, or as `never` for 0."""
     return rfc3339(ms) if ms else "never"

@@ -1,10 +1,10 @@
-"""Commands on topics, and on what is published to them."""
+"""Commands for topics and published messages."""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
-from mqlite.cli.command import doing, flag, option, positional, store_command
+from mqlite.cli.command import flag, method_command, option, positional, store_command
 from mqlite.cli.connect import Session
 from mqlite.cli.messages import content_options, read_body, read_fields
 from mqlite.cli.output import quoted, shown
@@ -15,25 +15,27 @@ from mqlite.types.queues import TopicInfo
 
 _TOPIC: Final = positional("topic", "<topic>")
 
-create = doing(
+create = method_command(
     "topics create",
     MQ.create_topic,
     _TOPIC,
     "Create a permanent topic, which needs no subscriptions.",
 )
-delete = doing(
+delete = method_command(
     "topics delete",
     MQ.delete_topic,
     _TOPIC,
     "Delete a topic with its subscriptions and all their messages.",
 )
-pause = doing(
+pause = method_command(
     "topics pause",
     MQ.pause_topic,
     _TOPIC,
     "Stop deliveries from all subscriptions; it still accepts messages.",
 )
-resume = doing("topics resume", MQ.resume_topic, _TOPIC, "Resume deliveries from a paused topic.")
+resume = method_command(
+    "topics resume", MQ.resume_topic, _TOPIC, "Resume deliveries from a paused topic."
+)
 
 
 @store_command("topics list", help="List topics.")

@@ -55,8 +55,8 @@ from mqlite.supervisor.log_relay import LogRelay
 from mqlite.supervisor.monitor import Redeclared
 from mqlite.supervisor.supervise import Supervisor, dismiss, start_child
 
-_EVERY: Final = 0.5
-_MOST_NAMED: Final = 20
+_REDRAW_S: Final = 0.5
+_MAX_LOGGED_HANDLERS: Final = 20
 _SIZE: Final = re.compile(r"(\d+(?:\.\d+)?) ?(?:([kmg])i?b?)?", re.IGNORECASE)
 LEVELS: Final = ("debug", "info", "warning", "error")
 _log: Final = logging.getLogger(__name__)
@@ -114,7 +114,7 @@ def worker(session: Session, module: str | None, app: str | None, **flags: Any) 
     )
     processes = flags["processes"]
     ended: tuple[Workers | Supervisor, bool] | None = None
-    # A child could not import the running script.
+    # An application in `__main__` runs in this process, because a child could not import it.
     if not (flags["in_process"] or app.startswith("__main__:")):
         with _relayed(arguments) as relay:
             ended = _supervise(options, processes, relay)
@@ -126,9 +126,10 @@ def worker(session: Session, module: str | None, app: str | None, **flags: Any) 
             )
         ended = _run_here(arguments)
     counted, finished = ended
-    _tell(session, counted)
+    _print_counts(session, counted)
     if not finished:
-        # Their messages are not always requeued: a single attempt fails, and an outage settles none.
+        # The error does not promise a retry: a job with a single attempt fails, and during a
+        # database outage nothing is requeued.
         raise CommandError("some handlers did not finish in time")
 
 
@@ -158,7 +159,8 @@ def _arguments(session: Session, app: str, flags: dict[str, Any]) -> WorkerArgum
 
 
 def _absolute(database: str) -> str:
-    """The application may change the directory when it is imported."""
+    """Makes a file's path absolute, because importing the application may change the working
+    directory."""
     if not database or on_server(database):
         return database
     from mqlite.stores.sqlite.location import anchored
@@ -179,7 +181,8 @@ def _weight(text: str) -> tuple[str, int]:
 
 
 def _size(text: str | None) -> int:
-    """Bytes. A bare number is MiB, and MB means MiB, as in container limits."""
+    """Parses a size into bytes. A bare number is in MiB, and MB means MiB, as in container
+    limits."""
     if text is None:
         return 0
     match = _SIZE.fullmatch(text.strip())
@@ -191,8 +194,11 @@ def _size(text: str | None) -> int:
 
 @contextmanager
 def _relayed(arguments: WorkerArguments) -> Iterator[LogRelay]:
-    """The records of this process go to a child, unless it has the application's logging itself, as under
-    Django's `manage.py`."""
+    """Relays the supervisor's log records to a child process, which has the application's logging
+    configuration.
+
+    If this process already has log handlers, as under Django's `manage.py`, they are used instead.
+    """
     root, relay = logging.root, LogRelay(stderr_handler(arguments))
     level = root.level
     if any(logger.handlers for logger in (root, *own_loggers())):
@@ -212,11 +218,14 @@ def _relayed(arguments: WorkerArguments) -> Iterator[LogRelay]:
 def _supervise(
     options: ChildOptions, processes: int | None, relay: LogRelay
 ) -> tuple[Supervisor, bool] | None:
-    """None where the application's queue cannot be shared with children."""
+    """Runs the supervisor, and returns it together with whether all handlers finished in time.
+    Returns None if the application's queue cannot be shared with child processes."""
     arguments, supervisor = options.arguments, Supervisor(options, processes, relay)
     refused: tuple[StoreAddress, MqliteError] | None = None
     while True:
-        # Changed declarations are a new release, but new credentials are not.
+        # After a restart for new credentials, the child leaves the stored schedules alone, because
+        # a newer release may have written them. A restart for changed declarations is itself a new
+        # release.
         child = start_child(options, relay, joins=refused is not None)
         assert child.hello is not None
         store = msgspec.convert(child.hello.store, StoreAddress)
@@ -226,10 +235,14 @@ def _supervise(
         if refused is not None and refused[0] == store:
             dismiss(child)
             raise refused[1]
-        if not store.location:  # this process imports the application, and so has its logging
+        # This process will import the application, and then has its logging configuration.
+        if not store.location:
             logging.root.removeHandler(relay)
         try:
-            with _opened(store, arguments, child) as mq, _shown(supervisor, arguments) as show:
+            with (
+                _opened(store, arguments, child) as mq,
+                _live_counters(supervisor, arguments) as show,
+            ):
                 queues = child.hello.queues
                 handlers = [(q.queue, q.name, q.settings["concurrency"]) for q in queues]
                 _log_start(mq, handlers, child.hello.pool.max_running)
@@ -246,7 +259,7 @@ def _supervise(
 
 @contextmanager
 def _opened(store: StoreAddress, arguments: WorkerArguments, child: ChildHandle) -> Iterator[MQ]:
-    """The supervisor's own handle on the queue that the child has opened."""
+    """Opens the supervisor's own handle on the queue that the child has opened."""
     try:
         opening: AbstractContextManager[MQ]
         if store.location:
@@ -257,7 +270,8 @@ def _opened(store: StoreAddress, arguments: WorkerArguments, child: ChildHandle)
             opening = open_queue(application, arguments).blocking()
         with opening as mq:
             if isinstance(mq, mqlite.Embedded):
-                mq.core.store.start(broker=True)  # so that it goes first in maintenance
+                # Like a broker, the supervisor has priority for running maintenance.
+                mq.core.store.start(broker=True)
             yield mq
     finally:
         if child.process.poll() is None:
@@ -270,14 +284,14 @@ def _run_here(arguments: WorkerArguments) -> tuple[Workers, bool]:
     workers, mq = application.workers, open_queue(application, arguments)
     _log.info("running handlers in this process, without a supervisor")
     names = [(w.queue, getattr(w, "__qualname__", "a handler"), w.options) for w in workers]
-    handlers = [(queue, name, said.get("concurrency", 1)) for queue, name, said in names]
+    handlers = [(queue, name, settings.get("concurrency", 1)) for queue, name, settings in names]
     _log_start(mq, handlers, workers.pool.max_running)
 
     async def run(mq: AsyncMQ) -> bool:
         async with mq:
             return await workers.run_here_async(mq, handle_signals=True, wait_for_queues=True)
 
-    with _shown(workers, arguments) as show, _repeated(show):
+    with _live_counters(workers, arguments) as show, _repeated(show):
         if isinstance(mq, AsyncMQ):
             return workers, asyncio.run(run(mq))
         with mq:
@@ -285,13 +299,14 @@ def _run_here(arguments: WorkerArguments) -> tuple[Workers, bool]:
 
 
 def _reloading() -> None:
-    """Run the same command in a process of its own, again after each change."""
+    """Runs the same command in a subprocess, and restarts it whenever a Python file changes."""
     try:
         from watchfiles import PythonFilter, run_process
     except ImportError:
         raise CommandError("--reload needs the reload extra: pip install watchfiles") from None
     words = sys.argv[1:]
-    words.insert([*words, "--"].index("--"), "--reload=false")  # the last occurrence wins
+    # The last occurrence of a flag wins.
+    words.insert([*words, "--"].index("--"), "--reload=false")
     run_process(
         ".",
         target=_run_again,
@@ -310,24 +325,25 @@ def _run_again(words: list[str]) -> None:
 def _log_start(mq: MQ | AsyncMQ, handlers: list[tuple[str, str, int]], max_running: int) -> None:
     shared = f" ({max_running} in total, over all queues)" if max_running and handlers[1:] else ""
     for place, handler in enumerate(handlers):
-        level = logging.INFO if place < _MOST_NAMED else logging.DEBUG
+        level = logging.INFO if place < _MAX_LOGGED_HANDLERS else logging.DEBUG
         _log.log(level, "working on %s: %s, concurrency %d%s", *handler, shared)
-    # A worker whose MQLITE_DB was forgotten looks at another database than its senders.
+    # Log the location, which reveals a worker that uses the wrong database because MQLITE_DB was
+    # not set.
     if opened := getattr(mq, "opened", None):
         _log.info("the database is %s", opened.location)
 
 
 @contextmanager
-def _shown(
+def _live_counters(
     counted: Workers | Supervisor, arguments: WorkerArguments
 ) -> Iterator[Callable[[], float] | None]:
-    """On a terminal, yields a function that writes a line of counters below the log, and returns the
-    seconds until it should be called again."""
+    """Yields a function that draws a line of counters below the log and returns the seconds until
+    the next redraw. Yields None unless the output is a terminal."""
 
     def show() -> float:
         line = _line(counted)[: shutil.get_terminal_size().columns - 1]
         print(CLEAR_LINE + line, end="", file=sys.stderr, flush=True)
-        return _EVERY
+        return _REDRAW_S
 
     try:
         yield show if arguments.live else None
@@ -355,20 +371,20 @@ def _line(counted: Workers | Supervisor) -> str:
     running = counted.running
     parts = []
     for queue, counts in counted.counts.items():
-        told = [f"{running[queue]} running", f"{counts.completed} completed"]
+        texts = [f"{running[queue]} running", f"{counts.completed} completed"]
         others = msgspec.structs.asdict(counts)
         del others["completed"]
-        told += [f"{number} {name}" for name, number in others.items() if number]
-        parts.append(f"{queue}: {', '.join(told)}")
+        texts += [f"{number} {name}" for name, number in others.items() if number]
+        parts.append(f"{queue}: {', '.join(texts)}")
     return in_one_line("  |  ".join(parts))
 
 
-def _tell(session: Session, counted: Workers | Supervisor) -> None:
-    """Print what became of messages."""
+def _print_counts(session: Session, counted: Workers | Supervisor) -> None:
+    """Prints each queue's final counts."""
     tally = {queue: msgspec.structs.asdict(counts) for queue, counts in counted.counts.items()}
     if session.out.json:
         session.out.document(tally)
         return
     for queue, counts in tally.items():
-        told = " ".join(f"{name}={number}" for name, number in counts.items() if number)
-        session.out.line(f"{queue}: {told or 'nothing to do'}")
+        texts = " ".join(f"{name}={number}" for name, number in counts.items() if number)
+        session.out.line(f"{queue}: {texts or 'nothing to do'}")

@@ -25,19 +25,23 @@ from mqlite.receiver.job_records import annotate_all_records
 from mqlite.receiver.options import RunOptions, read_pool
 from mqlite.runtime.safe_logging import LineHandler
 
-_OURS: Final = os.path.dirname(mqlite.__file__)
+_PACKAGE_DIR: Final = os.path.dirname(mqlite.__file__)
 CLEAR_LINE: Final = "\r\x1b[K"
 _DURATIONS: Final = ("dlq_max_age", "retain_runs", "timeout", "connect_timeout", "retry_for")
 _CANARY: Final = logging.getLogger(__name__)
-"""Disabled only by `dictConfig` and `fileConfig`, which by default disable all existing loggers. Ours
-exist merely because the command is imported before the application."""
+"""A logger that reveals whether the application's `dictConfig` or `fileConfig` has disabled all
+existing loggers, as they do by default. That affects mqlite's loggers only because the command is
+imported first, so they are enabled again."""
 _DRIVER_VARIABLE: Final = re.compile(r"(MQLITE_|PG|SSL_|KRB5).*|\w+_PROXY", re.IGNORECASE)
 
 
 class WorkerArguments(msgspec.Struct):
-    """What the command line says; children get it from the supervisor. `live`: the supervisor shows a line
-    of counters on the terminal. `endpoint` and `token` were chosen by `target_flags` and
-    `target_variables`. `database` is that of `--db`."""
+    """The parsed command line, which the supervisor passes to its children.
+
+    - `live`: the supervisor shows a line of counters on the terminal.
+    - `endpoint`, `token`: the broker that `target_flags` and `target_variables` selected.
+    - `database`: the value of `--db`.
+    """
 
     app: str
     queues: list[str]
@@ -59,7 +63,8 @@ class WorkerArguments(msgspec.Struct):
     database: str = ""
 
     def target(self) -> Address:
-        """Importing the application may have changed the environment, as `load_dotenv` does."""
+        """Returns the broker's address. It is chosen again if importing the application changed the
+        environment, as `load_dotenv` does."""
         if target_variables() == self.target_variables:
             return Address(self.endpoint, self.token)
         return choose_target(*self.target_flags)
@@ -70,14 +75,16 @@ def target_variables() -> list[str | None]:
 
 
 class Application(NamedTuple):
-    """`open` is None where the flags and the environment say which queue to use."""
+    """An application's handlers, and a function that opens its queue. `open` is None if the flags
+    and the environment select the queue."""
 
     workers: Workers
     open: Callable[[], MQ | AsyncMQ] | None
 
 
 def load(arguments: WorkerArguments) -> Application:
-    """What `module:name` stands for, with the flags applied. Raises CommandError, InvalidArgument."""
+    """Imports the application at `module:name` and applies the flags to it. Raises CommandError or
+    InvalidArgument."""
     found = _find(arguments.app)
     concurrency, max_running = arguments.concurrency, arguments.max_running
     database, hint = arguments.database, ""
@@ -124,8 +131,8 @@ def _weigh(workers: Workers, arguments: WorkerArguments) -> None:
 
 
 def _find(app: str) -> Any:
-    """The application at `module:name`, or the only one in `module`. Modules are looked for in the
-    current directory first."""
+    """Returns the application at `module:name`, or the only one in `module`. The current directory
+    is searched first."""
     module, colon, name = app.partition(":")
     if not module or (colon and not name) or name.startswith("//"):
         raise CommandError("give the application as module or module:name, such as tasks:app")
@@ -152,14 +159,18 @@ def _find(app: str) -> Any:
 
 
 def _is_application(value: object) -> bool:
-    """Not `isinstance`, which would evaluate a lazy proxy such as Flask's `request`."""
+    """Whether a value is an application. This avoids `isinstance`, which would evaluate a lazy
+    proxy such as Flask's `request`."""
     kind = type(value)
     return issubclass(kind, Workers | MQ | AsyncMQ) or hasattr(kind, "_worker_setup")
 
 
 def _only_application(module: ModuleType) -> Any:
-    """A queue without handlers counts only if there is nothing else. So does the app of an
-    imported task."""
+    """Returns a module's only application. Raises CommandError if it has none or several.
+
+    Applications and queues with handlers are preferred, then the app of an imported task, and last
+    a queue without handlers.
+    """
     values = vars(module)
     found = {name: value for name, value in values.items() if _is_application(value)}
     runnable = {
@@ -180,9 +191,9 @@ def _only_application(module: ModuleType) -> Any:
 
 
 def variables_of(app: str) -> dict[str, str | None]:
-    """The environment that makes a command use this application's queue. Raises CommandError, and
-    what opening the queue raises."""
-    with redirect_stdout(sys.stderr):  # what the module prints must not mix with JSON output
+    """Returns the environment variables that make a command use this application's queue. Raises
+    CommandError, and the errors of opening the queue."""
+    with redirect_stdout(sys.stderr):  # The module's own output must not mix with JSON output.
         found = _find(app)
         if isinstance(found, Workers):
             return {}
@@ -212,25 +223,26 @@ def _variables_of_handle(mq: MQ | AsyncMQ, app: str) -> dict[str, str | None]:
 
 
 def _variables(location: str, token: str | None) -> dict[str, str | None]:
-    """A database has no token."""
+    """Returns the variables that select a broker, or a database if `token` is None."""
     if token is None:
         return {"MQLITE_DB": location, "MQLITE_ENDPOINT": None}
     return {"MQLITE_DB": None, "MQLITE_ENDPOINT": location, "MQLITE_TOKEN": token}
 
 
 def reason(error: BaseException) -> str:
-    """The failure and the innermost place that is not ours, in one line."""
+    """Describes an error in one line, with the innermost traceback location outside of mqlite."""
     trace, place = error.__traceback__, ""
     while trace is not None:
         file = trace.tb_frame.f_code.co_filename
-        if not file.startswith(("<", _OURS)) and "importlib" not in file:
+        if not file.startswith(("<", _PACKAGE_DIR)) and "importlib" not in file:
             place = f" ({os.path.basename(file)}, line {trace.tb_lineno})"
         trace = trace.tb_next
     return f"{type(error).__name__}: {error}{place}"
 
 
 def open_queue(application: Application, arguments: WorkerArguments) -> MQ | AsyncMQ:
-    """The handle for handlers, to be closed by the caller. It is async if they need an event loop."""
+    """Opens the handle that the handlers use, which is async if they need an event loop. The caller
+    must close it."""
     if application.open is not None:
         mq = application.open()
     elif (broker := arguments.target()).endpoint:
@@ -248,11 +260,15 @@ def open_queue(application: Application, arguments: WorkerArguments) -> MQ | Asy
 
 
 class StoreAddress(msgspec.Struct):
-    """How the supervisor opens the application's queue. Without a `location` it cannot do so from a
-    description; if the queue is not `shared`, no other process can use it at all.
+    """Describes the application's queue, so that the supervisor can open it without importing the
+    application.
 
-    `place` names the database without credentials. `variables` are those that drivers read, such as
-    PGPASSWORD. It is `ambient` if the application has left the choice to flags and environment."""
+    - `location`: the path or URL; empty if only the application can open the queue.
+    - `shared`: false if no other process can use the queue at all.
+    - `place`: identifies the database, without credentials.
+    - `variables`: the environment variables that drivers read, such as PGPASSWORD.
+    - `ambient`: true if the flags and the environment chose the queue, not the application.
+    """
 
     location: str = ""
     token: str | None = None
@@ -286,7 +302,8 @@ class StoreAddress(msgspec.Struct):
 
     @contextmanager
     def opened(self) -> Iterator[MQ]:
-        """The queue, with the child's `variables` in this process until the block ends."""
+        """Opens the queue for a `with` block, during which this process has the child's
+        `variables`."""
         before = _driver_variables()
         _set_driver_variables(self.variables)
         try:
@@ -303,8 +320,8 @@ class StoreAddress(msgspec.Struct):
             _set_driver_variables(before)
 
     def follow(self, mq: Any, store: Any) -> bool:
-        """Give `mq`, which was opened from this address, the login of a later child's address. Returns
-        False if that names another database."""
+        """Updates the credentials of `mq`, which was opened from this address, from a newer child's
+        address. Returns False if that address names a different database."""
         later = msgspec.convert(store, StoreAddress)
         if later.place != self.place:
             return False
@@ -315,12 +332,13 @@ class StoreAddress(msgspec.Struct):
 
 
 def _takes_login(mq: Any) -> bool:
-    """Whether it can change its credentials while it is open, as on PostgreSQL."""
+    """Whether the queue can change its credentials while it is open, as on PostgreSQL."""
     return hasattr(mq, "opened") and hasattr(mq.opened.location, "use_login")
 
 
 def _driver_variables() -> dict[bytes, bytes]:
-    """As bytes, because a value need not be valid Unicode."""
+    """Returns the environment variables that drivers read. They are bytes, because a value need not
+    be valid Unicode."""
     names = filter(_DRIVER_VARIABLE.fullmatch, [*os.environ])
     return {os.fsencode(name): os.fsencode(os.environ[name]) for name in names}
 
@@ -336,7 +354,8 @@ def _set_driver_variables(wanted: dict[bytes, bytes]) -> None:
 def stderr_handler(arguments: WorkerArguments) -> logging.Handler:
     if not arguments.json_log:
         return LineHandler(CLEAR_LINE if arguments.live else "")
-    from mqlite.cli.logs import JsonFormatter  # it imports parts of the broker
+    # Imported late, because it loads parts of the broker.
+    from mqlite.cli.logs import JsonFormatter
 
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonFormatter())
@@ -344,8 +363,11 @@ def stderr_handler(arguments: WorkerArguments) -> logging.Handler:
 
 
 def set_up_logging(arguments: WorkerArguments) -> None:
-    """After the application was imported. It logs to standard error unless the application has set up
-    logging; `--log-format json` also applies to the application's handlers for the standard streams."""
+    """Sets up logging to standard error, unless the application has configured logging. Call it
+    after importing the application.
+
+    `--log-format json` also applies to the application's own handlers for the standard streams.
+    """
     handler = stderr_handler(arguments)
     logging.basicConfig(level=arguments.level.upper(), handlers=[handler])
     for each in logging.root.handlers if arguments.json_log else ():

@@ -1,4 +1,4 @@
-"""Where a child process of `mqlite worker` begins."""
+"""The entry point of a child process of `mqlite worker`."""
 
 from __future__ import annotations
 
@@ -51,14 +51,16 @@ def main() -> None:
 def _prepare_process(arguments: WorkerArguments) -> None:
     sys.argv[:] = arguments.argv
     streams.prepare()
-    if isinstance(sys.stdout, io.TextIOWrapper):  # or a crash loses what earlier jobs printed
+    # Without line buffering, a crash would lose what earlier jobs printed.
+    if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)
-    with suppress(RuntimeError, OSError, ValueError):  # there may be no standard error
+    with suppress(RuntimeError, OSError, ValueError):  # Standard error may be unavailable.
         faulthandler.enable()
     if arguments.spawn:
         import multiprocessing
 
-        # Only the default changes: after `set_start_method` the application could not call it.
+        # Change only the default start method. Calling `set_start_method` here would make the
+        # application's own call fail.
         default = multiprocessing.context._default_context
         default._default_context = multiprocessing.get_context("spawn")  # type: ignore[attr-defined]
 
@@ -74,7 +76,7 @@ def _serve(link: Link, arguments: WorkerArguments) -> None:
             " its first job"
         )
     if core := getattr(mq, "core", None):
-        core.store.leave_maintenance()  # to the supervisor
+        core.store.leave_maintenance()  # The supervisor runs the maintenance.
     child = Child(link, workers, StoreAddress.of(mq, ambient=application.open is None))
     if isinstance(mq, AsyncMQ):
         asyncio.run(_serve_async(child, workers, mq))

@@ -12,8 +12,15 @@ from functools import partial
 from typing import Any, Final, TypeVar, Unpack, cast
 
 from mqlite.client.call import ClientCall
-from mqlite.client.retries import FIRST_PAUSE, Attempt, BrokenOff, closed, exchange, is_unheard
-from mqlite.client.send_batching import RequestGathering
+from mqlite.client.retries import (
+    FIRST_PAUSE,
+    AbortedByClose,
+    Attempt,
+    closed,
+    exchange,
+    is_result_lost,
+)
+from mqlite.client.send_batching import RequestBatcher
 from mqlite.client.sync import Client
 from mqlite.client.target import BrokerHandle, ClientOptions, Target
 from mqlite.clock import Clock
@@ -54,11 +61,11 @@ class AsyncClient(BrokerHandle, AsyncMQ):
     def _attach(self, target: Target) -> None:
         self._target = target
         self._connections = AsyncConnections(target)
-        self._gathering = RequestGathering(self._exchange)
+        self._gathering = RequestBatcher(self._exchange)
 
     @classmethod
     def like(cls, client: Client) -> AsyncClient:
-        """A client of the same broker as a sync one, with its options."""
+        """Return an async client with the same broker and options as a sync one."""
         made = cls.__new__(cls)
         made._attach(client._target)
         return made
@@ -84,7 +91,8 @@ class AsyncClient(BrokerHandle, AsyncMQ):
                 checks.text(request.queue, "queue")
                 return await self._gathering.send(request)  # type: ignore[return-value]
             if isinstance(request, Receive) and request.receive_attempt_id:
-                await self._connections.tidy()  # the same attempt may just be undone
+                # A background task may still be undoing a receive with the same attempt id.
+                await self._connections.wait_for_cleanups()
             return await self._exchange(request)
         finally:
             self._connections.leave()
@@ -94,21 +102,21 @@ class AsyncClient(BrokerHandle, AsyncMQ):
         try:
             return await self._attempts(call)
         except BaseException as error:
-            if call.undo is not None and is_unheard(error):
-                self._connections.leave_behind(partial(self._attempts, call.undo))
+            if call.undo is not None and is_result_lost(error):
+                self._connections.start_cleanup(partial(self._attempts, call.undo))
             raise
 
     async def _attempts(self, call: ClientCall[T]) -> T:
         target = self._target
         steps = exchange(call, target.patience, target.clock, target.peer, target.unknown_fields)
-        came_of_it: Any = None
+        step_result: Any = None
         try:
             while True:
-                step = steps.send(came_of_it)
+                step = steps.send(step_result)
                 if isinstance(step, Attempt):
-                    came_of_it = await self._connections.attempt(step)
+                    step_result = await self._connections.attempt(step)
                 else:
-                    came_of_it = await self._connections.pause(step.seconds)
+                    step_result = await self._connections.pause(step.seconds)
         except StopIteration as done:
             return done.value  # type: ignore[no-any-return]
 
@@ -116,7 +124,7 @@ class AsyncClient(BrokerHandle, AsyncMQ):
         await self._end_calls()
         self._end_runs()
         await self._connections.drain()
-        await self._gathering.settle()
+        await self._gathering.wait_idle()
         await self._connections.close()
 
 
@@ -127,15 +135,16 @@ async def connect_async(
     return AsyncClient(endpoint, token=token, **options)
 
 
-_MOST_AT_ONCE: Final = 64
-"""Attempts under way, beside long polls and renewals: the first would keep others from going
-on, and the second are not to wait for them."""
-_QUIET: Final = 0.05
+_MAX_CONCURRENT: Final = 64
+"""The limit on concurrent requests. Long polls are exempt because they would block other requests,
+and renewals because they must not wait."""
+_IDLE_CHECK_SECONDS: Final = 0.05
 _LEFT_BEHIND_SECONDS: Final = 5.0
 
 
 class AsyncConnections:
-    """Carries attempts to one broker. Belongs to the event loop that first uses it."""
+    """A pool of connections that sends attempts (single HTTP requests) to one broker. It belongs to
+    the event loop that first uses it."""
 
     def __init__(self, target: Target) -> None:
         self._connect_seconds = target.connect_seconds
@@ -147,25 +156,27 @@ class AsyncConnections:
     def _start(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._closing = asyncio.Event()
-        self._room = asyncio.Semaphore(_MOST_AT_ONCE)
+        self._capacity = asyncio.Semaphore(_MAX_CONCURRENT)
         self._polls: set[asyncio.Task[AttemptResult]] = set()
-        self._left_behind: set[asyncio.Task[None]] = set()
-        self._under_way = 0
-        self._quiet = asyncio.Event()
+        self._cleanups: set[asyncio.Task[None]] = set()
+        self._active = 0
+        self._all_done = asyncio.Event()
         self._busy_at = 0.0
 
     def enter(self) -> None:
-        """Begin an operation, for which `close` waits until it does `leave`. Raises Closed, and
-        MqliteError on another event loop than that of the first one."""
+        """Registers an operation, which `drain` waits for until `leave` is called.
+
+        Raises Closed after `drain`, and MqliteError if it is called from a different event loop.
+        """
         if self._closed:
             raise closed()
         self._check_loop()
-        self._under_way += 1
+        self._active += 1
 
     def leave(self) -> None:
-        self._under_way -= 1
-        if self._closed and not self._under_way:
-            self._quiet.set()
+        self._active -= 1
+        if self._closed and not self._active:
+            self._all_done.set()
 
     def _check_loop(self) -> None:
         loop = asyncio.get_running_loop()
@@ -177,23 +188,25 @@ class AsyncConnections:
             )
 
     async def attempt(self, attempt: Attempt) -> AttemptResult:
-        """What came of it. Raises Closed for one that `close` broke off."""
+        """Sends one attempt and returns its outcome. Raises Closed if closing the client aborts
+        it."""
         assert self._loop is not None
-        if self._loop.time() - self._busy_at > _QUIET:
-            # The broker may have closed connections while nothing happened here. Two rounds
-            # of the loop, and it has been noticed: such a connection is not used.
+        if self._loop.time() - self._busy_at > _IDLE_CHECK_SECONDS:
+            # The broker may have closed connections while this client was idle. The event loop
+            # needs two iterations to notice that, and they are then not reused.
             await asyncio.sleep(0)
             await asyncio.sleep(0)
         try:
             if attempt.breakable:
                 return await self._poll(attempt)
-            async with self._room:
+            async with self._capacity:
                 return await self._post(attempt)
         finally:
             self._busy_at = self._loop.time()
 
     async def pause(self, seconds: float) -> Closed | None:
-        """Sleep; Closed if the client was closed meanwhile."""
+        """Sleeps before a retry. If the client is closed meanwhile, returns a Closed error
+        immediately."""
         try:
             async with asyncio.timeout(seconds):
                 await self._closing.wait()
@@ -201,9 +214,9 @@ class AsyncConnections:
             return None
         return closed()
 
-    def leave_behind(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Do what a caller that was cancelled has left to be done, for a bounded time. The broker
-        may just be starting anew."""
+    def start_cleanup(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Runs cleanup for a canceled caller in a background task. It is retried for a limited
+        time, because the broker may be restarting."""
 
         async def finish() -> None:
             with suppress(MqliteError, TimeoutError):
@@ -214,16 +227,17 @@ class AsyncConnections:
                         await asyncio.sleep(FIRST_PAUSE)
 
         task = asyncio.ensure_future(finish())
-        self._left_behind.add(task)
-        task.add_done_callback(self._left_behind.discard)
+        self._cleanups.add(task)
+        task.add_done_callback(self._cleanups.discard)
 
-    async def tidy(self) -> None:
-        """Wait for what was left behind."""
-        if self._loop is not None and self._left_behind:
-            await asyncio.wait(self._left_behind)
+    async def wait_for_cleanups(self) -> None:
+        """Waits for the background cleanup tasks."""
+        if self._loop is not None and self._cleanups:
+            await asyncio.wait(self._cleanups)
 
     async def drain(self) -> None:
-        """Refuse what is new, break off long polls and renewals, and wait for the rest."""
+        """Refuses new operations, aborts long polls and renewals, and waits for all other
+        operations."""
         self._closed = True
         if self._loop is None:
             return
@@ -231,14 +245,14 @@ class AsyncConnections:
         self._closing.set()
         for poll in self._polls:
             poll.cancel()
-        if self._under_way:
-            await self._quiet.wait()
-        await self.tidy()
+        if self._active:
+            await self._all_done.wait()
+        await self.wait_for_cleanups()
 
     async def close(self) -> None:
         for connection in self._idle:
             connection.abort()
-        await asyncio.sleep(0)  # they are closed in the loop's next round
+        await asyncio.sleep(0)  # The sockets are closed in the loop's next iteration.
 
     async def _post(self, attempt: Attempt) -> AttemptResult:
         connection = None
@@ -270,24 +284,25 @@ class AsyncConnections:
             return await poll
         except asyncio.CancelledError:
             if self._closed and poll.cancelled() and not _cancelling():
-                raise BrokenOff("this client is closed") from None
+                raise AbortedByClose("this client is closed") from None
             raise
         finally:
             self._polls.discard(poll)
 
 
 class HttpAsyncConnection(asyncio.Protocol):
-    """`HttpClientConnection` for a task."""
+    """One HTTP connection; the asyncio counterpart of `HttpClientConnection`."""
 
     _transport: asyncio.Transport
-    _silent: asyncio.TimerHandle
-    _silence = 0.0
+    _timer: asyncio.TimerHandle
+    _timeout = 0.0
     _until = 0.0
-    """When there was too much of it, by the loop's clock."""
+    """The loop time at which the request times out, unless more data arrives."""
     _outcome: asyncio.Future[AttemptResult] | None = None
-    """What comes of the request under way."""
+    """The future for the outcome of the current request."""
     _writing = False
-    """Whether a part of it is not handed over yet: until then the broker cannot act on it."""
+    """Whether part of the request is still unsent, in which case the broker cannot have acted on
+    it."""
 
     def __init__(self, origin: Origin) -> None:
         self._origin = origin
@@ -296,26 +311,27 @@ class HttpAsyncConnection(asyncio.Protocol):
         self._used_at = time.monotonic()
 
     async def connect(self) -> None:
-        """Raises OSError."""
+        """Opens the connection. Raises OSError."""
         origin, loop = self._origin, self._loop
-        # uvloop tries one address after the other.
+        # uvloop has no Happy Eyeballs option; it tries the addresses in sequence.
         racing = isinstance(loop, asyncio.BaseEventLoop)
         how: Any = {"happy_eyeballs_delay": 0.25} if racing else {}
         await loop.create_connection(lambda: self, origin.host, origin.port, ssl=origin.tls, **how)
 
     @property
     def is_usable(self) -> bool:
-        """Whether another request may be sent over it."""
+        """Whether the connection can be reused for another request."""
         idle = time.monotonic() - self._used_at
         return idle < IDLE_SECONDS and not self._transport.is_closing()
 
     async def post(self, attempt: Attempt) -> AttemptResult:
-        """What comes of it. The answer may be silent for `attempt.timeout`, and take twice as long."""
+        """Sends a request and returns its outcome. It times out after `attempt.timeout` without any
+        data, or after twice that in total."""
         self._outcome = self._loop.create_future()
-        self._silence = attempt.timeout
+        self._timeout = attempt.timeout
         self._until = self._loop.time() + attempt.timeout
-        give_up = self._until + attempt.timeout
-        self._silent = self._loop.call_at(self._until, self._listen, give_up)
+        deadline = self._until + attempt.timeout
+        self._timer = self._loop.call_at(self._until, self._check_timeout, deadline)
         try:
             self._writing = True
             for piece in self._origin.request(attempt.path, attempt.body):
@@ -326,26 +342,27 @@ class HttpAsyncConnection(asyncio.Protocol):
             return await self._outcome
         finally:
             self._outcome = None
-            self._silent.cancel()
+            self._timer.cancel()
             self._used_at = time.monotonic()
 
-    def _listen(self, give_up: float) -> None:
-        until = min(self._until, give_up)
+    def _check_timeout(self, deadline: float) -> None:
+        until = min(self._until, deadline)
         if self._loop.time() < until:
-            self._silent = self._loop.call_at(until, self._listen, give_up)
+            self._timer = self._loop.call_at(until, self._check_timeout, deadline)
         else:
-            self._tell(Unreached("timed out") if self._writing else TOO_LATE)
+            self._resolve(Unreached("timed out") if self._writing else TOO_LATE)
 
-    def _tell(self, outcome: AttemptResult) -> None:
+    def _resolve(self, outcome: AttemptResult) -> None:
         if self._outcome is not None and not self._outcome.done():
             self._outcome.set_result(outcome)
 
     def abort(self) -> None:
-        """Close it, whatever is under way."""
+        """Closes the connection immediately, even during a request."""
         self._transport.abort()
 
     def connection_made(self, transport: Any) -> None:
-        transport.set_write_buffer_limits(0)  # so that `_writing` tells of every byte
+        # With a limit of 0, `_writing` stays true until the last byte is sent.
+        transport.set_write_buffer_limits(0)
         self._transport = transport
 
     def pause_writing(self) -> None:
@@ -356,23 +373,23 @@ class HttpAsyncConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._outcome is None or self._outcome.done():
-            self.abort()  # nobody has asked
+            self.abort()  # No request is waiting for this data.
             return
-        answer: Response | Lost | None
+        response: Response | Lost | None
         try:
-            answer = self._reader.feed(data)
+            response = self._reader.feed(data)
         except (ValueError, MemoryError) as error:
-            answer = Lost(f"the connection broke ({_reason(error)})")
-        if answer is None:
-            self._until = self._loop.time() + self._silence
+            response = Lost(f"the connection broke ({_reason(error)})")
+        if response is None:
+            self._until = self._loop.time() + self._timeout
             return
-        self._tell(answer)
+        self._resolve(response)
         if self._writing or not self._reader.reusable:
             self.abort()
 
     def connection_lost(self, error: Exception | None) -> None:
         broken = CUT_OFF if error is None else Lost(f"the connection broke ({_reason(error)})")
-        self._tell(Unreached(broken.reason) if self._writing else broken)
+        self._resolve(Unreached(broken.reason) if self._writing else broken)
 
 
 def _cancelling() -> bool:
@@ -381,7 +398,8 @@ def _cancelling() -> bool:
 
 
 def _reason(error: Exception) -> str:
-    """What the system says of it: asyncio's own text repeats the address."""
+    """Returns the system's description of an error, because asyncio's own text repeats the
+    address."""
     number = getattr(error, "errno", None) or 0
     if number > 0 and not isinstance(error, ssl.SSLError):
         return os.strerror(number)

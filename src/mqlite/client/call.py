@@ -1,7 +1,7 @@
-"""One request on its way to a broker, as data: what is sent, and how its answer is read.
+"""Encodes one request to a broker, and decodes its response or error.
 
-Nothing here does I/O. `retries` says what happens to a call, and a transport, sync or async,
-carries its attempts.
+Nothing here does I/O. `retries.py` decides when to send a request, and the sync or async client
+sends it.
 """
 
 from __future__ import annotations
@@ -32,13 +32,16 @@ from mqlite.wire.responses import NO_SUCH_PATH, Answer
 
 T = TypeVar("T")
 
-_DISPENSABLE: Final[dict[str, Any]] = {"call_id": 0, "served_queues": [], "strict_order": False}
-"""Fields that only refine what a request does, with their defaults."""
+_OPTIONAL_FIELDS: Final[dict[str, Any]] = {"call_id": 0, "served_queues": [], "strict_order": False}
+"""Optional fields that can be dropped for an older broker, with their default values."""
 
 
 class ClientCall(Generic[T]):
-    """A request, and what the contract says of it. One with a `wait_ms` is a long poll. `undo` is
-    sent where the caller has gone before it was told the result."""
+    """A request together with its entry (`rpc`) in the table of HTTP operations.
+
+    A call with a nonzero `wait_ms` is a long poll. `undo` is the call to send if the caller is
+    interrupted before it gets the result.
+    """
 
     __slots__ = ("request", "rpc", "undo", "wait_ms")
 
@@ -55,7 +58,8 @@ class ClientCall(Generic[T]):
         elif isinstance(request, Receive):
             self.wait_ms = request.wait_time_ms
             own = not request.receive_attempt_id
-            # The caller's attempt id or a new one is what it can be repeated and undone by.
+            # The attempt id makes a receive safe to retry and possible to undo, so generate one if
+            # the caller gave none.
             attempt_id = request.receive_attempt_id = (
                 request.receive_attempt_id or os.urandom(16).hex()
             )
@@ -65,7 +69,8 @@ class ClientCall(Generic[T]):
 
     @property
     def breakable(self) -> bool:
-        """Whether closing the client breaks it off: nobody has a use for its answer then."""
+        """Whether closing the client aborts this call. Long polls and renewals are of no use after
+        that."""
         return self.wait_ms > 0 or type(self.request) in (Renew, RenewBatch)
 
     @property
@@ -73,17 +78,17 @@ class ClientCall(Generic[T]):
         return self.rpc.name.rpartition("/")[2]
 
     def omit(self, field: str) -> bool:
-        """Leave out a field that an older broker does not know, if the request can do without it.
-        Returns whether that changed the request."""
-        if field not in _DISPENSABLE or not getattr(self.request, field, None):
+        """Drops a field that an older broker does not know, if the request works without it.
+        Returns whether the request changed."""
+        if field not in _OPTIONAL_FIELDS or not getattr(self.request, field, None):
             return False
-        self.request = msgspec.structs.replace(self.request, **{field: _DISPENSABLE[field]})
+        self.request = msgspec.structs.replace(self.request, **{field: _OPTIONAL_FIELDS[field]})
         return True
 
     def encoded(self, waited_ms: int) -> bytes:
-        """The request's body; a repeated long poll waits for what is left of its time.
+        """Returns the request body. A retried long poll waits only for the rest of its time.
 
-        Raises InvalidArgument for a name that is no Unicode text, MessageTooLarge.
+        Raises InvalidArgument for a string that is not valid Unicode, and MessageTooLarge.
         """
         request: Any = self.request
         if self.wait_ms and waited_ms:
@@ -101,17 +106,18 @@ class ClientCall(Generic[T]):
         return body
 
     def result(self, body: bytes, arrival: Arrival) -> T:
-        """What a success answers. Raises msgspec.DecodeError and RecursionError for what is no
-        answer of a broker, and MqliteError for one that leaves open which result is whose."""
+        """Decodes a successful response.
+
+        Raises msgspec.DecodeError or RecursionError for a malformed body, and MqliteError if the
+        number of results differs from the number of messages.
+        """
         if self.rpc.answer is Observation:
             return _observation(body)  # type: ignore[return-value]
-        answer = self.rpc.answers.decode(body)
-        result: Any = answer.result(arrival) if isinstance(answer, Answer) else answer
-        asked = getattr(self.request, "messages", None)
-        if asked is not None and len(result) != len(asked):
-            raise MqliteError(
-                f"the broker returned {len(result)} results for {len(asked)} messages"
-            )
+        response = self.rpc.answers.decode(body)
+        result: Any = response.result(arrival) if isinstance(response, Answer) else response
+        sent = getattr(self.request, "messages", None)
+        if sent is not None and len(result) != len(sent):
+            raise MqliteError(f"the broker returned {len(result)} results for {len(sent)} messages")
         return result  # type: ignore[no-any-return]
 
 
@@ -127,7 +133,8 @@ _UNKNOWN_FIELD: Final = re.compile(r"[\w :]*unknown field [`'\"](\w+)[`'\"]")
 
 
 class Envelope(msgspec.Struct):
-    """The broker's error body, read leniently: a proxy may stand between."""
+    """The broker's error body. All fields are optional, because the response may come from a
+    proxy."""
 
     code: str = ""
     message: str = ""
@@ -138,25 +145,26 @@ _envelopes: Final = msgspec.json.Decoder(Envelope)
 
 
 class UnknownField(Unsupported):
-    """The broker is older than a field of the request."""
+    """The broker is too old to know a field of the request."""
 
     def __init__(self, message: str, field: str) -> None:
         super().__init__(message)
         self.field = field
 
 
-def envelope_of(answer: Response) -> Envelope | None:
-    """What stands in an answer that is no success; None where it is not in a broker's form."""
+def envelope_of(response: Response) -> Envelope | None:
+    """Decodes the body of an error response. Returns None if it does not have the broker's
+    format."""
     try:
-        return _envelopes.decode(answer.body)
+        return _envelopes.decode(response.body)
     except (msgspec.DecodeError, RecursionError):
         return None
 
 
-def failure(method: str, answer: Response) -> MqliteError:
-    """The error that this answer to a request for `method` stands for."""
-    status = answer.status
-    envelope = envelope_of(answer)
+def failure(method: str, response: Response) -> MqliteError:
+    """Converts an error response to an exception. `method` names the operation in its message."""
+    status = response.status
+    envelope = envelope_of(response)
     if envelope is None:
         return not_a_broker(status)
     code, message = envelope.code, envelope.message
@@ -168,14 +176,14 @@ def failure(method: str, answer: Response) -> MqliteError:
     if status == 404 and message.startswith(NO_SUCH_PATH):
         return Unsupported(f"this broker does not know the operation {method} ({message})")
     if code == Unavailable.code:
-        delay = answer.headers.get("retry-after", "")
+        delay = response.headers.get("retry-after", "")
         return Unavailable(
             message,
             reason=envelope.reason or "unspecified",
             retry_after=int(delay) if _SECONDS.fullmatch(delay) else None,
         )
-    # At its start: further on a message may quote what the caller wrote.
-    # Fields are not the caller's to choose: one that is not known is newer than the broker.
+    # Match only at the start, because the rest of a message may quote the caller's input. This
+    # client chooses the field names, so an unknown field means that the broker is older.
     if status == 400 and (unknown := _UNKNOWN_FIELD.match(message)):
         field = unknown[1]
         return UnknownField(
@@ -184,12 +192,12 @@ def failure(method: str, answer: Response) -> MqliteError:
     return refused_with(code, message, status)
 
 
-def from_a_gateway(answer: Response) -> bool:
-    """Whether a server failed that stands before the broker: what became of the request is
-    not known then."""
-    if answer.status < 500:
+def from_a_gateway(response: Response) -> bool:
+    """Whether this is a 5xx response from a proxy in front of the broker. The request's outcome is
+    then unknown."""
+    if response.status < 500:
         return False
-    envelope = envelope_of(answer)
+    envelope = envelope_of(response)
     return envelope is None or not envelope.code
 
 

@@ -1,10 +1,13 @@
 """Retry rules for failed calls, without I/O.
 
-- A call is retried only if it provably did not reach the broker, or is safe to repeat (`Safety`), a
-  limited number of times within a limited time.
-- An error response goes to the caller, who knows whether waiting makes sense. The exception is a
-  response that follows an attempt which may have succeeded.
-- If a response was lost and the call cannot be repeated, the error is OutcomeUnknown.
+An attempt is one HTTP request for a call. Its result is a `Response`, `Unreached` (it provably did
+not reach the broker) or `Lost` (it may have, but no response arrived).
+
+- A call is retried only if it did not reach the broker or is safe to repeat (see `Safety`). The
+  number and the duration of retries are limited.
+- An error response is raised to the caller, who can judge whether to wait. The exception is an
+  "unavailable" response after a lost attempt, because that attempt may have succeeded.
+- If a response was lost and the call cannot be retried, the error is OutcomeUnknown.
 """
 
 from __future__ import annotations
@@ -35,12 +38,16 @@ CONNECT_ATTEMPTS: Final = 3
 ATTEMPTS: Final = 10
 FIRST_PAUSE: Final = 0.1
 LONGEST_PAUSE: Final = 2.0
-LAST_WORD_SECONDS: Final = 2.0
+CLEANUP_TIMEOUT_SECONDS: Final = 2.0
 
 
 class Patience(NamedTuple):
-    """How long to wait for an answer beyond what the broker was asked to wait, for how long to
-    begin new attempts once one was lost, and for how long to try to connect."""
+    """A client's timeouts.
+
+    - `answer_ms`: for a response, in addition to a long poll's own wait.
+    - `repeat_ms`: how long to keep retrying after a response was lost.
+    - `connect_ms`: how long to keep trying to connect.
+    """
 
     answer_ms: int
     repeat_ms: int
@@ -48,8 +55,8 @@ class Patience(NamedTuple):
 
 
 class Attempt(msgspec.Struct, frozen=True):
-    """Send this and answer the `AttemptResult`. `timeout` is in seconds; closing breaks off what
-    is `breakable`."""
+    """A step that tells the client to send this request and pass back an `AttemptResult`. `timeout`
+    is in seconds. Closing the client aborts the attempt if it is `breakable`."""
 
     path: str
     body: bytes
@@ -58,23 +65,29 @@ class Attempt(msgspec.Struct, frozen=True):
 
 
 class Sleep(NamedTuple):
-    """Sleep, and answer None; sooner, with Closed, when the client is closed."""
+    """A step that tells the client to sleep and pass back None, or a Closed error as soon as the
+    client is closed."""
 
     seconds: float
 
 
 Exchange = Generator[Attempt | Sleep, Any, T]
-"""Yields what is to be done, receives what came of it, and returns the call's result."""
+"""A generator that yields steps, receives their outcomes, and returns the call's result."""
 
 
 def exchange(
     call: ClientCall[T], patience: Patience, clock: Clock, peer: str, unknown: set[str]
 ) -> Exchange[T]:
-    """Drive one call to the `peer`, the broker's name in errors. `unknown` collects the fields that
-    it has proved too old for, which later calls omit. Raises its refusal,
-    Unavailable where nothing was done or a read got no answer, OutcomeUnknown, Closed."""
+    """Yields the attempts and pauses of one call, and returns its result.
+
+    `peer` names the broker in errors. `unknown` collects the fields that this broker does not know,
+    so that later calls omit them.
+
+    Raises the broker's error, OutcomeUnknown or Closed. Raises Unavailable if the broker was not
+    reached or a read got no response.
+    """
     began = clock.elapsed()
-    give_up = began + patience.connect_ms
+    deadline = began + patience.connect_ms
     lost: Lost | None = None
     failures = 0
     for field in unknown.copy():
@@ -89,34 +102,36 @@ def exchange(
             if isinstance(refusal, UnknownField) and call.omit(refusal.field):
                 unknown.add(refusal.field)
                 continue
-            if outcome.status == 200 or (still_open := _left_open(call, outcome, lost)) is None:
+            if outcome.status == 200 or (as_lost := _as_lost(call, outcome, lost)) is None:
                 return _result(call, outcome, sent, repeated=lost is not None)
-            outcome = still_open
+            outcome = as_lost
         if isinstance(outcome, Lost):
             if lost is None:
-                give_up, failures = clock.elapsed() + patience.repeat_ms, 0
+                deadline, failures = clock.elapsed() + patience.repeat_ms, 0
             lost = outcome
         failures += 1
-        if not _goes_on(call, lost, failures, give_up - clock.elapsed()):
-            raise _given_up(call, lost, outcome, peer)
+        if not _should_retry(call, lost, failures, deadline - clock.elapsed()):
+            raise _final_error(call, lost, outcome, peer)
         if (closed := (yield Sleep(_pause(failures)))) is not None:
-            raise _given_up(call, lost, outcome, peer) if lost else closed
+            raise _final_error(call, lost, outcome, peer) if lost else closed
 
 
-def _left_open(call: ClientCall[Any], refusal: Response, lost: Lost | None) -> Lost | None:
-    """Why a refusal does not tell what has become of the call; None where it does."""
+def _as_lost(call: ClientCall[Any], refusal: Response, lost: Lost | None) -> Lost | None:
+    """Returns a `Lost` if an error response should be treated like a lost one, or None if the error
+    is final."""
     if from_a_gateway(refusal):
         return Lost(f"a gateway returned HTTP status {refusal.status}")
     problem = failure(call.method, refusal)
     if not isinstance(problem, Unavailable):
         return None
     if isinstance(call.request, GetJob) and call.wait_ms and problem.reason == "closing":
-        return Lost("the broker has stopped")  # the wait outlasts a restart, as it does a crash
-    # "Nothing was done" is true of this attempt only.
+        # Keep waiting for a job across a restart, as across a crash.
+        return Lost("the broker has stopped")
+    # Unavailable means that this attempt did nothing, but an earlier lost one may have succeeded.
     return None if call.rpc.safety is Safety.READ else lost
 
 
-def _goes_on(call: ClientCall[Any], lost: Lost | None, failures: int, left_ms: int) -> bool:
+def _should_retry(call: ClientCall[Any], lost: Lost | None, failures: int, left_ms: int) -> bool:
     if left_ms <= 0:
         return False
     if lost is None:
@@ -125,25 +140,26 @@ def _goes_on(call: ClientCall[Any], lost: Lost | None, failures: int, left_ms: i
 
 
 def _pause(failures: int) -> float:
-    """Doubling, and spread, so that clients of a broker that restarts do not come at once."""
+    """Returns an exponential backoff with jitter, so that the clients of a restarting broker do not
+    all retry together."""
     pause = min(FIRST_PAUSE * 2.0 ** (failures - 1), LONGEST_PAUSE)
     return pause * (0.5 + random.random() / 2)
 
 
-def _result(call: ClientCall[T], answer: Response, sent: int, *, repeated: bool) -> T:
-    body = answer.body
-    if answer.status != 200:
-        problem = failure(call.method, answer)
+def _result(call: ClientCall[T], response: Response, sent: int, *, repeated: bool) -> T:
+    body = response.body
+    if response.status != 200:
+        problem = failure(call.method, response)
         if not (repeated and isinstance(problem, call.rpc.done_if)):
             raise problem
         body = b"{}"
     try:
-        return call.result(body, Arrival(sent, answer.headers.get("date", "")))
+        return call.result(body, Arrival(sent, response.headers.get("date", "")))
     except (msgspec.DecodeError, RecursionError):
-        raise not_a_broker(answer.status) from None
+        raise not_a_broker(response.status) from None
 
 
-def _given_up(
+def _final_error(
     call: ClientCall[Any], lost: Lost | None, last: Lost | Unreached, peer: str
 ) -> MqliteError:
     if lost is None:
@@ -163,15 +179,16 @@ def closed() -> Closed:
     return Closed("this client is closed")
 
 
-class BrokenOff(Closed):
-    """Closing the client has ended a long poll, which the broker may have answered."""
+class AbortedByClose(Closed):
+    """Closing the client aborted a long poll or renewal, which the broker may already have run."""
 
 
-def is_unheard(error: BaseException) -> bool:
-    """Whether a call ended with its caller, so that nobody will hear what came of it."""
-    return isinstance(error, BrokenOff) or not isinstance(error, MqliteError | GeneratorExit)
+def is_result_lost(error: BaseException) -> bool:
+    """Whether the error means that the caller was interrupted or the client was closed, so that the
+    call's result is lost."""
+    return isinstance(error, AbortedByClose) or not isinstance(error, MqliteError | GeneratorExit)
 
 
-def last_word(call: ClientCall[None]) -> Attempt:
-    """An attempt at a call for which a caller that is leaving does not wait long."""
-    return Attempt(call.rpc.path, call.encoded(0), LAST_WORD_SECONDS, breakable=False)
+def cleanup_attempt(call: ClientCall[None]) -> Attempt:
+    """Returns a single attempt with a short timeout, to clean up for an interrupted caller."""
+    return Attempt(call.rpc.path, call.encoded(0), CLEANUP_TIMEOUT_SECONDS, breakable=False)

@@ -27,24 +27,27 @@ from mqlite.requests.base import Request
 from mqlite.requests.sending import Send
 from mqlite.types.messages import OutMessage, texts_of
 
-MOST: Final = 256
-MOST_BYTES: Final = 1024 * 1024
+MAX_BATCH_MESSAGES: Final = 256
+MAX_BATCH_BYTES: Final = 1024 * 1024
 MOST_REQUESTS: Final = 2
-"""Under way for one destination: while the broker works on one the next is made."""
+"""The limit on concurrent requests for one destination. With two, the client can build the next
+request while the broker works on the first."""
 
 _MESSAGE_BYTES: Final = 100
-_REFUSED_FOR_ONE: Final = (
+_PER_MESSAGE_ERRORS: Final = (
     DedupConflict,
     GroupRequired,
     InvalidArgument,
     MessageTooLarge,
     Unsupported,
 )
-"""What may be due to one of the messages. Everything else would be said to each of them."""
+"""Errors that a single message of a batch may have caused. Any other error applies to all of
+them."""
 
 
 class LaneKey(msgspec.Struct, frozen=True):
-    """What sends must have in common to be one request: their kind among it, `at` in epoch ms."""
+    """Sends can share a request if their keys are equal. `at` is the scheduled time in epoch
+    milliseconds."""
 
     kind: type[Send]
     queue: str
@@ -53,7 +56,7 @@ class LaneKey(msgspec.Struct, frozen=True):
 
 
 class QueuedSend(msgspec.Struct):
-    """One send, its size on the wire, and who waits for its number."""
+    """One message, its size in the request, and the future for its sequence number."""
 
     message: OutMessage
     size: int
@@ -61,22 +64,23 @@ class QueuedSend(msgspec.Struct):
 
 
 class Lane:
-    """The sends to one destination that wait for a request."""
+    """The sends to one destination that wait to be batched, and the number of its requests in
+    progress."""
 
     def __init__(self) -> None:
         self.waiting: deque[QueuedSend] = deque()
         self.requests = 0
         self.scheduled = False
 
-    async def wait_a_round(self) -> None:
-        """No request begins meanwhile."""
+    async def wait_one_iteration(self) -> None:
+        """Lets the event loop run for one iteration, during which this lane starts no request."""
         self.scheduled = True
         try:
             await asyncio.sleep(0)
         finally:
             self.scheduled = False
 
-    async def carry(self, request: Awaitable[list[int]]) -> list[int]:
+    async def track(self, request: Awaitable[list[int]]) -> list[int]:
         self.requests += 1
         try:
             return await request
@@ -84,21 +88,21 @@ class Lane:
             self.requests -= 1
 
 
-class RequestGathering:
-    """Makes requests of sends. Belongs to one event loop."""
+class RequestBatcher:
+    """Batches single sends into requests. Use it from one event loop only."""
 
     def __init__(self, do: Callable[[Request[Any]], Awaitable[Any]]) -> None:
-        """`do` carries out a request."""
+        """`do` sends a request to the broker and returns its result."""
         self._do = do
         self._lanes: dict[LaneKey, Lane] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._lacks_results = False
 
     async def send(self, request: Send) -> list[int]:
-        """Send the one message of a request; answers its number.
+        """Sends a request's only message, and returns a list with its sequence number.
 
-        A send that is cancelled before its request was made is not sent; after that it may
-        be. The others are not disturbed.
+        A send that is canceled before its batch starts is not sent; after that it may be. Canceling
+        it does not affect the others.
         """
         loop = asyncio.get_running_loop()
         [message] = request.messages
@@ -107,130 +111,140 @@ class RequestGathering:
         )
         lane = self._lanes.get(destination)
         if lane is not None:
-            single = _queued(message, loop)
-            lane.waiting.append(single)
-            self._go_on(loop, destination, lane)
-            return [await single.future]
-        # The first waits a round for company. Without any, its request needs no task of its own.
+            queued = _queued(message, loop)
+            lane.waiting.append(queued)
+            self._schedule(loop, destination, lane)
+            return [await queued.future]
+        # The first send waits one loop iteration for others. If none come, it runs without an extra
+        # task.
         lane = self._lanes[destination] = Lane()
         try:
-            await lane.wait_a_round()
+            await lane.wait_one_iteration()
             if not lane.waiting:
-                return await lane.carry(self._do(request))
-            single = _queued(message, loop)
-            lane.waiting.appendleft(single)
+                return await lane.track(self._do(request))
+            queued = _queued(message, loop)
+            lane.waiting.appendleft(queued)
         finally:
-            self._go_on(loop, destination, lane)
-        return [await single.future]
+            self._schedule(loop, destination, lane)
+        return [await queued.future]
 
-    async def settle(self) -> None:
-        """Wait for the requests under way."""
+    async def wait_idle(self) -> None:
+        """Waits for the requests in progress."""
         while self._tasks:
             await asyncio.wait(self._tasks)
 
-    def _go_on(self, loop: asyncio.AbstractEventLoop, destination: LaneKey, lane: Lane) -> None:
-        """Begin a request at the end of the loop's present round, so that everybody who sends
-        in it is there; or forget a lane that is idle."""
+    def _schedule(self, loop: asyncio.AbstractEventLoop, destination: LaneKey, lane: Lane) -> None:
+        """Schedules a request for the end of the current loop iteration, so that it includes all
+        sends of that iteration. Removes the lane if it is idle."""
         if lane.scheduled or lane.requests >= MOST_REQUESTS:
             return
         if lane.waiting:
             lane.scheduled = True
-            # Not in the context of whoever came first: that is nobody else's.
+            # Use an empty context, because the first sender's context must not apply to the others.
             loop.call_soon(self._begin, loop, destination, lane, context=Context())
         elif not lane.requests:
             del self._lanes[destination]
 
     def _begin(self, loop: asyncio.AbstractEventLoop, destination: LaneKey, lane: Lane) -> None:
         lane.scheduled = False
-        singles = self._take(lane)
-        if not singles:
-            self._go_on(loop, destination, lane)
+        batch = self._take(lane)
+        if not batch:
+            self._schedule(loop, destination, lane)
             return
         lane.requests += 1
-        task = loop.create_task(self._send(destination, singles))
+        task = loop.create_task(self._send(destination, batch))
         self._tasks.add(task)
 
         def done(task: asyncio.Task[None]) -> None:
             self._tasks.discard(task)
             lane.requests -= 1
-            self._go_on(loop, destination, lane)
+            self._schedule(loop, destination, lane)
 
         task.add_done_callback(done)
-        self._go_on(loop, destination, lane)
+        self._schedule(loop, destination, lane)
 
     def _take(self, lane: Lane) -> list[QueuedSend]:
-        """The next request's sends, in the order they came, without those whose sender has
-        gone."""
-        singles: list[QueuedSend] = []
-        room = MOST_BYTES
-        while lane.waiting and len(singles) < MOST:
-            single = lane.waiting[0]
-            if single.future.done():
+        """Removes and returns the sends for the next request, in order. Canceled sends are
+        skipped."""
+        batch: list[QueuedSend] = []
+        free_bytes = MAX_BATCH_BYTES
+        while lane.waiting and len(batch) < MAX_BATCH_MESSAGES:
+            queued = lane.waiting[0]
+            if queued.future.done():
                 lane.waiting.popleft()
                 continue
-            if singles and (single.size > room or self._alone(single) or self._alone(singles[0])):
+            if batch and (
+                queued.size > free_bytes
+                or self._needs_own_request(queued)
+                or self._needs_own_request(batch[0])
+            ):
                 break
-            room -= single.size
-            singles.append(lane.waiting.popleft())
-        return singles
+            free_bytes -= queued.size
+            batch.append(lane.waiting.popleft())
+        return batch
 
-    def _alone(self, single: QueuedSend) -> bool:
-        """Without `results` a conflict of ids could not be told from a topic's 0."""
-        return self._lacks_results and single.message.message_id != ""
+    def _needs_own_request(self, queued: QueuedSend) -> bool:
+        """Whether a message needs a request of its own, because it has an id and the broker is too
+        old to report per-message results.
 
-    async def _send(self, destination: LaneKey, singles: list[QueuedSend]) -> None:
+        Such a broker returns 0 both for an id conflict and for a message that no subscription
+        accepted.
+        """
+        return self._lacks_results and queued.message.message_id != ""
+
+    async def _send(self, destination: LaneKey, batch: list[QueuedSend]) -> None:
         try:
-            if len(singles) == 1:
-                await self._send_alone(destination, singles[0])
+            if len(batch) == 1:
+                await self._send_alone(destination, batch[0])
                 return
-            outcomes = await self._request(destination, singles, results=not self._lacks_results)
+            outcomes = await self._request(destination, batch, results=not self._lacks_results)
         except UnknownField as error:
             self._lacks_results = self._lacks_results or error.field == "results"
-            await self._one_by_one(destination, singles)
-        except _REFUSED_FOR_ONE:
-            await self._one_by_one(destination, singles)
+            await self._one_by_one(destination, batch)
+        except _PER_MESSAGE_ERRORS:
+            await self._one_by_one(destination, batch)
         except BaseException as error:
-            for single in singles:
-                _tell(single, error)
+            for queued in batch:
+                _resolve(queued, error)
         else:
-            for single, outcome in zip(singles, outcomes, strict=True):
-                _tell(single, outcome)
+            for queued, outcome in zip(batch, outcomes, strict=True):
+                _resolve(queued, outcome)
 
-    async def _one_by_one(self, destination: LaneKey, singles: Sequence[QueuedSend]) -> None:
-        for single in singles:
-            if not single.future.done():
-                await self._send_alone(destination, single)
+    async def _one_by_one(self, destination: LaneKey, batch: Sequence[QueuedSend]) -> None:
+        for queued in batch:
+            if not queued.future.done():
+                await self._send_alone(destination, queued)
 
-    async def _send_alone(self, destination: LaneKey, single: QueuedSend) -> None:
+    async def _send_alone(self, destination: LaneKey, queued: QueuedSend) -> None:
         try:
-            [outcome] = await self._request(destination, [single], results=False)
+            [outcome] = await self._request(destination, [queued], results=False)
         except BaseException as error:
-            _tell(single, error)
+            _resolve(queued, error)
         else:
-            _tell(single, outcome)
+            _resolve(queued, outcome)
 
     async def _request(
-        self, destination: LaneKey, singles: Sequence[QueuedSend], *, results: bool
+        self, destination: LaneKey, batch: Sequence[QueuedSend], *, results: bool
     ) -> list[Any]:
         kind, queue, at, ttl_ms = msgspec.structs.astuple(destination)
         request = kind(
             queue=queue,
-            messages=[single.message for single in singles],
+            messages=[queued.message for queued in batch],
             scheduled_enqueue_time_ms=at,
             ttl_ms=ttl_ms,
             results=results,
         )
-        answered: list[Any] = await self._do(request)
-        return answered
+        numbers: list[Any] = await self._do(request)
+        return numbers
 
 
-def _tell(single: QueuedSend, outcome: Any) -> None:
-    if single.future.done():
+def _resolve(queued: QueuedSend, outcome: Any) -> None:
+    if queued.future.done():
         return
     if isinstance(outcome, BaseException):
-        single.future.set_exception(outcome)
+        queued.future.set_exception(outcome)
     else:
-        single.future.set_result(outcome)
+        queued.future.set_result(outcome)
 
 
 def _queued(message: OutMessage, loop: asyncio.AbstractEventLoop) -> QueuedSend:
@@ -238,7 +252,7 @@ def _queued(message: OutMessage, loop: asyncio.AbstractEventLoop) -> QueuedSend:
 
 
 def _size(message: OutMessage) -> int:
-    """About what the message takes in a request."""
+    """Estimates the size of a message in a request."""
     properties = sum(len(key) + len(value) for key, value in message.properties.items())
     return (
         len(message.body) * 4 // 3 + sum(map(len, texts_of(message))) + properties + _MESSAGE_BYTES

@@ -1,5 +1,5 @@
-"""`Client`: a broker as an `MQ`, over kept-alive connections of the standard library, one attempt at
-a time on each."""
+"""`Client`, the sync HTTP client of a broker. It keeps connections alive, and uses each for one
+request at a time."""
 
 from __future__ import annotations
 
@@ -12,7 +12,14 @@ from typing import Any, Final, Self, TypeVar, Unpack, cast
 from weakref import WeakSet
 
 from mqlite.client.call import ClientCall
-from mqlite.client.retries import Attempt, BrokenOff, closed, exchange, is_unheard, last_word
+from mqlite.client.retries import (
+    AbortedByClose,
+    Attempt,
+    cleanup_attempt,
+    closed,
+    exchange,
+    is_result_lost,
+)
 from mqlite.client.target import BrokerHandle, ClientOptions, Target
 from mqlite.clock import Clock
 from mqlite.errors import Closed
@@ -75,39 +82,41 @@ class Client(BrokerHandle, MQ):
         """Send a request to the broker and return its result."""
         return self._exchange(ClientCall(request))
 
-    def _claim(self, request: Request[T], hand: Callable[[T], R]) -> R:
+    def _claim(self, request: Request[T], deliver: Callable[[T], R]) -> R:
         call = ClientCall(request)
         if call.undo is None:
-            return hand(self._exchange(call))
-        why: BaseException | None = None
-        word = last_word(call.undo)
+            return deliver(self._exchange(call))
+        failure: BaseException | None = None
+        cleanup = cleanup_attempt(call.undo)
 
         def undo() -> None:
-            if why is None or is_unheard(why):
-                self._connections.last_word(word)
+            if failure is None or is_result_lost(failure):
+                self._connections.send_cleanup(cleanup)
 
         undoing = Elsewhere(undo)
         try:
-            return hand(self._exchange(call))
+            return deliver(self._exchange(call))
         except BaseException as error:
-            why = error  # asked elsewhere: here the question itself could be interrupted
+            # `undo` inspects the error on another thread, because a second interrupt could stop
+            # that check here.
+            failure = error
             _thread.start_new_thread(detach, (undoing,))
             undoing.wait()
             raise
         finally:
-            why = None
+            failure = None
 
     def _exchange(self, call: ClientCall[T]) -> T:
         target = self._target
         steps = exchange(call, target.patience, target.clock, target.peer, target.unknown_fields)
-        came_of_it: Any = None
+        step_result: Any = None
         try:
             while True:
-                step = steps.send(came_of_it)
+                step = steps.send(step_result)
                 if isinstance(step, Attempt):
-                    came_of_it = self._connections.attempt(step)
+                    step_result = self._connections.attempt(step)
                 else:
-                    came_of_it = self._connections.pause(step.seconds)
+                    step_result = self._connections.pause(step.seconds)
         except StopIteration as done:
             return done.value  # type: ignore[no-any-return]
 
@@ -136,17 +145,20 @@ _TOO_LARGE: Final = 413
 
 
 class Connections:
-    """Carries attempts to one broker. Safe to share between threads: each attempt has a
-    connection to itself, and idle ones are used again. A forked child makes its own."""
+    """A thread-safe pool of connections that sends attempts (single HTTP requests) to one broker.
+
+    Each attempt has a connection to itself, and idle connections are reused. A forked child opens
+    its own.
+    """
 
     def __init__(self, target: Target) -> None:
         forks.check()
         self._target = target
         self._origin = target.origin()
-        self._renew(closed=False)
+        self._reset(closed=False)
         _all.add(self)
 
-    def _renew(self, closed: bool) -> None:
+    def _reset(self, closed: bool) -> None:
         self._closed = InterruptibleEvent()
         if closed:
             self._closed.set()
@@ -155,8 +167,8 @@ class Connections:
         self._lock = threading.Lock()
 
     def attempt(self, attempt: Attempt) -> AttemptResult:
-        """What came of it. Raises Closed for a new one after `close`, and for one that
-        `close` broke off."""
+        """Sends one attempt and returns its outcome. Raises Closed if the client is closed, or if
+        `close` aborts the attempt."""
         forks.check()
         running = _Running(attempt.breakable)
         outcome: AttemptResult | None = None
@@ -164,17 +176,18 @@ class Connections:
             connection = self._take(running)
             outcome = self._send(connection, attempt) or connection.read_answer()
         finally:
-            # First, and in one call: `close` waits for it.
+            # `close` waits for this lock, so release it first, in a single call that an interrupt
+            # cannot split.
             running.ended.release()
             self._running.discard(running)
             self._give_back(running.connection, usable=isinstance(outcome, Response))
         if attempt.breakable and self._closed.is_set() and not isinstance(outcome, Response):
-            raise BrokenOff("this client is closed")
+            raise AbortedByClose("this client is closed")
         return outcome
 
-    def last_word(self, attempt: Attempt) -> None:
-        """Send it for a caller that is leaving, on a connection of its own, also after `close`;
-        what comes of it is not told."""
+    def send_cleanup(self, attempt: Attempt) -> None:
+        """Sends a cleanup request for an interrupted caller, and ignores the outcome. It uses a new
+        connection, so it also works after `close`."""
         connection = HttpClientConnection(self._origin)
         connection.timeout = attempt.timeout
         try:
@@ -187,12 +200,13 @@ class Connections:
             connection.close()
 
     def pause(self, seconds: float) -> Closed | None:
-        """Sleep; Closed if the client was closed meanwhile."""
+        """Sleeps before a retry. If the client is closed meanwhile, returns a Closed error
+        immediately."""
         return closed() if self._closed.wait(seconds) else None
 
     def close(self) -> None:
-        """Refuse new attempts, break off long polls and renewals, and wait for what else is
-        under way in other threads."""
+        """Refuses new attempts, aborts long polls and renewals, and waits for other threads'
+        remaining attempts."""
         forks.check()
         with self._lock:
             self._closed.set()
@@ -207,19 +221,20 @@ class Connections:
                 with each.ended:
                     pass
                 if each.connection is not None:
-                    each.connection.close()  # its end may have been interrupted
+                    each.connection.close()  # The attempt's own cleanup may have been interrupted.
 
     def forget(self) -> None:
-        """Drop the connections and locks from before a fork or a patch."""
+        """Drops the connections and locks from before a fork or gevent's monkey patching."""
         idle, running = self._idle, self._running
-        self._renew(self._closed.is_set())
+        self._reset(self._closed.is_set())
         idle.close()
         for each in running:
             if each.connection is not None:
                 each.connection.close()
 
-    def cooperate(self) -> None:
-        """gevent has patched: an earlier TLS context would still make blocking sockets."""
+    def reset_for_gevent(self) -> None:
+        """Starts afresh after gevent's monkey patching, because the old TLS context would still
+        create blocking sockets."""
         self._origin = self._target.origin()
         self.forget()
 
@@ -232,14 +247,14 @@ class Connections:
             return running.connection
 
     def _send(self, connection: HttpClientConnection, attempt: Attempt) -> AttemptResult | None:
-        """Hand over the whole request; None if that was done. Until all of it is handed over
-        the broker cannot act on it."""
+        """Sends the request. Returns None on success, or the attempt's outcome if sending failed.
+        The broker cannot act on an incomplete request."""
         try:
             self._request(connection, attempt)
         except OSError as error:
             if is_the_callers(error):
                 raise
-            return self._early_answer(connection, error) or Unreached(reason(error))
+            return self._early_response(connection, error) or Unreached(reason(error))
         return None
 
     def _request(self, connection: HttpClientConnection, attempt: Attempt) -> None:
@@ -248,20 +263,23 @@ class Connections:
             connection.connect()
         assert connection.sock is not None
         if attempt.breakable and self._closed.is_set():
-            raise closed()  # `close` found no connection yet that it could have broken off
-        if connection.sock.gettimeout() != attempt.timeout:  # to set it is a system call
+            raise closed()  # `close` ran before this connection existed, so it could not abort it.
+        # Setting the timeout costs a system call.
+        if connection.sock.gettimeout() != attempt.timeout:
             connection.sock.settimeout(attempt.timeout)
         connection.hand_over(attempt.path, attempt.body)
 
-    def _early_answer(
+    def _early_response(
         self, connection: HttpClientConnection, error: Exception
     ) -> AttemptResult | None:
-        """The refusal of a request that is too large, before all of it was sent: what stands before
-        a broker may answer like that."""
+        """Returns a 413 response that arrived before the request was fully sent, if there is one. A
+        proxy may reject a large request that way."""
         if not isinstance(error, BrokenPipeError | ConnectionResetError) or connection.sock is None:
             return None
-        answer = connection.read_answer()
-        return answer if isinstance(answer, Response) and answer.status == _TOO_LARGE else None
+        response = connection.read_answer()
+        return (
+            response if isinstance(response, Response) and response.status == _TOO_LARGE else None
+        )
 
     def _give_back(self, connection: HttpClientConnection | None, *, usable: bool) -> None:
         if connection is None:
@@ -275,7 +293,8 @@ class Connections:
 
 
 class _Running:
-    """An attempt; `with ended:` waits for its end."""
+    """An attempt in progress. The lock `ended` is held until it ends, so `with ended:` waits for
+    it."""
 
     def __init__(self, breakable: bool) -> None:
         self.connection: HttpClientConnection | None = None
@@ -299,10 +318,10 @@ def _forget_all() -> None:
         connections.forget()
 
 
-def _cooperate_all() -> None:
+def _reset_all_for_gevent() -> None:
     for connections in list(_all):
-        connections.cooperate()
+        connections.reset_for_gevent()
 
 
 forks.on_fork(_forget_all)
-forks.on_patch(_cooperate_all)
+forks.on_patch(_reset_all_for_gevent)

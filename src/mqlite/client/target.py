@@ -1,4 +1,4 @@
-"""Which broker a client talks to, with which credential, and how patiently."""
+"""A client's configuration: the broker's address, the token and the timeouts."""
 
 from __future__ import annotations
 
@@ -30,11 +30,12 @@ class ClientOptions(TypedDict, total=False):
     clock: Clock | None
 
 
-_OPTIONS: Final = ClientOptions(timeout=30, connect_timeout=5, retry_for=10)
+_DEFAULTS: Final = ClientOptions(timeout=30, connect_timeout=5, retry_for=10)
 
 
 class Target:
-    """An endpoint and options, checked. Raises InvalidArgument, Unauthenticated; never shows the token."""
+    """A validated endpoint with its options. Raises InvalidArgument or Unauthenticated. Neither
+    errors nor the repr contain the token."""
 
     def __init__(self, endpoint: str, token: str, options: ClientOptions) -> None:
         checks.check_known(options, ClientOptions, "option")
@@ -49,7 +50,7 @@ class Target:
         self.options = options
         self.unknown_fields: set[str] = set()
         self.clock = options.get("clock") or SystemClock()
-        every = _OPTIONS | options
+        every = _DEFAULTS | options
         self.patience = Patience(
             answer_ms=_positive(every["timeout"], "timeout"),
             repeat_ms=to_ms(every["retry_for"], "retry_for"),
@@ -58,7 +59,7 @@ class Target:
 
     @property
     def peer(self) -> str:
-        """Who is asked, as errors name it."""
+        """How error messages refer to the broker."""
         return f"the broker at {self.base_url}"
 
     @property
@@ -66,8 +67,8 @@ class Target:
         return self.patience.connect_ms / 1000
 
     def origin(self) -> Origin:
-        """Where connections lead; over TLS they verify against the system's authorities, or as the
-        caller's context says."""
+        """Returns the host, headers and TLS context for new connections. Without an `ssl_context`
+        option, TLS verifies against the system's certificate authorities."""
         tls = self.options.get("ssl_context")
         if urlsplit(self.base_url).scheme != "https":
             tls = None

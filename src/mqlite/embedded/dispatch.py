@@ -352,7 +352,7 @@ def _subscribe(core: Core, request: topics.Subscribe) -> Plan[None]:
     yield engine_topics.subscribe(request.topic, request.name, expr)
 
 
-def _peek(request: receiving.Peek, room: Room | None) -> Plan[PeekedMessages]:
+def _peek(request: receiving.Peek, reserve: Room | None) -> Plan[PeekedMessages]:
     wanted_states = request.states or ([request.state] if request.state else STATES)
     wanted = browse.Wanted(
         states=wanted_states,
@@ -367,7 +367,7 @@ def _peek(request: receiving.Peek, room: Room | None) -> Plan[PeekedMessages]:
         failure_group=request.failure_group,
     )
     limit = min(request.max, MAX_PEEK) if request.max > 0 else DEFAULT_PEEK
-    found = yield from browse.peek(request.queue, wanted, max(request.from_seq, 0), limit, room)
+    found = yield from browse.peek(request.queue, wanted, max(request.from_seq, 0), limit, reserve)
     if request.body_bytes > 0:
         for message in found:
             message.body_size = len(message.body)

@@ -1,4 +1,5 @@
-"""Requests to the broker, and its answers as the text that an agent gets."""
+"""Sends the tools' requests to the broker, and converts its responses and errors to text for the
+agent."""
 
 from __future__ import annotations
 
@@ -25,20 +26,20 @@ from mqlite.wire.responses import NO_SUCH_PATH
 DEFAULT_ENDPOINT: Final = "http://127.0.0.1:6754"
 
 MAX_SHOWN: Final = 4000
-"""So many characters are shown of an answer that is not as it should be."""
+"""How many characters of an unexpected response an error message quotes."""
 
 _MAX_CALLS: Final = 32
 _CODE: Final = re.compile(r"[a-z_]{1,64}")
 
 
 def tool_error(code: str, text: str) -> ToolError:
-    """A failure as the agent is told it: `error:`, the code, what happened."""
+    """Returns an error in the format that agents are told to expect: `error: code: text`."""
     return ToolError(f"error: {code}: {text}")
 
 
 def endpoint_setting(text: str) -> str:
-    """The endpoint that MQLITE_ENDPOINT names. Raises InvalidArgument, without repeating the
-    text: somebody may have put a token there."""
+    """Validates the value of MQLITE_ENDPOINT, and returns it or the default. Raises InvalidArgument
+    without quoting the value, which may contain a token."""
     endpoint = text.strip().rstrip("/") or DEFAULT_ENDPOINT
     try:
         scheme = urlsplit(endpoint).scheme
@@ -52,18 +53,21 @@ def endpoint_setting(text: str) -> str:
 
 
 class BrokerClient:
-    """Carries requests to one broker, each over a connection of its own: cancelling a request
-    closes just that connection, and a broker whose client goes away gives back what a receive
-    was about to lock."""
+    """Sends requests to one broker, each over its own connection.
+
+    Canceling a request closes only that connection. The broker notices the disconnect, and undoes a
+    receive that was in progress.
+    """
 
     def __init__(self, target: Target) -> None:
         self.target = target
-        # Apart from the threads that carry the protocol: long polls must not hold those up.
+        # A separate limit, so that long polls cannot use up the threads that read and write the MCP
+        # protocol.
         self._limiter = anyio.CapacityLimiter(_MAX_CALLS)
 
     async def post(self, rpc: Rpc, request: dict[str, Any]) -> str:
-        """The JSON object that the broker answers to a request, as it stands. Raises ToolError.
-        Nothing is sent twice."""
+        """Sends a request once, without retries, and returns the response's JSON text unchanged.
+        Raises ToolError."""
         outcome = await self._exchange(rpc.path, msgspec.json.encode(request))
         if isinstance(outcome, Response) and 200 <= outcome.status < 300:
             return _object(outcome)
@@ -75,26 +79,27 @@ class BrokerClient:
         attempt = Attempt(path, body, timeout, breakable=True)
         try:
             return await anyio.to_thread.run_sync(
-                _carry, connections, attempt, abandon_on_cancel=True, limiter=self._limiter
+                _send, connections, attempt, abandon_on_cancel=True, limiter=self._limiter
             )
         except anyio.get_cancelled_exc_class():
-            # In a thread: closing waits for an attempt that is still connecting.
+            # Close in a thread, because closing waits for an attempt that is still connecting.
             threading.Thread(target=connections.close, daemon=True).start()
             raise
 
 
-def _carry(connections: Connections, attempt: Attempt) -> AttemptResult:
+def _send(connections: Connections, attempt: Attempt) -> AttemptResult:
     with closing(connections):
         return connections.attempt(attempt)
 
 
-def _object(answer: Response) -> str:
-    """The text of a JSON object. Raises ToolError for anything else, such as a proxy's page."""
+def _object(response: Response) -> str:
+    """Returns the response's body if it is a JSON object. Raises ToolError for anything else, such
+    as a proxy's HTML page."""
     try:
-        text = answer.body.decode()
+        text = response.body.decode()
         msgspec.json.decode(text, type=dict[str, msgspec.Raw])
     except (UnicodeDecodeError, msgspec.DecodeError, RecursionError):
-        raise _no_broker(answer) from None
+        raise _no_broker(response) from None
     return text
 
 
@@ -102,31 +107,34 @@ def _failure(outcome: AttemptResult, base_url: str, reads: bool) -> ToolError:
     if isinstance(outcome, Response) and not from_a_gateway(outcome):
         return _refusal(outcome)
     if isinstance(outcome, Response):
-        outcome = Lost(f"a gateway returned {_shown(outcome)}")
+        outcome = Lost(f"a gateway returned {_excerpt(outcome)}")
     missing = f"no response from the broker at {base_url}: {outcome.reason[:MAX_SHOWN]}"
     if reads or isinstance(outcome, Unreached):
         return tool_error("unavailable", f"{missing}; nothing was done")
     return tool_error("outcome_unknown", f"{missing}; it may or may not have been done")
 
 
-def _refusal(answer: Response) -> ToolError:
-    """What the broker says. One that lacks the operation says not_found, which an agent would
-    take for a queue."""
-    envelope = envelope_of(answer)
+def _refusal(response: Response) -> ToolError:
+    """Converts the broker's error response.
+
+    A broker that lacks the operation responds with not_found. That becomes `unsupported`, because
+    an agent would assume a missing queue.
+    """
+    envelope = envelope_of(response)
     if envelope is None or not _CODE.fullmatch(envelope.code):
-        return _no_broker(answer)
-    lacks = answer.status == 404 and envelope.message.startswith(NO_SUCH_PATH)
-    return tool_error("unsupported" if lacks else envelope.code, _shown(answer))
+        return _no_broker(response)
+    lacks = response.status == 404 and envelope.message.startswith(NO_SUCH_PATH)
+    return tool_error("unsupported" if lacks else envelope.code, _excerpt(response))
 
 
-def _no_broker(answer: Response) -> ToolError:
+def _no_broker(response: Response) -> ToolError:
     return tool_error(
         "internal",
         "the endpoint's response is not an mqlite broker's; is MQLITE_ENDPOINT right? "
-        f"{_shown(answer)}",
+        f"{_excerpt(response)}",
     )
 
 
-def _shown(answer: Response) -> str:
-    body = answer.body.decode(errors="replace").strip()
-    return f"HTTP status {answer.status} {body[:MAX_SHOWN]}"
+def _excerpt(response: Response) -> str:
+    body = response.body.decode(errors="replace").strip()
+    return f"HTTP status {response.status} {body[:MAX_SHOWN]}"

@@ -6,8 +6,8 @@ from typing import Final
 
 from mqlite.mcp.forwarding import Hints
 
-REPEATS: Final = Hints(repeats=True)
-REMOVES: Final = Hints(destroys=True, repeats=True)
+IDEMPOTENT: Final = Hints(idempotent=True)
+DESTRUCTIVE: Final = Hints(destructive=True, idempotent=True)
 
 WHOLE: Final = ("full",)
 PAGED: Final = ("offset", "full")

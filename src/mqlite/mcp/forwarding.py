@@ -1,7 +1,8 @@
-"""What calling a tool does: check the arguments, ask the broker, answer what it says.
+"""Runs a tool call: validates the arguments, sends the request to the broker and returns its
+response.
 
-The SDK advertises a schema of the arguments and applies none. An agent that misspells an argument
-or quotes a number gets an error.
+The SDK advertises the arguments' schema but does not enforce it. So this module does, and an agent
+that misspells an argument or quotes a number gets an error.
 """
 
 from __future__ import annotations
@@ -32,12 +33,14 @@ _KEY_ID: Final = re.compile(r"[0-9a-f]{32}")
 
 
 class Hints(NamedTuple):
-    """What a tool that changes something does to the broker, as far as a host wants to know before
-    it allows a call. `destroys`: no other tool brings back what is gone. `repeats`: the same call
-    again changes nothing more."""
+    """The effects of a tool that changes something, by which an MCP host decides whether to allow a
+    call.
 
-    destroys: bool = False
-    repeats: bool = False
+    `destructive`: no other tool can undo it. `idempotent`: repeating the call changes nothing more.
+    """
+
+    destructive: bool = False
+    idempotent: bool = False
 
 
 async def forward(broker: BrokerClient, tool: Tool, request: JsonObject) -> str:
@@ -45,8 +48,11 @@ async def forward(broker: BrokerClient, tool: Tool, request: JsonObject) -> str:
 
 
 class Tool(NamedTuple):
-    """`request` makes the request's body of checked arguments and may raise InvalidArgument;
-    `run` asks the broker, for most tools once."""
+    """An MCP tool.
+
+    `request` builds the request body from validated arguments, and may raise InvalidArgument. `run`
+    sends it to the broker, for most tools in a single request.
+    """
 
     name: str
     rpc: Rpc
@@ -58,7 +64,7 @@ class Tool(NamedTuple):
 
 
 def tool(
-    asks: type[Request[Any]],
+    request_type: type[Request[Any]],
     about: str,
     required: Mapping[str, str] = _NONE,
     optional: Mapping[str, str] = _NONE,
@@ -66,29 +72,39 @@ def tool(
     shown: Sequence[str] = (),
     **more: Any,
 ) -> Tool:
-    """The tool that makes this request of the broker, and is named after it. Each argument is
-    described here. It is of the kind of the request's field, or text where there is none, unless
-    `kinds` says more. `shown` are its arguments of `_SHOWN`."""
-    asked: Any = type_info(asks)
-    known = {field.name: kind_of(field.type) for field in asked.fields} | {**kinds}
+    """Defines the tool for a request type, and names it after that type.
+
+    `required` and `optional` map argument names to descriptions. An argument's JSON type comes from
+    `kinds`, or else from the request's field, and defaults to a string. `shown` lists the tool's
+    arguments from `_DISPLAY_ARGUMENTS`.
+    """
+    info: Any = type_info(request_type)
+    known = {field.name: kind_of(field.type) for field in info.fields} | {**kinds}
     arguments = (
         Argument(name, known.get(name, TEXT), text, described is required)
         for described in (required, optional)
         for name, text in described.items()
     )
-    name = re.sub(r"\B([A-Z])", r"_\1", asks.__name__).lower()
+    name = re.sub(r"\B([A-Z])", r"_\1", request_type.__name__).lower()
     return Tool(
-        name, BY_REQUEST[asks], about, (*arguments, *map(_SHOWN.__getitem__, shown)), **more
+        name,
+        BY_REQUEST[request_type],
+        about,
+        (*arguments, *map(_DISPLAY_ARGUMENTS.__getitem__, shown)),
+        **more,
     )
 
 
 async def call(broker: BrokerClient, tool: Tool, given: Given) -> str:
-    """The broker's response, shortened if it is too long. Raises ToolError."""
+    """Runs a tool and returns the broker's response, shortened if it is too long. Raises
+    ToolError."""
     given = _normalized(tool.arguments, given)
     try:
         check(tool.arguments, given)
         given, omitted = narrowed(tool.name, given)
-        request = tool.request({name: given[name] for name in given if name not in _SHOWN})
+        request = tool.request(
+            {name: given[name] for name in given if name not in _DISPLAY_ARGUMENTS}
+        )
     except InvalidArgument as problem:
         raise tool_error(problem.code, str(problem)) from None
     text = await tool.run(broker, tool, request)
@@ -96,16 +112,17 @@ async def call(broker: BrokerClient, tool: Tool, given: Given) -> str:
 
 
 def _normalized(expected: Sequence[Argument], given: Given) -> Given:
-    """Many hosts send null or an empty choice for an argument that the agent left out, and some
-    write every number as a float."""
-    meant = dict(given)
+    """Drops optional arguments that are null or an empty choice, and converts whole floats to
+    integers. Many hosts send those for omitted arguments, and some write every number as a
+    float."""
+    normalized = dict(given)
     for name, kind, _, required in expected:
         value = given.get(name)
         if not required and (value is None or (value == "" and kind.accepted)):
-            meant.pop(name, None)
+            normalized.pop(name, None)
         elif isinstance(value, float) and value.is_integer() and abs(value) < 2**53:
-            meant[name] = int(value) if kind is INTEGER else value
-    return meant
+            normalized[name] = int(value) if kind is INTEGER else value
+    return normalized
 
 
 class _Listed(msgspec.Struct):
@@ -118,8 +135,8 @@ class _Listing(msgspec.Struct):
 
 
 async def create_missing(broker: BrokerClient, tool: Tool, request: JsonObject) -> str:
-    """CreateQueue, unless the queue is there: it would set everything that this tool cannot
-    name back to its default. Any other use of the name is for the broker to refuse."""
+    """Sends CreateQueue only if the queue does not exist, because it would reset an existing
+    queue's settings. If a topic or subscription has the name, the broker reports the conflict."""
     listed = await broker.post(BY_REQUEST[ListQueues], {})
     try:
         queues = msgspec.json.decode(listed, type=_Listing).queues or []
@@ -133,8 +150,8 @@ async def create_missing(broker: BrokerClient, tool: Tool, request: JsonObject) 
 
 
 async def create_named_key(broker: BrokerClient, tool: Tool, request: JsonObject) -> str:
-    """CreateKey. A failure tells the id: by it the key can be found and revoked, if it was
-    made after all."""
+    """Sends CreateKey. An error includes the key's id, so that the agent can find and revoke a key
+    that was created after all."""
     try:
         return await forward(broker, tool, request)
     except ToolError as failure:
@@ -144,7 +161,8 @@ async def create_named_key(broker: BrokerClient, tool: Tool, request: JsonObject
 
 
 async def with_uncounted(broker: BrokerClient, tool: Tool, request: JsonObject) -> str:
-    """ListAttempts with the starts that did not count, which an older broker does not know."""
+    """Sends ListAttempts, including starts that did not count as attempts. Retries without them if
+    the broker is too old for that."""
     try:
         return await forward(broker, tool, request | {"uncounted": True})
     except ToolError as failure:
@@ -169,7 +187,8 @@ def _message(given: Given) -> JsonObject:
 
 
 def with_result(given: Given) -> JsonObject:
-    """A result is given as JSON in a string, so that every argument has one type."""
+    """Decodes the `result` argument, which is JSON in a string so that every argument has a single
+    type."""
     request = dict(given)
     if "result" in request:
         request["result"] = json_text(request["result"], "result")
@@ -184,7 +203,8 @@ def with_value(given: Given) -> JsonObject:
 
 
 def with_start(given: Given) -> JsonObject:
-    """The argument `offset` selects from a response, so the request's own has another name."""
+    """Renames the `start` argument to the request's `offset`. As a tool argument, `offset` already
+    pages through a shortened response."""
     return {"offset" if name == "start" else name: value for name, value in given.items()}
 
 
@@ -196,12 +216,12 @@ def with_reason(given: Given) -> JsonObject:
 
 
 def bounded(given: Given) -> JsonObject:
-    """To the broker, no `max` and a `max` of 0 are everything; before it is deleted for good
-    that has to be said."""
-    everything, most = given.get("all", False), given.get("max")
-    if everything and most is not None:
+    """Requires a purge to have either a positive `max` or `all`. The broker treats a missing or
+    zero `max` as everything, and that must not happen by accident."""
+    everything, maximum = given.get("all", False), given.get("max")
+    if everything and maximum is not None:
         raise InvalidArgument("max and all are mutually exclusive")
-    if not everything and (most is None or most < 1):
+    if not everything and (maximum is None or maximum < 1):
         raise InvalidArgument(
             "max must be 1 or more; to delete every dead letter of the queue, give all: true"
         )
@@ -212,11 +232,11 @@ _MAX_INTEGER: Final = 2**63 - 1
 
 
 class JsonType(NamedTuple):
-    """A JSON type and the words for it in an error; of an array also the kind of its items, of
-    a closed vocabulary its words."""
+    """An argument's JSON type. `description` names it in errors, `items` is an array's item type,
+    and `accepted` lists an enum's values."""
 
     type: str
-    words: str
+    description: str
     items: JsonType | None = None
     accepted: Sequence[str] = ()
 
@@ -239,11 +259,12 @@ def one_of(accepted: Sequence[str]) -> JsonType:
 
 
 def array_of(items: JsonType) -> JsonType:
-    return JsonType("array", f"an array, each item {items.words}", items)
+    return JsonType("array", f"an array, each item {items.description}", items)
 
 
 def kind_of(field: inspect.Type) -> JsonType:
-    """The kind of a request's field; what tools do not offer is taken for text."""
+    """Returns the JSON type of a request's field. Types other than integers and lists are treated
+    as strings."""
     match field:
         case inspect.IntType():
             return INTEGER
@@ -260,7 +281,7 @@ class Argument(NamedTuple):
     required: bool = True
 
 
-_SHOWN: Final = {
+_DISPLAY_ARGUMENTS: Final = {
     name: Argument(name, kind, about, required=False)
     for name, kind, about in (
         ("section", one_of(SECTIONS), "Only this part of the snapshot."),
@@ -268,11 +289,11 @@ _SHOWN: Final = {
         ("full", SWITCH, "true: do not shorten the result, however long it is."),
     )
 }
-"""The arguments that select from the response. The broker does not get them."""
+"""The arguments that select part of the response. They are not sent to the broker."""
 
 
 def schema(expected: Sequence[Argument]) -> dict[str, Any]:
-    """The JSON schema of an object with these arguments and no others."""
+    """Returns the JSON schema of an object with exactly these arguments."""
     return {
         "type": "object",
         "properties": {
@@ -285,8 +306,8 @@ def schema(expected: Sequence[Argument]) -> dict[str, Any]:
 
 
 def check(expected: Sequence[Argument], given: Mapping[str, Any]) -> None:
-    """Raise InvalidArgument, naming the argument that is unknown, missing, mistyped or not of
-    its vocabulary. No value is repeated: it may be a secret."""
+    """Raises InvalidArgument for an argument that is unknown, missing, of the wrong type or not an
+    accepted value. The message never quotes a value, which may be a secret."""
     known = {argument.name: argument for argument in expected}
     for name, value in given.items():
         if name not in known:
@@ -295,22 +316,22 @@ def check(expected: Sequence[Argument], given: Mapping[str, Any]) -> None:
         _check_kind(name, known[name].kind, value)
     for name, argument in known.items():
         if argument.required and name not in given:
-            raise InvalidArgument(f"{name} is missing; it must be {argument.kind.words}")
+            raise InvalidArgument(f"{name} is missing; it must be {argument.kind.description}")
 
 
 def _check_kind(name: str, kind: JsonType, value: object) -> None:
     found = _type_of(value)
     if found != kind.type:
-        raise InvalidArgument(f"{name} must be {kind.words}, got {found}")
+        raise InvalidArgument(f"{name} must be {kind.description}, got {found}")
     if kind.accepted and value not in kind.accepted:
-        raise InvalidArgument(f"{name} must be {kind.words}")
+        raise InvalidArgument(f"{name} must be {kind.description}")
     if kind.items and isinstance(value, list):
         for position, item in enumerate(value):
             _check_kind(f"{name}[{position}]", kind.items, item)
 
 
 def _type_of(value: object) -> str:
-    """The JSON type of a value, or why it is none that a broker can read."""
+    """Returns the JSON type of a value, or a description of why the broker could not read it."""
     match value:
         case bool():
             return "boolean"

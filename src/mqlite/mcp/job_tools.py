@@ -6,10 +6,10 @@ from typing import Final
 
 from mqlite.mcp.common_arguments import (
     BODY,
+    DESTRUCTIVE,
     GROUP,
     JOB_ID,
     QUEUE,
-    REMOVES,
     WHOLE,
 )
 from mqlite.mcp.forwarding import (
@@ -108,7 +108,7 @@ JOB_TOOLS: Final = (
         "that state. Safe to retry.",
         JOB_ID,
         {"reason": "The reason, stored as the error of the job."},
-        hints=REMOVES,
+        hints=DESTRUCTIVE,
     ),
     tool(
         resumable.ListSteps,
@@ -139,7 +139,7 @@ JOB_TOOLS: Final = (
         {
             "value": 'What the job receives: a string that holds JSON, such as {"ok": true}, or a text.'
         },
-        hints=REMOVES,
+        hints=DESTRUCTIVE,
         request=with_value,
     ),
 )

@@ -26,17 +26,18 @@ NAME: Final = "mqlite-mcp"
 _log: Final = get_logger("mqlite.mcp")
 _ID: Final = rb'"id"\s*:\s*(\d+|"[^"\\]*")'
 _EDGE: Final = 512
-"""The id of a request is within so many bytes of its beginning or its end."""
+"""The id of an oversized request is searched for in this many bytes at its start and its end."""
 _BY_NAME: Final = {tool.name: tool for tool in TOOLS}
 
 Context = ServerRequestContext[Any]
 
 
 def server(broker: BrokerClient) -> Server[Any]:
-    """A server whose tools forward to `broker`.
+    """Returns a server whose tools forward to `broker`.
 
-    The SDK's low-level one: it advertises our schemas as they are, and only tools, and leaves
-    the text of a failed call alone. (`MCPServer` begins it with "Error executing tool".)
+    It uses the SDK's low-level `Server`, which advertises only tools, keeps their schemas
+    unchanged, and does not alter error texts. `MCPServer` would prefix them with "Error executing
+    tool".
     """
 
     async def list_tools(
@@ -70,11 +71,12 @@ def serve(broker: BrokerClient) -> None:
 
 
 class _Requests(io.StringIO):
-    """The host's requests on standard input, one a line. The SDK would load a line of any length."""
+    """Reads the host's requests from standard input, one per line, with a size limit. The SDK would
+    load a line of any length."""
 
     def readline(self, size: int = -1, /) -> str:  # type: ignore[override]  # as in StringIO
-        """The next line; for an oversized one, an invalid request with its id, to which the SDK
-        responds with an error."""
+        """Returns the next line. An oversized one is replaced by an invalid request with the same
+        id, so that the SDK responds with an error."""
         line = sys.stdin.buffer.readline(MAX_REQUEST_BYTES + 1)
         if len(line) <= MAX_REQUEST_BYTES:
             return line.decode(errors="replace")
@@ -101,8 +103,8 @@ def _listing(tool: Tool) -> types.Tool:
         input_schema=schema(tool.arguments),
         annotations=types.ToolAnnotations(
             read_only_hint=reads,
-            destructive_hint=tool.hints.destroys,
-            idempotent_hint=reads or tool.hints.repeats,
+            destructive_hint=tool.hints.destructive,
+            idempotent_hint=reads or tool.hints.idempotent,
             open_world_hint=False,
         ),
     )

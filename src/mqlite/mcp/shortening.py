@@ -12,20 +12,22 @@ import msgspec
 from mqlite.types.queues import QueueConfig
 
 MAX_RESULT: Final = 48_000
-"""In characters. Common hosts refuse a result of more than 25,000 tokens."""
+"""The size limit in characters. Common hosts refuse a result of more than 25,000 tokens."""
 SECTIONS: Final = ("queues", "messages", "storage", "maintenance", "http")
 
 JsonObject = dict[str, Any]
 
-_BUDGET: Final = MAX_RESULT - 1_500  # the rest is for the notes
+_BUDGET: Final = MAX_RESULT - 1_500  # The rest is reserved for the notes about what was omitted.
 _FIELD_LENGTHS: Final = (40_000, 16_000, 4_000, 1_000)
-"""Multiples of four, so that the start of a base64 body can be decoded."""
+"""The lengths to which long fields are cut, tried in order. They are multiples of four, so that a
+truncated base64 body can be decoded."""
 _ONE_ITEM: Final = ("get_job", "cancel_job", "retry_job", "signal_job")
-"""Their response is the item itself, and not an object that holds items."""
+"""The tools whose response is a single item, rather than an object with a list of items."""
 _LOCKING: Final = ("receive", "receive_deferred")
 _LEASE: Final = ("seq_number", "lock_token", "locked_until_ms")
-_MOST_DEFERRED: Final = 256
-"""As many as `receive` returns. The leases of that many messages always fit."""
+_MAX_DEFERRED: Final = 256
+"""The same limit as for `receive`. The lock tokens of this many messages always fit into a
+result."""
 _FULL: Final = "call again with full: true"
 _PEEK: Final = "call peek with the message's seq_number as from_seq, max: 1 and full: true"
 _GET_JOB: Final = "call get_job with full: true"
@@ -42,26 +44,31 @@ _CURSORS: Final[dict[str, Callable[[JsonObject, JsonObject], tuple[str, Any]]]] 
     "list_steps": lambda last, following: ("after", last["number"]),
     "list_keys": lambda last, following: ("after_id", last["id"]),
 }
-"""The argument that continues between two items, for the tools that have one."""
+"""For tools with a cursor: the argument and value that continue after the last kept item, given
+that item and the next."""
 
 
 def narrowed(tool: str, given: Mapping[str, Any]) -> tuple[Mapping[str, Any], list[str]]:
-    """Arguments that lock no more messages than a result can name, and a note on what was left out."""
+    """Limits `receive_deferred` to as many messages as fit into a result, so that no lock token is
+    lost. Returns the arguments, and notes on what was left out."""
     if tool != "receive_deferred" or given.get("full"):
         return given, []
     seqs = given["seq_numbers"]
-    if len(seqs) <= _MOST_DEFERRED:
+    if len(seqs) <= _MAX_DEFERRED:
         return given, []
-    note = f"the seq_numbers after the first {_MOST_DEFERRED}, which were not received; call again"
-    return {**given, "seq_numbers": seqs[:_MOST_DEFERRED]}, [f"{note} with those"]
+    note = f"the seq_numbers after the first {_MAX_DEFERRED}, which were not received; call again"
+    return {**given, "seq_numbers": seqs[:_MAX_DEFERRED]}, [f"{note} with those"]
 
 
 def shortened(
     tool: str, text: str, shown: Mapping[str, Any], omitted: Sequence[str], *, reads: bool
 ) -> str:
-    """The broker's response, unchanged if it fits. `shown` has the arguments `full`, `offset` and
-    `section`, and `omitted` the notes of `narrowed`. Only a tool that `reads` loses items: a received
-    message must keep its lock token."""
+    """Returns the broker's response, shortened if it is too long.
+
+    `shown` has the arguments `full`, `offset` and `section`, and `omitted` has the notes from
+    `narrowed`. Items are dropped only if the tool is read-only (`reads`), because a received
+    message must keep its lock token.
+    """
     full, offset, section = shown.get("full"), max(shown.get("offset", 0), 0), shown.get("section")
     if not (offset or section or omitted) and (full or len(text) <= MAX_RESULT):
         return text
@@ -76,12 +83,12 @@ def shortened(
     if offset and isinstance(result.get(listed), list):
         result[listed] = result[listed][offset:]
     if full:
-        return _written(result)
+        return _to_json(result)
     if tool == "list_queues" and not _fits(result):
         result[listed] = [*map(_without_defaults, result[listed])]
         notes.append(f"settings that have their default; {_FULL}")
     if tool == "observe" and not section and not _fits(result) and result.get("messages"):
-        _drop_items(result, "messages", least=0)
+        _drop_items(result, "messages", minimum=0)
         kept = len(result["messages"])
         notes.append(f'messages after the first {kept}; give section: "messages", offset: {kept}')
     result = _cut_fields(tool, result, notes)
@@ -94,15 +101,15 @@ def shortened(
         and isinstance(result.get(listed), list)
     ):
         notes += _page(tool, result, listed, shown.get("start", offset))
-    return _written(result | {"omitted": notes} if notes else result)
+    return _to_json(result | {"omitted": notes} if notes else result)
 
 
-def _written(value: Any) -> str:
+def _to_json(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
 
 
 def _fits(result: JsonObject) -> bool:
-    return len(_written(result)) <= _BUDGET
+    return len(_to_json(result)) <= _BUDGET
 
 
 def _longest_list(result: JsonObject) -> str:
@@ -131,8 +138,8 @@ def _without_defaults(queue: JsonObject) -> JsonObject:
 
 
 def _cut_fields(tool: str, result: JsonObject, notes: list[str]) -> JsonObject:
-    """Cut the long fields of its items, as little as possible. A cut field gets another name, so that
-    it cannot be taken for the whole value."""
+    """Truncates long fields as little as possible. A truncated field is renamed, so that it cannot
+    be mistaken for the whole value."""
     if _fits(result):
         return result
     names: set[str] = set()
@@ -144,18 +151,19 @@ def _cut_fields(tool: str, result: JsonObject, notes: list[str]) -> JsonObject:
             return value
         item = {}
         for name, field in value.items():
-            text = field if isinstance(field, str) else _written(field)
-            if len(text if text is not field else _written(text)) <= length:
+            text = field if isinstance(field, str) else _to_json(field)
+            if len(text if text is not field else _to_json(text)) <= length:
                 item[name] = field
                 continue
             names.add(name)
             start = text[:length]
-            while len(_written(start)) > length + 2:  # an escaped character takes up to six
+            # An escaped character takes up to six characters.
+            while len(_to_json(start)) > length + 2:
                 start = start[: len(start) // 2]
             item[f"{name}_truncated"] = start
         return item
 
-    # The long fields of a snapshot are lists of counters, which are worth more than further queues.
+    # In `observe`, the long fields are lists of counters, which matter more than additional queues.
     for length in (16_000,) if tool == "observe" else _FIELD_LENGTHS:
         if tool in _ONE_ITEM:
             shorter: JsonObject = cut(result, length)
@@ -171,16 +179,17 @@ def _cut_fields(tool: str, result: JsonObject, notes: list[str]) -> JsonObject:
     return shorter
 
 
-def _drop_items(result: JsonObject, listed: str, least: int) -> None:
+def _drop_items(result: JsonObject, listed: str, minimum: int) -> None:
     items = result[listed]
     too_many = bisect_left(
         range(len(items) + 1), True, key=lambda n: not _fits(result | {listed: items[:n]})
     )
-    result[listed] = items[: max(too_many - 1, least)]
+    result[listed] = items[: max(too_many - 1, minimum)]
 
 
 def _keep_only_leases(result: JsonObject) -> str:
-    """Reduce the later messages to what is needed to settle them; returns the note."""
+    """Reduces the later messages to the fields that are needed to settle them, and returns a note
+    about that."""
     messages = result["messages"]
     leases = [{name: each[name] for name in _LEASE if name in each} for each in messages]
 
@@ -198,7 +207,7 @@ def _keep_only_leases(result: JsonObject) -> str:
 
 def _page(tool: str, result: JsonObject, listed: str, offset: int) -> list[str]:
     items = result[listed]
-    _drop_items(result, listed, least=1)
+    _drop_items(result, listed, minimum=1)
     kept = len(result[listed])
     if kept == len(items):
         return []
@@ -207,6 +216,7 @@ def _page(tool: str, result: JsonObject, listed: str, offset: int) -> list[str]:
         argument, result["next_offset"] = "start", value
     elif tool in _CURSORS:
         argument, value = _CURSORS[tool](items[kept - 1], items[kept])
-        if tool != "list_jobs":  # the broker's own cursor would skip what was dropped here
+        # Replace the broker's cursor, which would skip the items that were dropped here.
+        if tool != "list_jobs":
             result[f"next_{argument}"] = value
-    return [f"{len(items) - kept} more {listed}; call again with {argument}: {_written(value)}"]
+    return [f"{len(items) - kept} more {listed}; call again with {argument}: {_to_json(value)}"]

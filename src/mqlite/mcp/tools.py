@@ -1,7 +1,7 @@
-"""The tools: the request and the arguments of each, and what an agent has to know to use it.
+"""The MCP tools: each one's request, arguments and description for the agent.
 
-Selected operations of the broker, one to one. Few, and with few arguments, on purpose:
-the more a tool can do, the more ways there are to misuse it.
+Each tool maps to one operation of the broker. There are deliberately few tools with few arguments,
+because every option is another way to misuse a tool.
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ from typing import Final
 
 from mqlite.mcp.common_arguments import (
     BODY,
+    DESTRUCTIVE,
     GROUP,
+    IDEMPOTENT,
     JOB_ID,
     LEASE,
     PAGED,
     QUEUE,
-    REMOVES,
-    REPEATS,
     WHOLE,
 )
 from mqlite.mcp.forwarding import (
@@ -112,7 +112,7 @@ TOOLS: Final = (
         "Create a queue with default settings: a lock of 30 seconds, a dead letter after 10"
         " deliveries, no time to live. A queue that exists keeps its settings and messages.",
         {"name": "Name of the queue: 1 to 255 bytes, no control characters."},
-        hints=REPEATS,
+        hints=IDEMPOTENT,
         run=create_missing,
     ),
     tool(
@@ -155,7 +155,7 @@ TOOLS: Final = (
             "result": "The result of its job, if it has a job_id: a string that holds JSON, such as"
             ' {"pages": 3}. At most 64 KiB by default.'
         },
-        hints=REMOVES,
+        hints=DESTRUCTIVE,
         request=with_result,
     ),
     tool(
@@ -167,7 +167,7 @@ TOOLS: Final = (
             "delay_ms": "Milliseconds before it is delivered again.",
             "error": "The error, which failures reports.",
         },
-        hints=REPEATS,
+        hints=IDEMPOTENT,
     ),
     tool(
         settling.Reject,
@@ -175,7 +175,7 @@ TOOLS: Final = (
         " redrive brings dead letters back.",
         LEASE,
         {"reason": "The reason, stored with the dead letter."},
-        hints=REPEATS,
+        hints=IDEMPOTENT,
         request=with_reason,
     ),
     tool(
@@ -190,7 +190,7 @@ TOOLS: Final = (
         "Set a received message aside: it is not delivered until receive_deferred requests "
         "its seq_number. Keep the number; peek with state deferred finds it again.",
         LEASE,
-        hints=REPEATS,
+        hints=IDEMPOTENT,
     ),
     tool(
         receiving.ReceiveDeferred,
@@ -258,7 +258,7 @@ TOOLS: Final = (
             "max": "At most this many: 1 or more.",
             "all": "true, instead of max: every dead letter of the queue.",
         },
-        hints=Hints(destroys=True),
+        hints=Hints(destructive=True),
         request=bounded,
         kinds={"all": SWITCH},
     ),
@@ -274,7 +274,7 @@ TOOLS: Final = (
         "Tell a worker to finish its running jobs and exit. No tool starts it again. Needs a manage"
         " credential.",
         {"id": "The id of the worker, from list_workers."},
-        hints=REMOVES,
+        hints=DESTRUCTIVE,
     ),
     tool(
         activity.ListAttempts,
@@ -324,7 +324,7 @@ TOOLS: Final = (
             " canceled. Otherwise the response lists them as still_canceled.",
             "cursor": "From the previous response.",
         },
-        hints=Hints(destroys=True),
+        hints=Hints(destructive=True),
         kinds={
             "action": one_of(("retry", "cancel", "delete")),
             "states": array_of(one_of(JOB_STATES)),
@@ -367,6 +367,6 @@ TOOLS: Final = (
         "Revoke an access key by its id. That cannot be undone. Safe to retry. Needs a "
         "manage credential.",
         _KEY_ID,
-        hints=REMOVES,
+        hints=DESTRUCTIVE,
     ),
 )

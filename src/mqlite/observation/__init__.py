@@ -1,4 +1,5 @@
-"""What a queue tells about its own work: one observation, whoever asks for it.
+"""An open queue's metrics.
 
-`schema` is its form, `decoding` reads it, the meters gather it.
+An `Observation` is a snapshot of them, which is the same for every kind of caller. `schema` defines
+it, `decoding` parses it, and the meter classes in the other modules collect its data.
 """

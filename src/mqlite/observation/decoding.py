@@ -1,4 +1,4 @@
-"""Reads an observation that came from somewhere else."""
+"""Decodes and validates an observation (a metrics snapshot) that a broker has sent."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ _DECODER: Final = msgspec.json.Decoder(Observation)
 
 
 def decode(text: bytes) -> Observation:
-    """The observation, checked. A newer broker may have more fields and words than are
-    known here, never fewer.
+    """Returns the validated observation. A newer broker may send additional fields and label
+    values, but none may be missing.
 
-    Raises ValueError for one that is over 32 MiB, incomplete, or at odds with itself.
+    Raises ValueError if the input is over 32 MiB, incomplete or inconsistent.
     """
     if len(text) > MAX_BYTES:
         raise ValueError(f"the observation is {len(text)} bytes, the limit is {MAX_BYTES}")
@@ -37,7 +37,7 @@ def decode(text: bytes) -> Observation:
     except (msgspec.DecodeError, RecursionError) as problem:
         raise ValueError(f"the observation is malformed: {problem}") from None
     _check_availability(found)
-    _check_words(found)
+    _check_labels(found)
     for where, histogram in _histograms(found):
         _check_histogram(where, histogram)
     return found
@@ -80,7 +80,7 @@ def _check_queues(found: Observation, queues: list[QueueGauges]) -> None:
         )
 
 
-def _check_words(found: Observation) -> None:
+def _check_labels(found: Observation) -> None:
     operations = [
         (each.operation, each.outcome, each.error_code) for each in found.storage.operations
     ]

@@ -1,4 +1,4 @@
-"""What happened to messages, counted once it is committed."""
+"""Counts message events, such as "enqueued" and "completed", for each queue after their commit."""
 
 from __future__ import annotations
 
@@ -12,17 +12,18 @@ from mqlite.observation.schema import FilterFailures, MessageEvents
 from mqlite.observation.vocabulary import EVENTS, FILTER_EVENTS, FILTER_STAGES, FilterStage
 
 MAX_GONE: Final = 1_000
-"""At most so many names that no queue has any more keep their counts. A program may make and
-delete queues for ever."""
+"""How many deleted queues keep their counts by name. The limit is needed because a program may
+create and delete queues indefinitely."""
 
-_FORGOTTEN: Final = 100
-"""So many are forgotten at once: to tell which may be goes through the names of all queues."""
+_EVICTION_BATCH: Final = 100
+"""How many deleted queues are evicted together, because each eviction scans the names of all
+queues."""
 
 _Cell = dict[str, int]
 
 
 class EventCount(Protocol):
-    """`number` messages of a queue had an `event`."""
+    """An `event` that happened to `number` messages of a queue."""
 
     @property
     def event(self) -> str: ...
@@ -33,28 +34,30 @@ class EventCount(Protocol):
 
 
 class EffectMeter:
-    """Counts committed effects by queue. Safe to share between threads."""
+    """Counts committed events by queue. Thread-safe."""
 
     def __init__(self, name_of: Callable[[int], str | None]) -> None:
-        """`name_of` tells the name of a queue if that takes no look into the database."""
+        """`name_of` returns a queue's name from a cache, or None if that would need a database
+        query."""
         self._name_of = name_of
-        self._moving = threading.Lock()
-        """Held while counts change places: a look must find them in one, not in both."""
+        self._lock = threading.Lock()
+        """Held while counts move from a live queue to the deleted ones, so that a snapshot does not
+        count them twice."""
         self._cells: dict[int, _Cell] = {}
         self._names: dict[int, str] = {}
         self._unnamed: set[int] = set()
-        """Queues with counts whose name nobody has told."""
+        """The ids of queues that have counts but whose names are not known yet."""
         self._live: Mapping[int, str] = {}
-        """The live queues of the latest look."""
-        self._gone: dict[str, _Cell] = {}
-        self._of_all_gone: Counter[str] = Counter()
-        """Also of those whose names are forgotten."""
-        self._most = MAX_GONE
-        """With more than so many, some are forgotten."""
-        self._left: dict[int, str] = {}
-        """Names of deleted queues. A commit of another process may be noticed after the deletion
-        that followed it."""
-        self._unrouted: dict[FilterStage, int] = dict.fromkeys(FILTER_STAGES, 0)
+        """The existing queues, as of the latest snapshot."""
+        self._deleted_counts: dict[str, _Cell] = {}
+        self._deleted_total: Counter[str] = Counter()
+        """The total for all deleted queues, including evicted ones."""
+        self._evict_above = MAX_GONE
+        """Eviction starts when more deleted queues than this are kept."""
+        self._deleted_names: dict[int, str] = {}
+        """The names of deleted queues by id, because another process's commit may be noticed only
+        after the queue's deletion."""
+        self._filter_failures: dict[FilterStage, int] = dict.fromkeys(FILTER_STAGES, 0)
 
     def count(self, effect: EventCount) -> None:
         try:
@@ -63,29 +66,32 @@ class EffectMeter:
             self._count_first(effect)
 
     def gone(self, queue_id: int, name: str = "") -> None:
-        """The queue is deleted; what happened in it stays counted, under its name if that is
-        given or known."""
-        with self._moving:
-            name = self._names.pop(queue_id, name) or self._left.get(queue_id, "")
+        """Records that a queue was deleted. Its counts are kept, under its name if that is given or
+        known."""
+        with self._lock:
+            name = self._names.pop(queue_id, name) or self._deleted_names.get(queue_id, "")
             self._unnamed.discard(queue_id)
-            self._left[queue_id] = name
-            if len(self._left) > MAX_GONE:
-                del self._left[next(iter(self._left))]
+            self._deleted_names[queue_id] = name
+            if len(self._deleted_names) > MAX_GONE:
+                del self._deleted_names[next(iter(self._deleted_names))]
             cell = self._cells.pop(queue_id, None)
             if cell is not None:
-                self._keep(name, cell)
+                self._add_deleted(name, cell)
 
     def snapshot(self, live: Mapping[int, str]) -> list[MessageEvents]:
-        """The counts, those of the `live` queues (names by id) complete from zero on."""
+        """Returns the counts by queue name and event. `live` maps the ids of existing queues to
+        their names; each of them gets every event, even with a count of zero."""
         found: dict[str, _Cell] = {}
-        with self._moving:
+        with self._lock:
             self._live = live
-            # Kept: a look that began before this one may end after it, and know of fewer queues.
-            told = self._unnamed & live.keys()
-            self._names |= {queue_id: live[queue_id] for queue_id in told}
-            self._unnamed -= told
-            # Copied, not gone through: with thousands of queues the writer would wait for that.
-            cells, names, gone = self._cells.copy(), self._names.copy(), self._gone.copy()
+            # Store the names, because an older snapshot that knows fewer queues may finish after
+            # this one.
+            newly_named = self._unnamed & live.keys()
+            self._names |= {queue_id: live[queue_id] for queue_id in newly_named}
+            self._unnamed -= newly_named
+            # Only copy under the lock. Iterating over thousands of queues here would block the
+            # writer.
+            cells, names, gone = self._cells.copy(), self._names.copy(), self._deleted_counts.copy()
         for queue_id, name in {**live, **names}.items():
             _add(found, name, cells.get(queue_id, {}))
         for name, cell in gone.items():
@@ -97,33 +103,33 @@ class EffectMeter:
         ]
 
     def by_queue(self) -> dict[int, Mapping[str, int]]:
-        """The counts by the ids of queues, those of deleted ones together under 0."""
-        with self._moving:
-            return {0: self._of_all_gone.copy(), **self._cells}
+        """Returns the counts by queue id. Those of all deleted queues are added up under id 0."""
+        with self._lock:
+            return {0: self._deleted_total.copy(), **self._cells}
 
     def queues(self) -> set[int]:
-        """The ids of those that have counts, and are not known to be deleted."""
-        with self._moving:
+        """Returns the ids of the queues that have counts and are not known to be deleted."""
+        with self._lock:
             return set(self._cells)
 
     def filter_failures(self) -> list[FilterFailures]:
-        """Messages that filters kept from their subscriptions by failing."""
-        return [FilterFailures(stage=stage, count=n) for stage, n in self._unrouted.items()]
+        """Returns how many messages missed a subscription because its filter failed."""
+        return [FilterFailures(stage=stage, count=n) for stage, n in self._filter_failures.items()]
 
     def _count_first(self, effect: EventCount) -> None:
-        """Count the first effect in a queue, and what is no message's."""
+        """Counts an event that has no counter yet: a queue's first event, or a filter failure."""
         stage = FILTER_EVENTS.get(effect.event)
         if stage is not None:
-            self._unrouted[stage] += effect.number
+            self._filter_failures[stage] += effect.number
         elif effect.event in EVENTS:
             self._count_event(effect)
 
     def _count_event(self, effect: EventCount) -> None:
         cell = dict.fromkeys(EVENTS, 0)
-        with self._moving:
-            left = self._left.get(effect.queue_id)
-            if left is not None:
-                self._keep(left, cell | {effect.event: effect.number})
+        with self._lock:
+            deleted_name = self._deleted_names.get(effect.queue_id)
+            if deleted_name is not None:
+                self._add_deleted(deleted_name, cell | {effect.event: effect.number})
                 return
             name = self._name_of(effect.queue_id)
             if name is None:
@@ -131,23 +137,27 @@ class EffectMeter:
             else:
                 self._names[effect.queue_id] = name
             cell = self._cells.setdefault(effect.queue_id, cell)
-        # Last, and by no call: what is interrupted is counted again if it was not counted.
+        # Increment last and without a function call, which a signal could interrupt. An interrupted
+        # count is retried, and must not be counted twice.
         cell[effect.event] += effect.number
 
-    def _keep(self, name: str, cell: _Cell) -> None:
-        """Add to the counts of deleted queues; the oldest are forgotten, but not those that a
-        queue made again goes on from."""
-        self._of_all_gone.update(cell)
+    def _add_deleted(self, name: str, cell: _Cell) -> None:
+        """Adds a deleted queue's counts to those kept by name, and evicts the oldest if there are
+        too many. A name that a recreated queue uses is never evicted, because its counts
+        continue."""
+        self._deleted_total.update(cell)
         if not name:
             return
-        kept = self._gone.pop(name, dict.fromkeys(EVENTS, 0))
-        self._gone[name] = {event: kept[event] + number for event, number in cell.items()}
-        if len(self._gone) > self._most:
+        kept = self._deleted_counts.pop(name, dict.fromkeys(EVENTS, 0))
+        self._deleted_counts[name] = {event: kept[event] + number for event, number in cell.items()}
+        if len(self._deleted_counts) > self._evict_above:
             used = {*self._names.values(), *self._live.values()}
-            unused = (name for name in self._gone if name not in used)
-            for oldest in list(islice(unused, len(self._gone) - MAX_GONE + _FORGOTTEN)):
-                del self._gone[oldest]
-            self._most = max(MAX_GONE, len(self._gone) + _FORGOTTEN)
+            unused = (name for name in self._deleted_counts if name not in used)
+            for oldest in list(
+                islice(unused, len(self._deleted_counts) - MAX_GONE + _EVICTION_BATCH)
+            ):
+                del self._deleted_counts[oldest]
+            self._evict_above = max(MAX_GONE, len(self._deleted_counts) + _EVICTION_BATCH)
 
 
 def _add(found: dict[str, _Cell], name: str, cell: _Cell) -> None:

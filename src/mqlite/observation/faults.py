@@ -1,4 +1,5 @@
-"""What an error says of the database: its code, its kind, and words that quote nothing."""
+"""Classifies storage errors for metrics and logs. The descriptions are fixed texts, so they cannot
+leak data from an error."""
 
 from __future__ import annotations
 
@@ -17,14 +18,14 @@ _OUTCOMES: Final[dict[ErrorCode, StorageOutcome]] = {
 
 
 class ServerFailure(Exception):
-    """A request to a database server failed before any statement did."""
+    """A request to a database server failed as a whole, rather than in one of its statements."""
 
     status: int | None = None
-    """The HTTP status, if there was an answer."""
+    """The HTTP status, if there was a response."""
 
 
 class ErrorReport(NamedTuple):
-    """How an operation failed, in the words of the vocabulary and in a sentence for people."""
+    """The classification of a failure: two metric labels, and an explanation for people."""
 
     code: ErrorCode
     category: Category
@@ -37,7 +38,7 @@ class ErrorReport(NamedTuple):
 
     @property
     def interrupted(self) -> bool:
-        """Whether somebody wanted it to end."""
+        """Whether the operation was stopped on purpose, by its caller or by closing the queue."""
         return self.category == "interrupted"
 
 
@@ -82,7 +83,7 @@ _BY_STATUS: Final[dict[int | None, ErrorReport]] = {401: _DENIED, 403: _DENIED, 
 
 _CONNECTION_ERRORS: Final = ("OperationalError", "ConnectionTimeout")
 _CONNECTION_STATES: Final = ("08", "57P")
-"""How PostgreSQL's codes for a failed connection and a shutdown begin."""
+"""The prefixes of PostgreSQL's SQLSTATE codes for a connection failure and a shutdown."""
 
 _BY_SQLITE_NAME: Final = {
     "BUSY": _BUSY,
@@ -100,22 +101,22 @@ _BY_SQLITE_NAME: Final = {
     "SCHEMA": _SCHEMA,
     "ERROR": _SCHEMA,
 }
-"""By SQLite's name for the error, or the first word of it. An error without a name of its own is a
-statement that the database does not understand: its schema is not ours."""
+"""The reports by SQLite's error name, or by its first word. The generic SQLITE_ERROR means that the
+database rejected a statement, so its schema is probably not the expected one."""
 
 _BY_REASON: Final = {
     "overloaded": _BUSY,
     "database_locked": _BUSY,
-    "open_transaction": _REJECTED,  # the caller expects it, and retries
+    "open_transaction": _REJECTED,  # The caller expects this, and retries.
     "disk_full": _FULL,
     "database_gone": _GONE,
     "read_only": _IO,
 }
-"""By the reason of `Unavailable`, where SQLite was not asked."""
+"""The reports by `Unavailable.reason`, for errors that did not come from SQLite."""
 
 
 def fault_of(error: BaseException) -> ErrorReport:
-    """What went wrong, as far as the error and its causes tell."""
+    """Classifies an error by its type and its chain of causes."""
     if isinstance(error, Canceled) or not isinstance(error, Exception):
         return _CANCELED
     if isinstance(error, Closed):
@@ -134,21 +135,23 @@ def fault_of(error: BaseException) -> ErrorReport:
 
 
 def _of_server(error: BaseException) -> ErrorReport | None:
-    """The report, if what failed is the connection to a database server."""
+    """Returns the report for a failed connection to a database server, or None for any other
+    error."""
     for cause in _causes(error):
         if isinstance(cause, ServerFailure):
             return _BY_STATUS.get(cause.status, _UNREACHABLE)._replace(http_status=cause.status)
-        # psycopg is optional, and not imported here. Its errors have no code without an answer.
+        # psycopg is optional, so its errors are recognized without importing it. Their `sqlstate`
+        # is None if the server did not respond.
         state = getattr(cause, "sqlstate", "")
-        unanswered = state is None and type(cause).__name__ in _CONNECTION_ERRORS
-        if unanswered or str(state).startswith(_CONNECTION_STATES):
+        no_response = state is None and type(cause).__name__ in _CONNECTION_ERRORS
+        if no_response or str(state).startswith(_CONNECTION_STATES):
             return _UNREACHABLE
     return None
 
 
 def sqlite_name(error: BaseException) -> str:
-    """SQLite's name for what it answered, as in SQLITE_IOERR_WRITE; '' where it was not
-    asked."""
+    """Returns SQLite's name for an error, such as SQLITE_IOERR_WRITE, or an empty string if it did
+    not come from SQLite."""
     names = (getattr(each, "sqlite_errorname", None) for each in _causes(error))
     return next((str(name) for name in names if name), "")
 
@@ -161,7 +164,8 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
 
 
 def detail(error: BaseException, fault: ErrorReport, step: str, at_ms: int) -> ErrorDetail:
-    """The failure for everybody who may observe: generated words, nothing of the error's."""
+    """Returns a description of a failure that is safe to show to monitors, because it has none of
+    the error's own text."""
     name = sqlite_name(error)
     kind = "|".join((step, fault.code, fault.category, type(error).__name__, name))
     return ErrorDetail(

@@ -1,4 +1,5 @@
-"""How the maintenance of a queue fares."""
+"""Measures a queue's background maintenance. A task is one kind of maintenance, such as expiring
+leases, and a pass is one run of it."""
 
 from __future__ import annotations
 
@@ -26,33 +27,35 @@ class Named(Protocol):
 
 
 class TaskPass:
-    """One pass of a task. `errors` are what failed in it, each with the step that did."""
+    """One pass of a task. `errors` has the name of each step that failed, with its exception."""
 
     def __init__(self, task: str) -> None:
         self.errors: list[tuple[str, BaseException]] = []
         self._task = task
 
     def watched(self, run: Callable[[Any], T]) -> Callable[[Any], T]:
-        """`run`, which runs an operation, under observation."""
+        """Wraps `run`, which runs an operation, so that its errors are recorded in this pass."""
 
         def watching(operation: Named) -> T:
             try:
                 return run(operation)
             except BaseException as error:
-                if getattr(error, "reason", "") != "open_transaction":  # the pass returns to it
+                # That is no failure, because the pass retries it later.
+                if getattr(error, "reason", "") != "open_transaction":
                     self.errors.append((operation.name, error))
                 raise
 
         return watching
 
     def ended_by(self, error: BaseException) -> None:
-        """The pass gave up, if not for an operation then for something of its own."""
+        """Records the error that ended the pass, unless one of its operations has already recorded
+        it."""
         if all(known is not error for _, known in self.errors):
             self.errors.append((self._task, error))
 
 
 class _Task:
-    """What is remembered of one task."""
+    """The statistics of one task."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -79,14 +82,16 @@ class _Task:
                 last_run_at_ms=self.last_run,
                 consecutive_failures=self.streak,
                 recovered_at_ms=self.recovered,
-                failures=list(self.failures.copy()),  # a pass may add to it meanwhile
+                failures=list(self.failures.copy()),  # A pass may append to the deque concurrently.
             ),
         )
 
 
 class MaintenanceMeter:
-    """Counts passes. They run on one thread at a time, perhaps one within another, whose duration
-    then includes it; any thread reads."""
+    """Counts passes. Only one thread at a time runs them, but any thread may read.
+
+    Passes can nest, and the outer one's duration then includes the inner one's.
+    """
 
     def __init__(self, now: Callable[[], int], log: FailureLog) -> None:
         self._now = now
@@ -94,20 +99,22 @@ class MaintenanceMeter:
         self._tasks = {name: _Task(name) for name in TASKS}
 
     def declare(self, tasks: Iterable[str]) -> None:
-        """The store has these tasks."""
+        """Registers the store's tasks."""
         for name in tasks:
             self._tasks.setdefault(name, _Task(name))
 
     def enable(self, tasks: Iterable[str]) -> None:
-        """From here on these tasks run by themselves."""
+        """Marks tasks as running automatically."""
         for name in tasks:
             self._tasks[name].enabled = True
 
     @contextmanager
     def run(self, name: str) -> Iterator[TaskPass]:
-        """Count what the block does as a pass of the task. A failure ends the pass, and is
-        told to the log and to whoever observes; the block's surroundings go on. What is no
-        Exception, as an interrupt from the keyboard, goes through."""
+        """Measures a `with` block as one pass of a task.
+
+        An exception in the block is logged, counted and suppressed. One that is not an `Exception`,
+        such as KeyboardInterrupt, propagates.
+        """
         run = TaskPass(name)
         started = perf_counter()
         try:

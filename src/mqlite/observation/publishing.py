@@ -1,4 +1,4 @@
-"""Counts what the buffer behind `publish(wait=False)` does."""
+"""The metrics of the buffer behind `publish(wait=False)`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ _SIZE_BOUNDS: Final = tuple(2**power for power in range(11))
 
 
 class BufferMeter:
-    """The buffer changes it under its own lock; any thread reads."""
+    """The buffer's counters. The buffer updates them under its own lock, and any thread may read
+    them."""
 
     def __init__(self) -> None:
         self.messages = dict.fromkeys(("admitted", "persisted", "duplicate", "failed"), 0)
@@ -23,7 +24,7 @@ class BufferMeter:
         self.durations = Durations(STORAGE_BOUNDS)
         self.healthy = True
         self.oldest: float | None = None
-        """When the first message of the batch that is being written was admitted."""
+        """The monotonic time at which the oldest message of the current batch was accepted."""
 
     @property
     def lag_seconds(self) -> float:

@@ -1,4 +1,4 @@
-"""All that one open queue measures of itself."""
+"""Bundles the meters of one open queue."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from mqlite.observation.storage import StorageMeter
 
 
 class Recorder:
-    """Lives as long as its store; counts from zero on. Times are of the store's clock."""
+    """A store's meters for message events, storage operations and maintenance. They start at zero
+    when the store opens."""
 
     def __init__(
         self,
@@ -20,12 +21,14 @@ class Recorder:
         name_of: Callable[[int], str | None],
         logger: logging.Logger,
     ) -> None:
-        """`now` is in epoch milliseconds; `name_of` tells the name of a queue by its id, if
-        that takes no look into the database. Failures are told to the `logger`."""
+        """`now` returns the store's time in epoch milliseconds. `name_of` returns a queue's name
+        from a cache, or None if that would need a database query. Failures are logged to
+        `logger`."""
         log = FailureLog(logger)
         self.started_at_ms = now()
         self.merge_others: Callable[[], None] = lambda: None
-        """Adds what other processes have counted, where the store knows that."""
+        """Adds other processes' counts to the meters. A store that shares its counters replaces
+        this."""
         self.effects = EffectMeter(name_of)
         self.storage = StorageMeter(now, log)
         self.maintenance = MaintenanceMeter(now, log)

@@ -1,8 +1,8 @@
-"""Tells the log of failures, interruptions and recoveries.
+"""Logs failures, interruptions and recoveries.
 
-Each is a `logging` record whose message is a line of `name=value` pairs, and whose
-`diagnostic` attribute holds the same as a dict, for handlers that keep it. Words of errors are
-redacted: credentials and addresses are taken out of them.
+Each becomes a `logging` record whose message is a line of `name=value` pairs. Its `diagnostic`
+attribute has the same data as a dict, for handlers that store it. Credentials and URLs are removed
+from error texts.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from msgspec.structs import asdict
 from mqlite.observation.schema import ErrorDetail
 
 ATTRIBUTE: Final = "diagnostic"
-EVERY_S: Final = 1.0
-"""Failures of one kind are told of once in so long: an overloaded queue fails by the
-thousand, and each record in the private file waits for the disk."""
+RATE_LIMIT_S: Final = 1.0
+"""Each kind of failure is logged at most once in this interval. An overloaded queue fails thousands
+of times, and each record in the diagnostic log waits for the disk."""
 
-_REMEMBERED: Final = 256
+_MAX_TRACKED_KINDS: Final = 256
 
 MAX_CHARS: Final = 500
-"""Of what is kept of an error's text."""
+"""The maximum length of an error's text in the log."""
 
 _NAMES: Final = (
     "token|secret|password|passwd|passphrase|pwd|(?:api|access|account|private)[_-]?key"
@@ -38,10 +38,11 @@ _VALUE: Final = (
     r"\[[^\]]*\]?"  # a list
     r"|'(?:\\.|[^'\\])*'?"
     r'|"(?:\\.|[^"\\])*"?'
-    r"|[^\s'\",;&]+(?:,[^\s'\",;&=:]+(?![^\s,;&]))*"  # up to the next name and its value
+    # an unquoted value, up to the next name=value pair
+    r"|[^\s'\",;&]+(?:,[^\s'\",;&=:]+(?![^\s,;&]))*"
 )
 _SECRETS: Final = (
-    # Beginnings are bounded: else a long text is gone through to its end from many places.
+    # The starts of these patterns are bounded or anchored, to avoid quadratic time on a long text.
     (re.compile(r"[a-z][a-z0-9+.-]{0,30}://[^\s'\"<>]+", re.IGNORECASE), "[url]"),
     (re.compile(r"\b(Bearer|Basic|Token)\s+[^\s'\",;]+", re.IGNORECASE), r"\1 [redacted]"),
     (
@@ -58,33 +59,33 @@ _SECRETS: Final = (
 
 
 class FailureLog:
-    """Writes to the logger of one queue. Any thread may use it."""
+    """Writes to the logger of one queue. Thread-safe."""
 
     def __init__(self, logger: logging.Logger, now: Callable[[], float] = monotonic) -> None:
         self._logger = logger
         self._now = now
         self._lock = threading.Lock()
-        self._told: OrderedDict[tuple[str, str], tuple[float, int]] = OrderedDict()
+        self._last_logged: OrderedDict[tuple[str, str], tuple[float, int]] = OrderedDict()
 
     def failed(
         self, event: str, failure: ErrorDetail, error: BaseException, **subject: str
     ) -> None:
-        """What failed, with the error's own words, redacted; a traceback, redacted too, where
-        nobody foresaw the error."""
+        """Logs a failure with the error's redacted text. An unexpected error also gets a redacted
+        traceback."""
         fields = self._fields(logging.ERROR, event, failure, subject)
         if fields is not None:
             unforeseen = failure.category == "other"
-            fields["provider"] = redacted(_words(error))
-            self._write(logging.ERROR, fields, _stand_in(error) if unforeseen else None)
+            fields["provider"] = redacted(_error_text(error))
+            self._write(logging.ERROR, fields, _redacted_copy(error) if unforeseen else None)
 
     def interrupted(self, event: str, interruption: ErrorDetail, **subject: str) -> None:
-        """What did not come to its end because somebody wanted it so."""
+        """Logs an operation that was stopped on purpose."""
         fields = self._fields(logging.INFO, event, interruption, subject)
         if fields is not None:
             self._write(logging.INFO, fields)
 
     def recovered(self, task: str, failures: int, at_ms: int) -> None:
-        """A task is well again after so many failed passes in a row."""
+        """Logs that a task has succeeded after `failures` consecutive failed passes."""
         self._write(
             logging.WARNING,
             {"event": "maintenance.recovered", "at_ms": at_ms, "task": task, "failures": failures},
@@ -93,7 +94,8 @@ class FailureLog:
     def _fields(
         self, level: int, event: str, found: ErrorDetail, subject: dict[str, str]
     ) -> dict[str, Any] | None:
-        """What the record says; None where there is to be none."""
+        """Returns the fields of a log record, or None if the level is disabled or the record is
+        rate-limited."""
         if not self._logger.isEnabledFor(level):
             return None
         omitted = self._omitted(event, found.fingerprint)
@@ -104,18 +106,18 @@ class FailureLog:
         return fields | {"omitted": omitted} if omitted else fields
 
     def _omitted(self, event: str, fingerprint: str) -> int | None:
-        """How many of this kind were left out since the last that was told of; None where
-        this one is left out too."""
+        """Applies the rate limit. Returns how many records of this kind were suppressed since the
+        last one, or None to suppress this one too."""
         kind = event, fingerprint
         now = self._now()
         with self._lock:
-            at, omitted = self._told.pop(kind, (-EVERY_S, 0))
-            if now - at < EVERY_S:
-                self._told[kind] = at, omitted + 1
+            at, omitted = self._last_logged.pop(kind, (-RATE_LIMIT_S, 0))
+            if now - at < RATE_LIMIT_S:
+                self._last_logged[kind] = at, omitted + 1
                 return None
-            self._told[kind] = now, 0
-            if len(self._told) > _REMEMBERED:
-                self._told.popitem(last=False)
+            self._last_logged[kind] = now, 0
+            if len(self._last_logged) > _MAX_TRACKED_KINDS:
+                self._last_logged.popitem(last=False)
         return omitted
 
     def _write(
@@ -126,22 +128,22 @@ class FailureLog:
         self._logger.log(level, "%s", line, exc_info=trace, extra={ATTRIBUTE: fields})
 
 
-def _words(error: BaseException) -> str:
+def _error_text(error: BaseException) -> str:
     text = f"{type(error).__name__}: {error}"
     cause = error.__cause__
     return text if cause is None else f"{text} (from {type(cause).__name__}: {cause})"
 
 
-def _stand_in(error: BaseException) -> BaseException:
-    """An error with the same name, frames and causes, whose words are redacted: a traceback
-    ends with them."""
+def _redacted_copy(error: BaseException) -> BaseException:
+    """Returns a copy of an error with the same name, frames and causes but a redacted message,
+    because a traceback prints the message."""
     kind = type(error)
-    instead: BaseException = type(kind.__name__, (Exception,), {"__module__": kind.__module__})(
+    replacement: BaseException = type(kind.__name__, (Exception,), {"__module__": kind.__module__})(
         redacted(str(error))
     )
     if error.__cause__ is not None:
-        instead.__cause__ = _stand_in(error.__cause__)
-    return instead.with_traceback(error.__traceback__)
+        replacement.__cause__ = _redacted_copy(error.__cause__)
+    return replacement.with_traceback(error.__traceback__)
 
 
 def _shown(value: str | int) -> str:
@@ -151,11 +153,15 @@ def _shown(value: str | int) -> str:
 
 
 def redacted(text: str) -> str:
-    """One line of at most `MAX_CHARS` characters without what looks like a secret, and without
-    the lone surrogates that stand for bytes of a file name: no file takes those."""
-    # Cut first, well above what is kept: a text may be of any length.
+    """Returns the text as one line of at most `MAX_CHARS` characters, without anything that looks
+    like a secret.
+
+    Lone surrogates, which undecodable file names produce, are escaped, because they cannot be
+    written to a file.
+    """
+    # Truncate first, with a wide margin, so that the patterns never run on a huge text.
     text = text[: 8 * MAX_CHARS].encode(errors="backslashreplace").decode()
     line = " ".join(text.split())
-    for pattern, instead in _SECRETS:
-        line = pattern.sub(instead, line)
+    for pattern, replacement in _SECRETS:
+        line = pattern.sub(replacement, line)
     return line if len(line) <= MAX_CHARS else line[: MAX_CHARS - 1] + "…"

@@ -1,4 +1,4 @@
-"""What a broker answers, and to whom."""
+"""Counts a broker's HTTP requests and authentication outcomes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from mqlite.observation.vocabulary import AUTHENTICATION, REQUEST_BOUNDS, Authen
 
 
 class _Rpc:
-    """Requests to one operation: number and seconds by code, and how long its handler took."""
+    """One operation's request counts and total seconds by response code, and a histogram of its
+    handler's duration."""
 
     __slots__ = ("counts", "handler", "seconds")
 
@@ -21,23 +22,28 @@ class _Rpc:
 
 
 class RequestMeter:
-    """Counts requests to the operations it was made for, and no others: a path somebody made
-    up is no label. Used on the broker's event loop only, so nothing is locked."""
+    """Counts requests to known operations only, so that clients cannot create labels by inventing
+    paths.
+
+    It has no lock, because only the broker's event loop uses it.
+    """
 
     def __init__(self, rpcs: Iterable[str], codes: Iterable[str], more: Iterable[str] = ()) -> None:
-        """`rpcs` are the labels of the operations, `codes` all that can be answered. Those of
-        `more` operations are told from the first request on, so that nobody pays for a contract
-        that is not used."""
+        """`rpcs` are the operations' labels, and `codes` are all possible response codes.
+
+        The operations in `more` appear only after their first request, so that an unused API adds
+        no time series.
+        """
         self._codes = tuple(codes)
         self._rpcs = {label: _Rpc(self._codes) for label in sorted(rpcs)}
         self._more = frozenset(more)
         self._authentication: dict[AuthenticationOutcome, int] = dict.fromkeys(AUTHENTICATION, 0)
 
-    def answered(
+    def count_request(
         self, label: str, code: str, seconds: float, handler_seconds: float | None
     ) -> None:
-        """A request was answered after `seconds`; its handler took `handler_seconds`, None
-        where authentication kept it from one. Nothing for what is no operation's label."""
+        """Counts a finished request, unless its label is unknown. `seconds` is its total duration,
+        and `handler_seconds` the part after authentication, or None if authentication failed."""
         rpc = self._rpcs.get(label)
         if rpc is None:
             if label not in self._more:
@@ -49,7 +55,7 @@ class RequestMeter:
             rpc.handler.add(handler_seconds)
 
     def authenticated(self, outcome: AuthenticationOutcome) -> None:
-        """What became of a request's credential in the end."""
+        """Counts the final outcome of a request's authentication."""
         self._authentication[outcome] += 1
 
     def snapshot(self) -> Http:

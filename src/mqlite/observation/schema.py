@@ -1,11 +1,12 @@
-"""The form of an observation, the same in process, over HTTP and on the command line.
+"""The structure of an observation (a metrics snapshot), which is the same in process, over HTTP and
+on the command line.
 
-Field names are those of the wire. Times are epoch milliseconds, durations seconds, sizes
-bytes. Counters start at zero when the queue is opened. A value that could not be had is
-None, never zero.
+Field names match the JSON. Times are epoch milliseconds, durations are seconds, and sizes are
+bytes. Counters start at zero when the queue is opened. An unavailable value is None, never zero.
 
-Words are those of `vocabulary`. Only the two states, on which it depends what else must be
-there, are closed sets: a newer broker may have words that are not known here.
+`vocabulary` lists the label values. They are typed as `str`, because a newer broker may send
+others. Only the two `state` fields are closed sets, since they determine which other fields must be
+present.
 """
 
 from __future__ import annotations
@@ -22,19 +23,19 @@ Seconds = Annotated[float, msgspec.Meta(ge=0)]
 
 
 class Part(msgspec.Struct, omit_defaults=True):
-    """Base of all parts: every field must be there, unless it has a default."""
+    """The base class of all parts of an observation. A field without a default is required."""
 
 
 class Bucket(Part):
-    """How many durations were at most `le` seconds, those of smaller buckets included."""
+    """A cumulative bucket: the number of durations of at most `le` seconds."""
 
     le: Seconds
     count: Count
 
 
 class Histogram(Part):
-    """Durations in ascending cumulative buckets. `count` is all of them, also those above
-    the last bound; `sum` is in seconds."""
+    """Durations in ascending cumulative buckets. `count` includes those above the last bound, and
+    `sum` is in seconds."""
 
     buckets: list[Bucket]
     count: Count
@@ -42,8 +43,8 @@ class Histogram(Part):
 
 
 class CollectionStatus(Part):
-    """How the queue counts were had. `last_success_at_ms` is 0 before the first success;
-    `error_code` is empty where the state is `available`."""
+    """The outcome of counting the queues' messages. `last_success_at_ms` is 0 before the first
+    success, and `error_code` is empty if the state is `available`."""
 
     state: CollectionState
     last_success_at_ms: Millis
@@ -52,9 +53,11 @@ class CollectionStatus(Part):
 
 
 class QueueGauges(Part):
-    """The messages of one queue or subscription, which `kind` tells. `unexpected` are rows in a
-    state that is none of the five; `retained` is all of them. The age is that of the oldest
-    active or locked message since it was first enqueued, 0 where there is none."""
+    """The message counts of one queue or subscription; `kind` says which it is.
+
+    `unexpected` counts rows in an unknown state, and `retained` is the total. The age is the time
+    since the oldest active or locked message was first enqueued, or 0 if there is none.
+    """
 
     queue: str
     kind: str
@@ -69,10 +72,13 @@ class QueueGauges(Part):
 
 
 class Runtime(Part):
-    """The database itself. `ping_seconds` is None where a read failed; the sizes are None
-    where there is no local file, or it cannot be looked at. `file_in_place` is false from when the
-    file was deleted, moved or replaced; `sends_refused` is true while the disk has room for
-    consumers only. These two, `wal_size_bytes` and `free_pages` are not upstream's."""
+    """The state of the database.
+
+    `ping_seconds` is None if a read failed. The sizes are None if there is no local file or it is
+    inaccessible. `file_in_place` is false once the file was deleted, moved or replaced.
+    `sends_refused` is true while the remaining disk space is reserved for consumers. The Go version
+    of mqlite lacks these two fields, `wal_size_bytes` and `free_pages`.
+    """
 
     schema_version: str
     read_available: bool
@@ -86,7 +92,7 @@ class Runtime(Part):
 
 
 class MessageEvents(Part):
-    """How often something happened to messages of a queue; see `vocabulary.EVENTS`."""
+    """The count of one message event in one queue; see `vocabulary.EVENTS`."""
 
     queue: str
     event: str
@@ -94,10 +100,12 @@ class MessageEvents(Part):
 
 
 class ErrorDetail(Part):
-    """A failure, explained without quoting anything of it. `step` is the operation that
-    failed. Failures of the same kind have the same `fingerprint`. `sqlite_code` is SQLite's
-    name for what it answered, None where it was not asked; `http_status` is what a database
-    behind a network answered, and so None for a local file."""
+    """A description of a failure, without any of the error's own text.
+
+    `step` is the operation that failed. Failures of the same kind have the same `fingerprint`.
+    `sqlite_code` is SQLite's name for the error, and `http_status` is a database server's response
+    status; each is None if it does not apply.
+    """
 
     at_ms: Millis
     step: str
@@ -109,8 +117,8 @@ class ErrorDetail(Part):
 
 
 class StorageOperation(Part):
-    """Operations of the engine that ended the same way. `last_error` is the latest of them,
-    while the count is of all."""
+    """The statistics of engine operations with the same kind and outcome. `last_error` describes
+    the latest one, if they failed."""
 
     operation: str
     outcome: str
@@ -122,7 +130,7 @@ class StorageOperation(Part):
 
 
 class Pool(Part):
-    """The connections to the database, and the waits for the one that writes."""
+    """The database connections, and the waits for the writer connection."""
 
     max_open: Count
     open: Count
@@ -133,14 +141,14 @@ class Pool(Part):
 
 
 class Storage(Part):
-    """Every way for an operation to end is there, also those that never happened."""
+    """The storage metrics. `operations` lists every possible outcome, even if its count is zero."""
 
     operations: list[StorageOperation]
     pool: Pool
 
 
 class PassCounts(Part):
-    """Passes of a maintenance task by how they ended."""
+    """The number of a maintenance task's runs, by outcome."""
 
     success: Count
     error: Count
@@ -148,8 +156,8 @@ class PassCounts(Part):
 
 
 class Diagnostics(Part):
-    """How a task fares: its latest outcome, failed passes in a row, when it last recovered
-    from such a row (0: never), and its latest failed steps, the newest last."""
+    """The health of a maintenance task: its latest outcome, its consecutive failures, when it last
+    recovered from failures (0 for never), and its latest failed steps, oldest first."""
 
     outcome: str
     last_run_at_ms: Millis
@@ -159,9 +167,12 @@ class Diagnostics(Part):
 
 
 class MaintenanceTask(Part):
-    """`enabled` says whether the task runs by itself. `lag_seconds`, not upstream's, is for
-    how long the earliest due work has been waiting; None where the task knows no due time,
-    or it could not be had."""
+    """The statistics of one maintenance task.
+
+    `enabled` says whether it runs automatically. `lag_seconds` is how long its earliest due work
+    has been waiting, or None if that is unknown or does not apply. The Go version of mqlite lacks
+    that field.
+    """
 
     task: str
     enabled: bool
@@ -180,8 +191,8 @@ class FilterFailures(Part):
 
 
 class Requests(Part):
-    """Requests to one operation that were answered with the same code (`ok`, or an error
-    code). The duration is the sum over whole requests, authentication included."""
+    """The requests to one operation that had the same response code (`ok`, or an error code). The
+    duration is their total, including authentication."""
 
     rpc: str
     code: str
@@ -190,22 +201,22 @@ class Requests(Part):
 
 
 class HandlerDuration(Part):
-    """How long an operation took once its caller was known, long polls included."""
+    """An operation's durations from authentication to the response, including long polls."""
 
     rpc: str
     duration_seconds: Histogram
 
 
 class Authentication(Part):
-    """Requests by what became of their credential."""
+    """The number of requests with one authentication outcome."""
 
     outcome: str
     count: Count
 
 
 class Http(Part):
-    """What the broker answered. Where the queue is asked in process there is no broker:
-    `not_applicable`, and nothing was counted."""
+    """The broker's request metrics. Without a broker, `state` is `not_applicable` and the lists are
+    empty."""
 
     state: HttpState
     requests: list[Requests]
@@ -236,12 +247,16 @@ class Observation(Part):
 
 
 class Samples(Part):
-    """A past in columns, the oldest first: one sample for each `interval_ms`, taken `at_ms`.
+    """A history of statistics in columns, oldest first, with one sample per `interval_ms` at the
+    times in `at_ms`.
 
-    The first five count what happened since the sample before, in any process: messages
-    that were sent, handed to a receiver, done, given back or lost by one, and given up. The others
-    tell what there was then, and are None where nobody knows: messages by state, the age of the oldest
-    that is active or locked, and how long a write took on average since the sample before."""
+    The columns from `enqueued` to `dead_lettered` count events in all processes since the previous
+    sample. `failed` counts abandoned and rejected messages and expired leases.
+
+    The remaining columns are None where the value is unknown. They hold the number of messages in
+    each state, the age of the oldest active or locked message, and the average duration of a write
+    since the previous sample.
+    """
 
     interval_ms: Millis
     at_ms: list[Millis]

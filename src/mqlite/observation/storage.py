@@ -1,4 +1,4 @@
-"""How the operations of the engine end, and how long they take."""
+"""Measures the outcomes and durations of the engine's operations."""
 
 from __future__ import annotations
 
@@ -22,12 +22,13 @@ from mqlite.observation.vocabulary import (
     StorageOutcome,
 )
 
-_FOLD: Final = 1024
-"""So many durations wait before they are counted: to append costs a sender less than a lock."""
+_BUFFER_SIZE: Final = 1024
+"""Durations are buffered until there are this many, because appending to a deque is cheaper than
+taking a lock."""
 
 
 class Measurable(Protocol):
-    """An operation of the engine, as far as it is measured."""
+    """The attributes of an engine operation that the meter needs."""
 
     @property
     def name(self) -> str: ...
@@ -35,8 +36,8 @@ class Measurable(Protocol):
     def reads(self) -> bool: ...
 
 
-class Told(Protocol):
-    """Who waits for an operation."""
+class ResultReceiver(Protocol):
+    """A future-like object that receives an operation's result."""
 
     @property
     def done(self) -> Callable[[], bool]: ...
@@ -47,7 +48,8 @@ class Told(Protocol):
 
 
 class Measured:
-    """A `with` block that runs an operation: it is done, or fails, when the block ends."""
+    """A context manager that measures its block as one operation, which failed if the block
+    raises."""
 
     __slots__ = ("_meter", "_operation", "_started")
 
@@ -73,19 +75,19 @@ class Measured:
 
 
 class MeasuredWaiter:
-    """Waits for an operation in another's place, and tells it: the operation ends then."""
+    """Wraps a waiter, and measures the operation until its result or error arrives."""
 
     __slots__ = ("_measured", "_waiter", "done")
 
-    def __init__(self, meter: StorageMeter, operation: Measurable, waiter: Told) -> None:
+    def __init__(self, meter: StorageMeter, operation: Measurable, waiter: ResultReceiver) -> None:
         self._measured = Measured(meter, operation)
         self._measured.__enter__()
         self._waiter = waiter
         self.done = waiter.done
 
-    def set_result(self, answer: object, /) -> None:
+    def set_result(self, result: object, /) -> None:
         self._measured.__exit__(None, None, None)
-        self._waiter.set_result(answer)
+        self._waiter.set_result(result)
 
     def set_exception(self, error: BaseException, /) -> None:
         self._measured.__exit__(type(error), error, None)
@@ -93,7 +95,8 @@ class MeasuredWaiter:
 
 
 class _Cell:
-    """Operations of one kind that ended in the same way."""
+    """The statistics of operations with the same kind and outcome. `number` identifies the cell
+    across processes."""
 
     __slots__ = ("durations", "last_error", "number", "retries", "waiting")
 
@@ -103,20 +106,22 @@ class _Cell:
         self.retries = 0
         self.last_error: ErrorDetail | None = None
         self.waiting: deque[float] = deque()
-        """Durations that are not counted yet: any thread may append without a lock."""
+        """Durations that are not in the histogram yet. Any thread may append without a lock."""
 
     def fold(self) -> None:
-        """Count what waits. One thread at a time."""
+        """Moves the buffered durations into the histogram. The caller must hold the meter's
+        lock."""
         while self.waiting:
             self.durations.add(self.waiting.popleft())
 
 
 class StorageMeter:
-    """Counts logical operations, not statements. Any thread may use it."""
+    """Counts logical operations, not statements. Thread-safe."""
 
     def __init__(self, now: Callable[[], int], log: FailureLog) -> None:
         self.mirror: Callable[[int, float], None] = lambda kind, seconds: None
-        """Counts an operation for other processes, which pass it to their `add`."""
+        """Shares a cell's number and a duration with other processes, which pass them to their own
+        `add`. Does nothing by default."""
         self._now = now
         self._log = log
         self._lock = threading.Lock()
@@ -128,19 +133,21 @@ class StorageMeter:
         self._succeeded = {operation: self._cells[operation, "ok", ""] for operation in OPERATIONS}
 
     def succeeded(self, operation: OperationKind, started: float) -> None:
-        """An operation is done that was asked for at `started` (seconds, `perf_counter`)."""
+        """Counts a successful operation. `started` is the `perf_counter` time at which it was
+        requested."""
         cell = self._succeeded[operation]
         waiting = cell.waiting
         seconds = perf_counter() - started
         waiting.append(seconds)
         self.mirror(cell.number, seconds)
-        if len(waiting) >= _FOLD or self._pending_retries:
+        if len(waiting) >= _BUFFER_SIZE or self._pending_retries:
             self._ended(operation, cell)
 
     def failed(
         self, operation: OperationKind, step: str, started: float, error: BaseException
     ) -> None:
-        """An operation came to nothing. `step` is its name; `started` as of `succeeded`."""
+        """Counts and logs a failed operation. `step` is its name, and `started` is as in
+        `succeeded`."""
         fault = fault_of(error)
         found = detail(error, fault, step, self._now())
         cell = self._cells[operation, fault.outcome, fault.code]
@@ -155,20 +162,21 @@ class StorageMeter:
             self._log.failed("storage.failure", found, error, operation=operation)
 
     def add(self, kind: int, buckets: Sequence[int], seconds: float) -> None:
-        """Count operations of another process: how many fell into each bucket, and their sum."""
+        """Adds another process's operations to the cell with the number `kind`: their counts by
+        bucket, and their total duration."""
         with self._lock:
             for cell in self._cells.values():
                 if cell.number == kind:
                     cell.durations.merge(buckets, seconds)
 
     def retried(self) -> None:
-        """What was refused for the moment is tried again. Counted with the next operation
-        that ends and writes: the one that retried, unless others gave up meanwhile."""
+        """Counts a retry after a transient error. It is attributed to the next write that finishes,
+        which is normally the one that retried."""
         with self._lock:
             self._pending_retries += 1
 
     def writes(self) -> tuple[int, float]:
-        """How many writes have succeeded, and the seconds that they took."""
+        """Returns the number of successful writes and their total duration in seconds."""
         cell = self._succeeded["write"]
         with self._lock:
             cell.fold()
@@ -201,7 +209,8 @@ class StorageMeter:
 
 
 class Durations:
-    """Counts durations in buckets. One thread at a time adds; any thread reads."""
+    """A histogram of durations. Only one thread at a time may add to it, but any thread may read
+    it."""
 
     __slots__ = ("_bounds", "_counts", "_sum")
 
@@ -223,8 +232,8 @@ class Durations:
         return sum(self._counts)
 
     def snapshot(self) -> Histogram:
-        """As it is now. A duration that another thread adds meanwhile may be in the sum and not
-        in the buckets yet."""
+        """Returns the current histogram. A duration that is added concurrently may be in the sum
+        but not yet in the buckets."""
         counts = self._counts.copy()
         *upto, total = accumulate(counts)
         buckets = [

@@ -1,12 +1,15 @@
-"""The words an observation is made of. All are fixed: what is measured can be counted on,
-and no name from outside, but that of a queue, becomes a label."""
+"""The label values of an observation (a metrics snapshot).
+
+They are fixed, so that dashboards can rely on them. Queue names are the only labels that come from
+users.
+"""
 
 from __future__ import annotations
 
 from typing import Final, Literal, get_args
 
 Access = Literal["embedded", "manage", "monitor", "anonymous"]
-"""What the one who asks may do; `embedded` is the program that opened the queue."""
+"""The caller's level of access; `embedded` means the program that opened the queue."""
 
 CollectionState = Literal["available", "unavailable"]
 HttpState = Literal["available", "not_applicable"]
@@ -41,8 +44,8 @@ Category = Literal[
     "application",
     "other",
 ]
-"""Kinds of failure, as far as an error tells them apart. The first seven are those of a
-database behind a network; a local file fails in none of these ways."""
+"""The categories of failure. The first seven apply only to a database server, never to a local
+file."""
 
 TaskOutcome = Literal["never", "ok", "failed", "interrupted"]
 FilterStage = Literal["compile", "evaluate"]
@@ -81,16 +84,22 @@ EVENTS: Final = (
     "recovered",
     "activated",
 )
-"""Effects on messages. Three are not upstream's: `snoozed`, given back by intention and not for
-a failure; `released`, a delivery taken back as if it had never been; and `restored`, the same
-of a message that receive-and-delete had deleted. Without them deliveries and what became of
-them would not agree."""
+"""The message events that are counted.
+
+The Go version of mqlite lacks three of them, which are needed so that every delivery has an
+outcome:
+
+- `snoozed`: postponed on purpose, without a failure.
+- `released`: unlocked without counting the delivery.
+- `restored`: put back after an undone receive-and-delete.
+"""
 
 FILTER_EVENTS: Final[dict[str, FilterStage]] = {
     "filter_uncompiled": "compile",
     "filter_failed": "evaluate",
 }
-"""Effects that are no message's: one that a filter kept from its subscription by failing."""
+"""The events for a filter that failed, and the stage at which it did. They are counted separately
+from message events."""
 
 OPERATIONS: Final[tuple[OperationKind, ...]] = get_args(OperationKind)
 ERROR_CODES: Final[tuple[ErrorCode, ...]] = get_args(ErrorCode)
@@ -103,14 +112,15 @@ STORAGE_RESULTS: Final[tuple[tuple[StorageOutcome, str], ...]] = (
     ("rejected", "application"),
     ("outcome_unknown", "outcome_unknown"),
 )
-"""How a storage operation may end: the outcome, and the code of its error."""
+"""Every possible pair of a storage operation's outcome and error code."""
 
 TASKS: Final = ("locks", "scheduled", "ttl", "dedup", "receipts", "retention", "reclaim")
-"""The maintenance that every observation reports; a store may have more."""
+"""The maintenance tasks that every observation reports; a store may have more."""
 
 REQUEST_BOUNDS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 20)
-"""Upper bounds of a handler's histogram, in seconds. They are mqlite's: dashboards know them."""
+"""The upper bounds of a handler's histogram, in seconds. They match the Go version of mqlite,
+because dashboards depend on them."""
 
 STORAGE_BOUNDS: Final = (0.0001, 0.00025, 0.0005, *REQUEST_BOUNDS)
-"""Upper bounds for storage operations and maintenance passes, in seconds: most take less than
-a millisecond."""
+"""The upper bounds for storage operations and maintenance passes, in seconds. They start lower,
+because most take less than a millisecond."""

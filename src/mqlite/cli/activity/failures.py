@@ -43,8 +43,8 @@ def _attempt_line(attempt: JobAttempt) -> str:
         "ended": moment(attempt.finished_at_ms) if attempt.finished_at_ms else "",
         "error": attempt.error,
     }
-    most = f" of {attempt.max_attempts}" if attempt.max_attempts else ""
-    return f"attempt {attempt.number}{most} {attempt.outcome}{named(facts)}"
+    of_max = f" of {attempt.max_attempts}" if attempt.max_attempts else ""
+    return f"attempt {attempt.number}{of_max} {attempt.outcome}{named(facts)}"
 
 
 @store_command(
@@ -108,9 +108,9 @@ def _bulk(action: str, done: str, help: str, *more: Any) -> Command:
 
             options |= {"properties": read_properties(prop), "progress": show}
             count = getattr(mq, f"{action}_matching")(**options)
-        said = f"would_{action}" if given["dry_run"] else done
+        count_name = f"would_{action}" if given["dry_run"] else done
         steps = dependents(session, restored=total.restored, still_canceled=total.still_canceled)
-        session.out.done(action=f"bulk-{action}", **{said: count}, **steps)
+        session.out.done(action=f"bulk-{action}", **{count_name: count}, **steps)
         note_still_canceled(total.still_canceled)
 
     return act

@@ -1,4 +1,5 @@
-"""What `jobs show` prints of a job that saves its place: its steps, children and wait."""
+"""The part of `jobs show` for a resumable job: its saved steps, its children and what it waits
+for."""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ _VALUE_CHARS: Final = 80
 
 
 class SavedSteps(msgspec.Struct, omit_defaults=True):
-    """`children` are given by the name of their `gather`."""
+    """A job's saved steps. `children` maps the name of each `gather` step to its child jobs."""
 
     steps: list[JobStep] = []
     waiting: JobStep | None = None
@@ -30,7 +31,7 @@ class SavedSteps(msgspec.Struct, omit_defaults=True):
     def read(cls, mq: MQ, job: Job) -> SavedSteps:
         try:
             steps = mq.list_steps(job)
-        except Unsupported:  # an older broker stores none
+        except Unsupported:  # An older broker stores no steps.
             return cls()
         return cls(
             steps,
@@ -43,7 +44,7 @@ class SavedSteps(msgspec.Struct, omit_defaults=True):
         )
 
     def awaited(self) -> str:
-        """What the job waits for; empty if it does not."""
+        """Describes what the job waits for, or returns an empty string if it is not waiting."""
         if (step := self.waiting) is None:
             return ""
         until = f" until {moment(step.due_at_ms)}" if step.due_at_ms else ""
@@ -52,8 +53,9 @@ class SavedSteps(msgspec.Struct, omit_defaults=True):
             return f"for {left} of the {step.children} children of {shown(step.name)}"
         return f"{'in sleep' if step.kind == 'sleep' else 'for signal'} {shown(step.name)}{until}"
 
-    def lines(self, listed: Callable[[list[Job]], Iterator[str]]) -> Iterator[str]:
-        """The latest steps. `listed` gives the lines of some jobs."""
+    def lines(self, format_jobs: Callable[[list[Job]], Iterator[str]]) -> Iterator[str]:
+        """Yields the output lines for the latest steps. `format_jobs` formats a step's child
+        jobs."""
         if not self.steps:
             return
         yield ""
@@ -63,7 +65,7 @@ class SavedSteps(msgspec.Struct, omit_defaults=True):
         for step in self.steps[earlier:]:
             children = self.children[step.name] if step.kind == "gather" else []
             yield f"  {step.state:<9} {step.kind} {shown(step.name)}{_details(step, children)}"
-            yield from (f"  {line}" for line in listed(children))
+            yield from (f"  {line}" for line in format_jobs(children))
 
 
 def _details(step: JobStep, children: list[Job]) -> str:

@@ -1,4 +1,4 @@
-"""Commands on workers: list them, tell them to drain, and check their health."""
+"""Commands that list workers, drain them and check their health."""
 
 from __future__ import annotations
 
@@ -35,7 +35,8 @@ def _workers(mq: MQ) -> list[WorkerInfo]:
     workers = mq.list_workers()
     if len(workers) >= MAX_WORKERS:
         streams.note(f"there may be more: these are the {MAX_WORKERS:,} workers seen last")
-    # The queue learns of a killed worker only by its silence, but its own machine knows at once.
+    # The queue detects a killed worker only by missed heartbeats. On the worker's own machine, its
+    # process can be checked directly.
     for worker in workers:
         if worker.process_mark and has_ended(worker.pid, worker.process_mark):
             worker.state, worker.problem = "dead", "its process has ended"
