@@ -78,7 +78,7 @@ class ManualClock:
             self._now = now
             due = [wait for wait, until in self._waits.items() if until <= self._elapsed]
         for wait in due:
-            wait.poke()
+            wait.wake()
         return now
 
     @property
@@ -125,7 +125,7 @@ class _Wait:
         self._event = event
         self._loop = loop
 
-    def poke(self) -> None:
+    def wake(self) -> None:
         if self._loop is None:
             self._event.set()
         else:

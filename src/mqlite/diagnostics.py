@@ -54,7 +54,7 @@ class RotatingFile:
     def write(self, line: bytes) -> None:
         """Appends the line, and syncs it to the disk. Raises OSError; a later call can still
         succeed, and starts a new line if this one was written only in part."""
-        self._follow()
+        self._reopen_if_moved()
         size = os.fstat(self._file).st_size
         if size and size + len(line) > MAX_BYTES:
             self._rotate()
@@ -71,15 +71,15 @@ class RotatingFile:
             os.close(self._file)
             self._file = -1
 
-    def _follow(self) -> None:
+    def _reopen_if_moved(self) -> None:
         """Reopens the path if it no longer refers to our open file. A log rotation tool, or another
         process that writes the same log, may have moved the file."""
-        if self._file >= 0 and not self._is_named():
+        if self._file >= 0 and not self._is_at_path():
             self.close()
         if self._file < 0:
             self._file = self._opened()
 
-    def _is_named(self) -> bool:
+    def _is_at_path(self) -> bool:
         try:
             named = os.stat(self.path)
         except FileNotFoundError:
@@ -143,15 +143,15 @@ def diagnostic_log(
     except OSError as error:
         raise _refused(path, error.strerror or str(error)) from None
     waiting: queue.SimpleQueue[logging.LogRecord] = queue.SimpleQueue()
-    entrance = QueueHandler(waiting)
-    entrance.addFilter(lambda record: hasattr(record, ATTRIBUTE))
+    handler = QueueHandler(waiting)
+    handler.addFilter(lambda record: hasattr(record, ATTRIBUTE))
     listener = QueueListener(waiting, DiagnosticHandler(file))
     listener.start()
-    logger.addHandler(entrance)
+    logger.addHandler(handler)
     try:
         yield
     finally:
-        logger.removeHandler(entrance)
+        logger.removeHandler(handler)
         listener.stop()
         file.close()
 

@@ -15,7 +15,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 M = TypeVar("M", bound="BaseMessage")
 
-_LEASE = 3
+_LEASE_ARGUMENTS = 3
 """The number of leading arguments of a settlement that the message supplies itself: queue, sequence
 number and lock token."""
 
@@ -43,23 +43,23 @@ class BaseMessage(MessageData):
 
 
 def _blocking(
-    ask: Callable[Concatenate[str, int, str, P], Asked[T]],
+    function: Callable[Concatenate[str, int, str, P], Asked[T]],
 ) -> Callable[Concatenate[Message, P], T]:
     def method(message: Message, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        asked = ask(message.queue, message.seq_number, message.lock_token, *args, **kwargs)
-        return run(message._doer, asked)
+        requests = function(message.queue, message.seq_number, message.lock_token, *args, **kwargs)
+        return run(message._doer, requests)
 
-    return described(method, ask, _LEASE)
+    return described(method, function, _LEASE_ARGUMENTS)
 
 
 def _awaited(
-    ask: Callable[Concatenate[str, int, str, P], Asked[T]],
+    function: Callable[Concatenate[str, int, str, P], Asked[T]],
 ) -> Callable[Concatenate[AsyncMessage, P], Awaitable[T]]:
     async def method(message: AsyncMessage, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        asked = ask(message.queue, message.seq_number, message.lock_token, *args, **kwargs)
-        return await run_async(message._doer, asked)
+        requests = function(message.queue, message.seq_number, message.lock_token, *args, **kwargs)
+        return await run_async(message._doer, requests)
 
-    return described(method, ask, _LEASE)
+    return described(method, function, _LEASE_ARGUMENTS)
 
 
 class Message(BaseMessage):
@@ -122,7 +122,7 @@ def _not_received() -> TypeError:
     return TypeError("this message was not received from a queue")
 
 
-def hand_out(kind: Callable[..., M], queue: str, received: Received, mq: Any) -> list[M]:
+def wrap_messages(kind: Callable[..., M], queue: str, received: Received, mq: Any) -> list[M]:
     """Wraps claimed messages in the class `kind`, whose methods settle them through `mq`."""
     astuple = msgspec.structs.astuple
     return [

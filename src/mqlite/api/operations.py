@@ -20,7 +20,7 @@ from typing import (
 )
 from weakref import WeakSet
 
-from mqlite.api.messages import AsyncMessage, Message, hand_out
+from mqlite.api.messages import AsyncMessage, Message, wrap_messages
 from mqlite.clock import Clock
 from mqlite.requests import (
     activity,
@@ -49,27 +49,27 @@ T = TypeVar("T")
 
 
 def _claiming(
-    ask: Callable[P, Request[Received]],
+    function: Callable[P, Request[Received]],
 ) -> Callable[Concatenate[BaseMQ, P], list[Message]]:
     def method(mq: BaseMQ, /, *args: P.args, **kwargs: P.kwargs) -> list[Message]:
-        return mq._receive(ask(*args, **kwargs))
+        return mq._receive(function(*args, **kwargs))
 
-    return described(method, ask)
+    return described(method, function)
 
 
 def _claiming_async(
-    ask: Callable[P, Request[Received]],
+    function: Callable[P, Request[Received]],
 ) -> Callable[Concatenate[AsyncBaseMQ, P], Awaitable[list[AsyncMessage]]]:
     async def method(mq: AsyncBaseMQ, /, *args: P.args, **kwargs: P.kwargs) -> list[AsyncMessage]:
-        request: Any = ask(*args, **kwargs)
+        request: Any = function(*args, **kwargs)
         if not hooks.installed:
-            return hand_out(AsyncMessage, request.queue, await mq.do(request), mq)
+            return wrap_messages(AsyncMessage, request.queue, await mq.do(request), mq)
         with hooks.requesting(request) as call:
             received = await mq.do(call.request)
-            call.answer = messages = hand_out(AsyncMessage, request.queue, received, mq)
+            call.answer = messages = wrap_messages(AsyncMessage, request.queue, received, mq)
         return messages
 
-    return described(method, ask)
+    return described(method, function)
 
 
 class Sending:
@@ -261,17 +261,17 @@ class BaseMQ(Settling, BaseHandle):
         """Run a request and return its result. Every operation calls this."""
 
     def _receive(self, request: Any) -> list[Message]:
-        hand = partial(hand_out, Message, request.queue, mq=self)
+        deliver = partial(wrap_messages, Message, request.queue, mq=self)
         if not hooks.installed:
-            return self._claim(request, hand)
+            return self._claim(request, deliver)
         with hooks.requesting(request) as call:
-            call.answer = messages = self._claim(call.request, hand)
+            call.answer = messages = self._claim(call.request, deliver)
         return messages
 
-    def _claim(self, request: Request[T], hand: Callable[[T], R]) -> R:
-        """Runs a request that claims messages, and converts its result with `hand`. Subclasses
+    def _claim(self, request: Request[T], deliver: Callable[[T], R]) -> R:
+        """Runs a request that claims messages, and converts its result with `deliver`. Subclasses
         override this to undo the claim if either step is interrupted."""
-        return hand(self.do(request))
+        return deliver(self.do(request))
 
     @property
     def _on_server(self) -> bool:

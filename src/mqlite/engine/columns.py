@@ -57,29 +57,29 @@ _STORED_AS: Final = {
 the column of its name, without the suffix `_ms`."""
 
 
-SAID: Final = ", ".join(_STORED_AS.get(name, name) for name in OutMessage.__struct_fields__)
-"""Selects the fields of `OutMessage` from a live or finished message; `said` decodes the row."""
+OUT_MESSAGE: Final = ", ".join(_STORED_AS.get(name, name) for name in OutMessage.__struct_fields__)
+"""Selects the fields of `OutMessage` from a live or finished message; `out_message` decodes the row."""
 
 
-def said(row: Row) -> OutMessage:
-    """Builds a message from a row of `SAID`."""
+def out_message(row: Row) -> OutMessage:
+    """Builds a message from a row of `OUT_MESSAGE`."""
     fields = dict(zip(OutMessage.__struct_fields__, row, strict=True))
     fields["properties"] = decode_properties(fields["properties"])
     return OutMessage(**fields)
 
 
-def _reading(*untold: str) -> str:
+def _select_list(*omitted: str) -> str:
     """Returns a select list with one column for each field of `MessageData`, in order. For the
-    fields in `untold`, it selects the field's default instead."""
+    fields in `omitted`, it selects the field's default instead."""
     return ", ".join(
         repr(field.default)
-        if field.name in untold
+        if field.name in omitted
         else _STORED_AS.get(field.name, field.name.removesuffix("_ms"))
         for field in msgspec.structs.fields(MessageData)
     )
 
 
-CLAIMED: Final = _reading(
+CLAIMED: Final = _select_list(
     "expires_at_ms",
     "visible_at_ms",
     "state",
@@ -89,7 +89,7 @@ CLAIMED: Final = _reading(
 )
 """The columns that a receive returns. They omit the state, visibility and expiry."""
 
-PEEKED: Final = _reading("lock_token", "lease_ms")
+PEEKED: Final = _select_list("lock_token", "lease_ms")
 """The columns that a peek returns. They omit the lock token."""
 
 WIDTH: Final = len(MessageData.__struct_fields__)

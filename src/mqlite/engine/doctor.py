@@ -11,21 +11,21 @@ from typing import Final
 
 from mqlite.engine import content
 from mqlite.engine.admin import topics
-from mqlite.engine.catalog import kept
+from mqlite.engine.catalog import queue_exists
 from mqlite.engine.state import admission, failure_history, fifo, waits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Changed, Statement, Steps, operation
 
-_SHOWN: Final = 5
+_MAX_SHOWN: Final = 5
 _LINE: Final = "(CASE WHEN q.ordering_mode = 'strict_fifo' THEN '' ELSE m.group_id END)"
-_SMALLEST: Final = """
+_FIRST_OF_EACH_GROUP: Final = """
     (SELECT min(seq) FROM mqlite_messages WHERE line IS NOT NULL GROUP BY queue_id, line)
 """
-_DEAF: Final = f"NOT {kept('s')}"
+_WITHOUT_QUEUE: Final = f"NOT {queue_exists('s')}"
 _TOPICLESS: Final = "NOT EXISTS (SELECT 1 FROM mqlite_topics AS t WHERE t.name = s.topic)"
-_FORGOTTEN: Final = """lasting = 0
+_UNUSED_TOPIC: Final = """lasting = 0
     AND NOT EXISTS (SELECT 1 FROM mqlite_subscriptions AS s WHERE s.topic = mqlite_topics.name)"""
-_RETAINED_EARLY: Final = "seq IN (SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = f.seq)"
+_STILL_LIVE: Final = "seq IN (SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = f.seq)"
 _HALF_LOCKED: Final = "state = 'locked' AND (lock_token IS NULL OR locked_until = 0)"
 _HALF_FREE: Final = "state <> 'locked' AND (lock_token IS NOT NULL OR locked_until <> 0)"
 _STRANDED: Final = """phase = 'limited'
@@ -60,16 +60,16 @@ _RULES: Final = {
 }
 _RULES_OF_TOPICS: Final = {
     "a finished delivery is still in its queue": f"""
-        SELECT seq FROM mqlite_finished AS f WHERE {_RETAINED_EARLY}""",
+        SELECT seq FROM mqlite_finished AS f WHERE {_STILL_LIVE}""",
     "a message published with a key cannot be found by its id": """
         SELECT m.seq FROM mqlite_payloads AS p JOIN mqlite_messages AS m ON m.payload_id = p.id
          WHERE p.fingerprint IS NOT NULL AND length(m.message_id) <> 36""",
     "a subscription has no queue": f"""
-        SELECT topic, name FROM mqlite_subscriptions AS s WHERE {_DEAF}""",
+        SELECT topic, name FROM mqlite_subscriptions AS s WHERE {_WITHOUT_QUEUE}""",
     "a subscription has no topic": f"""
         SELECT topic, name FROM mqlite_subscriptions AS s WHERE {_TOPICLESS}""",
     "an implicitly created topic has no subscription": f"""
-        SELECT name FROM mqlite_topics WHERE {_FORGOTTEN}""",
+        SELECT name FROM mqlite_topics WHERE {_UNUSED_TOPIC}""",
     "a topic has the name of a queue": """
         SELECT name FROM mqlite_topics
          WHERE name IN (SELECT name FROM mqlite_queues WHERE deleted_at IS NULL)""",
@@ -116,11 +116,11 @@ _RULES_BY_TABLE: Final = {
 """The rules, keyed by the newest table that they need. A database of an earlier version lacks some
 tables, and their rules are skipped."""
 CHECKS: Final = {
-    broken: Sql.no_lock(f"{sql} LIMIT {_SHOWN + 1}")
+    broken: Sql.no_lock(f"{sql} LIMIT {_MAX_SHOWN + 1}")
     for rules in _RULES_BY_TABLE.values()
     for broken, sql in rules.items()
 }
-_MENDED_BY_FOLLOW_UPS: Final = (
+_REPAIRED_BY_FOLLOW_UPS: Final = (
     "a FIFO group has no head, or more than one",
     "a job's pending dependencies do not match its predecessors",
     "a job waits for a slot, and none is taken",
@@ -130,7 +130,7 @@ CHECKS_AFTER_FOLLOW_UPS: Final = {
     broken: Sql.no_lock(f"""
         SELECT * FROM ({CHECKS[broken].text}) AS found
          WHERE NOT EXISTS (SELECT 1 FROM mqlite_follow_ups)""")
-    for broken in _MENDED_BY_FOLLOW_UPS
+    for broken in _REPAIRED_BY_FOLLOW_UPS
 }
 SELECT_TABLE: Final = Sql.no_lock(
     "SELECT 1 FROM sqlite_master WHERE name = ?", postgres="SELECT $1::text"
@@ -144,19 +144,21 @@ REPAIRS: Final = (
          WHERE q.id = m.queue_id AND m.state <> 'dead_lettered' AND m.line IS NOT {_LINE}"""),
     Sql.exclusive("UPDATE mqlite_messages SET head = 1 WHERE line IS NULL AND head <> 1"),
     Sql.exclusive(f"""UPDATE mqlite_messages SET head = 0
-         WHERE line IS NOT NULL AND head = 1 AND seq NOT IN {_SMALLEST}"""),
-    Sql.exclusive(f"UPDATE mqlite_messages SET head = 1 WHERE head = 0 AND seq IN {_SMALLEST}"),
+         WHERE line IS NOT NULL AND head = 1 AND seq NOT IN {_FIRST_OF_EACH_GROUP}"""),
+    Sql.exclusive(
+        f"UPDATE mqlite_messages SET head = 1 WHERE head = 0 AND seq IN {_FIRST_OF_EACH_GROUP}"
+    ),
     Sql.exclusive(f"""UPDATE mqlite_messages SET state = 'active', lock_token = NULL, locked_until = 0
          WHERE {_HALF_LOCKED}"""),
     Sql.exclusive(
         f"UPDATE mqlite_messages SET lock_token = NULL, locked_until = 0 WHERE {_HALF_FREE}"
     ),
-    Sql.exclusive(f"DELETE FROM mqlite_finished AS f WHERE {_RETAINED_EARLY}"),
+    Sql.exclusive(f"DELETE FROM mqlite_finished AS f WHERE {_STILL_LIVE}"),
     Sql.exclusive(f"DELETE FROM mqlite_payloads WHERE {content.UNUSED}"),
     Sql.exclusive(f"DELETE FROM mqlite_failures WHERE {failure_history.UNUSED}"),
-    Sql.exclusive(f"""DELETE FROM mqlite_subscriptions AS s WHERE {_DEAF} AND NOT EXISTS (
+    Sql.exclusive(f"""DELETE FROM mqlite_subscriptions AS s WHERE {_WITHOUT_QUEUE} AND NOT EXISTS (
         SELECT 1 FROM mqlite_messages AS m WHERE m.queue_id = s.queue_id)"""),
-    Sql.exclusive(f"DELETE FROM mqlite_topics WHERE {_FORGOTTEN}"),
+    Sql.exclusive(f"DELETE FROM mqlite_topics WHERE {_UNUSED_TOPIC}"),
 )
 """These run in order. None deletes a live message, even if its queue or payload is missing."""
 SELECT_TOPICLESS: Final = Sql.no_lock(f"""
@@ -180,8 +182,8 @@ def examine() -> Steps[list[str]]:
         if rules is _RULES or (yield Statement(SELECT_TABLE, (table,))):
             for problem in rules:
                 if rows := (yield Statement(checks[problem])):
-                    more = ", and more" if len(rows) > _SHOWN else ""
-                    problems.append(f"{problem}: {', '.join(map(str, rows[:_SHOWN]))}{more}")
+                    more = ", and more" if len(rows) > _MAX_SHOWN else ""
+                    problems.append(f"{problem}: {', '.join(map(str, rows[:_MAX_SHOWN]))}{more}")
     return problems
 
 
@@ -194,7 +196,7 @@ def repair() -> Steps[None]:
     for sql in REPAIRS:
         yield Statement(sql)
     for (topic,) in (yield Statement(SELECT_TOPICLESS)):
-        yield from topics.keep_topic(topic, lasting=False)
+        yield from topics.ensure_topic(topic, lasting=False)
     stranded = yield Statement(SELECT_STRANDED)
     yield from admission.admit(key for (key,) in stranded)
     for (queue_id,) in (yield Statement(SELECT_LIVE)):

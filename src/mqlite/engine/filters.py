@@ -20,16 +20,16 @@ if TYPE_CHECKING:
     from mqlite.expr import Budget
     from mqlite.expr.message import Filter, FilterInput
 
-_CACHED: Final = 1024
+_CACHE_SIZE: Final = 1024
 
 _SECONDS: Final = 1.0
-# The budget grows by this amount for each evaluation, and by 1 for each `_BYTES` bytes of body,
+# The budget grows by this amount for each evaluation, and by 1 for each `_BYTES_PER_UNIT` bytes of body,
 # both in work units and in microseconds. So a filter does not fail merely because its message is in
 # a large batch.
-_EACH_EVALUATION: Final = 20
-_BYTES: Final = 4
+_UNITS_PER_EVALUATION: Final = 20
+_BYTES_PER_UNIT: Final = 4
 
-_TELLS_NO_VALUE: Final = re.compile(
+_ERRORS_WITHOUT_VALUES: Final = re.compile(
     r"invalid operation: |index out of range: |interface conversion: |invalid argument for "
     r"|reflect|runtime error: |operator |cannot use |illegal base64|memory budget|work budget"
 )
@@ -62,14 +62,14 @@ def compiled(expr: str) -> Filter | Unusable:
     return _cached(expr) if len(expr) <= MAX_TEXT_BYTES else _cached.__wrapped__(expr)
 
 
-@lru_cache(_CACHED)
+@lru_cache(_CACHE_SIZE)
 def _cached(expr: str) -> Filter | Unusable:
     from mqlite.expr.message import compile_filter
 
     try:
         return compile_filter(expr)
     except Exception as error:
-        return Unusable(_whole(error))
+        return Unusable(_error_text(error))
 
 
 def usable(expr: str) -> Filter:
@@ -96,7 +96,7 @@ def budget_of(
     from mqlite.expr import WORK_BUDGET, Budget
 
     size = sum(len(message.body) for message in messages)
-    more = len(messages) * filters * _EACH_EVALUATION + size // _BYTES
+    more = len(messages) * filters * _UNITS_PER_EVALUATION + size // _BYTES_PER_UNIT
     return Budget(WORK_BUDGET + more, (_SECONDS if seconds is None else seconds) + more * 1e-6)
 
 
@@ -111,7 +111,7 @@ def dry_run(expr: str, message: OutMessage | None, enqueued_at: int, visible_at:
         sample = sample_of(message, enqueued_at, visible_at)
         matched = found.matches(sample, budget_of([message], 1))
     except Exception as error:
-        return FilterTest(valid=True, error=_whole(error), ran=True, matched=False)
+        return FilterTest(valid=True, error=_error_text(error), ran=True, matched=False)
     return FilterTest(valid=True, ran=True, matched=matched)
 
 
@@ -124,16 +124,16 @@ def failure_text(error: Exception, expr: str) -> str:
     from mqlite.expr import ExprError
 
     if not isinstance(error, ExprError):
-        return _whole(error).partition("\n")[0]
+        return _error_text(error).partition("\n")[0]
     place = f" ({error.line}:{error.column})" if error.line else ""
     message = _CONVERTED.sub(r"\1(…)", error.message)
     absent = _ABSENT.match(message)
-    if (absent and absent[1] in expr) or _TELLS_NO_VALUE.match(message):
+    if (absent and absent[1] in expr) or _ERRORS_WITHOUT_VALUES.match(message):
         return message + place
     return f"failed{place}: try it with a sample to see why"
 
 
-def _whole(error: Exception) -> str:
+def _error_text(error: Exception) -> str:
     from mqlite.expr import ExprError
 
     if isinstance(error, ExprError | Uncompiled):

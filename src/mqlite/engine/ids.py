@@ -11,10 +11,10 @@ IdentityKind = Literal["message", "subscription", "failure", "schedule", "run"]
 _KINDS: Final[tuple[IdentityKind, ...]] = get_args(IdentityKind)
 """A kind's index is encoded in ids that clients store, so add new kinds only at the end."""
 _UUID: Final = re.compile("[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-_OURS: Final = int.from_bytes(b"mqlite")
+_PREFIX: Final = int.from_bytes(b"mqlite")
 _VERSION_8: Final = 0x8 << 12
 _VARIANT: Final = 0b10 << 62
-_NUMBER: Final = (1 << 62) - 1
+_NUMBER_MASK: Final = (1 << 62) - 1
 
 
 def message_id_of(topic_uuid: str, key: str) -> str:
@@ -25,12 +25,12 @@ def message_id_of(topic_uuid: str, key: str) -> str:
 
 def uuid_of(kind: IdentityKind, number: int) -> str:
     """Encodes a row's kind and number as a UUID of version 8."""
-    return _text((_OURS << 16 | _VERSION_8 | _KINDS.index(kind)) << 64 | _VARIANT | number)
+    return _text((_PREFIX << 16 | _VERSION_8 | _KINDS.index(kind)) << 64 | _VARIANT | number)
 
 
 def number_of(kind: IdentityKind, text: str) -> int:
     """Decodes the row number from a UUID made by `uuid_of`. Returns 0 for any other text."""
-    number = int(text[19:23] + text[24:], 16) & _NUMBER if is_uuid(text) else 0
+    number = int(text[19:23] + text[24:], 16) & _NUMBER_MASK if is_uuid(text) else 0
     return number if number and uuid_of(kind, number) == text else 0
 
 

@@ -110,13 +110,13 @@ def check_fan_out(deliveries: int) -> None:
         )
 
 
-def page(found: Sequence[Row], most_bytes: int = 0) -> tuple[int, int]:
+def page(found: Sequence[Row], max_bytes: int = 0) -> tuple[int, int]:
     """Returns how many of the rows, each a key and a size, fit into one response, and their total
     size. The row that crosses the limit is included, so a page is never empty."""
-    most_bytes = most_bytes or RESPONSE_BODY_BYTES
+    max_bytes = max_bytes or RESPONSE_BODY_BYTES
     total = 0
     for number, (_, size) in enumerate(found):
-        if total >= most_bytes:
+        if total >= max_bytes:
             return number, total
         total += size
     return len(found), total

@@ -77,9 +77,9 @@ class _Hooked:
 
     def do(self, request: Request[T], /) -> T:
         with hooks.requesting(request) as call:
-            answer: T = self._mq.do(call.request)
-            call.answer = answer
-        return answer
+            result: T = self._mq.do(call.request)
+            call.answer = result
+        return result
 
 
 class _AsyncHooked:
@@ -91,73 +91,73 @@ class _AsyncHooked:
 
     async def do(self, request: Request[T], /) -> T:
         with hooks.requesting(request) as call:
-            answer: T = await self._mq.do(call.request)
-            call.answer = answer
-        return answer
+            result: T = await self._mq.do(call.request)
+            call.answer = result
+        return result
 
 
-def blocking(ask: Callable[P, Asked[T]]) -> Callable[Concatenate[Doer, P], T]:
+def blocking(function: Callable[P, Asked[T]]) -> Callable[Concatenate[Doer, P], T]:
     """Turns a request function into a method of sync handles."""
-    if inspect.isgeneratorfunction(ask):
+    if inspect.isgeneratorfunction(function):
 
         def method(mq: Doer, /, *args: P.args, **kwargs: P.kwargs) -> T:
-            answer: T = run(mq, ask(*args, **kwargs))
-            return answer
+            result: T = run(mq, function(*args, **kwargs))
+            return result
     else:
 
         def method(mq: Doer, /, *args: P.args, **kwargs: P.kwargs) -> T:
-            request: Any = ask(*args, **kwargs)
-            answer: T = run(mq, request) if hooks.installed else mq.do(request)
-            return answer
+            request: Any = function(*args, **kwargs)
+            result: T = run(mq, request) if hooks.installed else mq.do(request)
+            return result
 
-    return described(method, ask)
+    return described(method, function)
 
 
-def awaited(ask: Callable[P, Asked[T]]) -> Callable[Concatenate[AsyncDoer, P], Awaitable[T]]:
+def awaited(function: Callable[P, Asked[T]]) -> Callable[Concatenate[AsyncDoer, P], Awaitable[T]]:
     """Turns a request function into a method of async handles."""
 
     async def method(mq: AsyncDoer, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return await run_async(mq, ask(*args, **kwargs))
+        return await run_async(mq, function(*args, **kwargs))
 
-    return described(method, ask)
+    return described(method, function)
 
 
-def run(mq: Doer, asked: Asked[T]) -> T:
+def run(mq: Doer, requests: Asked[T]) -> T:
     """Runs a request, or all requests of a generator, and returns the final result. A request's
     exception is raised inside the generator, which may handle it."""
     if hooks.installed:
         mq = _Hooked(mq)
-    if isinstance(asked, Request):
-        return mq.do(asked)
+    if isinstance(requests, Request):
+        return mq.do(requests)
     try:
-        step = next(asked)
+        step = next(requests)
         while True:
             try:
-                answer = mq.clock.now() if isinstance(step, ReadClock) else mq.do(step)
+                value = mq.clock.now() if isinstance(step, ReadClock) else mq.do(step)
             except Exception as error:
-                step = asked.throw(error)
+                step = requests.throw(error)
             else:
-                step = asked.send(answer)
+                step = requests.send(value)
     except StopIteration as stop:
         result: T = stop.value
         return result
 
 
-async def run_async(mq: AsyncDoer, asked: Asked[T]) -> T:
+async def run_async(mq: AsyncDoer, requests: Asked[T]) -> T:
     """The async version of `run`."""
     if hooks.installed:
         mq = _AsyncHooked(mq)
-    if isinstance(asked, Request):
-        return await mq.do(asked)
+    if isinstance(requests, Request):
+        return await mq.do(requests)
     try:
-        step = next(asked)
+        step = next(requests)
         while True:
             try:
-                answer = mq.clock.now() if isinstance(step, ReadClock) else await mq.do(step)
+                value = mq.clock.now() if isinstance(step, ReadClock) else await mq.do(step)
             except Exception as error:
-                step = asked.throw(error)
+                step = requests.throw(error)
             else:
-                step = asked.send(answer)
+                step = requests.send(value)
     except StopIteration as stop:
         result: T = stop.value
         return result
@@ -166,29 +166,29 @@ async def run_async(mq: AsyncDoer, asked: Asked[T]) -> T:
 M = TypeVar("M", bound=Callable[..., Any])
 
 
-def described(method: M, ask: Callable[..., Any], given: int = 0) -> M:
+def described(method: M, function: Callable[..., Any], given: int = 0) -> M:
     """Copies the name, docstring and signature of a request function to its method, for `help` and
     `inspect`. The first `given` parameters are left out, because the method supplies them
     itself."""
-    method.__signature__ = _signature(ask, given)  # type: ignore[attr-defined]
-    method.__module__ = ask.__module__
-    method.__name__ = ask.__name__
-    method.__qualname__ = ask.__qualname__
-    method.__doc__ = ask.__doc__
+    method.__signature__ = _signature(function, given)  # type: ignore[attr-defined]
+    method.__module__ = function.__module__
+    method.__name__ = function.__name__
+    method.__qualname__ = function.__qualname__
+    method.__doc__ = function.__doc__
     return method
 
 
 @cache
-def _signature(ask: Callable[..., Any], given: int) -> inspect.Signature:
-    signature = inspect.signature(ask, eval_str=False)
+def _signature(function: Callable[..., Any], given: int) -> inspect.Signature:
+    signature = inspect.signature(function, eval_str=False)
     self = inspect.Parameter("self", inspect.Parameter.POSITIONAL_OR_KEYWORD)
     parameters = [self, *list(signature.parameters.values())[given:]]
     return signature.replace(
-        parameters=parameters, return_annotation=_answer(signature.return_annotation)
+        parameters=parameters, return_annotation=_result_type(signature.return_annotation)
     )
 
 
-def _answer(annotation: Any) -> Any:
+def _result_type(annotation: Any) -> Any:
     """Returns the `T` of an annotation `Request[T]` or `Asking[T]`, and any other annotation
     unchanged."""
     text = str(annotation)

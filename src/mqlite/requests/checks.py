@@ -96,20 +96,22 @@ def leases(items: Iterable[Lease | Leased]) -> list[Lease]:
     return found
 
 
-def collection(values: Iterable[T], field: str, most: int = MAX_ITEMS) -> list[T]:
-    """Returns the values as a list. Raises MessageTooLarge for more than `most`, without reading
+def collection(values: Iterable[T], field: str, max_items: int = MAX_ITEMS) -> list[T]:
+    """Returns the values as a list. Raises MessageTooLarge for more than `max_items`, without reading
     the rest."""
     if isinstance(values, str | bytes) or not isinstance(values, Iterable):
         raise InvalidArgument(f"{field} must be a collection, got {type(values).__name__}")
-    found = [*islice(values, most + 1)]
-    if len(found) > most:
-        raise MessageTooLarge(f"{field} has too many items, the limit is {most}")
+    found = [*islice(values, max_items + 1)]
+    if len(found) > max_items:
+        raise MessageTooLarge(f"{field} has too many items, the limit is {max_items}")
     return found
 
 
 def lease(number: int, lock_token: str) -> Lease:
-    usual = type(number) is int and type(lock_token) is str and lock_token.isascii()
-    if usual and 0 <= number <= MAX_INT64:  # a fast path, because a batch has hundreds of leases
+    has_usual_types = type(number) is int and type(lock_token) is str and lock_token.isascii()
+    if (
+        has_usual_types and 0 <= number <= MAX_INT64
+    ):  # a fast path, because a batch has hundreds of leases
         return number, lock_token
     return seq_number(number), text(lock_token, "lock_token")
 

@@ -35,7 +35,7 @@ class Publish(Request[list[Published]]):
         """Raises InvalidArgument if a message has an id, because the topic assigns ids."""
         for message in self.messages:
             if message.message_id:
-                raise _not_yours()
+                raise _message_id_error()
 
 
 class GetMessage(Request[MessageStatus]):
@@ -73,8 +73,8 @@ def publish(
     """
     message = publication(body, idempotency_key=idempotency_key, at=at, delay=delay, **fields)
     [published] = yield Publish(topic=topic, messages=[message], wait=checks.flag(wait, "wait"))
-    answer: Published = published
-    return answer
+    result: Published = published
+    return result
 
 
 def publish_batch(
@@ -94,7 +94,7 @@ def _copied(message: Publication) -> Publication:
     return copy
 
 
-def _not_yours() -> InvalidArgument:
+def _message_id_error() -> InvalidArgument:
     return InvalidArgument("message_id cannot be set when publishing; use idempotency_key")
 
 
@@ -108,7 +108,7 @@ def publication(
 ) -> Publication:
     """Build a message for `publish_batch`, with the fields of `publish`."""
     if fields.get("message_id"):
-        raise _not_yours()
+        raise _message_id_error()
     message = checks.out_message(body, fields)
     given = {name: getattr(message, name) for name in message.__struct_fields__}
     made = Publication(**given, idempotency_key=checks.text(idempotency_key, "idempotency_key"))

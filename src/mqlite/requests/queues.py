@@ -53,7 +53,7 @@ def delete_queue(
     """Delete a queue, which must be empty unless `discard_messages` is true. Without `generation`,
     the current one is looked up once. Raises NotFound, QueueNotEmpty, QueueChanged."""
     if generation is None:
-        generation = present_generation((yield ListQueues()), name)
+        generation = current_generation((yield ListQueues()), name)
     yield DeleteQueue(
         name=name,
         generation=checks.text(generation, "generation"),
@@ -61,7 +61,7 @@ def delete_queue(
     )
 
 
-def present_generation(queues: list[QueueInfo], name: str) -> str:
+def current_generation(queues: list[QueueInfo], name: str) -> str:
     """Returns the generation of the named queue in a listing. Raises NotFound."""
     for queue in queues:
         if queue.name == name:

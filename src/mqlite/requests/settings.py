@@ -22,7 +22,7 @@ _POSITIVE: Final = ("lock_duration", "max_delivery_count")
 _UNBOUNDED: Final = -1
 
 
-def _on_the_wire(kind: Any) -> Any:
+def _request_type(kind: Any) -> Any:
     """Returns the optional type of a setting in a request. A `Literal` becomes `str`, because the
     engine validates the choices."""
     if kind is int:
@@ -44,7 +44,7 @@ else:
         "ConfigFields",
         [
             ("kind", str | None, None),
-            *((name, _on_the_wire(kind), None) for name, kind in SETTING_TYPES.items()),
+            *((name, _request_type(kind), None) for name, kind in SETTING_TYPES.items()),
         ],
         bases=(Fields,),
         module=__name__,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from mqlite.durations import read_when, to_epoch_ms
 from mqlite.requests import checks
 from mqlite.requests.base import READ_CLOCK, Asking, Fields, Request
-from mqlite.requests.queues import ListQueues, present_generation
+from mqlite.requests.queues import ListQueues, current_generation
 from mqlite.types.integers import Int64
 from mqlite.types.messages import Body, OutMessage
 from mqlite.types.queues import FilterTest, SubscriptionInfo, TopicInfo
@@ -110,7 +110,7 @@ def unsubscribe(
     """Remove a subscription and its backing queue, which must be empty unless `discard_messages` is
     true. Raises NotFound, QueueNotEmpty, QueueChanged."""
     if generation is None:
-        generation = present_generation((yield ListQueues()), name)
+        generation = current_generation((yield ListQueues()), name)
     yield Unsubscribe(
         topic=topic,
         name=name,

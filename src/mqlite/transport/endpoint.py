@@ -11,8 +11,8 @@ from mqlite.runtime.text_input import unwrapped
 
 DEFAULT_PORT: Final = 6754
 
-_PLAIN: Final = ("http", "https")
-_OURS: Final = {"mqlite": "http", "mqlites": "https"}
+_HTTP_SCHEMES: Final = ("http", "https")
+_MQLITE_SCHEMES: Final = {"mqlite": "http", "mqlites": "https"}
 _TLS: Final = ("tls=true", "tls=false")
 _TOKEN: Final = re.compile(r"mqk_\w+")  # a token given by mistake instead of an endpoint
 _SECRETS: Final = re.compile(r"(?<=://)(?:[^?#]*[?#].*@.*|.*@)|[?#].*", re.DOTALL)
@@ -45,9 +45,9 @@ def parse_endpoint(text: str) -> Endpoint:
     text = unwrapped(text)
     parts = _split(text)
     options = _options(parts)
-    if parts.scheme in _PLAIN:
+    if parts.scheme in _HTTP_SCHEMES:
         return Endpoint(text.rstrip("/"))
-    scheme = "https" if "tls=true" in options else _OURS[parts.scheme]
+    scheme = "https" if "tls=true" in options else _MQLITE_SCHEMES[parts.scheme]
     userinfo, _, hostport = parts.netloc.rpartition("@")
     if parts.port is None:
         hostport = f"{hostport.removesuffix(':')}:{DEFAULT_PORT}"
@@ -91,9 +91,9 @@ def _split(text: str) -> SplitResult:
         (parts.hostname or "").encode("idna")
     except ValueError:
         raise InvalidArgument(f"invalid endpoint {shown!r}: bad host or port") from None
-    if parts.scheme not in _PLAIN and parts.scheme not in _OURS:
+    if parts.scheme not in _HTTP_SCHEMES and parts.scheme not in _MQLITE_SCHEMES:
         raise InvalidArgument(f"invalid endpoint {shown!r}: expected a URL such as {_EXAMPLES}")
-    if parts.scheme in _OURS and "@" in f"{parts.path}{parts.query}{parts.fragment}":
+    if parts.scheme in _MQLITE_SCHEMES and "@" in f"{parts.path}{parts.query}{parts.fragment}":
         raise InvalidArgument("invalid endpoint: a token with '/', '?' or '#' is percent-encoded")
     if not parts.hostname:
         raise InvalidArgument(f"invalid endpoint {shown!r}: the host is missing")
@@ -104,10 +104,10 @@ def _options(parts: SplitResult) -> list[str]:
     """Returns the options in the query. Raises InvalidArgument for an unknown one, and names it
     only if the name cannot be part of a secret."""
     options = parts.query.split("&") if parts.query else []
-    ours = parts.scheme in _OURS
-    known = "expected tls=true or tls=false" if ours else f"an {parts.scheme} URL takes none"
+    is_mqlite = parts.scheme in _MQLITE_SCHEMES
+    known = "expected tls=true or tls=false" if is_mqlite else f"an {parts.scheme} URL takes none"
     for option in options:
-        if not (ours and option in _TLS):
+        if not (is_mqlite and option in _TLS):
             name, _, value = option.partition("=")
             # If the value is empty or only "=", the name may really be a secret in padded base64.
             named = value.strip("=") and "@" not in f"{parts.query}{parts.fragment}"

@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 IDLE_SECONDS: Final = 30.0
 """How long an idle connection may still be reused. Brokers keep one open for 120 s, but a proxy or
 firewall may silently drop it sooner."""
-_ONE_WRITE: Final = 64 * 1024
-_ONE_READ: Final = 64 * 1024
-_MOST_OVERHEAD: Final = 64 * 1024
+_MAX_SINGLE_WRITE: Final = 64 * 1024
+_READ_SIZE: Final = 64 * 1024
+_MAX_HEADER_BYTES: Final = 64 * 1024
 
 
 class Response(msgspec.Struct, frozen=True):
@@ -75,7 +75,7 @@ class Origin:
         """Returns a POST request as the byte strings to write. A small request is a single string,
         because each write wakes the server."""
         head = (self._head % (path, len(body))).encode()
-        return (head + body,) if len(body) <= _ONE_WRITE else (head, body)
+        return (head + body,) if len(body) <= _MAX_SINGLE_WRITE else (head, body)
 
 
 class AnswerReader:
@@ -87,7 +87,7 @@ class AnswerReader:
         self._headers: dict[str, str] = {}
         self._body: list[bytes] = []
         self._overhead = 0
-        self._answer: Response | None = None
+        self._response: Response | None = None
         self.reusable = False
         """Whether the connection can take another request after the latest response."""
 
@@ -102,22 +102,22 @@ class AnswerReader:
             raise error.__context__ or error from None
         except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
             self.reusable = False
-            if self._answer is None:
+            if self._response is None:
                 raise ValueError(f"no HTTP: {error}") from None
-        if self._overhead > _MOST_OVERHEAD:
+        if self._overhead > _MAX_HEADER_BYTES:
             raise ValueError("the response headers are too large")
-        answer, self._answer = self._answer, None
-        return answer
+        response, self._response = self._response, None
+        return response
 
     def on_message_begin(self) -> None:
-        if self._answer is not None:
+        if self._response is not None:
             self.reusable = False  # a second response to one request: the connection is out of step
 
     def on_header(self, name: bytes, value: bytes) -> None:
         self._headers[name.decode("latin-1").lower()] = value.decode("latin-1")
 
     def on_headers_complete(self) -> None:
-        self.reusable = self._answer is None and self._parser.should_keep_alive()
+        self.reusable = self._response is None and self._parser.should_keep_alive()
 
     def on_body(self, data: bytes) -> None:
         self._body.append(data)
@@ -125,8 +125,8 @@ class AnswerReader:
 
     def on_message_complete(self) -> None:
         status = self._parser.get_status_code()
-        if self._answer is None and status >= 200:  # ignore interim 1xx responses
-            self._answer = Response(status, self._headers, b"".join(self._body))
+        if self._response is None and status >= 200:  # ignore interim 1xx responses
+            self._response = Response(status, self._headers, b"".join(self._body))
         self._headers, self._body, self._overhead = {}, [], 0
 
 
@@ -160,12 +160,12 @@ class HttpClientConnection:
         """Reads the response to the request that was sent, or returns `Lost`."""
         assert self.sock is not None
         try:
-            while data := self.sock.recv(_ONE_READ):
-                answer = self._reader.feed(data)
-                if answer is not None:
+            while data := self.sock.recv(_READ_SIZE):
+                response = self._reader.feed(data)
+                if response is not None:
                     if not self._reader.reusable:
                         self.close()
-                    return answer
+                    return response
         except TimeoutError as error:
             if is_the_callers(error):
                 raise

@@ -33,18 +33,18 @@ _MAX_VALUES: Final = 2_000_000
 
 _UNKNOWN: Final = re.compile(r"Object contains unknown field `.*?`(?: - at `\$(.*)`)?", re.DOTALL)
 # Longer errors are not parsed; they quote a field's name, which may be as long as the request.
-_LONGEST: Final = 1000
+_MAX_PARSED_ERROR: Final = 1000
 _STEP: Final = re.compile(r"\.(\w+)")
 _encoder: Final = msgspec.json.Encoder(order="deterministic")
 
 
-def encode(answer: Any) -> bytes:
+def encode(response: Any) -> bytes:
     """Encodes a response as one line of JSON, normally with sorted keys."""
-    if isinstance(answer, StepPage | ChildPage):
+    if isinstance(response, StepPage | ChildPage):
         # Keys are not sorted here, because a resumed job must get its dicts in the order in which
         # it stored them.
-        return msgspec.json.encode(answer) + b"\n"
-    return _encoder.encode(answer) + b"\n"
+        return msgspec.json.encode(response) + b"\n"
+    return _encoder.encode(response) + b"\n"
 
 
 def decode(decoder: msgspec.json.Decoder[R], body: bytes | bytearray) -> R:
@@ -60,8 +60,8 @@ def decode(decoder: msgspec.json.Decoder[R], body: bytes | bytearray) -> R:
         return decoder.decode(body)
     except msgspec.ValidationError as problem:
         kind: Any = decoder.type
-        again: R = _decode_leniently(kind, body, problem)
-        return again
+        request: R = _decode_leniently(kind, body, problem)
+        return request
     except (msgspec.DecodeError, UnicodeDecodeError) as problem:
         return decode(decoder, _as_utf8(bytes(body), problem))
     except RecursionError:
@@ -83,8 +83,8 @@ def _as_utf8(body: bytes, problem: Exception) -> bytes:
 def _decode_leniently(kind: Any, body: bytes | bytearray, problem: Exception) -> Any:
     try:
         return msgspec.convert(_relaxed(msgspec.json.decode(body), kind), kind)
-    except msgspec.ValidationError as lasting:
-        raise InvalidArgument(_with_known_fields(str(lasting), kind)) from None
+    except msgspec.ValidationError as remaining:
+        raise InvalidArgument(_with_known_fields(str(remaining), kind)) from None
     except (
         msgspec.DecodeError,
         UnicodeDecodeError,
@@ -102,31 +102,33 @@ def _relaxed(given: Any, kind: Any) -> Any:
     if not isinstance(given, dict) or struct is None:
         return given
     types = _types(struct)
-    meant = {
+    normalized = {
         name: _relaxed(value, types.get(name))
         for name, value in given.items()
         if value is not None or name not in types
     }
     if issubclass(struct, OutMessage):
-        _relax_message(meant, types)
-    return meant
+        _relax_message(normalized, types)
+    return normalized
 
 
-def _relax_message(meant: dict[str, Any], types: dict[str, Any]) -> None:
-    ignored = {name: meant.pop(name) for name in _SET_BY_BROKERS - types.keys() if name in meant}
+def _relax_message(normalized: dict[str, Any], types: dict[str, Any]) -> None:
+    ignored = {
+        name: normalized.pop(name) for name in _BROKER_FIELDS - types.keys() if name in normalized
+    }
     msgspec.convert(
         {name: value for name, value in ignored.items() if value is not None}, PeekedMessage
     )
-    body, properties = meant.get("body"), meant.get("properties")
+    body, properties = normalized.get("body"), normalized.get("properties")
     if isinstance(body, str):
-        meant["body"] = body.replace("\r", "").replace("\n", "")
+        normalized["body"] = body.replace("\r", "").replace("\n", "")
     if isinstance(properties, dict):
-        meant["properties"] = {
+        normalized["properties"] = {
             key: "" if value is None else value for key, value in properties.items()
         }
 
 
-_SET_BY_BROKERS: Final = frozenset(PeekedMessage.__struct_fields__) - set(
+_BROKER_FIELDS: Final = frozenset(PeekedMessage.__struct_fields__) - set(
     OutMessage.__struct_fields__
 )
 
@@ -134,7 +136,7 @@ _SET_BY_BROKERS: Final = frozenset(PeekedMessage.__struct_fields__) - set(
 def _with_known_fields(problem: str, kind: Any) -> str:
     """Extends msgspec's error for an unknown field with the list of fields that the object may
     have. Other errors are returned unchanged."""
-    found = _UNKNOWN.fullmatch(problem) if len(problem) <= _LONGEST else None
+    found = _UNKNOWN.fullmatch(problem) if len(problem) <= _MAX_PARSED_ERROR else None
     if found is None:
         return problem
     struct = _struct(kind)

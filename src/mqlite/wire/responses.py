@@ -46,7 +46,7 @@ class Answer(msgspec.Struct, Generic[T], omit_defaults=True):
         return held
 
 
-def holding(field: str, kind: type) -> type[msgspec.Struct]:
+def response_with(field: str, kind: type) -> type[msgspec.Struct]:
     """Creates a response class whose only field holds the result."""
     return msgspec.defstruct("Holding", [(field, kind)], bases=(Answer,))
 

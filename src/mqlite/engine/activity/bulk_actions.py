@@ -87,17 +87,17 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     wanted: Wanted
     restore: bool = False
 
-    def has(self, message: PeekedMessage) -> bool:
+    def includes(self, message: PeekedMessage) -> bool:
         """Whether the message meets the conditions that the search by `wanted` cannot check."""
-        held = message.hold.reason if message.hold else ""
+        hold_reason = message.hold.reason if message.hold else ""
         if self.jobs_only and not message.job_id:
             return False
         if message.state not in ("active", "deferred") or not self.states:
             return True
         if message.state == "active":
-            state_of_job = "limited" if held == "limited" else "queued"
+            state_of_job = "limited" if hold_reason == "limited" else "queued"
             return "active" in self.states or state_of_job in self.states
-        return held in self.states or (not self.jobs_only and "deferred" in self.states)
+        return hold_reason in self.states or (not self.jobs_only and "deferred" in self.states)
 
     def finished_states(self) -> Sequence[str]:
         """Returns the selected states in which a job has finished and may have no message left."""
@@ -163,8 +163,10 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
             )
     at = at if at.place > 0 else _BulkCursor(at.newest, 0, 0)
     queues: list[tuple[int, str]] = yield _queues_from(at.place, selection.queue)
-    asked = {each for state in selection.states for each in _STATES_OF_MESSAGE.get(state, [state])}
-    states = [state for state in _APPLIES_TO[action] if state in asked or not asked]
+    requested = {
+        each for state in selection.states for each in _STATES_OF_MESSAGE.get(state, [state])
+    }
+    states = [state for state in _APPLIES_TO[action] if state in requested or not requested]
     wanted = replace(selection.wanted, states=states, explained=True)
     examined = count = 0
     found: list[dependents.Dependents] = []
@@ -178,7 +180,7 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
             message.seq_number
             for message in page
             if message.seq_number <= at.newest
-            and selection.has(message)
+            and selection.includes(message)
             and (action != "retry" or message.failure_group)
         ]
         if seqs and selection.workflow:
@@ -236,7 +238,7 @@ def _delete_finished(selection: Selection, at: _BulkCursor, dry_run: bool) -> Pl
     page: JobPage = yield job_search.find_jobs(search, at.seq or at.newest + 1, CHUNK)
     ids = {job.seq_number: job.id for job in page.jobs}
     spare_steps = "canceled" not in selection.finished_states()
-    count = sum((yield from _in_chunks(partial(_forget, ids, dry_run, spare_steps), [*ids])))
+    count = sum((yield from _in_chunks(partial(_delete_jobs, ids, dry_run, spare_steps), [*ids])))
     rest = _BulkCursor(at.newest, at.place + (not page.next_before_seq), page.next_before_seq)
     return BulkProgress(examined=page.examined, count=count, cursor=str(rest))
 
@@ -286,7 +288,7 @@ def _in_workflow(job_id: str, seqs: Sequence[int]) -> Steps[list[int]]:
     return [seq for (seq,) in (yield Statement(SELECT_IN_WORKFLOW, (json.dumps(seqs), job_id)))]
 
 
-def _forget(
+def _delete_jobs(
     ids: Mapping[int, str], dry_run: bool, spare_steps: bool, seqs: Sequence[int]
 ) -> Steps[int]:
     """Deletes the jobs that have no message, and returns how many. A job that still has a dead

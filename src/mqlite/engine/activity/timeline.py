@@ -8,7 +8,7 @@ from mqlite.engine.activity.uncounted_starts import OUTCOMES
 from mqlite.engine.activity.workers import list_workers
 from mqlite.engine.catalog import Queue, existing_queue
 from mqlite.engine.jobs.job_tracking import no_job
-from mqlite.engine.messages.receive import NEVER_LAST
+from mqlite.engine.messages.receive import UNLIMITED_DELIVERIES
 from mqlite.engine.names import check_name
 from mqlite.engine.state import failure_history, removal
 from mqlite.engine.statements import Sql
@@ -42,12 +42,12 @@ class _Timeline:
     """Collects attempts. If a worker did not report an attempt's number, it is derived from the
     message's delivery or failure count."""
 
-    def __init__(self, queue: Queue | None, of_task: bool, reported_most: int) -> None:
+    def __init__(self, queue: Queue | None, of_task: bool, reported_max: int) -> None:
         """With `of_task`, the queue's delivery limit is ignored: a task has its own maximum number
         of attempts, which is known only from its workers' reports."""
         self.attempts: list[JobAttempt] = []
         self._by_failures = queue is not None and queue.config.max_counts == "failures"
-        self._most = reported_most or (
+        self._max_attempts = reported_max or (
             queue.config.max_delivery_count if queue and not of_task else 0
         )
 
@@ -61,14 +61,16 @@ class _Timeline:
     ) -> JobAttempt:
         """Adds an attempt that ended at the time `at`. `failures` is the number of failures before
         it."""
-        self._most = report.max_attempts or self._most
+        self._max_attempts = report.max_attempts or self._max_attempts
         number = report.number or (failures + 1 if self._by_failures else deliveries)
         # A task rejects its last attempt, so a "failed" one is always followed by another. After a
         # crash, a job may get more attempts than its maximum; no maximum is shown for those.
         follows = bool(report.max_attempts) and outcome == "failed"
         attempt = JobAttempt(
             number=number,
-            max_attempts=self._most if number + follows <= self._most < NEVER_LAST else 0,
+            max_attempts=self._max_attempts
+            if number + follows <= self._max_attempts < UNLIMITED_DELIVERIES
+            else 0,
             outcome=outcome,
             worker=report.worker,
             started_at_ms=0 if report.ran_ms is None else max(at - report.ran_ms, 0),
@@ -108,41 +110,41 @@ def attempts(
     reports = [
         *map(failure_history.reported, [row[4] for row in failed] + [row[-1] for row in jobs])
     ]
-    most = next((report.max_attempts for report in reports if report.max_attempts), 0)
+    max_attempts = next((report.max_attempts for report in reports if report.max_attempts), 0)
     # A job with a subject may belong to a task, because a task stores its name there. If any worker
     # has reported an attempt, that report decides instead.
     maybe_task = any(row[2] for row in jobs) and not any(report.worker for report in reports)
-    line, failures, reported = _Timeline(queue, maybe_task, most), 0, None
+    timeline, failures, reported = _Timeline(queue, maybe_task, max_attempts), 0, None
     for rejected, deliveries, failures, at, timing, *texts in failed:
         if rejected in OUTCOMES:
             if uncounted:
                 report = failure_history.reported(timing)
-                line.add(OUTCOMES[rejected], deliveries, failures, at, report).error = texts[0]
+                timeline.add(OUTCOMES[rejected], deliveries, failures, at, report).error = texts[0]
             continue
         outcome: AttemptOutcome = "rejected" if rejected else "failed"
         reported = texts[0] if rejected else None
         before = failures if rejected else failures - 1
-        each = line.add(outcome, deliveries, before, at, failure_history.reported(timing))
+        each = timeline.add(outcome, deliveries, before, at, failure_history.reported(timing))
         each.error, each.error_type, each.location, each.traceback = texts
     for _, _, _, phase, deliveries, at, lease_until, timing in jobs:
         if phase == "completed" or (phase == "canceled" and lease_until):
             failures = min(failures, deliveries - 1)  # a redrive resets the counts
-            line.add(phase, deliveries, failures, at, failure_history.reported(timing))
-            return line.attempts
+            timeline.add(phase, deliveries, failures, at, failure_history.reported(timing))
+            return timeline.attempts
     for state, deliveries, failures, at, reason, description in messages:
         if state == "locked" and queue is not None:
             now: int = yield NOW
-            line.add(
+            timeline.add(
                 "running", deliveries, failures, now, (yield from _running(seq, deliveries, now))
             )
         elif state == "completed":
-            line.add("completed", deliveries, failures, at, AttemptReport())
+            timeline.add("completed", deliveries, failures, at, AttemptReport())
         elif reason not in _NO_REJECTION:
             error = f"{reason}: {description}" if description else reason
             # The message was rejected without a report, so the history has no row for it.
             if failure_history.shortened(error) != reported:
-                line.add("rejected", deliveries, failures, at, AttemptReport()).error = error
-    return line.attempts
+                timeline.add("rejected", deliveries, failures, at, AttemptReport()).error = error
+    return timeline.attempts
 
 
 def _running(seq: int, deliveries: int, now: int) -> Steps[AttemptReport]:

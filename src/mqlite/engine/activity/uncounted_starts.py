@@ -74,7 +74,7 @@ def _record(
     for seq, token, failures, deliveries, last_kind, last_reason, last_timing in held:
         if (report := reports.get((seq, token))) is None:
             continue
-        reason = yield from failure_history.kept(report.reason)
+        reason = yield from failure_history.fit_to_disk(report.reason)
         timing = json.dumps(failure_history.timing(report))
         if reason.startswith(UNKNOWN_TASK):
             if (last_reason or "").startswith(UNKNOWN_TASK) and last_kind == _CODES[outcome]:

@@ -88,9 +88,9 @@ def heartbeat(
         )
     yield REPEATABLE
     now: int = yield NOW
-    ahead = sent_at - now if sent_at else 0
+    clock_skew = sent_at - now if sent_at else 0
     running = [
-        replace(job, started_at_ms=min(max(job.started_at_ms - ahead, 0), now))
+        replace(job, started_at_ms=min(max(job.started_at_ms - clock_skew, 0), now))
         for job in worker.running[:MAX_RUNNING]
     ]
     report = json.dumps(
@@ -140,7 +140,7 @@ def list_workers() -> Steps[list[WorkerInfo]]:
 
 @operation()
 def drain_worker(worker_id: str) -> Steps[None]:
-    """Marks a worker to be drained; the response to its next heartbeat tells it so. Raises
+    """Marks a worker to be drained; the response to its next heartbeat reports this. Raises
     InvalidArgument, NotFound."""
     check_name(worker_id, "id")
     yield REPEATABLE

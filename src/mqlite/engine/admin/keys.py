@@ -71,7 +71,7 @@ def create(id_: str, name: str, permissions: Sequence[str], expires_at: int) -> 
     """
     check_id(id_)
     _check_name(name)
-    granted = _normal(permissions)
+    granted = _normalize_permissions(permissions)
     now: int = yield NOW
     if not (expires_at == 0 or now < expires_at <= MAX_MS):
         hint = "; it counts milliseconds, not seconds" if now < expires_at * 1000 <= MAX_MS else ""
@@ -144,7 +144,7 @@ def _granted(rows: list[Row], now: int) -> Presented:
         return id_, "revoked"
     if expires_at and expires_at <= now:
         return id_, "expired"
-    return id_, _read(permissions)
+    return id_, _parse_permissions(permissions)
 
 
 def check_id(value: str, field: str = "id") -> None:
@@ -166,7 +166,7 @@ def _check_name(name: str) -> None:
         raise InvalidArgument("name must not begin or end with white space, or contain NUL")
 
 
-def _normal(permissions: Sequence[str]) -> Permissions:
+def _normalize_permissions(permissions: Sequence[str]) -> Permissions:
     """Returns the permissions without duplicates, in the documented order. `manage` includes the
     others, so it is returned alone."""
     if unknown := [name for name in permissions if name not in PERMISSIONS]:
@@ -180,8 +180,8 @@ def _normal(permissions: Sequence[str]) -> Permissions:
     return tuple(name for name in PERMISSIONS if name in permissions)
 
 
-def _read(permissions: str) -> Permissions:
-    """Parses the stored, comma-separated permissions, which `_normal` has already validated."""
+def _parse_permissions(permissions: str) -> Permissions:
+    """Parses the stored, comma-separated permissions, which `_normalize_permissions` has already validated."""
     return tuple(name for name in PERMISSIONS if name in permissions.split(","))
 
 
@@ -190,7 +190,7 @@ def _key(row: Row) -> AccessKey:
     return AccessKey(
         id=id_,
         name=name,
-        permissions=_read(permissions),
+        permissions=_parse_permissions(permissions),
         created_at_ms=created_at,
         expires_at_ms=expires_at,
         revoked_at_ms=revoked_at,

@@ -37,7 +37,7 @@ from mqlite.types.queues import EXTENSION_SETTINGS, SETTING_TYPES, QueueConfig, 
 
 LONGEST_MS: Final = 2**62
 """The longest duration that can be added to a time without overflowing 64 bits."""
-_MOST_DELIVERIES: Final = 2**31 - 1
+_MAX_DELIVERIES: Final = 2**31 - 1
 
 INSERT_QUEUE: Final = Sql.write(f"""
     INSERT INTO mqlite_queues (name, kind, created_at, updated_at, {", ".join(SETTINGS)})
@@ -53,16 +53,16 @@ UNLOCK: Final = Sql.write("""
      WHERE queue_id = ? AND state = 'locked'
 """)
 MARK_DELETED: Final = Sql.exclusive("UPDATE mqlite_queues SET deleted_at = ? WHERE id = ?")
-_COUNTED: Final = 1000
+_COUNT_LIMIT: Final = 1000
 COUNT_SOME: Final = Sql.no_lock(
     " UNION ALL ".join(
         f"SELECT '{place}', count(*) FROM (SELECT 1 FROM mqlite_messages"
-        f" WHERE queue_id = ? AND {found} LIMIT {_COUNTED + 1}) AS of_state"
+        f" WHERE queue_id = ? AND {found} LIMIT {_COUNT_LIMIT + 1}) AS of_state"
         for place, found in IN_STATE.items()
     )
 )
-"""Counts a queue's messages in each state, but stops at one more than `_COUNTED`."""
-_WAYS_OUT: Final = {
+"""Counts a queue's messages in each state, but stops at one more than `_COUNT_LIMIT`."""
+_HOW_TO_EMPTY: Final = {
     "active": "receive and complete",
     "locked": "complete",
     "deferred": "receive by number and complete",
@@ -71,23 +71,23 @@ _WAYS_OUT: Final = {
 }
 
 
-def merge_settings(settings: Mapping[str, Any], present: QueueConfig | None) -> QueueConfig:
-    """Returns the configuration that results from applying `settings` to the `present` one.
+def merge_settings(settings: Mapping[str, Any], current: QueueConfig | None) -> QueueConfig:
+    """Returns the configuration that results from applying `settings` to the `current` one.
 
     A setting that is left out is reset to its default, except for the `EXTENSION_SETTINGS`, which
     keep their values. Raises InvalidArgument naming the setting.
     """
     merged = dict(settings)
-    if present is not None:
+    if current is not None:
         for name in EXTENSION_SETTINGS - merged.keys():
-            merged[name] = getattr(present, name)
+            merged[name] = getattr(current, name)
     config = QueueConfig(**merged)
     defaults = QueueConfig()
     # In mqlite's HTTP API, a negative value means "default", "off" or "unlimited".
     config = msgspec.structs.replace(
         config,
         lock_duration_ms=max(config.lock_duration_ms, 0) or defaults.lock_duration_ms,
-        max_delivery_count=min(max(config.max_delivery_count, 0), _MOST_DELIVERIES)
+        max_delivery_count=min(max(config.max_delivery_count, 0), _MAX_DELIVERIES)
         or defaults.max_delivery_count,
         default_ttl_ms=max(config.default_ttl_ms, 0),
         dedup_window_ms=max(config.dedup_window_ms, 0),
@@ -170,10 +170,10 @@ def set_paused(name: str, paused: bool) -> Steps[None]:
     queue = yield from existing_queue(name, "name")
     now: int = yield NOW
     yield Statement(SET_PAUSED, (paused, now, queue.id))
-    yield from hold_back(queue, paused)
+    yield from announce_pause(queue, paused)
 
 
-def hold_back(queue: Queue, paused: bool) -> Steps[None]:
+def announce_pause(queue: Queue, paused: bool) -> Steps[None]:
     """Notifies the queue's waiting receivers that it, or its topic, was paused or resumed."""
     yield Changed(queue.name)
     if paused:
@@ -192,10 +192,10 @@ def delete_queue(name: str, expected: str, discard_messages: bool) -> Steps[None
     queue = yield from existing_queue(name, "name")
     if queue.kind != "queue":
         raise InvalidArgument(f"{name!r} is a subscription; unsubscribe removes it")
-    yield from retire(queue, expected, discard_messages)
+    yield from check_and_discard(queue, expected, discard_messages)
 
 
-def retire(queue: Queue, expected: str, discard_messages: bool) -> Steps[None]:
+def check_and_discard(queue: Queue, expected: str, discard_messages: bool) -> Steps[None]:
     """Calls `discard` after checking that the queue has the `expected` generation, and that it is
     empty unless `discard_messages` is set."""
     if not expected:
@@ -207,7 +207,7 @@ def retire(queue: Queue, expected: str, discard_messages: bool) -> Steps[None]:
     if not discard_messages:
         counts = dict((yield Statement(COUNT_SOME, (queue.id,) * len(IN_STATE))))
         counts["active"] += counts.pop("aside")
-        if held := [_held(state, number) for state, number in counts.items() if number]:
+        if held := [_describe_count(state, number) for state, number in counts.items() if number]:
             raise QueueNotEmpty(f"{queue.name!r} still holds messages: {', '.join(held)}")
     yield from discard(queue)
 
@@ -223,9 +223,9 @@ def discard(queue: Queue) -> Steps[None]:
     yield Gone(queue.id, queue.name)
 
 
-def _held(state: str, number: int) -> str:
-    shown = f"more than {_COUNTED}" if number > _COUNTED else number
-    return f"{shown} {state} ({_WAYS_OUT[state]})"
+def _describe_count(state: str, number: int) -> str:
+    shown = f"more than {_COUNT_LIMIT}" if number > _COUNT_LIMIT else number
+    return f"{shown} {state} ({_HOW_TO_EMPTY[state]})"
 
 
 @operation(reads=True)

@@ -79,7 +79,7 @@ def subscribe(topic: str, name: str, expr: str = "") -> Steps[None]:
     usable(expr)
     check_text(expr, "expr")  # `usable` accepts a blank filter of any length
     yield REPEATABLE
-    yield from keep_topic(topic, lasting=False)
+    yield from ensure_topic(topic, lasting=False)
     found: Queue | Topic | None = yield Resolve(name)
     if isinstance(found, Topic):
         raise NameConflict(f"{name!r} is a topic")
@@ -93,7 +93,7 @@ def subscribe(topic: str, name: str, expr: str = "") -> Steps[None]:
     yield Changed(topic)
 
 
-def keep_topic(name: str, *, lasting: bool) -> Steps[None]:
+def ensure_topic(name: str, *, lasting: bool) -> Steps[None]:
     """Creates the topic if it does not exist. Raises NameConflict if a queue has this name."""
     if (yield from resolve_queue(name)) is not None:
         raise NameConflict(f"topic {name!r} already names a queue or subscription")
@@ -102,7 +102,7 @@ def keep_topic(name: str, *, lasting: bool) -> Steps[None]:
     yield Changed(name)
 
 
-def _check_room(topic: Topic, more: int) -> None:
+def _check_subscription_limit(topic: Topic, more: int) -> None:
     """Raises InvalidArgument if adding `more` subscriptions would exceed the topic's limit."""
     if len(topic.subscriptions) + more > MAX_SUBSCRIPTIONS:
         raise InvalidArgument(
@@ -123,7 +123,7 @@ def _attach(queue: Queue, topic: str, expr: str) -> Steps[None]:
         found = yield from existing_topic(topic)
         if queue.name in [subscription.name for subscription in found.subscriptions]:
             raise NameConflict(f"topic {topic!r} already has a subscription {queue.name!r}")
-        _check_room(found, 1)
+        _check_subscription_limit(found, 1)
         yield Statement(INSERT_SUBSCRIPTION, (queue.id, topic, queue.name, expr, now, now))
         yield Changed(queue.name)
     elif owner[0][0] != topic:
@@ -140,7 +140,7 @@ def unsubscribe(topic: str, name: str, expected: str, discard_messages: bool) ->
     Raises InvalidArgument, NotFound, QueueChanged, QueueNotEmpty.
     """
     queue = yield from _subscribed_queue(topic, name)
-    yield from queues.retire(queue, expected, discard_messages)
+    yield from queues.check_and_discard(queue, expected, discard_messages)
     yield Statement(DELETE_SUBSCRIPTION, (queue.id,))
     yield Statement(DELETE_FORGOTTEN_TOPIC, (topic,))
     yield Changed(topic)
@@ -170,7 +170,7 @@ def create_topic(name: str) -> Steps[None]:
     Raises InvalidArgument, NameConflict."""
     check_name(name)
     yield REPEATABLE
-    yield from keep_topic(name, lasting=True)
+    yield from ensure_topic(name, lasting=True)
 
 
 @operation()
@@ -178,7 +178,7 @@ def create_with_subscribers(name: str, subscribers: Mapping[str, QueueConfig]) -
     """Creates a new topic with subscribers. Raises NameConflict, and then creates nothing."""
     if (yield Resolve(name)) is not None:
         raise NameConflict(f"the name {name!r} is taken")
-    yield from keep_topic(name, lasting=True)
+    yield from ensure_topic(name, lasting=True)
     yield from _add_subscribers(name, subscribers)
     return (yield from existing_topic(name))
 
@@ -203,7 +203,7 @@ def configure(topic: str, name: str, settings: Mapping[str, Any]) -> Steps[None]
 
 def _add_subscribers(topic: str, subscribers: Mapping[str, QueueConfig]) -> Steps[None]:
     """Adds subscriptions whose backing queues are named `<topic>/<name>`."""
-    _check_room((yield from existing_topic(topic)), len(subscribers))
+    _check_subscription_limit((yield from existing_topic(topic)), len(subscribers))
     now: int = yield NOW
     for name, config in subscribers.items():
         queue_name = f"{topic}/{name}"
@@ -246,7 +246,7 @@ def set_topic_paused(name: str, paused: bool) -> Steps[None]:
     yield Statement(SET_TOPIC_PAUSED, (paused, name))
     yield Changed(name)
     for subscription in topic.subscriptions:
-        yield from queues.hold_back((yield QueueById(subscription.queue_id)), paused)
+        yield from queues.announce_pause((yield QueueById(subscription.queue_id)), paused)
 
 
 @operation(reads=True)

@@ -143,17 +143,17 @@ def _append(job: OutJob, now: int, call_id: int) -> Steps[Job]:
     """Writes a job that has no unique key, limit or dependencies, in a single statement."""
     queue = yield from existing_queue(job.queue)
     send.check_groups(queue, [job.message])
-    shape, subject = _shape(job, now), job.message.subject[:_SUBJECT_CHARS]
+    send_times, subject = _send_times(job, now), job.message.subject[:_SUBJECT_CHARS]
     tracked = job.id, subject, job.retain_ms or DEFAULT_RETAIN_MS, call_id
-    later = shape.visible_at > now
+    later = send_times.visible_at > now
     return Job(
         id=job.id,
         queue=job.queue,
-        seq_number=(yield from send.append(queue, job.message, shape, tracked)),
+        seq_number=(yield from send.append(queue, job.message, send_times, tracked)),
         state="scheduled" if later else "queued",
         subject=subject,
         enqueued_at_ms=now,
-        due_at_ms=shape.visible_at if later else 0,
+        due_at_ms=send_times.visible_at if later else 0,
     )
 
 
@@ -185,7 +185,7 @@ def _insert(
                 int(job.keep_arguments),
             )
         )
-        if (position.waiting_for or job.limit) and _shape(job, now).visible_at == now:
+        if (position.waiting_for or job.limit) and _send_times(job, now).visible_at == now:
             held.append(seq)
     yield Many(INSERT_JOB, rows)
     jobs = dict(zip(seqs, new, strict=True))
@@ -203,9 +203,9 @@ def _insert(
     yield from removal.remove_canceled(canceled)
 
 
-def _shape(job: OutJob, now: int) -> send.Shape:
+def _send_times(job: OutJob, now: int) -> send.SendTimes:
     due = max(job.scheduled_at_ms, now + job.delay_ms + unique_jobs.debounce_delay(job))
-    return send.Shape(now, due, job.ttl_ms)
+    return send.SendTimes(now, due, job.ttl_ms)
 
 
 def _insert_messages(
@@ -220,7 +220,7 @@ def _insert_messages(
                 "limit cannot be combined with a group_id or a strict_fifo queue, which already "
                 "run one job at a time"
             )
-    placed = [send.JobMessage(queues[j.queue], j.message, _shape(j, now), j.id) for j in new]
+    placed = [send.JobMessage(queues[j.queue], j.message, _send_times(j, now), j.id) for j in new]
     contents = yield from content.place([job.message for job in new])
     return (yield from send.insert_jobs(placed, contents))
 

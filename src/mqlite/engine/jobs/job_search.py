@@ -82,7 +82,7 @@ def find_jobs(wanted: JobFilter, before: int, limit: int) -> Steps[JobPage]:
     return (yield from _search(wanted, before, limit, MOST_EXAMINED))
 
 
-def _search(wanted: JobFilter, before: int, limit: int, most: int) -> Steps[JobPage]:
+def _search(wanted: JobFilter, before: int, limit: int, max_examined: int) -> Steps[JobPage]:
     for field in ("queue", "workflow"):
         if name := getattr(wanted, field):
             check_name(name, field)
@@ -93,7 +93,12 @@ def _search(wanted: JobFilter, before: int, limit: int, most: int) -> Steps[JobP
     size, error = limit + 1, wanted.error.casefold()
     costs: dict[int, int] = {}
     budget = job_arguments.READ_BYTES
-    while page.next_before_seq and len(page.jobs) < limit and page.examined < most and budget > 0:
+    while (
+        page.next_before_seq
+        and len(page.jobs) < limit
+        and page.examined < max_examined
+        and budget > 0
+    ):
         seqs = yield from _candidates(wanted, page.next_before_seq, size, narrow=page.examined > 0)
         rows = yield Statement(SELECT_THESE, (json.dumps(seqs), wanted.queue, wanted.task))
         jobs = [job_in(row[1:]) for row in rows]

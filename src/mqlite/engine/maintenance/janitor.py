@@ -108,14 +108,14 @@ def forget_attempts(limit: int = CHUNK) -> Steps[int]:
     return (yield from _prune(SELECT_ATTEMPTS, DELETE_ATTEMPT, now, limit))
 
 
-def forget_receipts(*, all_of_them: bool = False) -> Plan[None]:
+def forget_receipts(*, full_scan: bool = False) -> Plan[None]:
     """Deletes expired settlement receipts.
 
     Receipts are stored by sequence number, which is nearly the order of expiry. So this stops at
-    the first chunk without an expired receipt, unless `all_of_them` is set.
+    the first chunk without an expired receipt, unless `full_scan` is set.
     """
     after, removed = 0, 1
-    while after is not None and (removed or all_of_them):
+    while after is not None and (removed or full_scan):
         after, removed = yield forget_receipts_of(after)
 
 
@@ -170,7 +170,7 @@ def drop_orphans() -> Plan[None]:
             pass
     while (yield canceled_steps.drop_orphaned_steps()):
         pass
-    yield from forget_receipts(all_of_them=True)
+    yield from forget_receipts(full_scan=True)
 
 
 @operation()

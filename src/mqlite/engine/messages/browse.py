@@ -164,7 +164,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
             return [("line", self.group_id), *dead]
         return states
 
-    def alike(self, message: PeekedMessage) -> bool:
+    def matches_fields(self, message: PeekedMessage) -> bool:
         """Whether the message matches every field except `expr`."""
         return (
             message.state in self.states
@@ -198,14 +198,14 @@ def peek(
     if not wanted.searched:
         whole: PeekedMessages = yield look(queue_name, wanted, from_seq, limit, room=room)
         return whole
-    passes: Filter = yield Work(partial(filters.usable, wanted.expr))
+    compiled_filter: Filter = yield Work(partial(filters.usable, wanted.expr))
     found = PeekedMessages(next_from_seq=from_seq)
     size, stopped = limit, False
     while not stopped:
         chunk: PeekedMessages = yield look(
-            queue_name, wanted, found.next_from_seq, size, most_bytes=_CHUNK_BYTES
+            queue_name, wanted, found.next_from_seq, size, max_bytes=_CHUNK_BYTES
         )
-        stopped = yield Work(partial(_sift, chunk, wanted, passes, found, limit))
+        stopped = yield Work(partial(_filter_chunk, chunk, wanted, compiled_filter, found, limit))
         stopped = stopped or not found.next_from_seq or found.examined >= MOST_EXAMINED
         size = min(2 * size, _CHUNK)
     if room is not None:
@@ -213,8 +213,12 @@ def peek(
     return found
 
 
-def _sift(
-    chunk: PeekedMessages, wanted: Wanted, passes: Filter, found: PeekedMessages, limit: int
+def _filter_chunk(
+    chunk: PeekedMessages,
+    wanted: Wanted,
+    compiled_filter: Filter,
+    found: PeekedMessages,
+    limit: int,
 ) -> bool:
     """Adds the matching messages of a chunk to `found`, and moves its cursor past the examined
     ones. Returns True if the page is full or the filter has used up its budget."""
@@ -222,10 +226,10 @@ def _sift(
     size = sum(map(listed_size_of, found))
     found.next_from_seq = chunk.next_from_seq
     for index, message in enumerate(chunk):
-        if wanted.alike(message):
+        if wanted.matches_fields(message):
             try:
                 sample = filters.sample_of(message, message.enqueued_at_ms, message.visible_at_ms)
-                matches = passes.matches(sample, budget)
+                matches = compiled_filter.matches(sample, budget)
             except Exception:  # As for a subscription, a filter that raises does not match.
                 matches = False
                 if budget.work < 0 and index:
@@ -248,7 +252,7 @@ def look(
     from_seq: int,
     limit: int,
     *,
-    most_bytes: int = 0,
+    max_bytes: int = 0,
     room: Room | None = None,
 ) -> Steps[PeekedMessages]:
     """Returns a page of the filter's sources. It may include messages that do not match the
@@ -261,7 +265,7 @@ def look(
     newest = wanted.newest_first
     start = from_seq or (MAX_INT64 if newest else 0)
     seqs = yield from find_seqs(queue, wanted.sources(queue), start, limit + 1, newest=newest)
-    rows, number = yield from read_page(SELECT_MESSAGES, seqs[:limit], room, most_bytes)
+    rows, number = yield from read_page(SELECT_MESSAGES, seqs[:limit], room, max_bytes)
     now: int = yield NOW
     found = PeekedMessages(_peeked(row, queue, now, wanted.explained) for row in rows)
     if wanted.explained:
@@ -291,13 +295,13 @@ def find_seqs(
 
 
 def read_page(
-    select: Sql, seqs: Sequence[int], room: Room | None, most_bytes: int = 0
+    select: Sql, seqs: Sequence[int], room: Room | None, max_bytes: int = 0
 ) -> Steps[tuple[list[Row], int]]:
     """Reads as many of these messages as fit into one response. Returns their rows, and how many of
     `seqs` that covers. Raises any error from `room`."""
     found = dict((yield Statement(SELECT_SIZES, (json.dumps(seqs),)))) if seqs else {}
     sizes = [(seq, found.get(seq, 0)) for seq in seqs]
-    number, total = page(sizes, most_bytes)
+    number, total = page(sizes, max_bytes)
     if room is not None:
         room(total)
     rows: list[Row] = []

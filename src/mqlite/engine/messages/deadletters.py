@@ -35,7 +35,7 @@ from mqlite.types.jobs import MAX_LISTED
 from mqlite.types.messages import MoveResult
 
 CHUNK: Final = 500
-_PREVIEWED: Final = 10_000
+_MAX_PREVIEWED: Final = 10_000
 
 SELECT_DEAD: Final = Sql.skip_locked(f"""
     SELECT {REF}, enqueued_at, group_id FROM mqlite_messages
@@ -186,10 +186,10 @@ def preview(
 
 @operation(reads=True)
 def _dependents(queue_name: str, scope: Scope, number: int) -> Steps[list[str]]:
-    """Returns the ids of the jobs that a redrive would leave canceled. Only the first `_PREVIEWED`
+    """Returns the ids of the jobs that a redrive would leave canceled. Only the first `_MAX_PREVIEWED`
     dead letters are examined."""
     queue = yield from existing_queue(queue_name)
-    bounds = queue.id, scope.before, min(number, _PREVIEWED)
+    bounds = queue.id, scope.before, min(number, _MAX_PREVIEWED)
     if scope.chosen is None:
         rows = yield Statement(SELECT_DEAD_JOBS, bounds)
     else:
@@ -269,7 +269,7 @@ def redrive_chunk(
     if not selected.refs:
         return selected.chunk
     if target:
-        replaced = yield from _move_over((yield from existing_queue(target)), selected)
+        replaced = yield from _move_to_queue((yield from existing_queue(target)), selected)
     else:
         replaced = yield from _revive(queue, selected)
     yield Event("redriven", queue.id, len(selected.refs))
@@ -311,8 +311,8 @@ def _select(queue: Queue, scope: Scope, after: int, limit: int) -> Steps[Selecte
     found.sort()
     if (number := (yield from chunks.affordable([row[0] for row in found]))) < len(found):
         found, last = found[:number], found[number - 1][0]
-    meant = [row for row in found if row[0] <= scope.last and row[REF_WIDTH] < scope.before]
-    return _selected(meant, Chunk(len(meant), last, last < scope.last))
+    in_scope = [row for row in found if row[0] <= scope.last and row[REF_WIDTH] < scope.before]
+    return _selected(in_scope, Chunk(len(in_scope), last, last < scope.last))
 
 
 def _selected(rows: list[Row], chunk: Chunk) -> Selected:
@@ -355,7 +355,7 @@ def _revive(queue: Queue, selected: Selected) -> Steps[Collection[str]]:
     return replaced
 
 
-def _move_over(target: Queue, selected: Selected) -> Steps[Collection[str]]:
+def _move_to_queue(target: Queue, selected: Selected) -> Steps[Collection[str]]:
     """Copies dead letters to `target` as new messages, and deletes the originals in the same
     transaction. Returns the ids of superseded jobs, as `_revive` does."""
     now: int = yield NOW
@@ -364,17 +364,17 @@ def _move_over(target: Queue, selected: Selected) -> Steps[Collection[str]]:
     replaced = yield from superseded.successors([ref.seq for ref in selected.refs if ref.job_id])
     copies = yield Statement(COPY, (target.id, strict, strict, sort_at, now, now, seqs))
     yield removal.delete(selected.refs)
-    unlined = 0 if strict else len(selected.refs) - selected.grouped
-    yield from _enter(target, selected, unlined)
+    ungrouped = 0 if strict else len(selected.refs) - selected.grouped
+    yield from _enter(target, selected, ungrouped)
     yield from job_state.reopen(target, {id_: seq for id_, seq in copies if id_})
     yield from failure_history.forget_all(selected.refs)
     yield from superseded.cancel(replaced)
     return replaced
 
 
-def _enter(queue: Queue, selected: Selected, unlined: int) -> Steps[None]:
-    if unlined:
-        yield Ready(queue.id, unlined)
+def _enter(queue: Queue, selected: Selected, ungrouped: int) -> Steps[None]:
+    if ungrouped:
+        yield Ready(queue.id, ungrouped)
     yield from fifo.enter(queue.id, {""} if queue.strict else selected.groups)
 
 

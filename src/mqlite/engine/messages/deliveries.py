@@ -170,9 +170,9 @@ def _fail(
 ) -> Steps[int | None]:
     now: int = yield NOW
     row = yield from _held(queue, message_id, token, now)
-    said = (yield from failure_history.kept(error)) or NO_REASON
+    error_text = (yield from failure_history.fit_to_disk(error)) or NO_REASON
     [due] = yield from retries.fail(
-        queue, [row], now, delay_ms=delay_ms, visible_at=now, error=said
+        queue, [row], now, delay_ms=delay_ms, visible_at=now, error=error_text
     )
     yield Event("abandoned", queue.id)
     return due
@@ -249,24 +249,24 @@ def acknowledge_batch(
         refs = [fifo.ref(row) for row in held.values()]
         yield from removal.finish(queue, refs, "completed")
         yield Event("completed", queue.id, len(held))
-    answers: list[MqliteError | None] = []
+    results: list[MqliteError | None] = []
     for item in items:
         try:
             if (item.message_id, item.token) not in held:
                 yield from _acknowledge(queue, item.message_id, item.token)
-            answers.append(None)
+            results.append(None)
         except (NotFound, LockLost) as refusal:
-            answers.append(refusal)
-    return answers
+            results.append(refusal)
+    return results
 
 
 def _all_held(queue: Queue, items: Sequence[Item], now: int) -> Steps[dict[Row, Row]]:
     """Returns the items' leased messages as rows of `retries.COLUMNS`, keyed by id and token. It
     finds only messages whose stored id is a UUID."""
-    asked = {(item.message_id, item.token) for item in items}
+    requested = {(item.message_id, item.token) for item in items}
     ids = json.dumps([item.message_id for item in items])
     rows = yield Statement(SELECT_HELD, (ids, queue.id, now))
-    return {row[:2]: row[2:] for row in rows if row[:2] in asked}
+    return {row[:2]: row[2:] for row in rows if row[:2] in requested}
 
 
 @operation(settles=True, once=True)
@@ -278,29 +278,29 @@ def fail_batch(
     queue = yield from backing_queue(topic, subscription)
     now: int = yield NOW
     held = yield from _all_held(queue, items, now)
-    answers: list[int | MqliteError | None] = [None] * len(items)
-    alike: dict[tuple[int | None, str], dict[int, Row]] = defaultdict(dict)
+    results: list[int | MqliteError | None] = [None] * len(items)
+    by_options: dict[tuple[int | None, str], dict[int, Row]] = defaultdict(dict)
     others: list[int] = []
     for index, item in enumerate(items):
         row = held.pop((item.message_id, item.token), None)
         if row is None:
             others.append(index)
         else:
-            said = (yield from failure_history.kept(item.error)) or NO_REASON
-            alike[item.delay_ms, said][index] = row
-    for (delay_ms, said), rows in alike.items():
+            error_text = (yield from failure_history.fit_to_disk(item.error)) or NO_REASON
+            by_options[item.delay_ms, error_text][index] = row
+    for (delay_ms, error_text), rows in by_options.items():
         due = yield from retries.fail(
-            queue, [*rows.values()], now, delay_ms=delay_ms, visible_at=now, error=said
+            queue, [*rows.values()], now, delay_ms=delay_ms, visible_at=now, error=error_text
         )
         yield Event("abandoned", queue.id, len(rows))
         for index, at in zip(rows, due, strict=True):
-            answers[index] = at
+            results[index] = at
     for index in others:
         try:
-            answers[index] = yield from _fail(queue, *items[index])
+            results[index] = yield from _fail(queue, *items[index])
         except (NotFound, LockLost) as refusal:
-            answers[index] = refusal
-    return answers
+            results[index] = refusal
+    return results
 
 
 @operation()
@@ -338,7 +338,9 @@ def _cancel_found(queue: Queue, found: Found, reason: str) -> Steps[None]:
 
 def cancel_live(queue: Queue, ref: MessageRef, reason: str) -> Steps[None]:
     """Cancels a message that the caller has found to be neither finished nor a dead letter."""
-    yield from removal.finish(queue, [ref], "canceled", (yield from failure_history.kept(reason)))
+    yield from removal.finish(
+        queue, [ref], "canceled", (yield from failure_history.fit_to_disk(reason))
+    )
     yield Event("canceled", queue.id)
 
 
@@ -375,11 +377,11 @@ def redrive(topic: str, subscription: str, message_ids: Iterable[str]) -> Steps[
     found: dict[str, int] = dict((yield Statement(SELECT_NUMBERS, (json.dumps(ids), queue.id))))
     places = [number_of("message", id_) or found.get(id_, 0) for id_ in ids]
     revived = yield from deadletters.revive(queue, set(places))
-    answers: list[bool] = []
+    results: list[bool] = []
     for seq in places:
-        answers.append(seq in revived)
+        results.append(seq in revived)
         revived.discard(seq)
-    return answers
+    return results
 
 
 @operation(reads=True)

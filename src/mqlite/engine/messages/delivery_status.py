@@ -39,7 +39,7 @@ SELECT_DELIVERY: Final = Sql.no_lock(f"""
     UNION ALL SELECT {_FINISHED_STATUS} FROM mqlite_finished WHERE seq = ?
 """)
 SELECT_SAID: Final = tuple(
-    Sql.no_lock(f"SELECT enqueued_at, payload_id, {columns.SAID} FROM {table} WHERE seq = ?")
+    Sql.no_lock(f"SELECT enqueued_at, payload_id, {columns.OUT_MESSAGE} FROM {table} WHERE seq = ?")
     for table in ("mqlite_messages", "mqlite_finished")
 )
 SELECT_PUBLICATION: Final = Sql.no_lock("""
@@ -95,7 +95,7 @@ def _status(seq: int, deliveries: list[DeliveryStatus]) -> Steps[MessageStatus |
     rows = (yield Statement(live, (seq,))) or (yield Statement(finished, (seq,)))
     if not rows:
         return None
-    published_at, payload_id, *said = rows[0]
+    published_at, payload_id, *fields = rows[0]
     key, scheduled_at, conflicts = "", None, 0
     if payload_id is not None:
         rows = yield Statement(SELECT_PUBLICATION, (payload_id,))
@@ -103,7 +103,7 @@ def _status(seq: int, deliveries: list[DeliveryStatus]) -> Steps[MessageStatus |
             return None
         [(key, scheduled_at, conflicts)] = rows
     return MessageStatus(
-        message=columns.said(tuple(said)),
+        message=columns.out_message(tuple(fields)),
         idempotency_key=key,
         scheduled_at_ms=published_at if scheduled_at is None else scheduled_at,
         published_at_ms=published_at,

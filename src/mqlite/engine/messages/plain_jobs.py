@@ -66,7 +66,7 @@ COMPLETE: Final = Sql.write(
         RETURNING seq, convert_to(queue_id || ' ' || lock_token, 'UTF8') AS digest),
     noted AS (
         INSERT INTO mqlite_receipts (seq, digest, expires_at)
-        SELECT seq, digest, ?3 + {receipts.LIFETIME_MS} FROM gone {receipts.AGAIN})
+        SELECT seq, digest, ?3 + {receipts.LIFETIME_MS} FROM gone {receipts.ON_CONFLICT_EXTEND})
     SELECT seq, job_id FROM ended
     """,
 )

@@ -19,7 +19,7 @@ import msgspec
 
 from mqlite.durations import MAX_MS
 from mqlite.engine import content
-from mqlite.engine.catalog import Queue, Topic, existing_topic, kept
+from mqlite.engine.catalog import Queue, Topic, existing_topic, queue_exists
 from mqlite.engine.content import Content, encode_properties
 from mqlite.engine.ids import message_id_of
 from mqlite.engine.messages import send
@@ -35,7 +35,7 @@ from mqlite.types.messages import TRACE_PROPERTIES, MessageData, OutMessage, Pub
 _PAYLOAD_OF: Final = f"""
       FROM {{table}} AS d CROSS JOIN mqlite_payloads AS p ON p.id = d.payload_id
      WHERE d.message_id = ?1 AND d.message_id <> '' AND p.fingerprint IS NOT NULL
-       AND {kept("d")}
+       AND {queue_exists("d")}
 """
 SELECT_KNOWN: Final = Sql.advisory(
     f"""
@@ -147,23 +147,23 @@ def _publish(
 ) -> Steps[Answers]:
     topic = yield from existing_topic(name)
     now: int = yield NOW
-    answers = Answers(accept(topic, messages, max_bytes, now, duplicate=False))
-    due = [each.scheduled_at_ms for each in answers]
-    queues = yield from _receivers(topic, messages)
+    results = Answers(accept(topic, messages, max_bytes, now, duplicate=False))
+    due = [each.scheduled_at_ms for each in results]
+    queues = yield from _fast_path_queues(topic, messages)
     if queues:
         contents = yield from content.place(messages, [len(queues)] * len(messages))
         for queue in queues:
-            yield from send.insert(queue, messages, contents, send.Shape(now, now, 0))
-        return answers
-    new = yield from _screen(messages, answers, together, heard)
+            yield from send.insert(queue, messages, contents, send.SendTimes(now, now, 0))
+        return results
+    new = yield from _screen(messages, results, together, heard)
     if new:
         if routes is None or routes.topic != topic:
             routes = route(topic, messages, now, due)
         yield from _store(routes, messages, new, due, now)
-    return answers
+    return results
 
 
-def _receivers(topic: Topic, messages: Sequence[Publication]) -> Steps[list[Queue]]:
+def _fast_path_queues(topic: Topic, messages: Sequence[Publication]) -> Steps[list[Queue]]:
     """Returns the backing queues if the fast path applies: no filter, terms or deduplication is
     involved, so every subscription gets every message immediately. Otherwise returns an empty
     list."""
@@ -180,9 +180,9 @@ def _receivers(topic: Topic, messages: Sequence[Publication]) -> Steps[list[Queu
 
 
 def _screen(
-    messages: Sequence[Publication], answers: Answers, together: bool, heard: bool
+    messages: Sequence[Publication], results: Answers, together: bool, heard: bool
 ) -> Steps[list[int]]:
-    """Returns the indexes of the new messages, and records duplicates and conflicts in `answers`.
+    """Returns the indexes of the new messages, and records duplicates and conflicts in `results`.
 
     With `together`, it raises DedupConflict for a conflict with a stored message, and
     InvalidArgument for a conflict within the call.
@@ -194,30 +194,30 @@ def _screen(
         if not message.idempotency_key:
             new.append(index)
             continue
-        asked = _fingerprint(message)
+        fingerprint = _fingerprint(message)
         if message.message_id in first:
             known, at = first[message.message_id]
-            if asked != known and together:
+            if fingerprint != known and together:
                 raise InvalidArgument(
                     f"messages[{index}].idempotency_key is also used by another message in this call"
                 )
         else:
             found = yield Statement(SELECT_KNOWN, (message.message_id,))
             if not found:
-                first[message.message_id] = asked, answers[index].scheduled_at_ms
+                first[message.message_id] = fingerprint, results[index].scheduled_at_ms
                 new.append(index)
                 continue
             payload_id, known, at = found[0]
-            if asked != known:
+            if fingerprint != known:
                 if together:
                     raise _conflict()
                 if not heard:
                     yield Statement(COUNT_CONFLICT, (payload_id,))
-        if asked == known:
-            answers[index] = Published(message.message_id, at, True)
+        if fingerprint == known:
+            results[index] = Published(message.message_id, at, True)
         else:
             conflicts[index] = _conflict()
-    answers.conflicts = conflicts
+    results.conflicts = conflicts
     return new
 
 
@@ -258,12 +258,12 @@ def _store(
         for index in screened.new:
             by_time.setdefault(due[index], []).append(index)
         for at, same in by_time.items():
-            shape = send.Shape(now, at, 0)
+            times = send.SendTimes(now, at, 0)
             keys = yield from send.insert(
                 queue,
                 [messages[index] for index in same],
                 [contents[index] for index in same],
-                shape,
+                times,
             )
             seqs.update(zip(same, keys, strict=True))
         yield from dedup.remember(queue, screened, seqs, now)
@@ -280,13 +280,13 @@ def _place(
         [messages[index] for index in plain], [deliveries[index] for index in plain]
     )
     contents = dict(zip(plain, placed, strict=True))
-    if told := [index for index in delivered if index not in contents]:
+    if with_terms := [index for index in delivered if index not in contents]:
         rows: list[Row] = []
-        for index in told:
+        for index in with_terms:
             message, key = messages[index], messages[index].idempotency_key or None
             rows.append(_payload(message, key, key and _fingerprint(message), due[index], None))
         ids: list[int] = yield Insert(INTO_PAYLOADS, PAYLOAD, rows)
-        contents.update((index, (id_, "", b"")) for index, id_ in zip(told, ids, strict=True))
+        contents.update((index, (id_, "", b"")) for index, id_ in zip(with_terms, ids, strict=True))
     return contents
 
 

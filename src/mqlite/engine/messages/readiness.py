@@ -49,6 +49,6 @@ def queue_states(names: Sequence[str]) -> Steps[list[QueueState]]:
     now: int = yield NOW
     rows = yield Statement(SELECT_NEXT, (now, json.dumps(names)))
     return [
-        QueueState(id_, name, most, "" if paused or topic_paused else first or "")
-        for id_, name, most, paused, topic_paused, first in rows
+        QueueState(id_, name, max_deliveries, "" if paused or topic_paused else first or "")
+        for id_, name, max_deliveries, paused, topic_paused, first in rows
     ]

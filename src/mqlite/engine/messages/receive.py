@@ -127,7 +127,7 @@ _FIT_OF: Final = f"""(
      WHERE before < ? AND obstructed = 0) AS fit
 """
 """Selects the ready messages that fit into one response, including the one that crosses the size
-limit. It selects none if one of them is a standby; see `_clear_the_way`."""
+limit. It selects none if one of them is a standby; see `_resolve_obstacles`."""
 _FIT: Final = _FIT_OF.format(size=SIZE)
 MEASURE: Final = Sql.no_lock(f"SELECT coalesce(sum(size), 0) FROM {_FIT}")
 _LOCK: Final = """
@@ -199,11 +199,11 @@ SELECT_DEFERRED: Final = Sql.for_update(f"""
        AND coalesce({job_state.PHASE}, 'open') = 'open'
 """)
 _PRIORITY: Final = MessageData.__struct_fields__.index("priority")
-NEVER_LAST: Final = 1_000_000
+UNLIMITED_DELIVERIES: Final = 1_000_000
 """A queue with a delivery limit this high, such as a task queue, ignores `max_last`. Its messages
 practically never reach their last delivery, and the check would cost the two extra round trips of a
 transaction."""
-_ROUNDS: Final = 100
+_MAX_TRIES: Final = 100
 """The most tries of one claim. It bounds the transaction if the claim keeps meeting standbys that
 get no slot."""
 _VISIBLE_AT: Final = columns.WIDTH + 1
@@ -255,7 +255,7 @@ def claim(
         return claimed
     if max_last is not None and queue.config.max_delivery_count == 1:
         limit, max_last = min(limit, max_last), None
-    elif queue.config.max_delivery_count >= NEVER_LAST:
+    elif queue.config.max_delivery_count >= UNLIMITED_DELIVERIES:
         max_last = None
     if queue.held_back or not limit:
         return claimed
@@ -272,7 +272,7 @@ def claim(
     token = worker_leases.marked(token) if worker else token
     final = not attempt_id and max_last is None
     lock = _lock_one if limit == 1 else partial(_lock_several, limit=limit)
-    for round_ in range(_ROUNDS):
+    for round_ in range(_MAX_TRIES):
         if mode == "receive_and_delete":
             yield from _take(queue, claimed, limit, now, room)
         else:
@@ -280,7 +280,7 @@ def claim(
         if claimed:
             break
         claimant = standbys.Claimant(worker, served_queues, strict_order)
-        if not (yield from _clear_the_way(queue, limit, now, claimant, round_, final)):
+        if not (yield from _resolve_obstacles(queue, limit, now, claimant, round_, final)):
             break
     else:
         claimed.more = True
@@ -295,7 +295,7 @@ def claim(
     return claimed
 
 
-def _clear_the_way(
+def _resolve_obstacles(
     queue: Queue, limit: int, now: int, claimant: standbys.Claimant, round_: int, final: bool
 ) -> Steps[bool]:
     """Handles the reasons for which a claim may have taken nothing: it resolves the standbys that
@@ -317,18 +317,18 @@ def _clear_the_way(
 
 
 def _limit_last_deliveries(
-    queue: Queue, claimed: ClaimedMessages, most: int, now: int
+    queue: Queue, claimed: ClaimedMessages, max_last: int, now: int
 ) -> Steps[None]:
-    """Cuts the batch so that at most `most` messages are on their last delivery, and releases the
+    """Cuts the batch so that at most `max_last` messages are on their last delivery, and releases the
     rest. This is rarely needed, so the claim's statement does not check it."""
     last = [
         place
         for place, message in enumerate(claimed)
         if retries.was_last(queue, message.delivery_count, message.failure_count, 1)
     ]
-    if len(last) > most:
-        yield from lease_expiry.release(queue, claimed.leases()[last[most] :], now)
-        del claimed[last[most] :]
+    if len(last) > max_last:
+        yield from lease_expiry.release(queue, claimed.leases()[last[max_last] :], now)
+        del claimed[last[max_last] :]
 
 
 def _lock_one(
@@ -405,9 +405,9 @@ def _lock(
 
 def _count(queue: Queue, delivered: Sequence[MessageData]) -> Steps[None]:
     yield Event("delivered", queue.id, len(delivered))
-    again = sum([message.delivery_count > 1 for message in delivered])
-    if again:
-        yield Event("redelivered", queue.id, again)
+    redelivered = sum([message.delivery_count > 1 for message in delivered])
+    if redelivered:
+        yield Event("redelivered", queue.id, redelivered)
 
 
 def _take(
@@ -462,10 +462,10 @@ def receive_deferred(
         )
     queue = yield from existing_queue(queue_name)
     now: int = yield NOW
-    asked = list(dict.fromkeys(seqs))
-    found = yield Statement(SELECT_DEFERRED, (json.dumps(asked), queue.id))
+    requested = list(dict.fromkeys(seqs))
+    found = yield Statement(SELECT_DEFERRED, (json.dumps(requested), queue.id))
     sizes = {row[0]: row[1] for row in found}
-    deferred = [(seq, sizes[seq]) for seq in asked if seq in sizes]
+    deferred = [(seq, sizes[seq]) for seq in requested if seq in sizes]
     fitting, total = page(deferred)
     if room is not None:
         room(total)

@@ -66,16 +66,16 @@ _encode: Final = msgspec.msgpack.encode
 _attempts: Final = msgspec.msgpack.Decoder(ReceiveAttempt)
 
 
-def _decode(mode: ReceiveMode, answer: bytes) -> ReceiveAttempt:
+def _decode(mode: ReceiveMode, stored: bytes) -> ReceiveAttempt:
     try:
-        return _attempts.decode(answer)
+        return _attempts.decode(stored)
     except msgspec.ValidationError:
         # Up to migration 2, a record was a bare list. That format must stay readable, because the
         # restart for an upgrade is exactly when clients retry their receives.
         if mode == "receive_and_delete":
-            messages = msgspec.msgpack.decode(answer, type=list[MessageData])
+            messages = msgspec.msgpack.decode(stored, type=list[MessageData])
             return ReceiveAttempt(b"", taken=[Taken(each, 0, 0, 0, 0) for each in messages])
-        claims = msgspec.msgpack.decode(answer)
+        claims = msgspec.msgpack.decode(stored)
         return ReceiveAttempt(b"", locked=[(seq, token) for seq, token, *_ in claims])
 
 
@@ -93,12 +93,12 @@ def replay(
             break
     else:
         return False
-    recorded, answer = found[0]
+    recorded, stored = found[0]
     if recorded != mode:
         raise InvalidArgument(
             f"attempt {claimed.attempt_id!r} was made in {recorded} mode, not in {mode}"
         )
-    attempt = _decode(recorded, answer)
+    attempt = _decode(recorded, stored)
     claimed.replayed = True
     if not attempt.repeated:
         attempt.repeated = True

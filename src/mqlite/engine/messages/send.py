@@ -58,7 +58,7 @@ from mqlite.types.limits import (
 )
 from mqlite.types.messages import OutMessage
 
-_REPEATED_MS: Final = 10_000
+_RETRY_PERIOD_MS: Final = 10_000
 """A store finishes retrying an operation within this time. With a deduplication window at least
 this long, a send is safe to retry."""
 _SURELY_SHORT: Final = MAX_TEXT_BYTES // 4
@@ -86,7 +86,7 @@ FAILURES: Final[dict[Stage, str]] = {
 }
 
 
-class Shape(msgspec.Struct, frozen=True):
+class SendTimes(msgspec.Struct, frozen=True):
     """The times that all messages of one call share."""
 
     now: int
@@ -99,7 +99,7 @@ class JobMessage(NamedTuple):
 
     queue: Queue
     message: OutMessage
-    shape: Shape
+    times: SendTimes
     job_id: str
 
 
@@ -169,31 +169,31 @@ def _send(
     now: int = yield NOW
     if at and at <= now:
         raise InvalidArgument("the scheduled time must be in the future")
-    shape = Shape(now, at or now, ttl_ms)
+    times = SendTimes(now, at or now, ttl_ms)
     found: Queue | Topic | None = yield Resolve(target)
     if found is None:
         raise no_queue(target)
     if isinstance(found, Topic):
-        return (yield from _send_to_topic(found, messages, shape, routes))
+        return (yield from _send_to_topic(found, messages, times, routes))
     check_groups(found, messages)
     if not found.config.dedup_window_ms:
         contents = content.inline(messages)
         plain = contents and not (messages[0].group_id or found.strict)
         if not plain and len(messages) == 1 and (yield UNLOCKED):
-            return SequenceNumbers([(yield from append(found, messages[0], shape))])
+            return SequenceNumbers([(yield from append(found, messages[0], times))])
         contents = contents or (yield from content.place(messages))
-        return SequenceNumbers((yield from insert(found, messages, contents, shape, last=True)))
-    if found.config.dedup_window_ms >= _REPEATED_MS:
+        return SequenceNumbers((yield from insert(found, messages, contents, times, last=True)))
+    if found.config.dedup_window_ms >= _RETRY_PERIOD_MS:
         yield REPEATABLE  # a retry is deduplicated against the first try
     screened = yield from dedup.screen(found, messages, range(len(messages)), now)
-    return (yield from _store([(found, screened)], messages, shape))
+    return (yield from _store([(found, screened)], messages, times))
 
 
 def _send_to_topic(
-    topic: Topic, messages: Sequence[OutMessage], shape: Shape, routes: Routes | None
+    topic: Topic, messages: Sequence[OutMessage], times: SendTimes, routes: Routes | None
 ) -> Steps[SequenceNumbers]:
     if routes is None or routes.topic != topic:
-        routes = route(topic, messages, shape.now, [shape.visible_at] * len(messages))
+        routes = route(topic, messages, times.now, [times.visible_at] * len(messages))
     for failure in routes.failures:
         yield failure
         yield Event(FAILURES[failure.stage], failure.queue_id, failure.number)
@@ -201,8 +201,8 @@ def _send_to_topic(
     for subscription, indexes in routes.accepted:
         queue: Queue = yield QueueById(subscription.queue_id)
         check_groups(queue, [messages[index] for index in indexes])
-        admitted.append((queue, (yield from dedup.screen(queue, messages, indexes, shape.now))))
-    return (yield from _store(admitted, messages, shape))
+        admitted.append((queue, (yield from dedup.screen(queue, messages, indexes, times.now))))
+    return (yield from _store(admitted, messages, times))
 
 
 def check_messages(
@@ -241,23 +241,23 @@ def check_groups(queue: Queue, messages: Iterable[OutMessage]) -> None:
         raise GroupRequired(f"queue {queue.name!r} requires a group_id")
 
 
-def _expiry(queue: Queue, shape: Shape) -> tuple[int, int]:
+def _expiry(queue: Queue, times: SendTimes) -> tuple[int, int]:
     """Returns the time to live and the expiry time, or zeros. The time to live starts when the
     message becomes visible, and is capped by the queue's default."""
     default = queue.config.default_ttl_ms
-    ttl = shape.ttl_ms if shape.ttl_ms > 0 else default
+    ttl = times.ttl_ms if times.ttl_ms > 0 else default
     if not ttl:
         return 0, 0
     if default:
         ttl = min(ttl, default)
-    expires_at = shape.visible_at + ttl
+    expires_at = times.visible_at + ttl
     if expires_at > MAX_MS:
         raise InvalidArgument("the time to live ends beyond the largest time that can be stored")
     return ttl, expires_at
 
 
 def _store(
-    admitted: Sequence[tuple[Queue, Screened]], messages: Sequence[OutMessage], shape: Shape
+    admitted: Sequence[tuple[Queue, Screened]], messages: Sequence[OutMessage], times: SendTimes
 ) -> Steps[SequenceNumbers]:
     """Writes the new copies queue by queue, and each payload only once. Raises DedupConflict if the
     call has a single message, and a conflict prevented storing it."""
@@ -270,7 +270,7 @@ def _store(
         [messages[index] for index in stored], [deliveries[index] for index in stored]
     )
     contents = dict(zip(stored, placed, strict=True))
-    answer = SequenceNumbers([0] * len(messages))
+    numbers = SequenceNumbers([0] * len(messages))
     for queue, screened in admitted:
         seqs = dict(screened.known)
         if screened.new:
@@ -278,30 +278,30 @@ def _store(
                 queue,
                 [messages[index] for index in screened.new],
                 [contents[index] for index in screened.new],
-                shape,
+                times,
             )
             seqs.update(zip(screened.new, keys, strict=True))
-            yield from dedup.remember(queue, screened, seqs, shape.now)
+            yield from dedup.remember(queue, screened, seqs, times.now)
         for index, first in screened.repeats.items():
             seqs[index] = seqs[first]
         for index, seq in seqs.items():
-            answer[index] = seq
-    answer.conflicts = {
+            numbers[index] = seq
+    numbers.conflicts = {
         index: _conflict(messages[index])
         for _, screened in admitted
         for index in screened.conflicts
-        if not answer[index]
+        if not numbers[index]
     }
-    if answer.conflicts and len(messages) == 1:
-        raise answer.conflicts[0]
-    return answer
+    if numbers.conflicts and len(messages) == 1:
+        raise numbers.conflicts[0]
+    return numbers
 
 
 def insert(
     queue: Queue,
     messages: Sequence[OutMessage],
     contents: Sequence[Content],
-    shape: Shape,
+    times: SendTimes,
     *,
     last: bool = False,
 ) -> Steps[list[int]]:
@@ -309,7 +309,7 @@ def insert(
     statement follows in the operation."""
     if not messages:
         return []
-    common = _placed(queue, shape, of_job=False)
+    common = _placed(queue, times, of_job=False)
     rows: list[Row] = []
     in_lines = queue.strict
     for index, message in enumerate(messages):
@@ -324,7 +324,7 @@ def insert(
         rows = [
             row + place for row, place in zip(rows, zip(places, heads, strict=True), strict=True)
         ]
-    yield from _effects(queue, len(rows), ready, shape, common[-1])
+    yield from _effects(queue, len(rows), ready, times, common[-1])
     values = IN_LINE if in_lines else OUTSIDE_LINES
     insert = Insert(INTO_MESSAGES, values, rows)
     keys: list[int] = yield Last(insert) if last else insert
@@ -341,54 +341,59 @@ def insert_jobs(jobs: Sequence[JobMessage], contents: Sequence[Content]) -> Step
     for queue_id, of_queue in sorted(lines.items()):
         places[queue_id] = zip(of_queue, (yield from fifo.heads(queue_id, of_queue)), strict=True)
     rows: list[Row] = []
-    alike: dict[tuple[int, Shape], tuple[Queue, Row, list[int]]] = {}
-    for (queue, message, shape, job_id), stored in zip(jobs, contents, strict=True):
-        if (queue.id, shape) not in alike:
-            alike[queue.id, shape] = queue, _placed(queue, shape, of_job=True), []
-        _, common, heads = alike[queue.id, shape]
+    batches: dict[tuple[int, SendTimes], tuple[Queue, Row, list[int]]] = {}
+    for (queue, message, times, job_id), stored in zip(jobs, contents, strict=True):
+        if (queue.id, times) not in batches:
+            batches[queue.id, times] = queue, _placed(queue, times, of_job=True), []
+        _, common, heads = batches[queue.id, times]
         line, head = next(places[queue.id])
         heads.append(head)
         rows.append((*common, *columns.sent(message, stored), line, head, job_id))
-    for (_, shape), (queue, common, heads) in alike.items():
-        yield from _effects(queue, len(heads), sum(heads), shape, common[-1])
+    for (_, times), (queue, common, heads) in batches.items():
+        yield from _effects(queue, len(heads), sum(heads), times, common[-1])
     keys: list[int] = yield Insert(INTO_MESSAGES, OF_JOB, rows)
     return keys
 
 
 def append(
-    queue: Queue, message: OutMessage, shape: Shape, job: tuple[str, str, int, int] | None = None
+    queue: Queue,
+    message: OutMessage,
+    times: SendTimes,
+    job: tuple[str, str, int, int] | None = None,
 ) -> Steps[int]:
     """Like `insert` for one message, in an operation that runs without the write lock (see
     `UNLOCKED`). `job` is the job's id, subject, retention time and call id."""
-    placed = _placed(queue, shape, of_job=bool(job))
+    placed = _placed(queue, times, of_job=bool(job))
     properties = content.encode_properties(message.properties)
     row = placed + columns.sent(message, (None, properties, message.body))
     apart = len(message.body) + len(properties) > content.INLINE_BYTES
-    yield from _effects(queue, 1, 1, shape, expires_at=placed[-1])
+    yield from _effects(queue, 1, 1, times, expires_at=placed[-1])
     seq: int = yield Append(row, apart, queue.line_of(message.group_id), *job or ())
     return seq
 
 
-def _placed(queue: Queue, shape: Shape, *, of_job: bool) -> Row:
+def _placed(queue: Queue, times: SendTimes, *, of_job: bool) -> Row:
     """Returns the values of `PLACED`. A job's `sort_at` is always the time at which it becomes
     ready, so that `admission` can sort a job that has waited for a slot in among the others."""
-    sort_at = shape.visible_at if of_job else queue.sort_at(shape.visible_at)
-    later = shape.visible_at > shape.now  # a published message may have a time in the past
+    sort_at = times.visible_at if of_job else queue.sort_at(times.visible_at)
+    later = times.visible_at > times.now  # a published message may have a time in the past
     state = "scheduled" if later else "active"
     ttl, expires_at = (
-        _expiry(queue, shape) if shape.ttl_ms or queue.config.default_ttl_ms else (0, 0)
+        _expiry(queue, times) if times.ttl_ms or queue.config.default_ttl_ms else (0, 0)
     )
-    return (queue.id, state, sort_at, shape.visible_at, shape.now, ttl, expires_at)
+    return (queue.id, state, sort_at, times.visible_at, times.now, ttl, expires_at)
 
 
-def _effects(queue: Queue, number: int, ready: int, shape: Shape, expires_at: int) -> list[Effect]:
+def _effects(
+    queue: Queue, number: int, ready: int, times: SendTimes, expires_at: int
+) -> list[Effect]:
     """Returns the effects of a send. Callers yield them before the write, because that may be a
     single statement that commits immediately."""
     effects: list[Effect] = [Event("enqueued", queue.id, number)]
     if expires_at:
         effects.append(Due(EXPIRY_DUE, expires_at))
-    if shape.visible_at > shape.now:
-        effects += Event("scheduled", queue.id, number), Due(ACTIVATION_DUE, shape.visible_at)
+    if times.visible_at > times.now:
+        effects += Event("scheduled", queue.id, number), Due(ACTIVATION_DUE, times.visible_at)
     elif ready:
         effects.append(Ready(queue.id, ready))
     return effects

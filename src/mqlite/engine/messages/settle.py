@@ -100,8 +100,8 @@ def abandon(
     queue = yield from held_queue(queue_name, seq, token)
     now: int = yield NOW
     outcome = "snoozed" if snooze else "abandoned"
-    said = [error] if error else []
-    request = receipts.digest(queue.id, seq, token, outcome, str(delay_ms), *said)
+    error_parts = [error] if error else []
+    request = receipts.digest(queue.id, seq, token, outcome, str(delay_ms), *error_parts)
     row = yield from held(queue, seq, token, now, request)
     if row is None:
         return False
@@ -112,7 +112,7 @@ def abandon(
         delay_ms=delay_ms if delay_ms > 0 else None,
         visible_at=now,
         snooze=snooze,
-        error=(yield from failure_history.kept(error)),
+        error=(yield from failure_history.fit_to_disk(error)),
         report=report,
     )
     yield Event(outcome, queue.id)
@@ -155,8 +155,8 @@ def reject(
     row = yield from held(queue, seq, token, now, request)
     if row is None:
         return
-    reason = yield from failure_history.kept(reason, MAX_TEXT_BYTES)
-    description = yield from failure_history.kept(description, MAX_TEXT_BYTES)
+    reason = yield from failure_history.fit_to_disk(reason, MAX_TEXT_BYTES)
+    description = yield from failure_history.fit_to_disk(description, MAX_TEXT_BYTES)
     if report is not None:
         error = failure_history.shortened(f"{reason}: {description}" if description else reason)
         failed = [(fifo.ref(row), row[fifo.REF_WIDTH])]

@@ -47,7 +47,7 @@ COMPLETE: Final = Sql.write(
         RETURNING seq, convert_to(queue_id || ' ' || lock_token, 'UTF8') AS digest),
     noted AS (
         INSERT INTO mqlite_receipts (seq, digest, expires_at)
-        SELECT seq, digest, $3 + {receipts.LIFETIME_MS} FROM gone {receipts.AGAIN})
+        SELECT seq, digest, $3 + {receipts.LIFETIME_MS} FROM gone {receipts.ON_CONFLICT_EXTEND})
     SELECT count(*) FROM gone
     """,
 )
@@ -60,7 +60,7 @@ messages.
 RECORD: Final = Sql.write(
     f"""
     INSERT INTO mqlite_receipts (seq, digest, expires_at)
-    SELECT m.seq, {receipts.COMPLETED}, ?3 + {receipts.LIFETIME_MS} {_SIMPLE_HELD} {receipts.AGAIN}
+    SELECT m.seq, {receipts.COMPLETED}, ?3 + {receipts.LIFETIME_MS} {_SIMPLE_HELD} {receipts.ON_CONFLICT_EXTEND}
     """,
     postgres="SELECT 1",
 )
@@ -138,8 +138,8 @@ def _finish_held(
 ) -> Steps[list[Lease]]:
     """Completes leased messages by the general path, which handles dependent rows and retention.
     Returns the leases that it completed."""
-    asked = json.dumps([seq for seq, _ in leases])
-    found = yield Statement(SELECT_HELD, (asked, queue.id, now))
+    seqs = json.dumps([seq for seq, _ in leases])
+    found = yield Statement(SELECT_HELD, (seqs, queue.id, now))
     held = {(row[1], row[0]): MessageRef(*row[1:]) for row in found}
     held = {lease: held[lease] for lease in leases if lease in held}
     given = [(results[lease], ref) for lease, ref in held.items() if results.get(lease)]

@@ -43,9 +43,9 @@ def undo(claimed: ClaimedMessages) -> Operation[int] | None:
     if claimed.attempt_id:
         return undo_attempt(claimed.queue_id, claimed.attempt_id, claimed.batch_id)
     if claimed.taken:
-        putting = put_back(claimed.queue_id, claimed.taken, lease_expiry.new_token(""))
-        putting.size = sum(map(size_of, claimed))
-        return putting
+        undoing = put_back(claimed.queue_id, claimed.taken, lease_expiry.new_token(""))
+        undoing.size = sum(map(size_of, claimed))
+        return undoing
     return give_back(claimed.queue_id, claimed.leases(), deferred=claimed.deferred)
 
 
@@ -76,8 +76,8 @@ def put_back(queue_id: int, taken: Sequence[Taken], token: str) -> Steps[int]:
     if (yield from receipts.exists(seq, request, now)):
         return 0
     seqs = json.dumps([each.message.seq_number for each in taken])
-    there = {seq for (seq,) in (yield Statement(SELECT_THERE, (seqs,)))}
-    deleted = [each for each in taken if each.message.seq_number not in there]
+    existing = {seq for (seq,) in (yield Statement(SELECT_THERE, (seqs,)))}
+    deleted = [each for each in taken if each.message.seq_number not in existing]
     restored = (yield from restoring.restore(queue, deleted)) if deleted else 0
     yield receipts.receipt(seq, request, now)
     return restored

@@ -54,15 +54,15 @@ from mqlite.types.messages import OutMessage, Publication
 from mqlite.types.schedules import RunStatus, Schedule, ScheduleRun
 
 CHUNK: Final = 1000
-PUNCTUAL_MS: Final = 60_000
+ON_TIME_MS: Final = 60_000
 """Under the misfire policy "skip", a run that is at most this late still counts as on time."""
 MINUTE_MS: Final = 60_000
-MOST_QUEUED: Final = 100
-_LOOK_AGAIN_MS: Final = 1000
+MAX_QUEUED: Final = 100
+_POLL_INTERVAL_MS: Final = 1000
 """How often queued runs are polled. Signaling the end of the previous run instead would slow down
 every settlement."""
 
-_TRY_AGAIN_MS: Final = 3_600_000
+_UNKNOWN_ZONE_RETRY_MS: Final = 3_600_000
 """The delay before retrying a schedule whose time zone this machine does not know."""
 
 _PERMANENT: Final = (
@@ -79,7 +79,7 @@ _COLUMNS: Final = "id, scheduled_for, status, message_id, started_at, finished_a
 _LIVE: Final = f"""
     EXISTS (SELECT 1 FROM mqlite_messages AS m
              WHERE m.message_id = r.message_id AND m.message_id <> ''
-               AND m.state <> 'dead_lettered' AND {catalog.kept("m")})
+               AND m.state <> 'dead_lettered' AND {catalog.queue_exists("m")})
 """
 """The SQL condition that the message of run `r` is neither finished nor a dead letter."""
 _FINISHED_AT: Final = """
@@ -160,7 +160,7 @@ def run_due() -> Plan[None]:
         schedule, at = found
         try:
             routes = yield from _routes(schedule)
-            sending = _weighed(run(schedule.id, at, routes), schedule)
+            sending = _with_message_size(run(schedule.id, at, routes), schedule)
             yield msgspec.structs.replace(sending, no_wait=True)
         except _PERMANENT as refusal:
             yield fail(schedule.id, at, str(refusal))
@@ -180,14 +180,16 @@ def run_now(which: Which, *, force: bool = False) -> Plan[ScheduleRun]:
     schedule = yield schedules.get(which)
     routes = yield from _routes(schedule)
     try:
-        started: ScheduleRun = yield _weighed(run_extra(schedule.id, force, routes), schedule)
+        started: ScheduleRun = yield _with_message_size(
+            run_extra(schedule.id, force, routes), schedule
+        )
         return started
     except _PERMANENT as refusal:
         yield fail_extra(schedule.id, str(refusal))
         raise
 
 
-def _weighed(sending: Operation[Any], schedule: Schedule) -> Operation[Any]:
+def _with_message_size(sending: Operation[Any], schedule: Schedule) -> Operation[Any]:
     """Gives the operation the size of its message, so that the store treats it as a send. On a full
     disk, it then cannot use the space that is reserved for consumers."""
     return msgspec.structs.replace(sending, size=send.weight([schedule.message]))
@@ -230,7 +232,7 @@ def next_due(held: Collection[int] = ()) -> Steps[tuple[Schedule, int] | None]:
     if following:
         yield Due(RUN_DUE, following[0][1])
     if queued or held:
-        yield Due(RUN_DUE, now + _LOOK_AGAIN_MS)
+        yield Due(RUN_DUE, now + _POLL_INTERVAL_MS)
     return None
 
 
@@ -246,15 +248,15 @@ def run(schedule_id: str, at: int, routes: Routes | None = None) -> Steps[None]:
     if schedule is None:
         return
     now: int = yield NOW
-    grace = {"fire_once": MAX_MS, "skip": PUNCTUAL_MS, "within": schedule.misfire_grace_ms}
+    grace = {"fire_once": MAX_MS, "skip": ON_TIME_MS, "within": schedule.misfire_grace_ms}
     earliest = now - grace[schedule.misfire_policy]
     if at != schedule.next_run_at_ms:
-        yield from _carry_out(schedule, at, now, routes)
+        yield from _start_run(schedule, at, now, routes)
     elif at >= earliest:
-        yield from _move_on(schedule, now)
-        yield from _carry_out(schedule, at, now, routes)
+        yield from _advance(schedule, now)
+        yield from _start_run(schedule, at, now, routes)
     else:
-        yield from _move_on(schedule, earliest - 1)
+        yield from _advance(schedule, earliest - 1)
         yield from _record(schedule, at, now, "skipped", error="missed: it could not run in time")
 
 
@@ -267,9 +269,9 @@ def fail(schedule_id: str, at: int, error: str) -> Steps[None]:
     now: int = yield NOW
     if at == schedule.next_run_at_ms:
         try:
-            yield from _move_on(schedule, now)
+            yield from _advance(schedule, now)
         except InvalidArgument:  # a time zone that this machine does not know
-            yield Statement(MOVE_ON, (now + _TRY_AGAIN_MS, schedules.number(schedule)))
+            yield Statement(MOVE_ON, (now + _UNKNOWN_ZONE_RETRY_MS, schedules.number(schedule)))
     yield from _record(schedule, at, now, "failed", error=error)
 
 
@@ -292,7 +294,7 @@ def run_extra(schedule_id: str, force: bool, routes: Routes | None = None) -> St
     schedule = yield from schedules.find(Which(id=schedule_id))
     now: int = yield NOW
     at = yield from _free_time(schedule, now)
-    return (yield from _carry_out(schedule, at, now, routes, forced=force))
+    return (yield from _start_run(schedule, at, now, routes, forced=force))
 
 
 @operation()
@@ -313,21 +315,21 @@ def _free_time(schedule: Schedule, now: int) -> Steps[int]:
     return at
 
 
-def _move_on(schedule: Schedule, after: int) -> Steps[None]:
+def _advance(schedule: Schedule, after: int) -> Steps[None]:
     due = schedules.due_after(schedule, after)
     yield Statement(MOVE_ON, (due or 0, schedules.number(schedule)))
 
 
-def _carry_out(
+def _start_run(
     schedule: Schedule, at: int, now: int, routes: Routes | None, *, forced: bool = False
 ) -> Steps[ScheduleRun]:
     """Sends a run's message, unless the run already exists or the overlap policy holds it back."""
     known = yield Statement(SELECT_RUN, (schedules.number(schedule), at))
     if known and known[0][2] != "queued":
-        return _run(schedule, known[0])
-    held_up = None if forced else (yield from _held_up(schedule, at))
-    if held_up is not None:
-        return (yield from _record(schedule, at, now, *held_up))
+        return _run_from_row(schedule, known[0])
+    overlap = None if forced else (yield from _check_overlap(schedule, at))
+    if overlap is not None:
+        return (yield from _record(schedule, at, now, *overlap))
     found: Queue | Topic | None = yield Resolve(schedule.queue)
     # A producer that could predict the id could suppress the run by using that id first.
     message_id = str(uuid4())
@@ -346,7 +348,7 @@ def _carry_out(
     return started
 
 
-def _held_up(schedule: Schedule, at: int) -> Steps[tuple[RunStatus, str, str] | None]:
+def _check_overlap(schedule: Schedule, at: int) -> Steps[tuple[RunStatus, str, str] | None]:
     """Applies the overlap policy. Returns None if the run may start, and otherwise its status, an
     empty message id and the reason."""
     if schedule.overlap_policy == "allow":
@@ -358,8 +360,8 @@ def _held_up(schedule: Schedule, at: int) -> Steps[tuple[RunStatus, str, str] | 
         return None
     if schedule.overlap_policy == "skip":
         return "skipped", "", "the previous run's message is not finished"
-    if len(before) >= MOST_QUEUED:
-        return "skipped", "", f"{MOST_QUEUED} runs are queued already"
+    if len(before) >= MAX_QUEUED:
+        return "skipped", "", f"{MAX_QUEUED} runs are queued already"
     return "queued", "", ""
 
 
@@ -378,11 +380,11 @@ def _record(
     if not rows:
         rows = yield Statement(SELECT_RUN, (schedules.number(schedule), at))
     if status == "queued":
-        yield Due(RUN_DUE, now + _LOOK_AGAIN_MS)
-    return _run(schedule, rows[0])
+        yield Due(RUN_DUE, now + _POLL_INTERVAL_MS)
+    return _run_from_row(schedule, rows[0])
 
 
-def _run(schedule: Schedule, row: Row) -> ScheduleRun:
+def _run_from_row(schedule: Schedule, row: Row) -> ScheduleRun:
     id_, scheduled_for, status, message_id, started_at, finished_at, error = row
     return ScheduleRun(
         id=uuid_of("run", id_),
@@ -406,7 +408,7 @@ def list_runs(which: Which, before: int, limit: int) -> Steps[list[ScheduleRun]]
     if running := [row[0] for row in rows if row[2] == "running"]:
         yield from _complete(running)
         rows = yield Statement(SELECT_RUNS, page)
-    return [_run(schedule, row) for row in rows]
+    return [_run_from_row(schedule, row) for row in rows]
 
 
 def _complete(ids: Sequence[int]) -> Steps[None]:

@@ -26,14 +26,14 @@ from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import IN_CALLER, NOW, Many, Ready, Row, Statement, Steps
 from mqlite.types.jobs import MAX_LIMIT
 
-KEPT_MS: Final = 1000
+RESERVED_MS: Final = 1000
 """How long a slot is reserved for a job that a worker has already tried to claim. Without this, the
 worker that frees a slot would always claim again first, and starve the workers of other queues."""
-_PASSED: Final = 2
+_JOBS_AHEAD: Final = 2
 """When a job gets its slot after waiting, it enters its queue behind this many jobs that have no
 limit."""
-_FRONT: Final = 64
-"""How many messages at the front of a queue are searched for the `_PASSED` jobs."""
+_SEARCH_DEPTH: Final = 64
+"""How many messages at the front of a queue are searched for the `_JOBS_AHEAD` jobs."""
 
 _THESE: Final = "seq IN (SELECT value FROM json_each(?))"
 _WAITING: Final = "seq, queue_id, priority, concurrency, rate, per_ms, missed"
@@ -93,7 +93,7 @@ SELECT_FRONT: Final = Sql.no_lock(f"""
     SELECT seq, sort_at, (SELECT j.limit_key FROM mqlite_jobs AS j WHERE j.seq = m.seq)
       FROM mqlite_messages AS m
      WHERE queue_id = ?1 AND state = 'active' AND head = 1 AND priority = ?2 AND sort_at > 0
-     ORDER BY sort_at, seq LIMIT {_FRONT}
+     ORDER BY sort_at, seq LIMIT {_SEARCH_DEPTH}
 """)
 MOVE_AHEAD: Final = Sql.write(f"UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE {_THESE}")
 LET_IN: Final = Sql.write(f"""
@@ -233,7 +233,7 @@ def _fill(keys: Sequence[KeyState], in_place: Collection[int]) -> Steps[None]:
 
 
 def give_slots(chosen: _JobsOfKeys, in_place: Collection[int]) -> Steps[None]:
-    deliveries = yield from _let_in(chosen, in_place, standby=False)
+    deliveries = yield from _activate(chosen, in_place, standby=False)
     now: int = yield NOW
     slots = []
     for key, job in chosen:
@@ -242,13 +242,13 @@ def give_slots(chosen: _JobsOfKeys, in_place: Collection[int]) -> Steps[None]:
             if key.lowest_priority is None or job.priority < key.lowest_priority:
                 key.lowest_priority = job.priority
             slot = (job.per_ms, deliveries[job.seq], job.queue_id, job.priority)
-            slots.append((key.name, job.seq, *slot, job.missed and now + KEPT_MS))
+            slots.append((key.name, job.seq, *slot, job.missed and now + RESERVED_MS))
     if slots:
         yield Many(SET_PHASE, [("open", 0, json.dumps([*deliveries]))])
         yield Many(INSERT_SLOT, slots)
 
 
-def _let_in(
+def _activate(
     chosen: _JobsOfKeys, in_place: Collection[int], *, standby: bool
 ) -> Steps[dict[int, int]]:
     """Makes the messages of these jobs active, except those that another transaction has locked.
@@ -289,7 +289,7 @@ def _places(moving: dict[tuple[int, int], dict[int, int]]) -> Steps[dict[int, li
 
     At their original positions, a key's backlog would keep all later jobs waiting. At the end of
     the queue, each of its jobs would wait for a whole backlog of other jobs. So a job enters behind
-    the first `_PASSED` jobs without a limit, and behind any limited jobs before the next such job.
+    the first `_JOBS_AHEAD` jobs without a limit, and behind any limited jobs before the next such job.
     """
     now: int = yield NOW
     places: dict[int, list[int]] = defaultdict(list)
@@ -298,12 +298,12 @@ def _places(moving: dict[tuple[int, int], dict[int, int]]) -> Steps[dict[int, li
     for jobs, front in zip(moving.values(), fronts, strict=True):
         plain = [index for index, (_, _, limit_key) in enumerate(front) if not limit_key]
         at = now
-        if len(plain) > _PASSED:
-            at = min(front[plain[_PASSED]][1], now)
+        if len(plain) > _JOBS_AHEAD:
+            at = min(front[plain[_JOBS_AHEAD]][1], now)
             # The jobs of one batch have the same `sort_at`, and the waiting job would win that tie
             # because it is older. So move the jobs that should precede it ahead by 1 ms.
             if min(jobs.values()) <= at:
-                tied += [seq for seq, sort_at, _ in front[: plain[_PASSED]] if sort_at == at]
+                tied += [seq for seq, sort_at, _ in front[: plain[_JOBS_AHEAD]] if sort_at == at]
         places[at] += jobs
     if tied:
         rows = yield Statement(LOCK_WAITING, (json.dumps(tied),))
@@ -387,10 +387,10 @@ def _add_standbys(
     holding = Counter((key, job.queue_id) for key, jobs in unstarted.items() for job in jobs)
     chosen = []
     for key, job in (yield from best_of_queues([*unstarted])):
-        elsewhere = len(unstarted[key]) - holding[key, job.queue_id]
-        if elsewhere and key.free_for(job) + elsewhere > 0:
+        in_other_queues = len(unstarted[key]) - holding[key, job.queue_id]
+        if in_other_queues and key.free_for(job) + in_other_queues > 0:
             chosen.append((key, job))
-    yield from _let_in(chosen, in_place, standby=True)
+    yield from _activate(chosen, in_place, standby=True)
     contested = (job for key in {key for key, _ in chosen} for job in unstarted[key])
     if seqs := [job.seq for job in contested if not job.marked and job.queue_id != claiming]:
         rows = yield Statement(LOCK_WAITING, (json.dumps(seqs),))

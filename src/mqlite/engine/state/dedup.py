@@ -61,15 +61,15 @@ def screen(
     if not window:
         return Screened(new=list(indexes))
     screened = Screened()
-    asked = {index: _identify(messages[index]) for index in indexes}
-    keys = {key for key, _ in asked.values()}
+    identities = {index: _identify(messages[index]) for index in indexes}
+    keys = {key for key, _ in identities.values()}
     # Up to migration 2, a long id was stored unchanged instead of as a digest, so look for both.
     long = {id_ for index in indexes if len(id_ := messages[index].message_id) > INDEXED}
     known = yield from _known(queue, keys | long, now - window)
     for id_ in long & known.keys():
         known.setdefault(key_of(id_), known[id_])
     first: dict[str, int] = {}
-    for index, (key, digest) in asked.items():
+    for index, (key, digest) in identities.items():
         if key in first:
             same = screened.keys[first[key]][1] == digest
             if not same:

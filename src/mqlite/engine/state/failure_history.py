@@ -69,19 +69,19 @@ def failures(queue_name: str, seq: int) -> Steps[list[Failure]]:
     return (yield from read(seq, MAX_INT64, KEPT))
 
 
-def shortened(text: str, most: int = MAX_ERROR_BYTES) -> str:
+def shortened(text: str, max_bytes: int = MAX_ERROR_BYTES) -> str:
     """Prepares a caller's text for storage. It replaces NUL, which PostgreSQL cannot store. A text
-    over `most` bytes of UTF-8 is cut at a character boundary, and marked as truncated."""
-    text = text[: most + 1].replace("\0", "\ufffd")
-    if len(text) * 4 <= most or len(text.encode()) <= most:
+    over `max_bytes` bytes of UTF-8 is cut at a character boundary, and marked as truncated."""
+    text = text[: max_bytes + 1].replace("\0", "\ufffd")
+    if len(text) * 4 <= max_bytes or len(text.encode()) <= max_bytes:
         return text
-    return text.encode()[: most - len(_CUT.encode())].decode(errors="ignore") + _CUT
+    return text.encode()[: max_bytes - len(_CUT.encode())].decode(errors="ignore") + _CUT
 
 
-def kept(text: str, most: int = MAX_ERROR_BYTES) -> Steps[str]:
+def fit_to_disk(text: str, max_bytes: int = MAX_ERROR_BYTES) -> Steps[str]:
     """Like `shortened`, but cuts the text to `SMALL_BYTES` if storing more would use the disk
     reserve."""
-    text = shortened(text, most)
+    text = shortened(text, max_bytes)
     size = len(text.encode())
     if size <= SMALL_BYTES or (yield HasSpace(size)):
         return text
@@ -98,13 +98,13 @@ def record(
 ) -> Steps[None]:
     """Records a failure of each message; `failed` pairs it with its delivery count. A rejection
     does not increase the failure count."""
-    told = "", "", "", ""
+    details = "", "", "", ""
     if report is not None:
-        told = (
+        details = (
             json.dumps(timing(report)),
             shortened(report.error_type, MAX_NAME_BYTES),
             shortened(report.location, MAX_NAME_BYTES),
-            (yield from kept(report.traceback, MAX_TRACEBACK_BYTES)),
+            (yield from fit_to_disk(report.traceback, MAX_TRACEBACK_BYTES)),
         )
     yield Many(
         INSERT_FAILURE,
@@ -116,7 +116,7 @@ def record(
                 now,
                 error,
                 int(rejected),
-                *told,
+                *details,
             )
             for ref, deliveries in failed
         ],
@@ -147,9 +147,9 @@ def reported(stored: str | None) -> AttemptReport:
     stored."""
     if not stored:
         return AttemptReport()
-    worker, waited, ran, number, most = json.loads(stored)
+    worker, waited, ran, number, max_attempts = json.loads(stored)
     return AttemptReport(
-        worker=worker, waited_ms=waited, ran_ms=ran, number=number, max_attempts=most
+        worker=worker, waited_ms=waited, ran_ms=ran, number=number, max_attempts=max_attempts
     )
 
 

@@ -133,7 +133,7 @@ PROMOTE_ALL: Final = Sql.write("""
                     WHERE queue_id = ? AND line IS NOT NULL GROUP BY line)
 """)
 
-_WAKE_AT_MOST: Final = 10_000
+_MAX_WOKEN: Final = 10_000
 
 
 def places(states: Collection[str]) -> list[str]:
@@ -223,12 +223,12 @@ def heads(queue_id: int, places: Sequence[str | None]) -> Steps[list[int]]:
     # the heads again after the commit.
     if taken and (yield IN_CALLER):
         yield from follow_ups.record("group", taken, queue_id)
-    answer: list[int] = []
+    is_head: list[int] = []
     for line in places:
-        answer.append(0 if line in taken else 1)
+        is_head.append(0 if line in taken else 1)
         if line is not None:
             taken.add(line)
-    return answer
+    return is_head
 
 
 def enter(queue_id: int, lines: Collection[str]) -> Steps[None]:
@@ -252,6 +252,6 @@ def reorder(queue_id: int, *, strict: bool) -> Steps[None]:
 
 def wake(queue_id: int) -> Steps[None]:
     """Wakes as many receivers as there are claimable messages."""
-    rows = yield Statement(COUNT_READY, (queue_id, _WAKE_AT_MOST))
+    rows = yield Statement(COUNT_READY, (queue_id, _MAX_WOKEN))
     if rows[0][0]:
         yield Ready(queue_id, rows[0][0])

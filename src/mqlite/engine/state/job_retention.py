@@ -11,7 +11,7 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Many, Statement, Steps, operation
 
 CHUNK: Final = 500
-_KEPT_ON_MS: Final = 3600 * 1000
+_EXTENSION_MS: Final = 3600 * 1000
 
 SELECT_OLD: Final = Sql.skip_locked("""
     SELECT seq, job_id FROM mqlite_jobs
@@ -68,11 +68,11 @@ def delete_finished(ids: Sequence[str], *, spare_steps: bool = False) -> Steps[i
 
 def _forget(ids: set[str], now: int, *, spare_steps: bool) -> Steps[int]:
     if spare_steps and (needed := (yield from canceled_steps.needed(ids))):
-        yield Many(PUT_OFF, [(now + _KEPT_ON_MS, json.dumps([*needed]))])
+        yield Many(PUT_OFF, [(now + _EXTENSION_MS, json.dumps([*needed]))])
         ids = ids - needed
     if not ids:
         return 0
-    kept = yield Statement(KEEP_ON, (now + _KEPT_ON_MS, json.dumps([*ids])))
+    kept = yield Statement(KEEP_ON, (now + _EXTENSION_MS, json.dumps([*ids])))
     gone = json.dumps([*ids - {id_ for (id_,) in kept}])
     deleted, *_ = yield tuple(Statement(sql, (gone,)) for sql in FORGET)
     yield from canceled_steps.drop([seq for seq, step in deleted if step])

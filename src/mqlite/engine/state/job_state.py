@@ -41,7 +41,7 @@ from mqlite.types.activity import AttemptReport
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES, NOT_NEEDED
 from mqlite.types.limits import MAX_WAIT_MS
 
-_DEEP: Final = 16
+_MAX_DEPTH: Final = 16
 """A cancellation follows this many levels of followers one by one. Beyond that, reading the whole
 workflow is cheaper."""
 _KEYED_ROWS: Final = 48
@@ -301,7 +301,7 @@ def end(
 def cancel_children(ids: Collection[str], depth: int = 0) -> Steps[RefsByQueue]:
     """Cancels the children of those jobs that are canceled. Returns the messages to remove, as
     `end` does."""
-    if depth == _DEEP or (yield IN_CALLER):
+    if depth == _MAX_DEPTH or (yield IN_CALLER):
         yield from follow_ups.record("waits", ids)
         return {}
     children = yield from waits.abandoned_children(ids)
@@ -338,7 +338,7 @@ def _cancel_followers(reasons: Mapping[str, str]) -> Steps[RefsByQueue]:
         reasons = yield from _cancel({each.ref.seq: reasons[each.after[0]] for each in followers})
         over += reasons
         depth += 1
-        if reasons and depth == _DEEP:
+        if reasons and depth == _MAX_DEPTH:
             reasons = yield from _with_descendants(reasons)
     return _merged(canceled, (yield from _unblock(over, _FAILURE_HANDLERS)))
 
@@ -381,11 +381,11 @@ def recount(seqs: Sequence[int]) -> Steps[tuple[RefsByQueue, set[int]]]:
     rows = yield Statement(SELECT_MESSAGES, (json.dumps([seq for (seq,) in waiting]),))
     messages = {row[1]: (row[0], MessageRef(*row[1:])) for row in rows}
     progress = yield Statement(SELECT_PROGRESS, (json.dumps([*messages]),))
-    doomed = {seq: _reason(*cause.split(" ", 1)) for seq, _, cause in progress if cause}
+    to_cancel = {seq: _reason(*cause.split(" ", 1)) for seq, _, cause in progress if cause}
     counted = yield from _count_down({seq: n for seq, n, cause in progress if n and not cause})
-    reasons = (yield from _cancel(doomed)) if doomed else {}
+    reasons = (yield from _cancel(to_cancel)) if to_cancel else {}
     canceled: RefsByQueue = defaultdict(list)
-    for queue_id, ref in map(messages.__getitem__, doomed):
+    for queue_id, ref in map(messages.__getitem__, to_cancel):
         canceled[queue_id].append(ref)
     if (yield IN_CALLER):
         yield from follow_ups.record("followers", reasons)

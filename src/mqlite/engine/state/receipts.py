@@ -28,9 +28,11 @@ SELECT_RECEIPT: Final = Sql.no_lock("""
 COMPLETED: Final = "CAST(queue_id || ' ' || lock_token AS BLOB)"
 _encode: Final = msgspec.msgpack.Encoder().encode
 
-AGAIN: Final = "ON CONFLICT (seq, digest) DO UPDATE SET expires_at = excluded.expires_at"
+ON_CONFLICT_EXTEND: Final = (
+    "ON CONFLICT (seq, digest) DO UPDATE SET expires_at = excluded.expires_at"
+)
 INSERT_RECEIPT: Final = Sql.write(f"""
-    INSERT INTO mqlite_receipts (seq, digest, expires_at) VALUES (?, ?, ?) {AGAIN}
+    INSERT INTO mqlite_receipts (seq, digest, expires_at) VALUES (?, ?, ?) {ON_CONFLICT_EXTEND}
 """)
 
 

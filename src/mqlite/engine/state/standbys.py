@@ -37,8 +37,8 @@ class Claimant(NamedTuple):
         return own.name in names and other.name in names[: names.index(own.name)]
 
 
-def take_over(queue: Queue, seqs: Sequence[int], most: int, claimant: Claimant) -> Steps[None]:
-    """Resolves the marked messages `seqs`, which a claim for up to `most` messages has met and
+def take_over(queue: Queue, seqs: Sequence[int], limit: int, claimant: Claimant) -> Steps[None]:
+    """Resolves the marked messages `seqs`, which a claim for up to `limit` messages has met and
     locked.
 
     Afterwards each of them is unmarked, and either has a slot or is deferred. Other waiting jobs of
@@ -48,7 +48,7 @@ def take_over(queue: Queue, seqs: Sequence[int], most: int, claimant: Claimant) 
     names = {name for _, name, _ in (yield Statement(SELECT_KEYS, (json.dumps(seqs),)))}
     keys = yield from admission.lock_keys(sorted(names))
     targets = yield from _targets(keys, queue, claimant)
-    wanted = [(key.name, targets[key].id, most) for key in keys]
+    wanted = [(key.name, targets[key].id, limit) for key in keys]
     found = yield from admission.select_each(admission.SELECT_NEXT_IN, wanted)
     waiting = {
         key: [WaitingJob(*row) for row in rows] for key, rows in zip(keys, found, strict=True)
@@ -72,7 +72,7 @@ def take_over(queue: Queue, seqs: Sequence[int], most: int, claimant: Claimant) 
     yield from follow_ups.retry("limit", [key.name for key in keys if key.skipped])
     # A slot that this claim could not take stays unused if no worker claims from the other queue,
     # so check it again when its reservation ends.
-    yield from follow_ups.record("limit", refused & unused, at=now + admission.KEPT_MS)
+    yield from follow_ups.record("limit", refused & unused, at=now + admission.RESERVED_MS)
 
 
 def _targets(
@@ -102,7 +102,7 @@ def _exposed(
 
 def _unmark(seqs: Sequence[int], *, missed: bool) -> Steps[set[str]]:
     """Removes the marks, defers the jobs that got no slot, and returns their keys. With `missed`,
-    their next slots will be reserved for them; see `admission.KEPT_MS`."""
+    their next slots will be reserved for them; see `admission.RESERVED_MS`."""
     rows = yield Statement(SELECT_KEYS, (json.dumps(seqs),))
     yield Many(admission.SET_STANDBY, [(0, json.dumps(seqs))])
     if left := {seq: key for seq, key, phase in rows if phase == "limited"}:

@@ -28,7 +28,7 @@ from mqlite.wire.blockqueue.fields import (
 T = TypeVar("T")
 
 _UNCOUNTED_BYTES: Final = 64 * 1024
-_MOST_VALUES: Final = 200_000
+_MAX_VALUES: Final = 200_000
 
 _RetryDelay = Annotated[
     GoDuration, about("Delay before redelivery. By default the retry policy's.")
@@ -253,8 +253,8 @@ class ScheduleUpdate(ScheduleInput, kw_only=True):
 def read(decoder: msgspec.json.Decoder[T], body: bytes | bytearray) -> T:
     """Decodes a request's body. Raises InvalidArgument, and MessageTooLarge if it has so many
     values that decoding it would delay other requests."""
-    if len(body) > _UNCOUNTED_BYTES and _values(body) > _MOST_VALUES:
-        raise MessageTooLarge(f"the request holds more than {_MOST_VALUES:,} values; split it")
+    if len(body) > _UNCOUNTED_BYTES and _values(body) > _MAX_VALUES:
+        raise MessageTooLarge(f"the request holds more than {_MAX_VALUES:,} values; split it")
     try:
         return decoder.decode(body)
     except msgspec.ValidationError:
@@ -275,7 +275,7 @@ def _values(body: bytes | bytearray) -> int:
     strings are not counted."""
     plain = body.replace(b"\\\\", b"").replace(b'\\"', b"")
     texts = plain.count(b'"') // 2
-    if texts > _MOST_VALUES:
+    if texts > _MAX_VALUES:
         return texts
     unquoted = b"".join(plain.split(b'"')[::2])
     return sum(map(unquoted.count, (b",", b"[", b"{")))
