@@ -41,11 +41,11 @@ def taken(lock: threading.Lock, timeout: float = 0) -> bool:
     An interrupt cannot lose the result. `map` calls `acquire` from C, and CPython does not check
     for signals between the unpacking and the caller's next step.
     """
-    (answer,) = map(lock.acquire, (True,), (timeout,))
-    return answer
+    (acquired,) = map(lock.acquire, (True,), (timeout,))
+    return acquired
 
 
-def pass_over(error: OSError) -> None:
+def reraise_if_interrupt(error: OSError) -> None:
     """Ignores an error from a system call, but re-raises one from a signal handler.
 
     A handler may raise TimeoutError, which is an OSError too, but has no `errno`.

@@ -13,7 +13,7 @@ from typing import Final
 
 from mqlite.runtime import forks
 
-_AT_ONCE: Final = 256
+_BATCH_SIZE: Final = 256
 
 
 class Randoms:
@@ -37,5 +37,5 @@ class Randoms:
 
     def _draw(self) -> list[str]:
         size = self._digits
-        fresh = os.urandom(size * _AT_ONCE // 2).hex()
+        fresh = os.urandom(size * _BATCH_SIZE // 2).hex()
         return [self._form(fresh[at : at + size]) for at in range(0, len(fresh), size)]

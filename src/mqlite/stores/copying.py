@@ -21,15 +21,15 @@ from mqlite.errors import InvalidArgument, SchemaMismatch, Unavailable
 from mqlite.stores.urls import normalized
 
 Rows = Generator[Row, None, None]
-Tell = Callable[[str], object]
+ProgressCallback = Callable[[str], object]
 
-_PASSING: Final = ("mqlite_effects", "mqlite_locks")
+_TRANSIENT: Final = ("mqlite_effects", "mqlite_locks")
 """Not copied: pending wake-ups and lock rows have no meaning in a newly opened database."""
-_BOOKKEEPING: Final = (*_PASSING, "mqlite_ledger", "mqlite_meta", "mqlite_catalogue")
+_BOOKKEEPING: Final = (*_TRANSIENT, "mqlite_ledger", "mqlite_meta", "mqlite_catalogue")
 """The mqlite tables that are not copied, because the target has its own."""
 _CHUNK_ROWS: Final = 5_000
 _CHUNK_BYTES: Final = 8 * 1024 * 1024
-_TELL_EVERY: Final = 1_000
+_PROGRESS_EVERY: Final = 1_000
 
 _SELECT_TABLES: Final = r"""
     SELECT name, sql LIKE '%AUTOINCREMENT%' FROM sqlite_master
@@ -57,7 +57,7 @@ class CopiedTable(NamedTuple):
     def key_of(self, row: Row) -> Row:
         return tuple(row[place] for place in self.key)
 
-    def said(self, row: Row) -> str:
+    def describe(self, row: Row) -> str:
         """Describes a row for an error message, by the parts of its key that are not binary."""
         key = zip(self.key_names, self.key_of(row), strict=True)
         shown = (f"{name} {value!r}" for name, value in key if not isinstance(value, bytes))
@@ -72,14 +72,14 @@ class CopiedTable(NamedTuple):
     def order(self) -> str:
         return ", ".join(self.key_names)
 
-    def behind(self, key: Row) -> str:
+    def where_after(self, key: Row) -> str:
         """Returns a WHERE clause for the rows after this key, or nothing for an empty key."""
         return f"WHERE ({self.order}) > ({', '.join('?' * len(key))})" if key else ""
 
     def select(self, after: Row) -> str:
         """Returns the query for the rows after this key, in key order."""
         columns = ", ".join(self.columns)
-        return f"SELECT {columns} FROM {self.name} {self.behind(after)} ORDER BY {self.order}"
+        return f"SELECT {columns} FROM {self.name} {self.where_after(after)} ORDER BY {self.order}"
 
 
 class Database(Protocol):
@@ -140,12 +140,14 @@ class _Common(NamedTuple):
 _NOTHING: Final = _Common(0, (), False)
 
 
-def copy(source: str, target: str, tell: Tell, kind_of: Callable[[str], Kind]) -> Copied:
+def copy(
+    source: str, target: str, progress: ProgressCallback, kind_of: Callable[[str], Kind]
+) -> Copied:
     """Copies the queue from `source` to `target`, and compares them row by row.
 
     The target must be empty, or hold an unfinished copy of the same source. It cannot be opened as
     a queue until the comparison has succeeded. The source is not changed, and must not be written
-    to meanwhile. `tell` receives progress messages. Raises InvalidArgument, DatabaseLocked,
+    to meanwhile. `progress` receives progress messages. Raises InvalidArgument, DatabaseLocked,
     SchemaMismatch, Unavailable.
     """
     with kind_of(source).source(normalized(source)) as old:
@@ -156,10 +158,10 @@ def copy(source: str, target: str, tell: Tell, kind_of: Callable[[str], Kind]) -
         own = {*_BOOKKEEPING, *(table.name for table in tables())}
         left_behind = sorted({*old.table_names()} - own)
         with kind_of(target).target(normalized(target)) as new:
-            begun, told = _begin(new, old.name), _Source(old, tell)
+            begun, reader = _begin(new, old.name), _Source(old, progress)
             if begun:
-                _fill(told, new)
-            counts, difference = _compare(told, new)
+                _fill(reader, new)
+            counts, difference = _compare(reader, new)
             if difference and not begun:
                 raise InvalidArgument(f"{new.name} has a queue already: give an empty database")
             if difference:
@@ -181,7 +183,7 @@ def tables() -> Sequence[CopiedTable]:
         return [
             _described(connection, name, bool(numbered))
             for name, numbered in connection.execute(_SELECT_TABLES).fetchall()
-            if name not in _PASSING
+            if name not in _TRANSIENT
         ]
 
 
@@ -195,20 +197,22 @@ def _described(connection: sqlite3.Connection, name: str, numbered: bool) -> Cop
 class _Source:
     """Reads the source and reports progress."""
 
-    def __init__(self, database: Database, tell: Tell) -> None:
+    def __init__(self, database: Database, progress: ProgressCallback) -> None:
         self.database = database
-        self._tell = tell
+        self._progress = progress
         self._totals: dict[str, int] = {}
 
-    def rows(self, doing: str, table: CopiedTable, behind: _Common = _NOTHING) -> Rows:
+    def rows(self, doing: str, table: CopiedTable, prefix: _Common = _NOTHING) -> Rows:
         """Yields the rows after the common prefix. `doing` labels the progress messages."""
         if table.name not in self._totals:
             [(total,)] = self.database.execute(f"SELECT count(*) FROM {table.name}")
             self._totals[table.name] = total
-        with closing(self.database.rows(table, behind.last)) as rows:
-            for number, row in enumerate(rows, behind.rows):
-                if number % _TELL_EVERY == 0:
-                    self._tell(f"{doing} {table.name}: {number:,} of {self._totals[table.name]:,}")
+        with closing(self.database.rows(table, prefix.last)) as rows:
+            for number, row in enumerate(rows, prefix.rows):
+                if number % _PROGRESS_EVERY == 0:
+                    self._progress(
+                        f"{doing} {table.name}: {number:,} of {self._totals[table.name]:,}"
+                    )
                 yield row
 
 
@@ -233,10 +237,10 @@ def _begin(new: Database, source: str) -> bool:
 def _fill(old: _Source, new: Database) -> None:
     """Copies the missing rows, starting at the first difference."""
     for place, table in enumerate(tables()):
-        there = _common(table, old.rows("looking at", table), new.rows(table))
-        if not there.equal:
-            _cut(new, tables()[place:], there.last)
-            for rows in _chunks(old.rows("copying", table, there)):
+        common = _common(table, old.rows("looking at", table), new.rows(table))
+        if not common.equal:
+            _delete_from_difference(new, tables()[place:], common.last)
+            for rows in _chunks(old.rows("copying", table, common)):
                 _insert(new, table, rows)
         if table.numbered:
             new.number_after(table, old.database.last_number(table))
@@ -246,10 +250,10 @@ def _compare(old: _Source, new: Database) -> tuple[dict[str, int], str]:
     """Returns the number of matching rows by table, and the first difference, if there is one."""
     counts = {}
     for table in tables():
-        there = _common(table, old.rows("comparing", table), new.rows(table))
-        counts[table.name] = there.rows
-        if not there.equal:
-            return counts, f"{table.name} differs after {there.rows:,} rows"
+        common = _common(table, old.rows("comparing", table), new.rows(table))
+        counts[table.name] = common.rows
+        if not common.equal:
+            return counts, f"{table.name} differs after {common.rows:,} rows"
     return counts, ""
 
 
@@ -264,13 +268,13 @@ def _common(table: CopiedTable, old: Rows, new: Rows) -> _Common:
     return _Common(count, table.key_of(last) if last else (), equal)
 
 
-def _cut(new: Database, behind: Sequence[CopiedTable], last: Row) -> None:
+def _delete_from_difference(new: Database, affected: Sequence[CopiedTable], last: Row) -> None:
     """Deletes the target's rows from the first difference on, because the source has changed since
     they were copied. Later tables go first, since they refer to earlier ones."""
-    table, *later = behind
+    table, *later = affected
     for each in reversed(later):
         new.execute(f"DELETE FROM {each.name}")
-    new.execute(f"DELETE FROM {table.name} {table.behind(last)}", last)
+    new.execute(f"DELETE FROM {table.name} {table.where_after(last)}", last)
 
 
 def _chunks(rows: Iterable[Row]) -> Iterator[list[Row]]:
@@ -292,7 +296,7 @@ def _insert(new: Database, table: CopiedTable, rows: Sequence[Row]) -> None:
         new.insert(table, rows)
     except InvalidArgument as error:
         if len(rows) == 1:
-            raise InvalidArgument(f"{table.said(rows[0])}: {error}") from error
+            raise InvalidArgument(f"{table.describe(rows[0])}: {error}") from error
         middle = len(rows) // 2
         for half in (rows[:middle], rows[middle:]):
             _insert(new, table, half)

@@ -46,7 +46,7 @@ class Deadlines:
         if sooner:
             self.on_sooner()
 
-    def doubt(self, now: int) -> None:
+    def invalidate(self, now: int) -> None:
         """Makes every pass due now, because there may have been a commit whose effects were
         lost."""
         for kind in self._known.copy():

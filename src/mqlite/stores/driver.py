@@ -54,7 +54,7 @@ from mqlite.stores.name_cache import Names
 T = TypeVar("T")
 
 
-def know_nothing(kind: str) -> int:
+def unknown_deadline(kind: str) -> int:
     """The default for `earliest`: no deadline is known, so the operation must query the
     database."""
     return UNKNOWN
@@ -77,7 +77,7 @@ class Driver(ABC):
         self,
         clock: Clock,
         names: Names,
-        earliest: Callable[[str], int] = know_nothing,
+        earliest: Callable[[str], int] = unknown_deadline,
         effects: list[Effect] | None = None,
     ) -> None:
         self.effects: list[Effect] = [] if effects is None else effects
@@ -94,7 +94,7 @@ class Driver(ABC):
         self._names = names
         self._earliest = earliest
         emit = self.effects.append
-        self._answers: dict[type, Callable[[Any], Any]] = {
+        self._handlers: dict[type, Callable[[Any], Any]] = {
             Statement: self._statement,
             tuple: self._statements,
             Many: self._many,
@@ -135,12 +135,12 @@ class Driver(ABC):
         return taken
 
     def _drive(self, steps: Steps[T]) -> T:
-        answers, send = self._answers, steps.send
-        answer: Any = None
+        handlers, send = self._handlers, steps.send
+        step_result: Any = None
         try:
             while True:
-                step = send(answer)
-                answer = answers[step.__class__](step)
+                step = send(step_result)
+                step_result = handlers[step.__class__](step)
         except StopIteration as stop:
             result: T = stop.value
             return result
@@ -165,8 +165,8 @@ class Driver(ABC):
         return [self._statement(statement) for statement in step]
 
     def _last(self, step: Last) -> list[Row] | list[int]:
-        answer: list[Row] | list[int] = self._answers[step.step.__class__](step.step)
-        return answer
+        step_result: list[Row] | list[int] = self._handlers[step.step.__class__](step.step)
+        return step_result
 
     def _now(self, step: Now) -> int:
         return self._clock.now()

@@ -77,7 +77,7 @@ class Publisher:
         for queue_id, count in ready.items():
             self._waiters.ready(queue_id, count)
         if events and self.listeners:
-            self._tell(events)
+            self._notify_listeners(events)
         for event in events[self._counted :]:
             self._meter.count(event)
             self._counted += 1
@@ -85,7 +85,7 @@ class Publisher:
                 self.mirror(event)
         self._counted = 0
 
-    def _tell(self, events: Sequence[Event]) -> None:
+    def _notify_listeners(self, events: Sequence[Event]) -> None:
         for listener in self.listeners:
             try:
                 listener(events)

@@ -15,7 +15,7 @@ from mqlite.stores.urls import normalized, on_libsql, on_server
 
 if TYPE_CHECKING:
     from mqlite.clock import Clock
-    from mqlite.stores.copying import Copied, Kind, Tell
+    from mqlite.stores.copying import Copied, Kind, ProgressCallback
     from mqlite.stores.store import AsyncJoinedTransaction, JoinedTransaction, Store
 
 
@@ -73,11 +73,11 @@ def examine(database: str) -> list[str]:
     return integrity_check.examine(parse_location(database))
 
 
-def copy(source: str, target: str, tell: Tell) -> Copied:
+def copy(source: str, target: str, progress: ProgressCallback) -> Copied:
     """Runs `copying.copy`, choosing the backend for each side."""
     from mqlite.stores import copying
 
-    return copying.copy(source, target, tell, _kind)
+    return copying.copy(source, target, progress, _kind)
 
 
 def _kind(database: str) -> Kind:

@@ -21,7 +21,7 @@ from mqlite.errors import Closed, Unavailable
 from mqlite.runtime.interrupts import taken
 from mqlite.runtime.lazy_imports import asyncio
 
-_LOOK_S: Final = 0.05
+_DEADLINE_CHECK_S: Final = 0.05
 """How often waiting tasks are checked for expired deadlines."""
 MAX_PENDING: Final = 16_384
 MAX_PENDING_BYTES: Final = 64 * 1024 * 1024
@@ -37,7 +37,7 @@ class Waiter(Protocol):
     def done(self) -> bool:
         """Whether the caller has stopped waiting."""
 
-    def set_result(self, answer: Any, /) -> None: ...
+    def set_result(self, result: Any, /) -> None: ...
 
     def set_exception(self, error: BaseException, /) -> None: ...
 
@@ -46,7 +46,7 @@ Drop = Callable[["Ticket"], bool]
 """Removes a ticket from the backlog. Returns False if it has already started."""
 
 
-class Turn:
+class LockHandle:
     """One holder's handle on a lock, which may be passed between threads.
 
     `held` changes together with the lock, with no call in between. So the lock is released exactly
@@ -59,7 +59,7 @@ class Turn:
         self.held = False
         self.lock = lock
 
-    def take_at_once(self) -> bool:
+    def try_take(self) -> bool:
         """Acquires the lock if it is free. Returns whether it did."""
         (self.held,) = map(self.lock.acquire, (False,))
         return self.held
@@ -76,7 +76,7 @@ class Turn:
             self.lock.release()
 
 
-class TransactionTurn(Turn):
+class TransactionLockHandle(LockHandle):
     """A transaction's handle on a lock. `give_back` calls `undo` and releases the lock.
 
     `give_back` is a generator's `close`, which is a C function. So no interrupt can prevent it when
@@ -105,7 +105,7 @@ class TransactionTurn(Turn):
 
 
 class Ticket:
-    """A request in the backlog: an `operation` to run, or else a `turn` that needs the writer lock.
+    """A request in the backlog: an `operation` to run, or else a `lock_handle` that needs the writer lock.
 
     `deadline` is on the monotonic clock. If the caller stops waiting, `abandoned` receives the
     committed result, on any thread.
@@ -115,12 +115,12 @@ class Ticket:
         "abandoned",
         "deadline",
         "error",
+        "lock_handle",
         "operation",
         "result",
         "settles",
         "size",
         "started",
-        "turn",
     )
 
     def __init__(
@@ -128,12 +128,12 @@ class Ticket:
         operation: Operation[Any] | None,
         deadline: float,
         abandoned: Callable[[Any], object] | None = None,
-        turn: Turn | None = None,
+        lock_handle: LockHandle | None = None,
     ) -> None:
         self.operation = operation
         self.deadline = deadline
-        self.abandoned = abandoned if turn is None else lambda _: turn.take_back()
-        self.turn = turn
+        self.abandoned = abandoned if lock_handle is None else lambda _: lock_handle.take_back()
+        self.lock_handle = lock_handle
         self.started = False
         self.size = 0 if operation is None else operation.size
         self.settles = operation is None or operation.settles
@@ -153,7 +153,7 @@ class Ticket:
         """Delivers the outcome, or adds the ticket to `loops` for delivery on its event loop. No
         caller waits for a base ticket."""
 
-    def forsaken(self) -> None:
+    def report_abandoned(self) -> None:
         """Passes a committed result to `abandoned`, because the caller is gone. Idempotent."""
         abandoned, self.abandoned = self.abandoned, None
         if abandoned is not None and self.error is None:
@@ -176,13 +176,13 @@ class SyncTicket(Ticket):
 
     def finish(self, loops: dict[asyncio.AbstractEventLoop, list[AsyncTicket]]) -> None:
         if self._left:
-            self.forsaken()
+            self.report_abandoned()
         self._done.release()
 
     def wait(
-        self, join: Callable[[Ticket], None], drop: Drop, late: Callable[[], Exception]
+        self, join: Callable[[Ticket], None], drop: Drop, on_timeout: Callable[[], Exception]
     ) -> Any:
-        """Joins the backlog and waits for the result. Raises the operation's error, or `late()` if
+        """Joins the backlog and waits for the result. Raises the operation's error, or `on_timeout()` if
         the operation has not started by the deadline."""
         error: BaseException | None
         try:
@@ -191,7 +191,7 @@ class SyncTicket(Ticket):
                 self._done.release()
                 error = self.error
             else:
-                error = late()
+                error = on_timeout()
                 if not drop(self):
                     with self._done:
                         error = self.error
@@ -203,7 +203,7 @@ class SyncTicket(Ticket):
             self._left = True
             if not drop(self) and self.started:
                 with self._done:
-                    self.forsaken()
+                    self.report_abandoned()
             raise
         raise error
 
@@ -218,14 +218,14 @@ class AsyncTicket(Ticket):
         operation: Operation[Any] | None,
         deadline: float,
         abandoned: Callable[[Any], object] | None = None,
-        turn: Turn | None = None,
+        lock_handle: LockHandle | None = None,
         waiter: Waiter | None = None,
     ) -> None:
-        super().__init__(operation, deadline, abandoned, turn)
+        super().__init__(operation, deadline, abandoned, lock_handle)
         self.loop = asyncio.get_running_loop()
         self.waiter: Any = waiter or self.loop.create_future()
         self.watched: dict[AsyncTicket, None] = {}
-        """The collection in `WaitingTasks` from which `settle` removes this ticket."""
+        """The collection in `WaitingTasks` from which `deliver` removes this ticket."""
 
     @property
     def wanted(self) -> bool:
@@ -238,61 +238,61 @@ class AsyncTicket(Ticket):
         else:
             tickets.append(self)
 
-    def settle(self) -> None:
+    def deliver(self) -> None:
         """Delivers the outcome to the waiter. Must run on the loop's thread."""
         self.watched.pop(self, None)
         if self.waiter.done():
-            self.forsaken()
+            self.report_abandoned()
         elif self.error is not None:
             self.waiter.set_exception(self.error)
         else:
             self.waiter.set_result(self.result)
 
 
-def hand_out(tickets: Iterable[Ticket]) -> None:
+def deliver_outcomes(tickets: Iterable[Ticket]) -> None:
     """Delivers each ticket's outcome to its caller, waking each event loop only once."""
     loops: dict[asyncio.AbstractEventLoop, list[AsyncTicket]] = {}
     for ticket in tickets:
         ticket.finish(loops)
     for loop, waiting in loops.items():
         try:
-            loop.call_soon_threadsafe(_settle, waiting)
+            loop.call_soon_threadsafe(_deliver_all, waiting)
         except RuntimeError:  # the loop is closed, so its tasks are gone
-            for forsaken in waiting:
-                forsaken.forsaken()
+            for ticket in waiting:
+                ticket.report_abandoned()
 
 
-def too_late() -> Unavailable:
+def timeout_error() -> Unavailable:
     """Returns the error for a ticket that did not start before its deadline."""
     return Unavailable("timed out waiting for the writer lock", reason="overloaded", retry_after=1)
 
 
-def _settle(tickets: list[AsyncTicket]) -> None:
+def _deliver_all(tickets: list[AsyncTicket]) -> None:
     for ticket in tickets:
-        ticket.settle()
+        ticket.deliver()
 
 
 class WaitingTasks:
     """Enforces the deadlines of one event loop's tickets. Used only on that loop's thread."""
 
-    def __init__(self, drop: Drop, late: Callable[[], Exception]) -> None:
+    def __init__(self, drop: Drop, on_timeout: Callable[[], Exception]) -> None:
         self._drop = drop
-        self._late = late
+        self._on_timeout = on_timeout
         self._waiting: dict[AsyncTicket, None] = {}
         self._ticking = False  # not the timer's handle, which would keep a closed loop alive
-        self.round: list[AsyncTicket] = []
+        self.arrivals: list[AsyncTicket] = []
         """The tickets that arrived in the current iteration of the loop."""
 
     def watch(self, ticket: AsyncTicket) -> None:
-        """Fails the ticket with `late()` if it has not started by its deadline."""
+        """Fails the ticket with `on_timeout()` if it has not started by its deadline."""
         self._waiting[ticket] = None
         ticket.watched = self._waiting
         if not self._ticking:
-            ticket.loop.call_later(_LOOK_S, self._tick, ticket.loop)
+            ticket.loop.call_later(_DEADLINE_CHECK_S, self._tick, ticket.loop)
             self._ticking = True
 
     async def wait(self, ticket: AsyncTicket) -> Any:
-        """Waits for the ticket's result. Raises the operation's error, or `late()` at the
+        """Waits for the ticket's result. Raises the operation's error, or `on_timeout()` at the
         deadline."""
         self.watch(ticket)
         future: asyncio.Future[Any] = ticket.waiter
@@ -303,7 +303,7 @@ class WaitingTasks:
             self._drop(ticket)
             if not future.cancelled() and future.exception() is None:
                 # The task was canceled after its result was set, but before it could resume.
-                ticket.forsaken()
+                ticket.report_abandoned()
             raise
 
     def _tick(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -311,20 +311,20 @@ class WaitingTasks:
             now = monotonic()
             for ticket in [each for each in self._waiting if each.deadline <= now]:
                 if ticket.wanted and self._drop(ticket):
-                    ticket.error = self._late()
-                    ticket.settle()
+                    ticket.error = self._on_timeout()
+                    ticket.deliver()
         finally:
             self._ticking = bool(self._waiting)
             if self._ticking:
-                loop.call_later(_LOOK_S, self._tick, loop)
+                loop.call_later(_DEADLINE_CHECK_S, self._tick, loop)
 
 
-class LoopsTasks:
+class TasksByLoop:
     """Keeps one `WaitingTasks` for each event loop."""
 
-    def __init__(self, drop: Drop, late: Callable[[], Exception]) -> None:
+    def __init__(self, drop: Drop, on_timeout: Callable[[], Exception]) -> None:
         self._drop = drop
-        self._late = late
+        self._on_timeout = on_timeout
         self._loops: WeakKeyDictionary[asyncio.AbstractEventLoop, WaitingTasks] = (
             WeakKeyDictionary()
         )
@@ -339,7 +339,7 @@ class LoopsTasks:
         tasks = self._loops.get(loop)
         if tasks is None:
             with self._adding:
-                tasks = self._loops[loop] = WaitingTasks(self._drop, self._late)
+                tasks = self._loops[loop] = WaitingTasks(self._drop, self._on_timeout)
         return tasks
 
 
@@ -355,9 +355,9 @@ class Admission:
     def check(self, ticket: Ticket, waiting: int, size: int) -> None:
         """Raises Unavailable if the ticket does not fit behind `waiting` tickets of `size`
         bytes."""
-        most, most_bytes = self._limits[ticket.settles]
+        max_count, max_bytes = self._limits[ticket.settles]
         # An empty backlog accepts any size, or an oversized operation could never run.
-        if waiting >= most or (waiting and size + ticket.size > most_bytes):
+        if waiting >= max_count or (waiting and size + ticket.size > max_bytes):
             raise Unavailable(
                 f"{waiting} operations ({size} bytes) are already waiting for the database",
                 reason="overloaded",
@@ -382,9 +382,9 @@ class Backlog:
         self._ended = False
         self._idle = False
         self._lock = threading.Lock()
-        self._bell = threading.Lock()
+        self._wakeup = threading.Lock()
         """Used as a semaphore: releasing it wakes the idle writer thread."""
-        self._bell.acquire()
+        self._wakeup.acquire()
 
     def join(self, ticket: Ticket) -> None:
         """Appends the ticket. Raises Closed, or Unavailable if the backlog is full."""
@@ -421,19 +421,19 @@ class Backlog:
                     self._ended = True
                     return False
                 self._idle = True
-            self._bell.acquire()
+            self._wakeup.acquire()
 
     def first(self) -> Ticket | None:
         """Returns the next ticket without removing it."""
         with self._lock:
             return next(iter(self._tickets), None)
 
-    def take(self, room: int, only: Ticket | None = None) -> Ticket | None:
-        """Removes and returns the next ticket if it has an operation of at most `room` bytes. If
+    def take(self, capacity: int, only: Ticket | None = None) -> Ticket | None:
+        """Removes and returns the next ticket if it has an operation of at most `capacity` bytes. If
         `only` is given, no other ticket is taken."""
         with self._lock:
             ticket = next(iter(self._tickets), None)
-            if ticket is None or ticket.operation is None or ticket.size > room:
+            if ticket is None or ticket.operation is None or ticket.size > capacity:
                 return None
             if only is not None and ticket is not only:
                 return None
@@ -455,7 +455,7 @@ class Backlog:
             self._closed = True
             if self._idle:
                 self._idle = False
-                self._bell.release()
+                self._wakeup.release()
 
     def _append(self, ticket: Ticket) -> None:
         now = monotonic()
@@ -464,7 +464,7 @@ class Backlog:
         self._bytes += ticket.size
         if self._idle:
             self._idle = False
-            self._bell.release()
+            self._wakeup.release()
 
     def _remove_first(self, ticket: Ticket) -> None:
         _, since = self._tickets.popitem(last=False)

@@ -59,7 +59,7 @@ class Maintenance:
         self._thread: threading.Thread | None = None
         # A deadline is unknown until its pass has run, so passes with deadlines run immediately.
         self._ran = {each.name: float("-inf") if each.due else monotonic() for each in passes}
-        self._asked: set[str] = set()
+        self._requested: set[str] = set()
         self.periodic = True
         """If false, a pass runs only when its work is known to be due."""
         self.defers: Callable[[], bool] = lambda: False
@@ -100,7 +100,7 @@ class Maintenance:
 
     def ask(self, name: str) -> None:
         """Schedules the named pass to run soon. Thread-safe."""
-        self._asked.add(name)
+        self._requested.add(name)
         self._stop.event.set()
 
     def stop(self) -> None:
@@ -129,7 +129,7 @@ class Maintenance:
         )
         if not self.periodic and since != float("inf"):
             every_ms = NEVER
-        if since >= every_ms * _EARLY / 1000 or each.name in self._asked:
+        if since >= every_ms * _EARLY / 1000 or each.name in self._requested:
             return 0
         cadence = int(every_ms - since * 1000) + 1
         if each.due is None:
@@ -142,7 +142,7 @@ class Maintenance:
 
     def _run(self, each: Pass, urgent: Sequence[Pass] = (), run: PassRunner | None = None) -> None:
         """Run a pass. If it takes long, the `urgent` ones that fall due run between its operations."""
-        self._asked.discard(each.name)
+        self._requested.discard(each.name)
         others = [other for other in urgent if other is not each]
         long_from = monotonic() + _LONG_S
 

@@ -37,18 +37,18 @@ def drive(
     Once `stop` is requested, no further step starts, and `Canceled` is thrown into the plan. The
     plan may catch it and return a partial result; otherwise it propagates.
     """
-    course = _Course(plan)
-    while (step := course.next(stop)) is not None:
+    plan_run = _PlanRun(plan)
+    while (step := plan_run.next(stop)) is not None:
         if isinstance(step, Pause):
             end = clock.elapsed() + step.ms
             while (left := _left(clock, end, stop)) > 0:
                 clock.wait(clock.now() + left, stop.event)
             continue
         try:
-            course.answer = step.function() if isinstance(step, Work) else run(step)
+            plan_run.step_result = step.function() if isinstance(step, Work) else run(step)
         except BaseException as error:
-            course.error = error
-    return course.result
+            plan_run.error = error
+    return plan_run.result
 
 
 async def drive_async(
@@ -58,8 +58,8 @@ async def drive_async(
     stop: Stop[asyncio.Event],
 ) -> T:
     """Like `drive`, for a task."""
-    course = _Course(plan)
-    while (step := course.next(stop)) is not None:
+    plan_run = _PlanRun(plan)
+    while (step := plan_run.next(stop)) is not None:
         if isinstance(step, Pause):
             end = clock.elapsed() + step.ms
             while (left := _left(clock, end, stop)) > 0:
@@ -67,21 +67,21 @@ async def drive_async(
             continue
         try:
             if isinstance(step, Work):
-                course.answer = await asyncio.to_thread(step.function)
+                plan_run.step_result = await asyncio.to_thread(step.function)
             else:
-                course.answer = await run(step)
+                plan_run.step_result = await run(step)
         except BaseException as error:
-            course.error = error
-    return course.result
+            plan_run.error = error
+    return plan_run.result
 
 
-class _Course(Generic[T]):
+class _PlanRun(Generic[T]):
     """A running plan, with the result or error of its last step."""
 
     result: T
 
     def __init__(self, plan: Plan[T]) -> None:
-        self.answer: Any = None
+        self.step_result: Any = None
         self.error: BaseException | None = None
         self._plan = plan
 
@@ -98,9 +98,9 @@ class _Course(Generic[T]):
             return None
 
     def _advance(self) -> Operation[Any] | Pause | Work:
-        answer, self.answer = self.answer, None
+        step_result, self.step_result = self.step_result, None
         error, self.error = self.error, None
-        return self._plan.send(answer) if error is None else self._plan.throw(error)
+        return self._plan.send(step_result) if error is None else self._plan.throw(error)
 
 
 def _left(clock: Clock, end: int, stop: Stop[Any]) -> int:

@@ -19,7 +19,14 @@ from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.observation.storage import Measured, MeasuredWaiter
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import undisturbed
-from mqlite.stores.futures import AsyncTicket, LoopsTasks, SyncTicket, Ticket, Waiter, too_late
+from mqlite.stores.futures import (
+    AsyncTicket,
+    SyncTicket,
+    TasksByLoop,
+    Ticket,
+    Waiter,
+    timeout_error,
+)
 from mqlite.stores.name_cache import Names
 from mqlite.stores.signal_shield import ShieldedTransaction
 from mqlite.stores.store import WAIT_S, Contended, Location, Probe, Store
@@ -64,10 +71,10 @@ class RemoteStore(Store):
         self._publishing = threading.Lock()
         self._deferred = False
         """Whether the background threads have yet to start: see `forks.in_master`."""
-        self._tasks = LoopsTasks(lambda ticket: self._line_of(ticket).drop(ticket), too_late)
+        self._tasks = TasksByLoop(lambda ticket: self._pool_for(ticket).drop(ticket), timeout_error)
         self._maintenance = self._maintained_by(())
 
-    def _line_of(self, ticket: Ticket) -> Line:
+    def _pool_for(self, ticket: Ticket) -> Line:
         """Returns the thread pool that runs this ticket."""
         return self._line
 
@@ -93,26 +100,26 @@ class RemoteStore(Store):
         abandoned: Callable[[T], object] | None = None,
     ) -> T:
         with Measured(self._meter, operation):
-            return self._run_in_turn(operation, monotonic() + timeout, abandoned)
+            return self._dispatch(operation, monotonic() + timeout, abandoned)
 
-    def _run_in_turn(
+    def _dispatch(
         self, operation: Operation[T], deadline: float, abandoned: Callable[[T], object] | None
     ) -> T:
         ticket = SyncTicket(operation, deadline, abandoned)
-        line = self._line_of(ticket)
-        result: T = ticket.wait(line.join, line.drop, too_late)
+        pool = self._pool_for(ticket)
+        result: T = ticket.wait(pool.join, pool.drop, timeout_error)
         return result
 
     async def run_async(
         self,
         operation: Operation[T],
-        timeout: float = WAIT_S,  # noqa: ASYNC109 - of the wait for its turn, not of the call
+        timeout: float = WAIT_S,  # noqa: ASYNC109 - it limits only the wait to start
         abandoned: Callable[[T], object] | None = None,
     ) -> T:
         self.admit()
         with Measured(self._meter, operation):
             ticket = AsyncTicket(operation, monotonic() + timeout, abandoned)
-            self._line_of(ticket).join(ticket)
+            self._pool_for(ticket).join(ticket)
             result: T | Contended = await self._tasks.wait(ticket)
         if isinstance(result, Contended):
             raise result
@@ -122,13 +129,13 @@ class RemoteStore(Store):
         self.admit()
         measured = MeasuredWaiter(self._meter, operation, waiter)
         ticket = AsyncTicket(operation, monotonic() + WAIT_S, waiter=measured)
-        self._line_of(ticket).join(ticket)
+        self._pool_for(ticket).join(ticket)
         self._tasks.of(ticket.loop).watch(ticket)
 
     def post(self, operation: Operation[Any]) -> None:
         ticket = Ticket(operation, monotonic() + WAIT_S)
         with suppress(Closed):
-            self._line_of(ticket).follow_up(ticket)
+            self._pool_for(ticket).follow_up(ticket)
 
     def begin(self) -> HeldTransaction:
         self.admit()
@@ -147,7 +154,7 @@ class RemoteStore(Store):
         transaction.transaction.belongs_to_context()
         return transaction
 
-    def tell(self, effects: Sequence[Effect]) -> None:
+    def publish_effects(self, effects: Sequence[Effect]) -> None:
         """Publish committed effects in this process."""
         if effects:
             with self._publishing:  # several threads commit
@@ -184,7 +191,7 @@ class RemoteStore(Store):
     def catch_up(self) -> None:
         self.admit()
         if self._deferred:
-            self.deadlines.doubt(self.clock.now())
+            self.deadlines.invalidate(self.clock.now())
             self._maintenance.run_due()
 
     def _status_fields(self, probe: Probe) -> dict[str, Any]:
@@ -195,7 +202,7 @@ class RemoteStore(Store):
         """Returns problems that an operator should know about."""
 
 
-def patiently(
+def with_retries(
     work: Callable[[], T],
     deadline: float,
     retried: Callable[[], None],
@@ -207,18 +214,18 @@ def patiently(
     If one attempt may have committed and the later ones fail, this raises Unacknowledged, because
     their error would wrongly imply that nothing was written.
     """
-    doubt: Unacknowledged | None = None
+    uncertain: Unacknowledged | None = None
     while True:
         try:
             return work()
         except Exception as error:
             if isinstance(error, Unacknowledged):
-                doubt = error
+                uncertain = error
             pause = pause_after(error)
             if pause is None or monotonic() + pause >= deadline:
                 refused = isinstance(error, MqliteError) and not isinstance(error, Unavailable)
-                if doubt is None or refused:
+                if uncertain is None or refused:
                     raise
-                raise doubt from error
+                raise uncertain from error
         retried()
         time.sleep(random.uniform(pause / 2, pause * 1.5))

@@ -102,7 +102,7 @@ class ShieldedTransaction(HeldTransaction):
             self._given_back = True
             self._calls.put(None)
             if self._interrupted and self._begun:
-                _thread.start_new_thread(detach, (self._hurry,))
+                _thread.start_new_thread(detach, (self._cancel_until_ended,))
 
     def _serve(self) -> None:
         try:
@@ -113,7 +113,7 @@ class ShieldedTransaction(HeldTransaction):
         finally:
             self._ended.set()
 
-    def _hurry(self) -> None:
+    def _cancel_until_ended(self) -> None:
         """Cancels the interrupted statement, so that it does not delay the rollback."""
         while not self._ended.wait(_CANCEL_AFTER_S):
             self._inner.cancel()

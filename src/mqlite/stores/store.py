@@ -145,7 +145,7 @@ class Store(ABC):
     async def run_async(
         self,
         operation: Operation[T],
-        timeout: float = WAIT_S,  # noqa: ASYNC109 - of the wait for its start, not of the call
+        timeout: float = WAIT_S,  # noqa: ASYNC109 - it limits only the wait to start
         abandoned: Callable[[T], object] | None = None,
     ) -> T:
         """Like `run`, without blocking the event loop. If the task is canceled before the operation

@@ -19,13 +19,13 @@ from typing import Any, Final
 from mqlite.engine.steps import Operation
 from mqlite.errors import Closed, OutcomeUnknown, Unavailable
 from mqlite.runtime.threads import daemon
-from mqlite.stores.futures import Admission, Ticket, hand_out
+from mqlite.stores.futures import Admission, Ticket, deliver_outcomes
 from mqlite.stores.store import Contended
 
 MERGED: Final = 128
 """The maximum number of operations that are merged into one."""
 MERGED_BYTES: Final = 1024 * 1024
-_MERGED_AT_ONCE: Final = 2
+_BATCHES_IN_FLIGHT: Final = 2
 """Batches of one kind in flight: one commits while the next is built. With more, each batch would
 be smaller."""
 
@@ -37,17 +37,17 @@ raises Contended instead of waiting long for a lock."""
 class _Lane:
     """A queue of tickets with its own concurrency limit.
 
-    `free` is how many more batches may start, and `together` is the size limit of a batch. If
-    `patient` is set, its operations may wait for locks until their deadline.
+    `free` is how many more batches may start, and `batch_size` is the size limit of a batch. If
+    `waits_for_locks` is set, its operations may wait for locks until their deadline.
     """
 
     def __init__(
-        self, free: int, *, key: Hashable = None, together: int = 1, patient: bool = False
+        self, free: int, *, key: Hashable = None, batch_size: int = 1, waits_for_locks: bool = False
     ) -> None:
         self.free = free
         self.key = key
-        self.together = together
-        self.patient = patient
+        self.batch_size = batch_size
+        self.waits_for_locks = waits_for_locks
         self.waiting: OrderedDict[Ticket, None] = OrderedDict()
         self.latest = 0
         """The size of the previous batch."""
@@ -75,31 +75,31 @@ class Line:
         self._workers = connections + settling
         self._admission = Admission()
         self._lock = threading.Lock()
-        self._places: dict[Ticket, _Lane] = {}
+        self._queued: dict[Ticket, _Lane] = {}
         self._bytes = 0
         self._singles = {each: _Lane(self._workers) for each in (False, True)}
         # An operation that waits for a lock occupies a connection, so limit those to half.
         waiting = max(connections // 2, 1)
-        self._patient = {each: _Lane(waiting, patient=True) for each in (False, True)}
+        self._lock_waiters = {each: _Lane(waiting, waits_for_locks=True) for each in (False, True)}
         self._merging: dict[Hashable, _Lane] = {}
         self._ready: dict[bool, deque[_Lane]] = {False: deque(), True: deque()}
         """The lanes that can start a batch, keyed by whether they hold settlements."""
-        self._under_way = {False: 0, True: 0}
-        self._bell: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._running = {False: 0, True: 0}
+        self._wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._idle = 0
         self._closed = False
         self._threads: list[threading.Thread] = []
         self._start_worker()
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._queued)
 
     def join(self, ticket: Ticket) -> None:
         """Queues the ticket. Raises Closed, or Unavailable if too many are waiting."""
         with self._lock:
             if self._closed:
                 raise Closed
-            self._admission.check(ticket, len(self._places), self._bytes)
+            self._admission.check(ticket, len(self._queued), self._bytes)
             self._append(ticket, self._lane_of(ticket))
 
     def follow_up(self, ticket: Ticket) -> None:
@@ -113,7 +113,7 @@ class Line:
     def drop(self, ticket: Ticket) -> bool:
         """Removes the ticket. Returns False if it has already started."""
         with self._lock:
-            lane = self._places.pop(ticket, None)
+            lane = self._queued.pop(ticket, None)
             if lane is None:
                 return False
             del lane.waiting[ticket]
@@ -125,7 +125,7 @@ class Line:
         time."""
         with self._lock:
             self._closed = True
-            self._dismiss()
+            self._wake_if_drained()
         deadline = monotonic() + timeout
         for thread in self._threads:
             thread.join(max(0.0, deadline - monotonic()))
@@ -134,12 +134,12 @@ class Line:
     @property
     def busy(self) -> bool:
         """Whether any operation is running or waiting."""
-        return bool(self._places) or any(self._under_way.values())
+        return bool(self._queued) or any(self._running.values())
 
-    def _dismiss(self) -> None:
+    def _wake_if_drained(self) -> None:
         if not self.busy:
             for _ in self._threads:
-                self._bell.put(None)
+                self._wakeup.put(None)
 
     def _lane_of(self, ticket: Ticket) -> _Lane:
         merge = ticket.operation.merge if ticket.operation else None
@@ -147,14 +147,14 @@ class Line:
             return self._singles[ticket.settles]
         lane = self._merging.get(merge.key)
         if lane is None:
-            lane = _Lane(_MERGED_AT_ONCE, key=merge.key, together=MERGED)
+            lane = _Lane(_BATCHES_IN_FLIGHT, key=merge.key, batch_size=MERGED)
             self._merging[merge.key] = lane
         return lane
 
     def _append(self, ticket: Ticket, lane: _Lane) -> None:
         """Adds the ticket to the lane. An interrupt is harmless here: the caller then drops the
         ticket, and at worst a thread is woken needlessly."""
-        self._places[ticket] = lane
+        self._queued[ticket] = lane
         self._bytes += ticket.size
         lane.waiting[ticket] = None
         self._announce(lane, ticket.settles)
@@ -163,7 +163,7 @@ class Line:
         if lane.free and not lane.announced:
             self._ready[settles].append(lane)
             if self._idle:
-                self._bell.put(None)
+                self._wakeup.put(None)
                 self._idle -= 1
             lane.announced = True
 
@@ -182,39 +182,39 @@ class Line:
                         return
                     self._idle += 1
             if found is None:
-                self._bell.get()
+                self._wakeup.get()
                 continue
             lane, tickets = found
             self._wait_for_more(lane, tickets)
             settles = tickets[0].settles
-            again: list[tuple[Ticket, _Lane]] = []
+            retries: list[tuple[Ticket, _Lane]] = []
             try:
-                again = self._serve(lane, tickets)
+                retries = self._serve(lane, tickets)
             finally:
                 with self._lock:
-                    for ticket, other in again:
+                    for ticket, other in retries:
                         ticket.started = False
                         self._append(ticket, other)
-                    self._under_way[settles] -= 1
+                    self._running[settles] -= 1
                     lane.free += 1
                     if lane.waiting:
                         self._announce(lane, settles)
                     else:
                         self._forget(lane)
                     if self._closed:
-                        self._dismiss()
+                        self._wake_if_drained()
 
     def _take(self) -> tuple[_Lane, list[Ticket]] | None:
         """Returns the next batch and its lane, if any can start. Settlements go first."""
         for settles in (True, False):
             ready = self._ready[settles]
-            while ready and (settles or self._under_way[False] < self._connections):
+            while ready and (settles or self._running[False] < self._connections):
                 lane = ready.popleft()
                 lane.announced = False
                 tickets = self._take_from(lane, [])
                 if tickets:
                     lane.free -= 1
-                    self._under_way[settles] += 1
+                    self._running[settles] += 1
                     if lane.waiting:
                         self._announce(lane, settles)
                     if not self._idle and len(self._threads) < self._workers:
@@ -225,7 +225,7 @@ class Line:
 
     def _forget(self, lane: _Lane) -> None:
         """Drops the lane of a merge key once it has no batch in flight."""
-        if lane.key is not None and lane.free == _MERGED_AT_ONCE:
+        if lane.key is not None and lane.free == _BATCHES_IN_FLIGHT:
             self._merging.pop(lane.key, None)
 
     def _wait_for_more(self, lane: _Lane, tickets: list[Ticket]) -> None:
@@ -239,14 +239,14 @@ class Line:
 
     def _take_from(self, lane: _Lane, taken: list[Ticket]) -> list[Ticket]:
         """Move waiting tickets to `taken`, up to the size of a batch, and return it."""
-        room = MERGED_BYTES - sum(ticket.size for ticket in taken)
-        while lane.waiting and len(taken) < lane.together:
+        capacity = MERGED_BYTES - sum(ticket.size for ticket in taken)
+        while lane.waiting and len(taken) < lane.batch_size:
             ticket = next(iter(lane.waiting))
-            if taken and ticket.size > room:
+            if taken and ticket.size > capacity:
                 break
-            del lane.waiting[ticket], self._places[ticket]
+            del lane.waiting[ticket], self._queued[ticket]
             self._bytes -= ticket.size
-            room -= ticket.size
+            capacity -= ticket.size
             ticket.started = True
             taken.append(ticket)
         return taken
@@ -254,24 +254,24 @@ class Line:
     def _serve(self, lane: _Lane, tickets: list[Ticket]) -> list[tuple[Ticket, _Lane]]:
         """Runs the tickets and delivers their outcomes. Returns those that must run again, each
         with its new lane."""
-        apart: Sequence[Ticket] = ()
+        separately: Sequence[Ticket] = ()
         if len(tickets) == 1:
             [ticket] = tickets
             try:
-                self._run_single(ticket, patient=lane.patient)
+                self._run_single(ticket, waits_for_locks=lane.waits_for_locks)
             except Contended:
-                return [(ticket, self._patient[ticket.settles])]
+                return [(ticket, self._lock_waiters[ticket.settles])]
         elif not self._run_merged(tickets):
-            apart = [ticket for ticket in tickets if ticket.wanted]
-            tickets = [ticket for ticket in tickets if ticket not in apart]
-        hand_out(tickets)
-        return [(ticket, self._singles[ticket.settles]) for ticket in apart]
+            separately = [ticket for ticket in tickets if ticket.wanted]
+            tickets = [ticket for ticket in tickets if ticket not in separately]
+        deliver_outcomes(tickets)
+        return [(ticket, self._singles[ticket.settles]) for ticket in separately]
 
-    def _run_single(self, ticket: Ticket, *, patient: bool) -> None:
+    def _run_single(self, ticket: Ticket, *, waits_for_locks: bool) -> None:
         operation = ticket.operation
         assert operation is not None
         try:
-            ticket.result = self._run(operation, ticket.deadline, patient)
+            ticket.result = self._run(operation, ticket.deadline, waits_for_locks)
         except Contended as error:
             if operation.several:
                 ticket.result = error  # not a failure: the caller retries the members separately
@@ -289,16 +289,16 @@ class Line:
         assert merge is not None
         operation = merge.merged([each.item for each in merges if each])
         try:
-            answers = self._run(operation, max(ticket.deadline for ticket in tickets), False)
+            results = self._run(operation, max(ticket.deadline for ticket in tickets), False)
         except BaseException as error:
             if isinstance(error, Contended) or not isinstance(error, Unavailable | OutcomeUnknown):
                 return False
             for ticket in tickets:
                 ticket.error = error
             return True
-        for ticket, answer in zip(tickets, answers, strict=True):
-            if isinstance(answer, BaseException):
-                ticket.error = answer
+        for ticket, result in zip(tickets, results, strict=True):
+            if isinstance(result, BaseException):
+                ticket.error = result
             else:
-                ticket.result = answer
+                ticket.result = result
         return True

@@ -39,22 +39,22 @@ class Waiters:
         ms."""
         self._clock = clock
         self._lock = threading.Lock()
-        self._tickets = count()
-        self._sleeping: dict[int, list[_Place]] = {}
-        self._watching: dict[int, set[_Place]] = {}
+        self._positions = count()
+        self._sleeping: dict[int, list[_Registration]] = {}
+        self._watching: dict[int, set[_Registration]] = {}
         """Waiters that claim nothing. Every event wakes all of them, without using up a wake-up."""
 
     def join(self, queue_id: int) -> Place:
         """Registers a thread as the queue's last waiter. Raises Closed."""
-        place = Place(self, self._clock, queue_id)
-        self.enter(place)
-        return place
+        waiter = Place(self, self._clock, queue_id)
+        self.enter(waiter)
+        return waiter
 
     def join_async(self, queue_id: int) -> AsyncPlace:
         """Registers a task of the running event loop as the queue's last waiter. Raises Closed."""
-        place = AsyncPlace(self, self._clock, queue_id)
-        self.enter(place)
-        return place
+        waiter = AsyncPlace(self, self._clock, queue_id)
+        self.enter(waiter)
+        return waiter
 
     def waiting(self, queue_id: int) -> int:
         """Returns how many receivers of the queue have not been woken."""
@@ -95,98 +95,98 @@ class Waiters:
             self.closed = True
         self.wake()
 
-    def enter(self, place: _Place) -> None:
+    def enter(self, waiter: _Registration) -> None:
         """Adds a new waiter behind the others of its queue. Raises Closed."""
         with self._lock:
             if self.closed:
                 raise Closed
-            place.ticket = next(self._tickets)
-            self._insert(place)
+            waiter.position = next(self._positions)
+            self._insert(waiter)
 
-    def watch(self, place: _Place, channels: Collection[int]) -> None:
+    def watch(self, waiter: _Registration, channels: Collection[int]) -> None:
         """Adds a waiter that is woken by every event of these queues and signals. Raises Closed."""
         with self._lock:
             if self.closed:
                 raise Closed
-            place.channels = channels
+            waiter.channels = channels
             for channel in channels:
-                self._watching.setdefault(channel, set()).add(place)
+                self._watching.setdefault(channel, set()).add(waiter)
                 if self.on_wait is not None:
                     self.on_wait(channel)
 
-    def again(self, place: _Place) -> None:
+    def again(self, waiter: _Registration) -> None:
         """Returns a woken waiter to its original position."""
         with self._lock:
-            if place.channels:
-                place.woken = self.closed
-            elif place.woken and not self.closed:
-                self._remove(place)
-                self._insert(place)
-                place.woken, place.was_woken = False, True
+            if waiter.channels:
+                waiter.woken = self.closed
+            elif waiter.woken and not self.closed:
+                self._remove(waiter)
+                self._insert(waiter)
+                waiter.woken, waiter.was_woken = False, True
 
-    def leave(self, place: _Place, *, failed: bool = False) -> None:
+    def leave(self, waiter: _Registration, *, failed: bool = False) -> None:
         """Removes the waiter, and passes on a wake-up that it did not use. Idempotent.
 
         If the receiver `failed` or was canceled, its last wake-up is passed on too, because its
         claim may not have run.
         """
         with self._lock:
-            for channel in place.channels:
+            for channel in waiter.channels:
                 watching = self._watching.get(channel, set())
-                watching.discard(place)
+                watching.discard(waiter)
                 if not watching:
                     self._watching.pop(channel, None)
-            if place.channels:
+            if waiter.channels:
                 return
-            self._remove(place)
-            unused = place.woken or (failed and place.was_woken)
-            place.woken = place.was_woken = False
+            self._remove(waiter)
+            unused = waiter.woken or (failed and waiter.was_woken)
+            waiter.woken = waiter.was_woken = False
         if unused:
-            self.ready(place.queue_id, 1)
+            self.ready(waiter.queue_id, 1)
 
-    def _insert(self, place: _Place) -> None:
-        line = self._sleeping.get(place.queue_id)
-        if line is None:
-            self._sleeping[place.queue_id] = [place]
+    def _insert(self, waiter: _Registration) -> None:
+        waiting = self._sleeping.get(waiter.queue_id)
+        if waiting is None:
+            self._sleeping[waiter.queue_id] = [waiter]
         else:
-            insort(line, place, key=_ticket)
+            insort(waiting, waiter, key=_position_of)
         if self.on_wait is not None:
-            self.on_wait(place.queue_id)
+            self.on_wait(waiter.queue_id)
 
-    def _remove(self, place: _Place) -> None:
+    def _remove(self, waiter: _Registration) -> None:
         """Removes the waiter from its list. Even a woken one may be there, if `_wake` was
         interrupted."""
-        line = self._sleeping.get(place.queue_id, [])
-        at = bisect_left(line, place.ticket, key=_ticket)
-        if line[at : at + 1] == [place]:
-            del line[at]
-            if not line:
-                del self._sleeping[place.queue_id]
+        waiting = self._sleeping.get(waiter.queue_id, [])
+        at = bisect_left(waiting, waiter.position, key=_position_of)
+        if waiting[at : at + 1] == [waiter]:
+            del waiting[at]
+            if not waiting:
+                del self._sleeping[waiter.queue_id]
 
     def _wake(self, queue_id: int, number: int | None) -> int:
         """Wakes the first `number` receivers of the queue, or all for None. Returns how many it
         woke."""
-        line = self._sleeping.get(queue_id, [])
-        loops: dict[asyncio.AbstractEventLoop, list[_Place]] = {}
-        for place in (*line[:number], *self._watching.get(queue_id, ())):
-            place.woken = True
-            if place.loop is None:
-                place.event.set()
+        waiting = self._sleeping.get(queue_id, [])
+        loops: dict[asyncio.AbstractEventLoop, list[_Registration]] = {}
+        for waiter in (*waiting[:number], *self._watching.get(queue_id, ())):
+            waiter.woken = True
+            if waiter.loop is None:
+                waiter.event.set()
             else:
-                loops.setdefault(place.loop, []).append(place)
+                loops.setdefault(waiter.loop, []).append(waiter)
         for loop, sleepers in loops.items():
             with suppress(RuntimeError):  # a closed loop has no tasks left to wake
                 loop.call_soon_threadsafe(_set_all, sleepers)
         # Remove them last, so that after an interrupt a second call wakes them again.
-        before = len(line)
-        if line:
-            del line[:number]
-            if not line:
+        before = len(waiting)
+        if waiting:
+            del waiting[:number]
+            if not waiting:
                 del self._sleeping[queue_id]
-        return before - len(line)
+        return before - len(waiting)
 
 
-class _Place:
+class _Registration:
     """One receiver's registration. `woken` is the real state; the event only ends the sleep."""
 
     event: threading.Event | asyncio.Event
@@ -195,7 +195,7 @@ class _Place:
 
     def __init__(self, waiters: Waiters, clock: Clock, queue_id: int) -> None:
         self.queue_id = queue_id
-        self.ticket = 0
+        self.position = 0
         self.woken = self.was_woken = False
         self._waiters = waiters
         self._clock = clock
@@ -220,7 +220,7 @@ class _Place:
             raise Closed
 
 
-class Place(_Place):
+class Place(_Registration):
     """A thread's registration. Use it as a context manager, which removes it."""
 
     event: threading.Event
@@ -241,7 +241,7 @@ class Place(_Place):
         self._resume()
 
 
-class AsyncPlace(_Place):
+class AsyncPlace(_Registration):
     """A task's registration. Use it as a context manager, which removes it."""
 
     event: asyncio.Event
@@ -259,10 +259,10 @@ class AsyncPlace(_Place):
         self._resume()
 
 
-def _ticket(place: _Place) -> int:
-    return place.ticket
+def _position_of(waiter: _Registration) -> int:
+    return waiter.position
 
 
-def _set_all(places: list[_Place]) -> None:
-    for place in places:
-        place.event.set()
+def _set_all(waiters: list[_Registration]) -> None:
+    for waiter in waiters:
+        waiter.event.set()

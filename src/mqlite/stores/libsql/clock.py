@@ -28,7 +28,7 @@ class LibsqlClock(SystemClock):
         return super().now() + self._ahead_ms
 
     @property
-    def doubtful(self) -> bool:
+    def unverified(self) -> bool:
         """Whether the difference is unknown, or this machine's clock has jumped since it was measured."""
         return abs(time.time() - time.monotonic() - self._origin) > _JUMP_S
 
@@ -40,10 +40,10 @@ class LibsqlClock(SystemClock):
         origin = time.time() - time.monotonic()
         before = super().now()
         clock, *results = Stream(server).ask([_SELECT_TIME, *queries], deadline, last=True)
-        [(there,)] = clock.rows()
-        least, most = there - super().now(), there - before
+        [(server_time,)] = clock.rows()
+        lowest, highest = server_time - super().now(), server_time - before
         # A slow response must not replace a better estimate that agrees with it.
-        if not least - _ROUNDING_MS <= self._ahead_ms <= most + _ROUNDING_MS:
-            self._ahead_ms = (least + most) // 2
+        if not lowest - _ROUNDING_MS <= self._ahead_ms <= highest + _ROUNDING_MS:
+            self._ahead_ms = (lowest + highest) // 2
         self._origin = origin
         return results

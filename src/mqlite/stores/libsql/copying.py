@@ -15,7 +15,13 @@ from mqlite.engine.sizes import octets
 from mqlite.engine.steps import Row
 from mqlite.errors import DatabaseLocked, InvalidArgument, SchemaMismatch, Unavailable
 from mqlite.stores.libsql import schema
-from mqlite.stores.libsql.failures import LOST, open_patiently, row_too_large, too_much, translated
+from mqlite.stores.libsql.failures import (
+    LOST,
+    is_too_large,
+    open_with_retries,
+    row_too_large,
+    translated,
+)
 from mqlite.stores.libsql.hrana import Query, Server, Stream
 from mqlite.stores.libsql.location import LibsqlLocation, parse_location
 from mqlite.stores.sqlite.admin.copying import SqliteSide
@@ -24,7 +30,7 @@ from mqlite.types.activity import DEAD_AFTER_MS
 if TYPE_CHECKING:
     from mqlite.stores.copying import CopiedTable, Rows
 
-_PATIENCE_S: Final = 30.0
+_TIMEOUT_S: Final = 30.0
 _PARAMETERS: Final = 30_000
 """The most parameters in one statement."""
 _FETCH_ROWS: Final = 2_000
@@ -42,9 +48,9 @@ class LibsqlSide(SqliteSide):
 
     def execute(self, sql: str, parameters: Row = ()) -> list[Row]:
         stream = self._open or Stream(self._server)
-        deadline = monotonic() + _PATIENCE_S
-        [answer] = stream.ask([Query(sql, parameters)], deadline, last=self._open is None)
-        return answer.rows()
+        deadline = monotonic() + _TIMEOUT_S
+        [result] = stream.ask([Query(sql, parameters)], deadline, last=self._open is None)
+        return result.rows()
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
@@ -66,7 +72,7 @@ class LibsqlSide(SqliteSide):
             try:
                 page = self.execute(f"{table.select(after)} LIMIT {limit}", after)
             except sqlite3.Error as error:
-                if not too_much(error) or limit == 1:
+                if not is_too_large(error) or limit == 1:
                     raise
                 limit //= 2  # in JSON a control character takes six bytes
                 continue
@@ -80,12 +86,12 @@ class LibsqlSide(SqliteSide):
         values = f"({', '.join('?' * len(table.columns))})"
         size = _PARAMETERS // len(table.columns)
         parts = [rows[at : at + size] for at in range(0, len(rows), size)]
-        asked = [
+        queries = [
             Query(into + ", ".join([values] * len(part)), [*chain.from_iterable(part)], rows=False)
             for part in parts
         ]
-        whole = [Query("BEGIN IMMEDIATE", rows=False), *asked, Query("COMMIT", rows=False)]
-        deadline = monotonic() + _PATIENCE_S
+        whole = [Query("BEGIN IMMEDIATE", rows=False), *queries, Query("COMMIT", rows=False)]
+        deadline = monotonic() + _TIMEOUT_S
         try:
             Stream(self._server).ask(whole, deadline, undo="ROLLBACK", last=True)
         except sqlite3.Error as error:
@@ -99,8 +105,8 @@ def source(database: str) -> Iterator[LibsqlSide]:
     """Opens a queue as the source. Raises DatabaseLocked if a worker is running on it."""
     with _connected(database) as (location, server):
         side = LibsqlSide(location, server)
-        deadline = monotonic() + _PATIENCE_S
-        ledger = open_patiently(lambda: schema.check(server, location, deadline), deadline)
+        deadline = monotonic() + _TIMEOUT_S
+        ledger = open_with_retries(lambda: schema.check(server, location, deadline), deadline)
         if not ledger:
             raise SchemaMismatch(f"{location} holds no queue")
         if schema.heartbeats(server, len(ledger), deadline):
@@ -115,9 +121,9 @@ def source(database: str) -> Iterator[LibsqlSide]:
 def target(database: str) -> Iterator[LibsqlSide]:
     """Opens a database as the target, creating its tables if needed."""
     with _connected(database) as (location, server):
-        deadline = monotonic() + _PATIENCE_S
+        deadline = monotonic() + _TIMEOUT_S
         migrate = partial(schema.migrate, server, location, SystemClock().now(), deadline)
-        open_patiently(lambda: migrate(unfinished=True), deadline)
+        open_with_retries(lambda: migrate(unfinished=True), deadline)
         yield LibsqlSide(location, server)
 
 

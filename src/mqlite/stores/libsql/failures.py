@@ -12,7 +12,7 @@ from typing import Final, NoReturn, TypeVar
 from mqlite.errors import InvalidArgument, MessageTooLarge, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.observation.faults import ServerFailure
 from mqlite.stores.libsql.location import TOKEN
-from mqlite.stores.remote import Unacknowledged, patiently
+from mqlite.stores.remote import Unacknowledged, with_retries
 from mqlite.stores.sqlite.failures import is_busy, unavailable
 
 T = TypeVar("T")
@@ -35,7 +35,7 @@ class Unreachable(ServerFailure):
     """The request did not reach the server, so nothing was executed."""
 
 
-class Unheard(ServerFailure):
+class ResponseLost(ServerFailure):
     """The request was sent, but its response was lost."""
 
 
@@ -54,7 +54,7 @@ class NoDatabase(Refused):
     proxy may do so while the server behind it restarts."""
 
 
-LOST: Final = (Unreachable, Unheard, Refused)
+LOST: Final = (Unreachable, ResponseLost, Refused)
 """After these errors, our transaction on the server has ended or will soon time out."""
 
 
@@ -76,7 +76,7 @@ def statement_error(code: str, message: str) -> sqlite3.Error:
 def pause_after(error: Exception) -> float | None:
     """Returns the seconds to wait before retrying the operation, or None if it must not be
     retried."""
-    if isinstance(error, Unheard | Unacknowledged) or (
+    if isinstance(error, ResponseLost | Unacknowledged) or (
         isinstance(error, sqlite3.Error) and is_busy(error)
     ):
         return _PAUSE_S
@@ -87,10 +87,10 @@ def pause_after(error: Exception) -> float | None:
     return _PAUSE_S if error.kept or error.status == 429 else None
 
 
-def open_patiently(
+def open_with_retries(
     work: Callable[[], T], deadline: float, retried: Callable[[], None] = lambda: None
 ) -> T:
-    """Like `patiently`, for the first requests, when a missing database may mean a wrong address.
+    """Like `with_retries`, for the first requests, when a missing database may mean a wrong address.
 
     That raises InvalidArgument. It is retried first only if the response came from sqld, which may
     be restarting.
@@ -101,7 +101,7 @@ def open_patiently(
         return None if foreign else pause_after(error)
 
     try:
-        return patiently(work, deadline, retried, pause)
+        return with_retries(work, deadline, retried, pause)
     except NoDatabase as error:
         # a running sqld always has this database
         if error.status != 404 or "`default`" in str(error):
@@ -109,7 +109,7 @@ def open_patiently(
         raise InvalidArgument(f"there is no libSQL database at this address; {_BROKER}") from error
 
 
-def too_much(error: BaseException) -> bool:
+def is_too_large(error: BaseException) -> bool:
     """Whether a statement has failed because its response, or a row, would be too large."""
     return getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_TOOBIG
 
@@ -134,13 +134,13 @@ def translated(error: BaseException) -> MqliteError | None:
     if isinstance(error, sqlite3.Error):
         if row_too_large(error):
             return MessageTooLarge(f"the row is too large for the libSQL server ({error})")
-        if too_much(error):
+        if is_too_large(error):
             return Unavailable(
                 f"the response exceeds the database server's size limit ({error})",
                 reason="storage",
             )
         return unavailable(error, "the database")
-    if isinstance(error, Unreachable | Unheard):
+    if isinstance(error, Unreachable | ResponseLost):
         return Unavailable(
             f"the database server cannot be reached ({error})", reason="storage", retry_after=1
         )
@@ -159,7 +159,7 @@ def translated(error: BaseException) -> MqliteError | None:
     return Unavailable(f"the database server refuses the request ({error})", reason="storage")
 
 
-def unknown(error: Unheard, *, repeatable: bool) -> OutcomeUnknown:
+def unknown(error: ResponseLost, *, repeatable: bool) -> OutcomeUnknown:
     """Returns the error for a commit whose response was lost."""
     return (Unacknowledged if repeatable else OutcomeUnknown)(
         "the database's response was lost during the commit: the operation may have been "

@@ -26,7 +26,7 @@ from mqlite.errors import InvalidArgument
 from mqlite.stores.libsql.failures import (
     NoDatabase,
     Refused,
-    Unheard,
+    ResponseLost,
     Unreachable,
     statement_error,
 )
@@ -43,7 +43,7 @@ from mqlite.transport.http import (
 from mqlite.types.integers import MAX_INT64
 
 PATH: Final = "/v2/pipeline"
-ANSWER_S: Final = 10.0
+RESPONSE_TIMEOUT_S: Final = 10.0
 """The response timeout. It exceeds the 5 s after which a server ends a blocking transaction."""
 _CONNECT_S: Final = 5.0
 _PAUSE_S: Final = 0.04
@@ -53,7 +53,7 @@ _REASON_CHARS: Final = 500
 _EXPIRED: Final = "STREAM_EXPIRED"
 _SHUT_DOWN: Final = "Namespace store has shutdown"
 _PARAMETER_BYTES: Final = 5_000_000
-_ELSEWHERE: Final = "; it redirects to another host, to which the token is not sent"
+_REDIRECT_HINT: Final = "; it redirects to another host, to which the token is not sent"
 
 
 class Query(NamedTuple):
@@ -159,7 +159,7 @@ class Server:
                 self.latest_s = monotonic() - started
                 return result
             if not isinstance(result, Unreached):
-                raise Unheard(result.reason)
+                raise ResponseLost(result.reason)
             if monotonic() + pause >= deadline:
                 raise Unreachable(result.reason)
             self.on_retry()
@@ -178,7 +178,7 @@ class Server:
                 if connection.sock is None:
                     connection.connect()
                 assert connection.sock is not None
-                connection.sock.settimeout(ANSWER_S)
+                connection.sock.settimeout(RESPONSE_TIMEOUT_S)
                 connection.hand_over(PATH, body)
             except OSError as error:
                 connection.close()
@@ -226,32 +226,32 @@ class Stream:
         """Whether the stream has started and has not been closed."""
 
     def ask(
-        self, asked: Sequence[Query], deadline: float, *, undo: str = "", last: bool = False
+        self, queries: Sequence[Query], deadline: float, *, undo: str = "", last: bool = False
     ) -> list[QueryResult]:
         """Runs the statements as one batch, and returns their results.
 
         If one fails, the server runs `undo`, and this raises the error as `sqlite3` would. `last`
         closes the stream afterwards. Also raises Refused, and the errors of `Server.post`.
         """
-        steps: list[dict[str, Any]] = [{"stmt": _statement(each)} for each in asked]
+        steps: list[dict[str, Any]] = [{"stmt": _statement(each)} for each in queries]
         for number, step in enumerate(steps[1:]):
             step["condition"] = {"type": "ok", "step": number}
         if undo:
-            failed = {"type": "not", "cond": {"type": "ok", "step": len(asked) - 1}}
+            failed = {"type": "not", "cond": {"type": "ok", "step": len(queries) - 1}}
             steps.append({"stmt": {"sql": undo, "want_rows": False}, "condition": failed})
         batch = self._send([{"type": "batch", "batch": {"steps": steps}}], deadline, last=last)[0]
         if batch.error is not None:
-            raise _failure(batch.error, asked)
+            raise _failure(batch.error, queries)
         if batch.response is None or batch.response.result is None:
-            raise Unheard("invalid libSQL response; check the database URL")
+            raise ResponseLost("invalid libSQL response; check the database URL")
         found = batch.response.result
-        for query, error in zip(asked, found.step_errors, strict=False):
+        for query, error in zip(queries, found.step_errors, strict=False):
             if error is not None:
                 raise query.raises() if query.raises else _failure(error, [query])
-        answers = [answer for answer in found.step_results[: len(asked)] if answer is not None]
-        if len(answers) != len(asked):
-            raise Unheard("invalid libSQL response; check the database URL")
-        return answers
+        results = [each for each in found.step_results[: len(queries)] if each is not None]
+        if len(results) != len(queries):
+            raise ResponseLost("invalid libSQL response; check the database URL")
+        return results
 
     def close(self) -> None:
         """Closes the stream, which rolls back any open transaction. If this request is lost, the
@@ -272,18 +272,20 @@ class Stream:
         except UnicodeEncodeError:
             raise InvalidArgument("a text with a lone surrogate cannot be stored") from None
         self._baton = None  # a baton is valid for one request, whatever its outcome
-        answer = self._server.post(self._base, body, deadline)
-        if answer.status != 200:
-            refusal = _refusal(answer, kept=baton is not None, hint=_ELSEWHERE * self._declined)
+        response = self._server.post(self._base, body, deadline)
+        if response.status != 200:
+            refusal = _refusal(
+                response, kept=baton is not None, hint=_REDIRECT_HINT * self._declined
+            )
             if requests and isinstance(refusal, Refused):
                 self._baton = baton  # for `close`: the transaction may still hold the write lock
             raise refusal
         try:
-            pipeline = _pipelines.decode(answer.body)
+            pipeline = _pipelines.decode(response.body)
         except (msgspec.DecodeError, RecursionError):
-            raise Unheard("invalid libSQL response; check the database URL") from None
+            raise ResponseLost("invalid libSQL response; check the database URL") from None
         if len(pipeline.results) < len(requests):
-            raise Unheard("invalid libSQL response; check the database URL")
+            raise ResponseLost("invalid libSQL response; check the database URL")
         self.open = not last
         self._baton = None if last else pipeline.baton
         if pipeline.base_url:
@@ -293,22 +295,22 @@ class Stream:
         return pipeline.results
 
 
-def _refusal(answer: Response, *, kept: bool, hint: str) -> Exception:
+def _refusal(response: Response, *, kept: bool, hint: str) -> Exception:
     """Returns the error for a status other than 200. A 5xx status may come from a proxy after the
     server received the request, so its outcome counts as unknown."""
     try:
-        error = _errors.decode(answer.body)
+        error = _errors.decode(response.body)
     except (msgspec.DecodeError, RecursionError):
-        error = _Error(_plain_text(answer.body))
+        error = _Error(_plain_text(response.body))
     if error.code and error.code.startswith("SQL"):
         return _failure(error)
-    status = f"HTTP status {answer.status}"
-    said = (error.message or error.error)[:_REASON_CHARS]
-    if answer.status == 404 or said == _SHUT_DOWN:
-        return NoDatabase(answer.status, (said or status) + hint, kept=kept)
-    if answer.status >= 500 and error.code != _EXPIRED:
-        return Unheard(f"{status}: {said}" if said else status)
-    return Refused(answer.status, (said or status) + hint, kept=kept)
+    status = f"HTTP status {response.status}"
+    message_text = (error.message or error.error)[:_REASON_CHARS]
+    if response.status == 404 or message_text == _SHUT_DOWN:
+        return NoDatabase(response.status, (message_text or status) + hint, kept=kept)
+    if response.status >= 500 and error.code != _EXPIRED:
+        return ResponseLost(f"{status}: {message_text}" if message_text else status)
+    return Refused(response.status, (message_text or status) + hint, kept=kept)
 
 
 def _plain_text(body: bytes) -> str:
@@ -334,14 +336,14 @@ def _oversized(query: Query) -> bool:
     )
 
 
-def _statement(asked: Query) -> dict[str, Any]:
-    found: dict[str, Any] = {"sql": asked.sql, "want_rows": asked.rows}
-    if isinstance(asked.params, Mapping):
+def _statement(query: Query) -> dict[str, Any]:
+    found: dict[str, Any] = {"sql": query.sql, "want_rows": query.rows}
+    if isinstance(query.params, Mapping):
         found["named_args"] = [
-            {"name": name, "value": _encode(value)} for name, value in asked.params.items()
+            {"name": name, "value": _encode(value)} for name, value in query.params.items()
         ]
     else:
-        found["args"] = [_encode(value) for value in asked.params]
+        found["args"] = [_encode(value) for value in query.params]
     return found
 
 

@@ -39,7 +39,7 @@ class LibsqlLocation:
     @property
     def exposed(self) -> bool:
         """Whether the token is sent unencrypted to another machine."""
-        return bool(self.token) and self.base.startswith("http:") and not _is_here(self.host)
+        return bool(self.token) and self.base.startswith("http:") and not _is_loopback(self.host)
 
     def onward(self, url: str) -> str | None:
         """Returns the base URL for a redirect by the server, or None if the token must not go
@@ -82,7 +82,7 @@ def parse_location(url: str) -> LibsqlLocation:
     )
 
 
-def _is_here(host: str) -> bool:
+def _is_loopback(host: str) -> bool:
     try:
         return ip_address(host).is_loopback
     except ValueError:

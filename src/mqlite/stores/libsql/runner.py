@@ -28,9 +28,9 @@ from mqlite.engine.steps import (
     key_column,
 )
 from mqlite.errors import InvalidArgument, MessageTooLarge, MqliteError
-from mqlite.stores.driver import Driver, know_nothing
+from mqlite.stores.driver import Driver, unknown_deadline
 from mqlite.stores.libsql import signals
-from mqlite.stores.libsql.failures import LOST, Unheard, unknown
+from mqlite.stores.libsql.failures import LOST, ResponseLost, unknown
 from mqlite.stores.libsql.hrana import Query, QueryResult, Server, Stream
 from mqlite.stores.libsql.name_cache import LibsqlNames, TransactionNames
 from mqlite.stores.libsql.text_lists import with_plain_lists
@@ -86,34 +86,34 @@ class LibsqlRunner(Driver):
         clock: Clock,
         names: LibsqlNames,
         deadline: float,
-        earliest: Callable[[str], int] = know_nothing,
+        earliest: Callable[[str], int] = unknown_deadline,
         *,
         operation: Operation[Any] | None = None,
         holder: Callable[[], str] = str,
         cached: bool = True,
-        most: int = 0,
+        row_limit: int = 0,
     ) -> None:
-        """`most` limits the messages claimed and the rows read at a time. It is set for a retry
+        """`row_limit` limits the messages claimed and the rows read at a time. It is set for a retry
         after a response or row was too large. Unless `cached` is set, queues and topics are read
         from the database, and OutdatedNames cannot occur."""
         self.claims = False
         """Whether the operation has tried to claim several messages."""
-        self._most = most
+        self._row_limit = row_limit
         self._taken = 0
-        self.most_rows = 0
+        self.largest_row_limit = 0
         """The largest row limit that a statement has used, among those that can use a smaller
         one."""
         self._reads = operation is not None and operation.reads
         self.names = TransactionNames(names, reads=self._reads, cached=cached)
         super().__init__(clock, self.names, earliest)
-        self._answers[Holder] = lambda _: holder()
+        self._handlers[Holder] = lambda _: holder()
         self.repeatable = operation is not None and operation.repeatable
         self._held = operation is None
         self._sent = False
         self._recorded_effects = 0
         self._deadline = deadline
         self._stream = Stream(server)
-        self._waiting: list[Query] = []
+        self._buffered: list[Query] = []
 
     def open(self) -> None:
         """Begin a transaction for a caller."""
@@ -151,8 +151,8 @@ class LibsqlRunner(Driver):
 
     def finish(self) -> None:
         """Commits any remaining work. Raises OutcomeUnknown if the response is lost."""
-        if self._waiting or self._stream.open:
-            self._ask([], commit=True)
+        if self._buffered or self._stream.open:
+            self._flush([], commit=True)
         self._check_names()
         if late := signals.recording(self.effects[self._recorded_effects :]):
             # These signals came after the commit. If they are lost, waiters only wake at their
@@ -164,59 +164,59 @@ class LibsqlRunner(Driver):
     def abort(self) -> None:
         """Rolls back. If the request does not arrive, the server rolls back after its idle
         timeout."""
-        self._waiting.clear()
+        self._buffered.clear()
         self.effects.clear()
         with suppress(*LOST):
             self._stream.close()
 
-    def ask(self, asked: Sequence[Query]) -> list[QueryResult]:
+    def ask(self, queries: Sequence[Query]) -> list[QueryResult]:
         """Runs statements inside the transaction, after the buffered ones."""
-        waiting = self._waiting
+        waiting = self._buffered
         try:
-            return self._ask(asked)
+            return self._flush(queries)
         except (InvalidArgument, TypeError, ValueError):  # invalid values, so nothing was sent
-            self._waiting = waiting
+            self._buffered = waiting
             raise
 
-    def later(self, asked: Query) -> None:
+    def buffer(self, query: Query) -> None:
         """Buffers a statement that cannot fail, to be sent with the next request."""
-        self._waiting.append(asked)
+        self._buffered.append(query)
 
-    def settle(self, asked: Query) -> None:
-        """Like `later`, but if statements are already buffered, sends them all now, so that their
+    def buffer_or_flush(self, query: Query) -> None:
+        """Like `buffer`, but if statements are already buffered, sends them all now, so that their
         errors are raised here."""
-        if self._waiting:
-            self._ask([asked])
+        if self._buffered:
+            self._flush([query])
         else:
-            self.later(asked)
+            self.buffer(query)
 
     def undo(self, begun: Query, *undoing: Query) -> None:
         """Drops the buffered statements from `begun` on. If `begun` was already sent, buffers the
         `undoing` statements instead."""
-        if begun in self._waiting:
-            del self._waiting[self._waiting.index(begun) :]
+        if begun in self._buffered:
+            del self._buffered[self._buffered.index(begun) :]
         else:
-            self._waiting = [*undoing]
+            self._buffered = [*undoing]
 
-    def _ask(self, asked: Sequence[Query], *, commit: bool = False) -> list[QueryResult]:
-        if not (asked or commit):
+    def _flush(self, queries: Sequence[Query], *, commit: bool = False) -> list[QueryResult]:
+        if not (queries or commit):
             return []
-        before = self._waiting
-        self._waiting = []
-        if self._reads and not self._most:
-            if len(asked) == 1:
-                return self._send([], asked, last=True)
-            return self._send([_READ], [*asked, _COMMIT], undo=_ROLLBACK, last=True)[:-1]
+        before = self._buffered
+        self._buffered = []
+        if self._reads and not self._row_limit:
+            if len(queries) == 1:
+                return self._send([], queries, last=True)
+            return self._send([_READ], [*queries, _COMMIT], undo=_ROLLBACK, last=True)[:-1]
         begin = [] if self._held or self._stream.open else [_READ if self._reads else _BEGIN]
         if not commit:
-            return self._send(begin, [*before, *asked])[len(before) :]
+            return self._send(begin, [*before, *queries])[len(before) :]
         self._recorded_effects = len(self.effects)
         ending = [*self.names.before_commit(), *signals.recording(self.effects), _COMMIT]
         try:
-            answers = self._send(begin, [*before, *asked, *ending], undo=_ROLLBACK, last=True)
-        except Unheard as error:
+            results = self._send(begin, [*before, *queries, *ending], undo=_ROLLBACK, last=True)
+        except ResponseLost as error:
             raise unknown(error, repeatable=self.repeatable) from None
-        return answers[len(before) : -len(ending)]
+        return results[len(before) : -len(ending)]
 
     def _send(
         self,
@@ -231,29 +231,29 @@ class LibsqlRunner(Driver):
         check = self.names.check(begins=bool(begin), commits=last)
         self._sent = True
         every = [*begin, *check, *queries]
-        answers = self._stream.ask(every, self._deadline, undo=undo, last=last)[len(begin) :]
+        results = self._stream.ask(every, self._deadline, undo=undo, last=last)[len(begin) :]
         if check:
-            self.names.checked(answers.pop(0).rows()[0])
-        return answers
+            self.names.checked(results.pop(0).rows()[0])
+        return results
 
     def _query(self, step: Statement) -> Query:
         """Converts a step into a query whose response fits within the server's size limit."""
         if step.sql in _BUDGETED:
             *which, number, size = step.params
-            if self._most:
-                number = min(number, self._most - self._taken)
-            self.claims, self.most_rows = True, max(self.most_rows, number)
+            if self._row_limit:
+                number = min(number, self._row_limit - self._taken)
+            self.claims, self.largest_row_limit = True, max(self.largest_row_limit, number)
             return Query(step.sql.text, (*which, number, min(size, PORTION_BYTES)))
         if _is_divisible(step.sql):
-            self.most_rows = max(self.most_rows, self._most or 2 * _FIRST_PAGE)
+            self.largest_row_limit = max(self.largest_row_limit, self._row_limit or 2 * _FIRST_PAGE)
         return Query(*with_plain_lists(_OWN.get(step.sql, step.sql.text), step.params))
 
     def _statement(self, step: Statement) -> list[Row]:
         query = self._query(step)
-        if self._most and step.sql not in _BUDGETED and _is_divisible(step.sql):
+        if self._row_limit and step.sql not in _BUDGETED and _is_divisible(step.sql):
             return self._in_pages(query)
-        [answer] = self._ask([query])
-        rows = answer.rows()
+        [result] = self._flush([query])
+        rows = result.rows()
         if step.sql is receive.TAKE:  # the receive attempt records all taken messages in one row
             self._taken += len(rows)
         return rows
@@ -264,43 +264,43 @@ class LibsqlRunner(Driver):
         if query.sql == receive.LOCK.text:
             *lease, listed = query.params
             seqs = msgspec.json.decode(listed)
-            for at in range(0, len(seqs), self._most):
-                some = msgspec.json.encode(seqs[at : at + self._most]).decode()
-                rows += self._ask([Query(query.sql, (*lease, some))])[0].rows()
+            for at in range(0, len(seqs), self._row_limit):
+                some = msgspec.json.encode(seqs[at : at + self._row_limit]).decode()
+                rows += self._flush([Query(query.sql, (*lease, some))])[0].rows()
             return rows
         while True:
-            sql = f"SELECT * FROM ({query.sql}) LIMIT {self._most} OFFSET {len(rows)}"
-            page = self._ask([Query(sql, query.params)])[0].rows()
+            sql = f"SELECT * FROM ({query.sql}) LIMIT {self._row_limit} OFFSET {len(rows)}"
+            page = self._flush([Query(sql, query.params)])[0].rows()
             rows += page
-            if len(page) < self._most:
+            if len(page) < self._row_limit:
                 return rows
 
     def _statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
-        if self._most:
+        if self._row_limit:
             return super()._statements(step)
-        return [answer.rows() for answer in self._ask([*map(self._query, step)])]
+        return [result.rows() for result in self._flush([*map(self._query, step)])]
 
     def _many(self, step: Many) -> None:
-        self._waiting += [
+        self._buffered += [
             Query(*with_plain_lists(step.sql.text, row), rows=False) for row in step.rows
         ]
 
     def _recorded(self, step: Recorded) -> int:
         both = [Query(sql.text, step.params, rows=False) for sql in (step.record, step.sql)]
-        _, answer = self._ask(both, commit=not (self._held or self._stream.open))
-        return answer.affected_row_count
+        _, result = self._flush(both, commit=not (self._held or self._stream.open))
+        return result.affected_row_count
 
     def _insert(self, step: Insert) -> list[int]:
-        return _keys(self._ask(_inserts(step)))
+        return _keys(self._flush(_inserts(step)))
 
     def _last(self, step: Last) -> list[Row] | list[int]:
         last = step.step
         if self._held or self._reads or isinstance(last, Many):
             return super()._last(step)
         if isinstance(last, Insert):
-            return _keys(self._ask(_inserts(last), commit=True))
-        [answer] = self._ask([self._query(last)], commit=True)
-        return answer.rows()
+            return _keys(self._flush(_inserts(last), commit=True))
+        [result] = self._flush([self._query(last)], commit=True)
+        return result.rows()
 
 
 def _is_divisible(sql: Sql) -> bool:
@@ -330,9 +330,9 @@ def _inserts(step: Insert) -> list[Query]:
     ]
 
 
-def _keys(answers: Sequence[QueryResult]) -> list[int]:
+def _keys(results: Sequence[QueryResult]) -> list[int]:
     """Returns the new keys in row order. Keys ascend, but RETURNING may list them in any order."""
-    return sorted(key for answer in answers for (key,) in answer.rows())
+    return sorted(key for result in results for (key,) in result.rows())
 
 
 @cache

@@ -16,16 +16,16 @@ from mqlite.engine.state import lease_expiry
 from mqlite.engine.steps import Operation, Pass
 from mqlite.errors import InvalidArgument, MqliteError, OutcomeUnknown, Unsupported
 from mqlite.observation.schema import Pool
-from mqlite.stores.futures import Ticket, TransactionTurn
+from mqlite.stores.futures import Ticket, TransactionLockHandle
 from mqlite.stores.libsql import schema
 from mqlite.stores.libsql.clock import LibsqlClock
 from mqlite.stores.libsql.failures import (
     LOST,
-    open_patiently,
+    is_too_large,
+    open_with_retries,
     pause_after,
     reraise,
     row_too_large,
-    too_much,
     translated,
 )
 from mqlite.stores.libsql.hrana import Query, Server, Stream
@@ -36,7 +36,7 @@ from mqlite.stores.libsql.transactions import LibsqlTransaction
 from mqlite.stores.libsql.watcher import Watcher
 from mqlite.stores.libsql.write_lock import Gate
 from mqlite.stores.maintenance import Maintenance
-from mqlite.stores.remote import RemoteStore, patiently
+from mqlite.stores.remote import RemoteStore, with_retries
 from mqlite.stores.store import WAIT_S, Probe, parse_synchronous
 from mqlite.stores.thread_pool import Line
 
@@ -49,7 +49,7 @@ _READERS: Final = 4
 _SHARE: Final = 0.1
 """The fraction of a round trip that a batch waits for more operations."""
 _PAUSE_S: Final = 0.005
-_LOOK_MS: Final = 60_000
+_MIN_PASS_PERIOD_MS: Final = 60_000
 """The shortest period of a maintenance pass. The watcher reports work that falls due."""
 _CLOSE_S: Final = 1.0
 _SELECT_SIZE: Final = Query(
@@ -86,7 +86,7 @@ class LibsqlStore(RemoteStore):
         self.server.on_retry = self._meter.retried
         deadline = monotonic() + WAIT_S
         try:
-            self.migrated = open_patiently(
+            self.migrated = open_with_retries(
                 lambda: self._migrate(deadline), deadline, self._meter.retried
             )
         except Exception as error:
@@ -101,7 +101,7 @@ class LibsqlStore(RemoteStore):
         self._line = Line(
             self._run, _WRITERS, _SETTLING, lambda: min(_SHARE * self.server.latest_s, _PAUSE_S)
         )
-        self._reading = Line(self._run, _READERS, 0)
+        self._read_pool = Line(self._run, _READERS, 0)
 
     def _migrate(self, deadline: float) -> Sequence[Migration]:
         applied = schema.migrate(self.server, self.location, self.clock.now(), deadline)
@@ -109,7 +109,7 @@ class LibsqlStore(RemoteStore):
         return applied
 
     def _set_clock(self, deadline: float) -> None:
-        if self._background and self._server_clock.doubtful:
+        if self._background and self._server_clock.unverified:
             self._server_clock.measure(self.server, deadline)
 
     def _start_threads(self) -> None:
@@ -120,11 +120,11 @@ class LibsqlStore(RemoteStore):
         super().catch_up()
         self._watcher.attend()
 
-    def _line_of(self, ticket: Ticket) -> Line:
+    def _pool_for(self, ticket: Ticket) -> Line:
         reads = ticket.operation is not None and ticket.operation.reads
-        return self._reading if reads else self._line
+        return self._read_pool if reads else self._line
 
-    def _run(self, operation: Operation[T], deadline: float, patient: bool) -> T:
+    def _run(self, operation: Operation[T], deadline: float, waits_for_locks: bool) -> T:
         """Runs the operation in its own transaction, and retries it when that is safe."""
 
         def run() -> T:
@@ -135,12 +135,12 @@ class LibsqlStore(RemoteStore):
                 return self._run_once(operation, deadline)
 
         try:
-            return patiently(run, deadline, self._meter.retried, pause_after)
+            return with_retries(run, deadline, self._meter.retried, pause_after)
         except Exception as error:
             reraise(error)
 
     def _run_once(
-        self, operation: Operation[T], deadline: float, *, cached: bool = True, most: int = 0
+        self, operation: Operation[T], deadline: float, *, cached: bool = True, row_limit: int = 0
     ) -> T:
         runner = LibsqlRunner(
             self.server,
@@ -151,7 +151,7 @@ class LibsqlStore(RemoteStore):
             operation=operation,
             holder=self._mark,
             cached=cached,
-            most=most,
+            row_limit=row_limit,
         )
         try:
             result = runner.run_and_commit(operation)
@@ -159,19 +159,19 @@ class LibsqlStore(RemoteStore):
             runner.abort()
             if isinstance(error, OutdatedNames):
                 self.names.forget()
-                return self._run_once(operation, deadline, cached=False, most=most)
+                return self._run_once(operation, deadline, cached=False, row_limit=row_limit)
             if isinstance(error, OutcomeUnknown) and (operation.size or operation.settles):
                 # The commit may have made messages ready or scheduled them, so check everything.
-                self.deadlines.doubt(self.clock.now())
+                self.deadlines.invalidate(self.clock.now())
                 self.waiters.wake()
             # Fewer messages help with an oversized row only if it records a receive attempt.
-            divisible = runner.most_rows > 1 and (runner.claims or not row_too_large(error))
-            if too_much(error) and divisible:
+            divisible = runner.largest_row_limit > 1 and (runner.claims or not row_too_large(error))
+            if is_too_large(error) and divisible:
                 return self._run_once(
-                    operation, deadline, cached=cached, most=runner.most_rows // 2
+                    operation, deadline, cached=cached, row_limit=runner.largest_row_limit // 2
                 )
             raise
-        self.tell(runner.take_effects())
+        self.publish_effects(runner.take_effects())
         recheck = getattr(result, "recheck", None)
         return result if recheck is None else recheck(self.clock.now())
 
@@ -182,7 +182,7 @@ class LibsqlStore(RemoteStore):
 
     def _begin(self) -> LibsqlTransaction:
         deadline = monotonic() + WAIT_S
-        turn = TransactionTurn(self._gate.lock)
+        lock_handle = TransactionLockHandle(self._gate.lock)
 
         def begin() -> LibsqlRunner:
             self._set_clock(deadline)
@@ -195,16 +195,18 @@ class LibsqlStore(RemoteStore):
             return runner
 
         try:
-            self._gate.take(turn, deadline)
-            runner = patiently(begin, deadline, self._meter.retried, pause_after)
+            self._gate.take(lock_handle, deadline)
+            runner = with_retries(begin, deadline, self._meter.retried, pause_after)
         except BaseException as error:
-            turn.give_back()
+            lock_handle.give_back()
             reraise(error)
-        return LibsqlTransaction(self, runner, turn)
+        return LibsqlTransaction(self, runner, lock_handle)
 
     def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
-        seldom = [each._replace(every_ms=max(each.every_ms, _LOOK_MS)) for each in passes]
-        return super()._maintained_by(seldom)
+        infrequent = [
+            each._replace(every_ms=max(each.every_ms, _MIN_PASS_PERIOD_MS)) for each in passes
+        ]
+        return super()._maintained_by(infrequent)
 
     def join(self, connection: Any) -> NoReturn:
         self.admit()
@@ -245,7 +247,7 @@ class LibsqlStore(RemoteStore):
 
     def _drain(self, timeout: float) -> None:
         self._line.finish(timeout)
-        self._reading.finish(timeout)
+        self._read_pool.finish(timeout)
         if self._has_claimed and not self.leaves_leases:
             self._end_leases()
 

@@ -8,7 +8,7 @@ from time import monotonic
 from typing import Final, NoReturn, TypeVar
 
 from mqlite.engine.steps import Effect, Operation, Row
-from mqlite.stores.futures import TransactionTurn
+from mqlite.stores.futures import TransactionLockHandle
 from mqlite.stores.libsql.failures import LOST, reraise
 from mqlite.stores.libsql.hrana import Query, QueryResult
 from mqlite.stores.libsql.runner import LibsqlRunner
@@ -26,11 +26,11 @@ _RELEASE: Final = Query("RELEASE mqlite_member", rows=False)
 class LibsqlCursor:
     """The result of a caller's statement, with the interface of a `sqlite3` cursor."""
 
-    def __init__(self, answer: QueryResult) -> None:
-        self.description = [(each.name, *[None] * 6) for each in answer.cols] or None
-        self.rowcount = answer.affected_row_count if self.description is None else -1
-        self.lastrowid = None if answer.last_insert_rowid is None else int(answer.last_insert_rowid)
-        self._rows = iter(answer.rows())
+    def __init__(self, result: QueryResult) -> None:
+        self.description = [(each.name, *[None] * 6) for each in result.cols] or None
+        self.rowcount = result.affected_row_count if self.description is None else -1
+        self.lastrowid = None if result.last_insert_rowid is None else int(result.last_insert_rowid)
+        self._rows = iter(result.rows())
 
     def __iter__(self) -> Iterator[Row]:
         return self._rows
@@ -50,15 +50,17 @@ class LibsqlTransaction(BackendTransaction):
 
     store: RemoteStore
 
-    def __init__(self, store: RemoteStore, runner: LibsqlRunner, turn: TransactionTurn) -> None:
+    def __init__(
+        self, store: RemoteStore, runner: LibsqlRunner, lock_handle: TransactionLockHandle
+    ) -> None:
         super().__init__(store, store.recorder.storage)
         self._runner = runner
-        self._turn = turn
-        self.give_back = turn.give_back
+        self._lock_handle = lock_handle
+        self.give_back = lock_handle.give_back
 
     @property
     def open(self) -> bool:
-        return self._turn.held
+        return self._lock_handle.held
 
     def _check(self) -> None:
         super()._check()
@@ -67,10 +69,10 @@ class LibsqlTransaction(BackendTransaction):
     def _run(self, operation: Operation[T]) -> T:
         runner = self._runner
         mark = len(runner.effects)
-        runner.later(_SAVE)
+        runner.buffer(_SAVE)
         try:
             result = runner.run(operation)
-            runner.settle(_RELEASE)
+            runner.buffer_or_flush(_RELEASE)
         except BaseException as error:
             del runner.effects[mark:]
             runner.names.undone()
@@ -90,11 +92,11 @@ class LibsqlTransaction(BackendTransaction):
         if "rollback" in sql.lower():
             self._runner.names.undone()
         try:
-            answers = self._runner.ask([Query(sql, row) for row in rows])
+            results = self._runner.ask([Query(sql, row) for row in rows])
         except BaseException as error:
             self._refuse(error, callers_sql=True)
-        last = answers[-1] if answers else QueryResult()
-        last.affected_row_count = sum(each.affected_row_count for each in answers)
+        last = results[-1] if results else QueryResult()
+        last.affected_row_count = sum(each.affected_row_count for each in results)
         return LibsqlCursor(last)
 
     def _commit(self, last: Operation[None] | None) -> Sequence[Effect]:
@@ -108,7 +110,7 @@ class LibsqlTransaction(BackendTransaction):
         reraise(error, callers_sql=True)  # a deferred constraint fails here
 
     def _publish(self, effects: Sequence[Effect]) -> None:
-        self.store.tell(effects)
+        self.store.publish_effects(effects)
 
     def _rollback(self) -> None:
         self._runner.abort()

@@ -81,7 +81,7 @@ class Watcher:
         self._awaited: set[int] = set()
         self._ready: set[int] = set()
         self._period_s = _SENDER_S
-        self._polled = self._refreshed = self._news = monotonic()
+        self._polled = self._refreshed = self._last_activity = monotonic()
         self._failing = self._stopped = False
         self._poke = InterruptibleEvent()
         self._thread = daemon(self._run, "mqlite-watcher")
@@ -107,7 +107,7 @@ class Watcher:
         """Wakes the polling thread. Only a new channel resets the backoff, not a renewed long
         poll."""
         if channel not in self._awaited:
-            self._news = monotonic()
+            self._last_activity = monotonic()
         self._poke.set()
 
     def _run(self) -> None:
@@ -130,7 +130,7 @@ class Watcher:
         refresh = self._refreshed + self._period_s
         if not self._waiters.queues():
             return refresh
-        pause = min(max((self._polled - self._news) * _BACKOFF, _SHORTEST_S), _LONGEST_S)
+        pause = min(max((self._polled - self._last_activity) * _BACKOFF, _SHORTEST_S), _LONGEST_S)
         return min(self._polled + pause, refresh)
 
     def _try_poll(self) -> None:
@@ -173,12 +173,12 @@ class Watcher:
         signaled = self._signals.read(rows)
         for channel in self._waiters.queues():
             if channel >= Signal.FIRST and (signaled is None or channel in signaled):
-                self._news = monotonic()
+                self._last_activity = monotonic()
                 self._waiters.wake_all(channel)
 
     def _wake_receivers(self, ready: set[int]) -> None:
         if ready - self._ready:
-            self._news = monotonic()
+            self._last_activity = monotonic()
         self._ready = ready
         for queue_id in ready:
             self._waiters.look(queue_id)

@@ -9,7 +9,7 @@ from time import monotonic
 
 from mqlite.errors import Unavailable
 from mqlite.runtime.interrupts import taken
-from mqlite.stores.futures import Turn
+from mqlite.stores.futures import LockHandle
 
 
 class Gate:
@@ -43,11 +43,11 @@ class Gate:
                 self._inside -= 1
                 self._left.notify_all()
 
-    def take(self, turn: Turn, deadline: float) -> None:
-        """Takes exclusive access until `turn`, a handle on `lock`, is released. If this raises, the
+    def take(self, lock_handle: LockHandle, deadline: float) -> None:
+        """Takes exclusive access until `lock_handle`, a handle on `lock`, is released. If this raises, the
         lock may still be held, so the caller must always release the handle."""
-        (turn.held,) = map(self.lock.acquire, (True,), (max(0.0, deadline - monotonic()),))
-        if not turn.held:
+        (lock_handle.held,) = map(self.lock.acquire, (True,), (max(0.0, deadline - monotonic()),))
+        if not lock_handle.held:
             raise _locked()
         with self._left:
             if not self._left.wait_for(lambda: not self._inside, max(0.0, deadline - monotonic())):

@@ -182,7 +182,7 @@ class _AsyncpgCursor:
             rows = await statement.fetch()
         except asyncpg.PostgresError as error:
             raise errors.lookup(error.sqlstate)(str(error)) from error
-        return [tuple(map(_whole, row)) for row in rows]
+        return [tuple(map(_to_int, row)) for row in rows]
 
 
 def _with_values(sql: str, parameters: Sequence[Any]) -> str:
@@ -190,5 +190,5 @@ def _with_values(sql: str, parameters: Sequence[Any]) -> str:
     return _PLACE.sub(lambda place: values[int(place[1]) - 1], sql)
 
 
-def _whole(value: Any) -> Any:
+def _to_int(value: Any) -> Any:
     return int(value) if isinstance(value, Decimal) else value

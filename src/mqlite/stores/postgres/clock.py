@@ -8,8 +8,8 @@ from typing import Final
 from mqlite.clock import SystemClock
 from mqlite.stores.postgres.connections import Connection
 
-ASK_EVERY_S: Final = 10.0
-_QUESTIONS: Final = 5
+SYNC_EVERY_S: Final = 10.0
+_SAMPLES: Final = 5
 _SELECT_TIME: Final = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000000)::bigint"
 
 
@@ -26,16 +26,16 @@ class DatabaseClock(SystemClock):
 
     def ask(self, connection: Connection) -> None:
         """Measures the server's time over an autocommit connection, and adjusts the clock."""
-        answers = []
-        for _ in range(_QUESTIONS):
-            asked = time.monotonic_ns()
-            [(there,)] = connection.execute(_SELECT_TIME).fetchall()
-            answers.append((time.monotonic_ns() - asked, there - asked))
-            took, most = answers[-1]
-            if self._set and most - took <= self._ahead <= most:
+        samples = []
+        for _ in range(_SAMPLES):
+            sent_at = time.monotonic_ns()
+            [(server_time,)] = connection.execute(_SELECT_TIME).fetchall()
+            samples.append((time.monotonic_ns() - sent_at, server_time - sent_at))
+            took, highest = samples[-1]
+            if self._set and highest - took <= self._ahead <= highest:
                 return
         self._set = True
-        took, most = min(answers)  # the fastest round trip has the smallest error
+        took, highest = min(samples)  # the fastest round trip has the smallest error
         # A busy process measures slow round trips. Keep an earlier estimate that agrees with them.
-        if not most - took <= self._ahead <= most:
-            self._ahead = most - took // 2
+        if not highest - took <= self._ahead <= highest:
+            self._ahead = highest - took // 2

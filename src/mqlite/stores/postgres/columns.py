@@ -145,7 +145,7 @@ def for_each(sql: str, shape: tuple[tuple[str, bool], ...]) -> str:
 
 
 @cache
-def parted(sql: str) -> tuple[str, str, str] | None:
+def split_insert(sql: str) -> tuple[str, str, str] | None:
     """Splits a single-row INSERT into the text before VALUES, the placeholders, and the rest.
     Returns None for any other statement."""
     found = _PLAIN_ROW.search(sql)

@@ -138,7 +138,7 @@ def check_schema(name: str) -> None:
         raise InvalidArgument("schema must be a name of lower-case letters, digits and _")
 
 
-class _Flag(Dumper):
+class _BoolDumper(Dumper):
     """Sends booleans as integers, as SQLite stores them."""
 
     oid = Int8Dumper.oid
@@ -147,7 +147,7 @@ class _Flag(Dumper):
         return b"1" if obj else b"0"
 
 
-class _Whole(Loader):
+class _IntegerLoader(Loader):
     """Loads `numeric` as `int`, because PostgreSQL returns that type for a sum of integers."""
 
     def load(self, data: Any) -> int:
@@ -158,8 +158,8 @@ def _adapters() -> AdaptersMap:
     adapters = AdaptersMap(psycopg.adapters)
     # or a statement is prepared again for each integer width
     adapters.register_dumper(int, Int8Dumper)
-    adapters.register_dumper(bool, _Flag)
-    adapters.register_loader("numeric", _Whole)
+    adapters.register_dumper(bool, _BoolDumper)
+    adapters.register_loader("numeric", _IntegerLoader)
     return adapters
 
 
@@ -183,11 +183,11 @@ def connect(
     """Opens an autocommit connection. `timeout` applies unless the URL or the environment sets one.
     Raises the driver's OperationalError."""
     connection = _open(location, timeout, flushed=flushed)
-    connection.connect_again = partial(_open_beside, location)
+    connection.connect_again = partial(_open_same_server, location)
     return connection
 
 
-def _open_beside(
+def _open_same_server(
     location: PostgresLocation, silent: WatchedConnection, timeout: float
 ) -> WatchedConnection:
     """Opens another connection to the same server as `silent`, even if the URL names several."""

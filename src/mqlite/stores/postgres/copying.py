@@ -30,7 +30,7 @@ _FETCH_BYTES: Final = 16 * 1024 * 1024
 _PATIENCE_S: Final = 2.0
 """How long to wait for other connections to go. The server lists a closed one for a little
 longer."""
-_BREAK_S: Final = 0.05
+_POLL_S: Final = 0.05
 _LOCK_S: Final = 10
 _SELECT_OTHERS: Final = """
     SELECT DISTINCT application_name FROM pg_stat_activity
@@ -148,7 +148,7 @@ def _alone(database: str) -> Iterator[tuple[PostgresLocation, Connection]]:
                         f"{location} is in use: stop the brokers and programs that have it open"
                         f" ({', '.join(name for (name,) in others)})"
                     )
-                time.sleep(_BREAK_S)
+                time.sleep(_POLL_S)
             yield location, connection
     except psycopg.Error as error:
         reraise(error)

@@ -25,7 +25,7 @@ _SOON_S: Final = 0.007
 _LATER_S: Final = 0.2
 """The pause before retrying a server that could not be reached."""
 
-IN_THE_WAY: Final = (
+CONFLICTS: Final = (
     errors.DeadlockDetected,
     errors.SerializationFailure,
     errors.LockNotAvailable,
@@ -46,7 +46,7 @@ _FULL: Final = (
     "no more connections allowed",
 )
 _STANDBY: Final = ("session is read-only", "server is in hot standby mode")
-_PASSING: Final = (
+_TRANSIENT: Final = (
     *_FULL,
     *_STANDBY,
     "starting up",
@@ -80,25 +80,25 @@ class FenceBusy(errors.LockNotAvailable):
     continue."""
 
 
-def patiently(work: Callable[[], T], deadline: float, retried: Callable[[], None]) -> T:
-    """Retries `work` after lock conflicts and connection failures: see `remote.patiently`.
+def with_retries(work: Callable[[], T], deadline: float, retried: Callable[[], None]) -> T:
+    """Retries `work` after lock conflicts and connection failures: see `remote.with_retries`.
 
     `work` must raise a driver's error only if nothing was written. The last error is translated.
     """
     try:
-        return remote.patiently(work, deadline, retried, _pause_before_another)
+        return remote.with_retries(work, deadline, retried, _retry_pause)
     except psycopg.Error as error:
         reraise(error)
 
 
 def while_fenced(work: Callable[[], T], deadline: float) -> T:
     """Retry `work` after FenceBusy only. Raises the driver's errors."""
-    return remote.patiently(
+    return remote.with_retries(
         work, deadline, lambda: None, lambda e: _LATER_S if isinstance(e, FenceBusy) else None
     )
 
 
-def _pause_before_another(error: Exception) -> float | None:
+def _retry_pause(error: Exception) -> float | None:
     """Returns the pause before a retry, or None if the error is permanent."""
     if isinstance(error, remote.Unacknowledged):
         return _SOON_S
@@ -106,17 +106,17 @@ def _pause_before_another(error: Exception) -> float | None:
         return None
     if isinstance(error, FenceBusy):
         return _LATER_S
-    if isinstance(error, IN_THE_WAY) or error.sqlstate in (_READ_ONLY, *_ENDED):
+    if isinstance(error, CONFLICTS) or error.sqlstate in (_READ_ONLY, *_ENDED):
         return _SOON_S
     if error.sqlstate is not None or not isinstance(error, psycopg.OperationalError):
         return None
     text = str(error)
-    if "FATAL:" in text and not _says(text, _PASSING):
+    if "FATAL:" in text and not _mentions(text, _TRANSIENT):
         return None
     return _LATER_S if text.startswith("connection") else _SOON_S
 
 
-def overtaken(error: BaseException) -> bool:
+def lost_insert_race(error: BaseException) -> bool:
     """Whether another transaction committed the same key first, such as a job with the same id. A
     retry of the operation, even in the same transaction, finds that row."""
     return isinstance(error, errors.UniqueViolation)
@@ -171,9 +171,9 @@ def _translated(error: psycopg.Error) -> MqliteError | None:
 
 
 def _without_code(text: str) -> tuple[str, str]:
-    if _says(text, _FULL):
+    if _mentions(text, _FULL):
         return "overloaded", "the database server has reached its connection limit"
-    if _says(text, _STANDBY):
+    if _mentions(text, _STANDBY):
         return "read_only", (
             "the database server is read-only: it is a standby, or"
             " default_transaction_read_only is on"
@@ -183,7 +183,7 @@ def _without_code(text: str) -> tuple[str, str]:
     return "storage", "the database server cannot be reached"
 
 
-def _says(text: str, words: tuple[str, ...]) -> bool:
+def _mentions(text: str, words: tuple[str, ...]) -> bool:
     return any(word in text for word in words)
 
 

@@ -41,7 +41,7 @@ _AFTER_NONE_S: Final = 1.0
 _SOONEST_S: Final = 0.1
 _REST: Final = 20
 """The pause between probes, in multiples of a probe's duration."""
-_REST_IF_EMPTY: Final = 4
+_PAUSE_FACTOR_IF_EMPTY: Final = 4
 _PRIORITIES: Final = 32
 _PRIORITY: Final = MessageData.__struct_fields__.index("priority")
 
@@ -103,22 +103,22 @@ class Floors:
 
     def is_due(self, *, empty: bool = False) -> bool:
         """Whether to probe before a claim, or after one that was `empty`."""
-        rested = monotonic() - self._probed_at
+        elapsed = monotonic() - self._probed_at
         if not self.spans:
-            return self._slow and rested >= _AFTER_NONE_S
+            return self._slow and elapsed >= _AFTER_NONE_S
         if empty:
-            return self.expected > 0 or rested >= _REST_IF_EMPTY * self._probe_s
-        return rested >= max(_REST * self._probe_s, _SOONEST_S)
+            return self.expected > 0 or elapsed >= _PAUSE_FACTOR_IF_EMPTY * self._probe_s
+        return elapsed >= max(_REST * self._probe_s, _SOONEST_S)
 
-    def probe(self, ask: Callable[[], list[Row]]) -> None:
-        """Set or drop the floors; `ask` runs `PROBE`."""
+    def probe(self, fetch: Callable[[], list[Row]]) -> None:
+        """Set or drop the floors; `fetch` runs `PROBE`."""
         started = self._probed_at = monotonic()
         self._slow, self.expected = False, 0
-        [(before, firsts, after)] = ask()
+        [(before, firsts, after)] = fetch()
         if after - before >= _MANY and not self.spans:
             # The first scan marks entries that no snapshot needs, so measure again without them.
             started = monotonic()
-            [(before, firsts, after)] = ask()
+            [(before, firsts, after)] = fetch()
         floors = self._claimed.copy()
         for priority, *first in firsts:
             floors[priority] = min(tuple(first), floors.get(priority, tuple(first)))
@@ -142,7 +142,7 @@ class QueueFloors(dict[int, Floors]):
     def __missing__(self, queue_id: int) -> Floors:
         return self.setdefault(queue_id, Floors())
 
-    def tell(self, effects: Sequence[Effect]) -> None:
+    def on_commit(self, effects: Sequence[Effect]) -> None:
         """Updates the counts of expected messages from committed effects."""
         for effect in effects:
             if type(effect) is Ready and (floors := self.get(effect.queue_id)):

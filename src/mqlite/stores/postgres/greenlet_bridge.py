@@ -18,8 +18,8 @@ def wait_for(awaitable: Awaitable[T]) -> T:
     """
     loop = getcurrent().parent
     assert loop is not None
-    answer: T = loop.switch(awaitable)
-    return answer
+    value: T = loop.switch(awaitable)
+    return value
 
 
 async def run_awaiting(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
@@ -28,13 +28,13 @@ async def run_awaiting(function: Callable[P, T], *args: P.args, **kwargs: P.kwar
     here = getcurrent()
     running: Any = greenlet(function, here)
     running.gr_context = here.gr_context
-    answer = running.switch(*args, **kwargs)
+    value = running.switch(*args, **kwargs)
     while not running.dead:
         try:
-            arrived = await answer
+            arrived = await value
         except BaseException as error:
-            answer = running.throw(error)
+            value = running.throw(error)
         else:
-            answer = running.switch(arrived)
-    result: T = answer
+            value = running.switch(arrived)
+    result: T = value
     return result

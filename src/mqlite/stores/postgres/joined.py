@@ -28,7 +28,7 @@ from mqlite.stores.effects import report
 from mqlite.stores.postgres import fence, settings
 from mqlite.stores.postgres.caller_connections import PostgresCaller, recognise
 from mqlite.stores.postgres.connections import Connection, check_schema
-from mqlite.stores.postgres.failures import IN_THE_WAY, overtaken, reraise
+from mqlite.stores.postgres.failures import CONFLICTS, lost_insert_race, reraise
 from mqlite.stores.postgres.greenlet_bridge import run_awaiting
 from mqlite.stores.postgres.name_cache import SharedNames
 from mqlite.stores.postgres.notifications.channels import (
@@ -85,16 +85,16 @@ class PostgresJoined:
         clock: Clock,
         schema: str,
         tables: Tables | None = None,
-        announce: Callable[[], None] = lambda: None,
+        admit: Callable[[], None] = lambda: None,
         on_follow_up: Callable[[], None] = lambda: None,
     ) -> None:
-        """If `tables` is given, the connection must lead to those tables. `announce` is called
+        """If `tables` is given, the connection must lead to those tables. `admit` is called
         before every operation, and raises if the queue accepts no work."""
         self._connection = connection
         self._clock = clock
         self._schema = schema
         self._tables = tables
-        self._announce = announce
+        self._admit = admit
         self._on_follow_up = on_follow_up
 
     @cached_property
@@ -102,8 +102,8 @@ class PostgresJoined:
         """The adapted connection. Raises InvalidArgument if it cannot be joined."""
         return recognise(self._connection)
 
-    def run(self, operation: Operation[T], *, again: bool = False) -> T:
-        self._announce()
+    def run(self, operation: Operation[T], *, is_retry: bool = False) -> T:
+        self._admit()
         self.caller.check()
         caller: Any = self.caller  # it has the only method that this runner needs, `cursor`
         try:
@@ -117,14 +117,14 @@ class PostgresJoined:
                 runner.execute(_SET_ENCODING, ("UTF8",))
             self._check_tables(runner, writes=not operation.reads)
             result = runner.run(operation)
-            self._tell(runner)
+            self._notify(runner)
             if encoding != "UTF8":
                 runner.execute(_SET_ENCODING, (encoding,))
             runner.execute("RELEASE SAVEPOINT joined_by_mqlite")
         except BaseException as error:
             _undo(runner)
-            if overtaken(error) and not again:
-                return self.run(operation, again=True)
+            if lost_insert_race(error) and not is_retry:
+                return self.run(operation, is_retry=True)
             self._reraise(error)
         return result
 
@@ -151,7 +151,7 @@ class PostgresJoined:
                 f"connection is to the database {found[0]!r}, and the queue is in another one"
             )
 
-    def _tell(self, runner: PostgresRunner) -> None:
+    def _notify(self, runner: PostgresRunner) -> None:
         effects = runner.take_effects()
         ready = set()
         if has_follow_ups(effects):
@@ -175,7 +175,7 @@ class PostgresJoined:
                 " the schema= of the queue's URL, or create one here with"
                 f" mqlite.open('postgresql://...?schema={self._schema}')"
             ) from error
-        if isinstance(error, IN_THE_WAY):
+        if isinstance(error, CONFLICTS):
             raise TransactionConflict(
                 "another transaction conflicts with this one: roll it back, and retry the whole "
                 "transaction"
@@ -220,12 +220,12 @@ def join(
     clock: Clock,
     schema: str,
     tables: Tables | None = None,
-    announce: Callable[[], None] = lambda: None,
+    admit: Callable[[], None] = lambda: None,
     on_follow_up: Callable[[], None] = lambda: None,
 ) -> PostgresJoined | AsyncPostgresJoined:
     """Joins the caller's transaction in a queue's database. Raises InvalidArgument."""
     check_schema(schema)
-    joined = PostgresJoined(connection, clock, schema, tables, announce, on_follow_up)
+    joined = PostgresJoined(connection, clock, schema, tables, admit, on_follow_up)
     if is_async(connection):
         return AsyncPostgresJoined(joined)
     _ = joined.caller

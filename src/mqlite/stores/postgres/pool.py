@@ -82,9 +82,9 @@ class ConnectionPool:
             except (MqliteError, psycopg.Error) as error:
                 # that server is no longer the primary
                 if not isinstance(error, ReadOnlySqlTransaction):
-                    keep = self._keeper(connection)
+                    keep = self._prepare_reuse(connection)
                 raise
-            keep = self._keeper(connection)
+            keep = self._prepare_reuse(connection)
             return result
         finally:
             try:
@@ -101,7 +101,7 @@ class ConnectionPool:
         try:
             return permit.extend(map(self._permits.get, (False,)))
         except queue.Empty:
-            asked = monotonic()
+            started = monotonic()
         try:
             permit.extend(map(self._permits.get, (True,), (max(0.0, timeout),)))
         except queue.Empty:
@@ -113,7 +113,7 @@ class ConnectionPool:
         finally:
             with self._counting:
                 self.waits += 1
-                self.waited_s += monotonic() - asked
+                self.waited_s += monotonic() - started
 
     def _take(self, taken: list[tuple[float, Connection]], deadline: float) -> Connection:
         """Returns an idle or new connection. It is also appended to `taken`, for cleanup after an
@@ -131,7 +131,7 @@ class ConnectionPool:
         connection.add_notify_handler(_ignore)
         return connection
 
-    def _keeper(self, connection: Connection) -> Callable[[], None] | None:
+    def _prepare_reuse(self, connection: Connection) -> Callable[[], None] | None:
         """Rolls back any open transaction. Returns a C-level callable that puts the connection back
         into the pool, or None if the connection is unusable."""
         now = monotonic()
@@ -152,7 +152,7 @@ class ConnectionPool:
     def putconn(self, connection: Connection) -> None:
         """Returns the connection to the pool, rolling back any open transaction."""
         try:
-            (self._keeper(connection) or connection.close)()
+            (self._prepare_reuse(connection) or connection.close)()
         finally:
             self._permits.put(None)
 
@@ -164,7 +164,7 @@ class ConnectionPool:
                 self._idle.popleft()[1].close()
 
 
-def _ignore(heard: psycopg.Notify) -> None:
+def _ignore(notification: psycopg.Notify) -> None:
     pass
 
 

@@ -35,7 +35,7 @@ from mqlite.engine.steps import (
     key_column,
 )
 from mqlite.errors import MqliteError
-from mqlite.stores.driver import Driver, know_nothing
+from mqlite.stores.driver import Driver, unknown_deadline
 from mqlite.stores.name_cache import NameCache
 from mqlite.stores.postgres import autocommit_send, columns, fence, floors, settings, statements
 from mqlite.stores.postgres.columns import Columns
@@ -46,7 +46,7 @@ from mqlite.stores.remote import MustBeAlone
 
 T = TypeVar("T")
 
-_Ask = Callable[[str, Sequence[Any]], list[Row]]
+_Fetch = Callable[[str, Sequence[Any]], list[Row]]
 
 _ROWS: Final = 4096
 _TABLE: Final = re.compile(r"(?<![\w\".])(mqlite_\w+)")
@@ -114,7 +114,7 @@ class PostgresRunner(Driver):
         shared: SharedNames,
         schema: str,
         synchronous: str = "NORMAL",
-        earliest: Callable[[str], int] = know_nothing,
+        earliest: Callable[[str], int] = unknown_deadline,
         *,
         encoding: str,
         queue_floors: floors.QueueFloors | None = None,
@@ -134,7 +134,7 @@ class PostgresRunner(Driver):
         self._same = f"{SAME} AND {statements.UNFLUSHED}" if synchronous == "OFF" else SAME
         self._flushes_leases = synchronous not in ("NORMAL", "OFF")
         super().__init__(clock, shared, earliest)
-        self._answers[Append] = self._append
+        self._handlers[Append] = self._append
         self.begin()
 
     def begin(
@@ -157,7 +157,7 @@ class PostgresRunner(Driver):
         self.unlocked = unlocked and self._autocommits
         self.effects.clear()
         self._names = self._known = self._shared.latest
-        self._relied = self._changes = self._heard = self._doubtful = False
+        self._used_cached_names = self._changes = self._contacted_server = self._unverified = False
         self._among_jobs = self._has_committed = False
         self.in_caller = operation is None
         self._single = operation is not None
@@ -183,8 +183,8 @@ class PostgresRunner(Driver):
         return result
 
     def _confirm_names(self) -> None:
-        if self._relied and (self._doubtful or not self._heard):
-            self._look_at_names()
+        if self._used_cached_names and (self._unverified or not self._contacted_server):
+            self._check_catalogue()
 
     def forget_names(self) -> None:
         """Discards the transaction's changes of names, after a rollback to a savepoint."""
@@ -227,9 +227,9 @@ class PostgresRunner(Driver):
         while self._cursor.nextset():
             pass
         [(catalogue,)] = self._cursor.fetchall()
-        self._heard, self._doubtful = True, False
+        self._contacted_server, self._unverified = True, False
         if catalogue != self._known.catalogue:
-            if self._relied:
+            if self._used_cached_names:
                 self._shared.latest = KnownNames(catalogue)
                 raise Outdated
             self._names = self._known = self._shared.at(catalogue)
@@ -256,10 +256,10 @@ class PostgresRunner(Driver):
     def _fetch(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
         if not self.in_transaction:
             self.open()
-        return self._ask(sql, parameters)
+        return self._query(sql, parameters)
 
-    def _ask(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
-        self._heard = True
+    def _query(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
+        self._contacted_server = True
         cursor = self._cursor
         cursor.execute(sql, parameters)
         # Test `rownumber`, because `description` would build an object for each column.
@@ -269,7 +269,7 @@ class PostgresRunner(Driver):
         """Runs a statement outside a transaction, so that it autocommits."""
         try:
             with committing(self._connection, repeatable=self.repeatable):
-                return self._ask(sql, parameters)
+                return self._query(sql, parameters)
         except SerializationFailure:
             self._autocommits = False
             raise Outdated from None
@@ -278,12 +278,12 @@ class PostgresRunner(Driver):
         if not isinstance(step.name, str):
             return None  # as on SQLite; PostgreSQL would fail to compare a number with a name
         found = super()._resolve(step)
-        self._relied = True
+        self._used_cached_names = True
         return found
 
     def _queue_by_id(self, step: Any) -> Queue | None:
         found = super()._queue_by_id(step)
-        self._relied = True
+        self._used_cached_names = True
         return found
 
     def _changed(self, step: Changed) -> None:
@@ -321,21 +321,21 @@ class PostgresRunner(Driver):
             found[row[0] - 1].append(row[1:])
         return found
 
-    def _rows_of(self, step: Statement, sql: str, ask: _Ask) -> list[Row]:
-        """Runs an engine statement through `ask`. A claim skips dead index entries: see
+    def _rows_of(self, step: Statement, sql: str, fetch: _Fetch) -> list[Row]:
+        """Runs an engine statement through `fetch`. A claim skips dead index entries: see
         `floors.py`."""
         parameters = self._encodable(step.sql, step.params)
         if step.sql not in floors.QUEUE_PARAMETER:
-            return ask(sql, parameters)
+            return fetch(sql, parameters)
         queue_id = parameters[floors.QUEUE_PARAMETER[step.sql]]
         known = self._floors[queue_id]
-        probe = partial(self._ask, qualified(self._schema, floors.PROBE), (queue_id,))
+        probe = partial(self._query, qualified(self._schema, floors.PROBE), (queue_id,))
         if probed := known.is_due():
             known.probe(probe)
         while True:
             started, spans = monotonic(), known.spans
             text = floors.from_floors(sql, len(parameters), self._schema) if spans else sql
-            rows = ask(text, (*parameters, *spans))
+            rows = fetch(text, (*parameters, *spans))
             if step.sql not in (MEASURE, SELECT_OBSTACLES):
                 known.note(rows, monotonic() - started)
             if rows or probed or not (spans and known.is_due(empty=True)):
@@ -374,7 +374,7 @@ class PostgresRunner(Driver):
                 return self._insert(last)
             keys = self._insert_rows(last, last.rows, alone=True)
             if not keys:
-                self._look_at_names()
+                self._check_catalogue()
                 raise Outdated
             return keys
         text = text_of(self._schema, last.sql, self._leases)
@@ -382,7 +382,7 @@ class PostgresRunner(Driver):
             return super()._last(step)
         rows = self._rows_of(last, text.sql, self._commit)
         # An empty result may mean that the cached queue is outdated, so `run` must check.
-        self._doubtful = not rows or (self._doubtful and last.sql.lock != "write")
+        self._unverified = not rows or (self._unverified and last.sql.lock != "write")
         self._has_committed |= bool(rows) and last.sql.lock == "write"
         return rows
 
@@ -394,12 +394,12 @@ class PostgresRunner(Driver):
         parameters = autocommit_send.parameters(step, self._known.catalogue, queue.name)
         for (seq,) in self._commit(sql, parameters):
             return int(seq)
-        self._look_at_names()
+        self._check_catalogue()
         raise NeedsTransaction
 
-    def _look_at_names(self) -> None:
+    def _check_catalogue(self) -> None:
         """Reads the catalogue's version. Raises Outdated if it has changed."""
-        [(catalogue, self._autocommits)] = self._ask(qualified(self._schema, SELECT_STATE), ())
+        [(catalogue, self._autocommits)] = self._query(qualified(self._schema, SELECT_STATE), ())
         if catalogue != self._known.catalogue:
             self._shared.latest = KnownNames(catalogue)
             raise Outdated
@@ -411,7 +411,7 @@ class PostgresRunner(Driver):
         if text.lock is not None:
             self._locker.lock(text.lock, step.rows)
         self._prepare_for(text)
-        parts = columns.parted(step.sql.text)
+        parts = columns.split_insert(step.sql.text)
         rows = [self._encodable(step.sql, row) for row in step.rows]
         if len(rows) == 1:
             self._fetch(text.sql, rows[0])

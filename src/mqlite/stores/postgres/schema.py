@@ -26,13 +26,13 @@ from mqlite.stores.store import WAIT_S
 
 _LOCK: Final = "SELECT pg_advisory_xact_lock(hashtextextended('mqlite ' || $1, 0))"
 _SELECT_SCHEMA: Final = "SELECT 1 FROM pg_namespace WHERE nspname = $1"
-_BOOKS: Final = """
+_LEDGER_TABLES: Final = """
 CREATE TABLE IF NOT EXISTS mqlite_ledger (
     version bigint PRIMARY KEY, name text NOT NULL, checksum text NOT NULL, applied_at bigint NOT NULL);
 CREATE TABLE IF NOT EXISTS mqlite_catalogue (version bigint NOT NULL);
 INSERT INTO mqlite_catalogue SELECT 1 WHERE NOT EXISTS (SELECT 1 FROM mqlite_catalogue);
 """
-_PATIENT: Final = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0"
+_NO_TIMEOUTS: Final = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0"
 """No timeouts: a migration may take long, or wait for another process that is running it."""
 _UPGRADE: Final = f"""
 SET LOCAL lock_timeout = {fence.EXCLUSIVE_WAIT_MS};
@@ -231,12 +231,12 @@ def _missing(connection: Connection, location: PostgresLocation) -> tuple[Migrat
 
 
 def _apply(connection: Connection, location: PostgresLocation, now: int) -> tuple[Migration, ...]:
-    connection.execute(_PATIENT)
+    connection.execute(_NO_TIMEOUTS)
     connection.execute(_LOCK, (location.schema,))
     if not connection.execute(_SELECT_SCHEMA, (location.schema,)).fetchall():
         connection.execute(f'CREATE SCHEMA "{location.schema}"')
     connection.execute(f'SET LOCAL search_path TO "{location.schema}"')
-    connection.execute(_BOOKS)
+    connection.execute(_LEDGER_TABLES)
     missing = _missing(connection, location)  # another process may have migrated meanwhile
     if missing:  # running writers lock the tables in any order, and would deadlock with this
         connection.execute(f"SET LOCAL lock_timeout = {fence.EXCLUSIVE_WAIT_MS}; {fence.EXCLUSIVE}")
@@ -262,12 +262,12 @@ def vacuum(location: PostgresLocation, *, full: bool) -> None:
     InsufficientPrivilege if the server skips a table, for which it only sends a warning."""
     refusals: list[str] = []
 
-    def hear(notice: Diagnostic) -> None:
+    def on_notice(notice: Diagnostic) -> None:
         if notice.severity_nonlocalized == "WARNING":
             refusals.append(notice.message_primary or "")
 
     with connect(location) as connection:
-        connection.add_notice_handler(hear)
+        connection.add_notice_handler(on_notice)
         names = ", ".join(f'"{location.schema}".{name}' for name in tables(connection, location))
         connection.execute(f"VACUUM ({'FULL, ' if full else ''}ANALYZE) {names}")
     if refusals:

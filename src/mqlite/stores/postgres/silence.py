@@ -21,8 +21,8 @@ T = TypeVar("T")
 
 SILENT_S = 10.0
 """The time without a response before the server is checked. The check's timeout is half of this."""
-_MOST_UNREACHABLE: Final = 2
-_MOST_UNANSWERED: Final = 60
+_MAX_UNREACHABLE: Final = 2
+_MAX_INCONCLUSIVE: Final = 60
 """A high limit, because a server that is full or refuses the login is still alive."""
 
 _WORKS: Final = """
@@ -51,7 +51,7 @@ class _Finding(Enum):
     WORKING = "working"
     LOST = "the server is not running the statement"
     UNREACHABLE = "the server accepts no new connection"
-    UNANSWERED = "the server does not say whether it is running the statement"
+    INCONCLUSIVE = "the server does not say whether it is running the statement"
 
 
 class WatchedConnection(psycopg.Connection[Row]):
@@ -91,7 +91,7 @@ class _Silence:
     def __init__(self, connection: WatchedConnection) -> None:
         self._connection = connection
         self._began = monotonic()
-        self._ask_at = self._began + (SILENT_S if connection.connect_again else SILENT_S / 2)
+        self._check_at = self._began + (SILENT_S if connection.connect_again else SILENT_S / 2)
         self._findings: list[_Finding] = []
         self._verdict: _Finding | None = None
 
@@ -100,26 +100,26 @@ class _Silence:
         call, so that a response that arrived during the check is still read."""
         if self._verdict is not None:
             self._give_up(self._verdict)
-        if monotonic() < self._ask_at:
+        if monotonic() < self._check_at:
             return
-        finding = self._ask()
+        finding = self._check_server()
         self._findings = [] if finding is _Finding.WORKING else [*self._findings, finding]
         if (
             finding is _Finding.LOST
-            or self._findings.count(_Finding.UNREACHABLE) >= _MOST_UNREACHABLE
-            or len(self._findings) >= _MOST_UNANSWERED
+            or self._findings.count(_Finding.UNREACHABLE) >= _MAX_UNREACHABLE
+            or len(self._findings) >= _MAX_INCONCLUSIVE
         ):
             self._verdict = finding
-        self._ask_at = monotonic() + SILENT_S / (2 if finding is _Finding.UNREACHABLE else 1)
+        self._check_at = monotonic() + SILENT_S / (2 if finding is _Finding.UNREACHABLE else 1)
 
-    def _ask(self) -> _Finding:
+    def _check_server(self) -> _Finding:
         silent = self._connection
         if silent.connect_again is None:
             return _Finding.LOST
         try:
             other = silent.connect_again(silent, SILENT_S / 2)
         except psycopg.Error as error:
-            return _Finding.UNANSWERED if "FATAL:" in str(error) else _Finding.UNREACHABLE
+            return _Finding.INCONCLUSIVE if "FATAL:" in str(error) else _Finding.UNREACHABLE
         try:
             if is_direct(other):
                 found = other.execute(_SELECT_SESSION, (SILENT_S / 2, silent.info.backend_pid))
@@ -127,7 +127,7 @@ class _Silence:
                 found = other.execute(_SELECT_ANY_SESSION, (SILENT_S / 2,))
             return _Finding.WORKING if any(works for (works,) in found) else _Finding.LOST
         except psycopg.Error:
-            return _Finding.UNANSWERED
+            return _Finding.INCONCLUSIVE
         finally:
             other.close()
 

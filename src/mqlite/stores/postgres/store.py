@@ -76,8 +76,8 @@ _COMMIT_WITHIN_S: Final = 10.0
 _CALLER_S: Final = 1.0
 """How long `close` waits for a send on the main thread. A signal handler may be calling `close` in
 the middle of that send, which then cannot finish."""
-_MOST_OVERTAKEN: Final = 2
-_PATIENCE_S: Final = 0.05
+_MAX_RESTARTS: Final = 2
+_FIRST_LOCK_WAIT_S: Final = 0.05
 """How long an operation first waits for a lock. It then moves to the thread pool's queue for long
 waits, which may use only half of the connections."""
 
@@ -110,8 +110,8 @@ class PostgresStore(RemoteStore):
                 self._tables = joined.find_tables(connection, self.location.schema)
         except psycopg.Error as error:
             reraise(error)
-        self.pool_of_work = ConnectionPool(self._connect, self.location.connections)
-        self._pool_of_settling = ConnectionPool(self._connect, _SETTLING)
+        self.work_pool = ConnectionPool(self._connect, self.location.connections)
+        self._settling_pool = ConnectionPool(self._connect, _SETTLING)
         self._runners: dict[Connection, PostgresRunner] = {}
         self._floors = QueueFloors()
         self._caller = threading.Lock()
@@ -149,8 +149,8 @@ class PostgresStore(RemoteStore):
     def _borrow(self, work: Callable[[Connection], object]) -> None:
         """Runs a notification or poll on a pooled connection, without waiting behind
         transactions."""
-        pool = self.pool_of_work
-        (pool if pool.in_use < pool.size else self._pool_of_settling).run(work, 1)
+        pool = self.work_pool
+        (pool if pool.in_use < pool.size else self._settling_pool).run(work, 1)
 
     def start(self, *, broker: bool = False) -> None:
         # needed because a claim does not check that its queue's settings are current
@@ -160,7 +160,7 @@ class PostgresStore(RemoteStore):
     def leave_maintenance(self) -> None:
         self._wakeups.polls, self._maintenance.periodic = False, False
 
-    def _run_in_turn(
+    def _dispatch(
         self, operation: Operation[T], deadline: float, abandoned: Callable[[T], object] | None
     ) -> T:
         """Runs the operation on the caller's thread if the store is idle, which saves two thread
@@ -178,30 +178,34 @@ class PostgresStore(RemoteStore):
                     pass
                 finally:
                     self._caller.release()
-        return super()._run_in_turn(operation, deadline, abandoned)
+        return super()._dispatch(operation, deadline, abandoned)
 
-    def _run(self, operation: Operation[T], deadline: float, patient: bool) -> T:
-        """Runs the operation in its own transaction, retrying after conflicts. Unless `patient` is
+    def _run(self, operation: Operation[T], deadline: float, waits_for_locks: bool) -> T:
+        """Runs the operation in its own transaction, retrying after conflicts. Unless `waits_for_locks` is
         set, it raises Contended after a short wait for a lock."""
 
         def run_on(connection: Connection) -> T:
             started = monotonic()
-            wait_s = max(deadline - started, _PATIENCE_S) if patient else _PATIENCE_S
+            wait_s = (
+                max(deadline - started, _FIRST_LOCK_WAIT_S)
+                if waits_for_locks
+                else _FIRST_LOCK_WAIT_S
+            )
             wait_s = _NO_WAIT_S if operation.no_wait else wait_s
             try:
                 return self._run_on(connection, operation, wait_s)
             except LockNotAvailable as error:
-                if patient or monotonic() - started < wait_s:
+                if waits_for_locks or monotonic() - started < wait_s:
                     raise
                 raise Contended from error
 
         def run() -> T:
-            pool = self.pool_of_work
+            pool = self.work_pool
             if operation.settles and pool.in_use == pool.size:
-                pool = self._pool_of_settling
+                pool = self._settling_pool
             return pool.run(run_on, deadline - monotonic())
 
-        return failures.patiently(run, deadline, self._meter.retried)
+        return failures.with_retries(run, deadline, self._meter.retried)
 
     def _run_on(self, connection: Connection, operation: Operation[T], wait_s: float) -> T:
         runner = self.runner(connection)
@@ -209,12 +213,12 @@ class PostgresStore(RemoteStore):
             runner.worked_s = 0
             connection.execute("DISCARD PLANS", prepare=False)
         started, alone = monotonic(), False
-        locks, overtaken = NO_LOCKS, 0
+        locks, restarts = NO_LOCKS, 0
         unlocked = operation.optimistic and operation.size > 0
         while True:
             # After two restarts, lock the catalogue. Otherwise short changes of queues could
             # restart a long one indefinitely.
-            naming = overtaken >= _MOST_OVERTAKEN
+            naming = restarts >= _MAX_RESTARTS
             runner.begin(
                 operation, alone=alone, wait_s=wait_s, locks=locks, unlocked=unlocked, naming=naming
             )
@@ -225,7 +229,7 @@ class PostgresStore(RemoteStore):
             except (MustBeAlone, Outdated, LockedLate, NeedsTransaction) as why:
                 connection.rollback()
                 unlocked = unlocked and isinstance(why, Outdated)
-                overtaken += isinstance(why, Outdated) and runner.changes_names
+                restarts += isinstance(why, Outdated) and runner.changes_names
                 alone = alone or isinstance(why, MustBeAlone)
                 locks = why.locks if isinstance(why, LockedLate) else locks
         runner.worked_s += monotonic() - started
@@ -233,7 +237,7 @@ class PostgresStore(RemoteStore):
             with committing(connection, repeatable=runner.repeatable):
                 connection.commit()
         runner.committed()
-        self.tell(runner.take_effects())
+        self.publish_effects(runner.take_effects())
         recheck = getattr(result, "recheck", None)
         return result if recheck is None else recheck(self.clock.now())
 
@@ -254,32 +258,32 @@ class PostgresStore(RemoteStore):
                 encoding=connection.info.parameter_status("server_encoding") or "UTF8",
                 queue_floors=self._floors,
             )
-            found.publish = self.tell
+            found.publish = self.publish_effects
             found.expects_follow_ups = lambda: monotonic() < self._follow_ups_until
             self._runners[connection] = found
         return found
 
-    def tell(self, effects: Sequence[Effect]) -> None:
+    def publish_effects(self, effects: Sequence[Effect]) -> None:
         """Publishes committed effects in this process, and notifies the others."""
         if self._floors:
-            self._floors.tell(effects)
-        super().tell(effects)
-        self._wakeups.tell(effects)
+            self._floors.on_commit(effects)
+        super().publish_effects(effects)
+        self._wakeups.on_commit(effects)
 
     def _begin(self) -> PostgresTransaction:
         deadline = monotonic() + WAIT_S
 
         def begin() -> PostgresTransaction:
-            connection = self.pool_of_work.getconn(deadline - monotonic())
+            connection = self.work_pool.getconn(deadline - monotonic())
             try:
                 return PostgresTransaction(
-                    self, self.pool_of_work, connection, self.runner(connection)
+                    self, self.work_pool, connection, self.runner(connection)
                 )
             except BaseException:
-                self.pool_of_work.putconn(connection)
+                self.work_pool.putconn(connection)
                 raise
 
-        return failures.patiently(begin, deadline, self._meter.retried)
+        return failures.with_retries(begin, deadline, self._meter.retried)
 
     def join(self, connection: Any) -> JoinedTransaction | AsyncJoinedTransaction:
         self.admit()
@@ -296,11 +300,11 @@ class PostgresStore(RemoteStore):
         self._follow_ups_until = monotonic() + _COMMIT_WITHIN_S
 
     def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
-        seldom = [
+        infrequent = [
             each._replace(every_ms=max(each.every_ms, _DUE_PASS_MS if each.due else _OTHER_PASS_MS))
             for each in passes
         ]
-        return super()._maintained_by(seldom)
+        return super()._maintained_by(infrequent)
 
     def vacuum(self, *, full: bool = False) -> None:
         self.admit()
@@ -311,13 +315,13 @@ class PostgresStore(RemoteStore):
 
     def _warnings(self) -> list[str]:
         with suppress(psycopg.Error, Unavailable):
-            return self.pool_of_work.run(partial(schema.vacuum_warnings, location=self.location), 1)
+            return self.work_pool.run(partial(schema.vacuum_warnings, location=self.location), 1)
         return []
 
     def probe(self) -> Probe:
         started = perf_counter()
         try:
-            size = self.pool_of_work.run(lambda each: each.execute(_SELECT_SIZE).fetchone(), 1)
+            size = self.work_pool.run(lambda each: each.execute(_SELECT_SIZE).fetchone(), 1)
         except (psycopg.Error, Unavailable) as error:
             self._meter.failed("read", "probe", started, error)
             return Probe(None, None, None, None, False, False)
@@ -325,7 +329,7 @@ class PostgresStore(RemoteStore):
         return Probe(perf_counter() - started, None, size[0] if size else None, None, True, False)
 
     def pool(self) -> Pool:
-        pools = (self.pool_of_work, self._pool_of_settling)
+        pools = (self.work_pool, self._settling_pool)
         idle, in_use = sum(each.idle for each in pools), sum(each.in_use for each in pools)
         return Pool(
             max_open=sum(each.size for each in pools),
@@ -343,5 +347,5 @@ class PostgresStore(RemoteStore):
 
     def _release(self) -> None:
         self._wakeups.stop()  # after the last commit, so that its notification is still sent
-        self.pool_of_work.close()
-        self._pool_of_settling.close()
+        self.work_pool.close()
+        self._settling_pool.close()

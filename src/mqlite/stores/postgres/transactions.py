@@ -15,7 +15,7 @@ from mqlite.engine.state import follow_up_runner
 from mqlite.engine.steps import Effect, Operation
 from mqlite.errors import MqliteError
 from mqlite.stores.postgres.connections import Connection
-from mqlite.stores.postgres.failures import committing, overtaken, reraise
+from mqlite.stores.postgres.failures import committing, lost_insert_race, reraise
 from mqlite.stores.postgres.notifications.wakeups import has_follow_ups
 from mqlite.stores.postgres.pool import ConnectionPool
 from mqlite.stores.postgres.runner import PostgresRunner
@@ -65,7 +65,7 @@ class PostgresTransaction(BackendTransaction):
             if self._open:
                 self._connection.cancel_safe(timeout=WAIT_S)
 
-    def _run(self, operation: Operation[T], *, again: bool = False) -> T:
+    def _run(self, operation: Operation[T], *, is_retry: bool = False) -> T:
         mark = len(self._runner.effects)
         try:
             with self._connection.transaction():
@@ -73,9 +73,9 @@ class PostgresTransaction(BackendTransaction):
         except BaseException as error:
             del self._runner.effects[mark:]
             self._runner.forget_names()
-            if overtaken(error) and not again:
+            if lost_insert_race(error) and not is_retry:
                 self._check()
-                return self._run(operation, again=True)
+                return self._run(operation, is_retry=True)
             reraise(error)
 
     def _execute(self, sql: str, parameters: Parameters) -> Any:
@@ -109,7 +109,7 @@ class PostgresTransaction(BackendTransaction):
             if has_follow_ups(effects):
                 self._follow_up()
         finally:
-            self.store.tell(effects)
+            self.store.publish_effects(effects)
 
     def _follow_up(self) -> None:
         """Runs the work that the transaction postponed until after its commit, so that the caller

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 from weakref import WeakSet, WeakValueDictionary
 
 from mqlite.errors import InvalidArgument
-from mqlite.runtime.interrupts import pass_over
+from mqlite.runtime.interrupts import reraise_if_interrupt
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.stores.transactions.orm import Unwrapped, packages_of, unproxied, unsupported, unwrap
 
@@ -50,7 +50,7 @@ class Caller:
         self._wrapper = found.wrapper
 
     @property
-    def commits_by_itself(self) -> bool:
+    def autocommits(self) -> bool:
         """Whether the connection is in autocommit mode, so that the caller would never end a
         transaction that we begin."""
         if self.library == "Django":
@@ -80,11 +80,11 @@ def _keep_savepoints(connection: Any) -> None:
     `begin_nested` is SQLite's whole transaction, and its RELEASE would commit too early."""
     from sqlalchemy import event
 
-    if not event.contains(connection, "release_savepoint", _double):
-        event.listen(connection, "release_savepoint", _double)
+    if not event.contains(connection, "release_savepoint", _duplicate_savepoint):
+        event.listen(connection, "release_savepoint", _duplicate_savepoint)
 
 
-def _double(connection: Any, name: str, context: Any) -> None:
+def _duplicate_savepoint(connection: Any, name: str, context: Any) -> None:
     # SQLAlchemy's RELEASE ends this duplicate, so the original stays open until the COMMIT.
     connection.exec_driver_sql(f'SAVEPOINT "{name}"')
 
@@ -110,16 +110,16 @@ async def recognise_async(connection: Any) -> tuple[Any, Caller]:
 def post(driver: Any, work: Callable[[sqlite3.Connection], T]) -> asyncio.Future[T]:
     """Queues `work` on an aiosqlite connection's own thread, behind its earlier calls. aiosqlite
     has no public API for this; SQLAlchemy uses the same private queue."""
-    answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-    driver._tx.put_nowait((answer, partial(work, unproxied(driver._conn))))
-    return answer
+    future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+    driver._tx.put_nowait((future, partial(work, unproxied(driver._conn))))
+    return future
 
 
 def main_file(connection: sqlite3.Connection) -> Path:
     """Returns the path of the connection's main database. Raises InvalidArgument if it is in
     memory."""
-    look = sqlite3.Cursor(connection).execute
-    rows = with_text(connection, bytes, lambda: look(_DATABASES).fetchall())
+    execute = sqlite3.Cursor(connection).execute
+    rows = with_text(connection, bytes, lambda: execute(_DATABASES).fetchall())
     file = next((file for _, name, file in rows if name == b"main"), b"")
     if not file:
         raise InvalidArgument("connection is to a memory database; a queue is joined on its file")
@@ -147,7 +147,7 @@ def same_file(caller: Caller, path: Path) -> None:
     try:
         same = main.samefile(path) and Path(f"{main}-wal").samefile(f"{path}-wal")
     except OSError as error:
-        pass_over(error)
+        reraise_if_interrupt(error)
         same = False
     if not same:
         raise InvalidArgument(
@@ -157,7 +157,7 @@ def same_file(caller: Caller, path: Path) -> None:
     caller.file = path
 
 
-class Known:
+class ConnectionState:
     """Our state for an application's connection or engine.
 
     `prepared` is whether it was configured. `lock` is held while an operation uses it. `cursors`
@@ -175,18 +175,18 @@ class Known:
         """Callable only so that it can be registered with a connection: see `remember`."""
 
 
-_known: WeakValueDictionary[int, Known] = WeakValueDictionary()
-_knowing: Final = threading.Lock()
+_known: WeakValueDictionary[int, ConnectionState] = WeakValueDictionary()
+_states_lock: Final = threading.Lock()
 
 
-def remember(connection: sqlite3.Connection) -> Known:
+def remember(connection: sqlite3.Connection) -> ConnectionState:
     """Returns our state for this connection, creating it on first use."""
-    with _knowing:
+    with _states_lock:
         known = _known.get(id(connection))
         if known is None:
             # Connections do not support weak references, and their ids are reused. A registered SQL
             # function lives exactly as long as the connection is open, so the state poses as one.
-            known = Known()
+            known = ConnectionState()
             sqlite3.Connection.create_function(connection, "mqlite_known", 0, known)
             _known[id(connection)] = known
         return known
@@ -194,12 +194,12 @@ def remember(connection: sqlite3.Connection) -> Known:
 
 def remember_engine(engine: Any) -> None:
     """Records that an engine is configured, even if it has no connection yet."""
-    with _knowing:
-        engine.mqlite_known = _known[id(engine)] = Known()
+    with _states_lock:
+        engine.mqlite_known = _known[id(engine)] = ConnectionState()
         engine.mqlite_known.prepared = True
 
 
 def any_prepared() -> bool:
     """Whether this process has a configured engine or an open, configured connection."""
-    with _knowing:
+    with _states_lock:
         return any(known.prepared for known in _known.values())

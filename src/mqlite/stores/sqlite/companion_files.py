@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from mqlite.runtime import forks
-from mqlite.runtime.interrupts import pass_over
+from mqlite.runtime.interrupts import reraise_if_interrupt
 
 _ACL: Final = "system.posix_acl_access"
 _FLAGS: Final = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
@@ -32,7 +32,7 @@ def remove(database: Path, suffix: str) -> bool:
     try:
         os.unlink(companion_of(database, suffix))
     except OSError as error:
-        pass_over(error)
+        reraise_if_interrupt(error)
         return False
     return True
 
@@ -120,7 +120,7 @@ class Companion:
         try:
             return os.path.samestat(os.fstat(self.descriptor), os.stat(self.path))
         except OSError as error:
-            pass_over(error)
+            reraise_if_interrupt(error)
             return False
 
     def try_lock(self, *, shared: bool = False) -> bool:

@@ -69,7 +69,9 @@ def open_writer(location: SqliteLocation, synchronous: str) -> sqlite3.Connectio
 
 def _prepare(connection: sqlite3.Connection, location: SqliteLocation, synchronous: str) -> None:
     _set(connection, busy_timeout=_SLICE_MS)
-    if not patiently(lambda: connection.execute("SELECT 1 FROM sqlite_master LIMIT 1").fetchall()):
+    if not retry_while_busy(
+        lambda: connection.execute("SELECT 1 FROM sqlite_master LIMIT 1").fetchall()
+    ):
         _set(connection, auto_vacuum="INCREMENTAL")
     _use_log(connection, location)
     _set(
@@ -115,7 +117,7 @@ def open_second(location: SqliteLocation) -> sqlite3.Connection:
     return connection
 
 
-def patiently(call: Callable[[], T], seconds: float | None = None) -> T:
+def retry_while_busy(call: Callable[[], T], seconds: float | None = None) -> T:
     """Retries `call` for some seconds while the database is busy. The wait cannot be canceled, so
     requests do not use this. Raises sqlite3.Error."""
     until = monotonic() + (seconds or _OPEN_S)
@@ -169,7 +171,9 @@ def _set(connection: sqlite3.Connection, **values: str | int) -> None:
 def _use_log(connection: sqlite3.Connection, location: SqliteLocation) -> None:
     """Switch to write-ahead logging."""
     try:
-        (mode,) = patiently(lambda: connection.execute("PRAGMA journal_mode = WAL").fetchone())
+        (mode,) = retry_while_busy(
+            lambda: connection.execute("PRAGMA journal_mode = WAL").fetchone()
+        )
     except sqlite3.OperationalError as error:
         if not is_busy(error):
             raise

@@ -41,9 +41,9 @@ class ForeignCommits:
     ) -> None:
         self.seen = 0
         """How many times a commit was detected. The first check counts as one."""
-        self.doubted = 0
+        self.invalidated_at = 0
         """The value of `seen` when the cached deadlines were last invalidated."""
-        self.endangered = False
+        self.reset_bug_risk = False
         """Whether SQLite's WAL-reset bug is a risk: this version has it, and a connection that may
         run its own checkpoints has committed."""
         self._execute = connection.cursor().execute
@@ -62,9 +62,9 @@ class ForeignCommits:
         """Checks for commits. If the name cache is stale, clears it and returns False."""
         [(version,)] = self._execute(_VERSION).fetchall()
         names = self._names
-        if version == self._version and not names.doubtful:
+        if version == self._version and not names.unverified:
             return True
-        names.doubt()
+        names.record_hint()
         current = names.confirm(self._execute(SELECT_VERSION).fetchall()[0][0])
         if version != self._version:
             self._seen_at = monotonic() if self.seen else self._seen_at
@@ -96,8 +96,8 @@ class ForeignCommits:
         return Operation("collect", steps, optimistic=True)
 
     def _warn(self) -> None:
-        if not self.endangered and has_log_reset_bug(sqlite3.sqlite_version_info):
-            self.endangered = True
+        if not self.reset_bug_risk and has_log_reset_bug(sqlite3.sqlite_version_info):
+            self.reset_bug_risk = True
             self._logger.warning(LOG_RESET_WARNING)
 
     def _decoded(self, id_: int, text: bytes) -> list[Effect]:

@@ -34,7 +34,7 @@ _forking = threading.RLock()
 _opening: Final[set[threading.Event]] = set()
 _all: Final[WeakSet[ForkGuard]] = WeakSet()
 _unusable: Final[set[Path]] = set()
-_left: Final[list[ForkGuard]] = []
+_abandoned: Final[list[ForkGuard]] = []
 """Connections that were in use at the fork. They are never freed, because closing them would roll
 back the parent's transaction."""
 
@@ -79,7 +79,7 @@ class ForkGuard:
                 return
             self._taken.append(lock)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         while self._taken:
             self._taken.pop().release()
 
@@ -117,7 +117,7 @@ def _before() -> None:
 
 def _in_parent() -> None:
     for guard in list(_all):
-        guard.go_on()
+        guard.resume()
     with suppress(RuntimeError):  # `_before` was interrupted before it got the lock
         _forking.release()
 
@@ -131,7 +131,7 @@ def _in_child() -> None:
             _close_inherited(guard)
         else:
             _unusable.add(guard.file)
-            _left.append(guard)
+            _abandoned.append(guard)
     _all.clear()
 
 

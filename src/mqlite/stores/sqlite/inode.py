@@ -18,7 +18,7 @@ from typing import Final
 from zlib import crc32
 
 from mqlite.runtime import forks
-from mqlite.runtime.interrupts import pass_over
+from mqlite.runtime.interrupts import reraise_if_interrupt
 from mqlite.stores.sqlite.companion_files import open_descriptor
 from mqlite.stores.sqlite.lock_keeper import LockKeeper
 
@@ -62,7 +62,7 @@ def same(one: Path, other: Path) -> bool:
     try:
         return identity(one) == identity(other)
     except OSError as error:
-        pass_over(error)
+        reraise_if_interrupt(error)
         return False
 
 
@@ -85,7 +85,7 @@ class InodeLock:
         try:
             _lock(self._descriptor, kind, byte)
         except BaseException:
-            self._put_away()
+            self._retire_descriptor()
             raise
 
     def read(self, size: int, offset: int) -> bytes:
@@ -103,9 +103,9 @@ class InodeLock:
 
     def release(self) -> None:
         _lock(self._descriptor, "F_UNLCK", 0, 0)
-        self._put_away()
+        self._retire_descriptor()
 
-    def _put_away(self) -> None:
+    def _retire_descriptor(self) -> None:
         with _guard:
             _used.remove(self._descriptor)
             _kept.add(self._descriptor)

@@ -7,7 +7,7 @@ from typing import Final
 
 _SLOW_S: Final = 0.002
 _SLOW_IN_A_ROW: Final = 3
-_REST: Final = 200
+_BACKOFF_FACTOR: Final = 200
 """After a stall, event loops avoid the database for this multiple of the stall's duration."""
 
 
@@ -32,4 +32,4 @@ class Stalls:
             self._slow = 0
         else:
             self._slow += 1
-            self._until = monotonic() + seconds * _REST
+            self._until = monotonic() + seconds * _BACKOFF_FACTOR

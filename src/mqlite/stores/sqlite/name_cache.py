@@ -26,7 +26,7 @@ class FileNames(NameCache):
         super().__init__()
         self.catalog: str | None = None
         """The catalog version that the cached entries belong to, or None if that is unknown."""
-        self.stocked: set[int] = set()
+        self.ready_queues: set[int] = set()
         """The queues in which this process has made messages ready since it last claimed from
         them."""
         self._board = board
@@ -37,10 +37,10 @@ class FileNames(NameCache):
         return self._by_name.get(name) if self._board.numbers[CATALOG] == self._hint else None
 
     @property
-    def doubtful(self) -> bool:
+    def unverified(self) -> bool:
         return self.catalog is None or self._board.numbers[CATALOG] != self._hint
 
-    def doubt(self) -> None:
+    def record_hint(self) -> None:
         """Records the current hint. Call it before reading the version for `confirm`."""
         self._hint = self._board.numbers[CATALOG]
 
@@ -58,5 +58,5 @@ class FileNames(NameCache):
 
     def clear(self) -> None:
         self.catalog = None
-        self.stocked.clear()
+        self.ready_queues.clear()
         super().clear()

@@ -27,8 +27,8 @@ from mqlite.stores.sqlite.write.committer import Committer
 from mqlite.stores.store import WAIT_S
 from mqlite.stores.waiters import Waiters
 
-SOON_S: Final = 0.0005
-NEAR_S: Final = 0.005
+FASTEST_POLL_S: Final = 0.0005
+FAST_POLL_S: Final = 0.005
 FAR_S: Final = 0.05
 """The normal pause between polls, while no commit has been announced."""
 _RESTING: Final = 8
@@ -41,11 +41,11 @@ _AWAITED_S: Final = 30.0
 FALLBACK_S: Final = 1.0
 """How often waiters are woken after other processes' commits, in case a wake-up was lost."""
 _HOLDERS_S: Final = 0.2
-_TURN_S: Final = 0.5
+_LOCK_WAIT_S: Final = 0.5
 """The timeout for the writer lock. It is short, so that the files are still checked regularly."""
 
 
-class Watch:
+class ProcessWatcher:
     """Polls for other processes' work. `check_files` returns whether the database is in place."""
 
     def __init__(
@@ -78,7 +78,7 @@ class Watch:
         self._stopped = False
         self._thread: threading.Thread | None = None
 
-    def look(self, wait_s: float = WAIT_S, *, thorough: bool = True) -> None:
+    def poll(self, wait_s: float = WAIT_S, *, thorough: bool = True) -> None:
         """Catches up with the other processes. Unless `thorough` is set, the expensive checks run
         only at intervals. Raises Unavailable."""
         if not self._check_files():
@@ -91,7 +91,7 @@ class Watch:
             if seen != self._collected:
                 self._collect(deadline)
                 self._collected = seen
-        if thorough or now >= self._fallback_at or not self._listener.hears:
+        if thorough or now >= self._fallback_at or not self._listener.is_listening:
             self._fallback_at = now + FALLBACK_S
             self._fall_back(seen)
         if thorough or now >= self._holders_at:
@@ -126,9 +126,9 @@ class Watch:
             return self._committer.run_alone(operation, deadline)
 
     def _fall_back(self, seen: int) -> None:
-        if seen != self._foreign.doubted:
-            self._deadlines.doubt(self._clock.now())
-            self._foreign.doubted = seen
+        if seen != self._foreign.invalidated_at:
+            self._deadlines.invalidate(self._clock.now())
+            self._foreign.invalidated_at = seen
             for channel in self._waiters.queues():
                 self._wake(channel)
 
@@ -156,26 +156,26 @@ class Watch:
             self._membership.report_running(False)
 
     def _loop(self) -> None:
-        looked = monotonic()
+        polled_at = monotonic()
         while not self._stopped:
-            self._listener.wait(max(looked + self._pause() - monotonic(), 1e-4))
+            self._listener.wait(max(polled_at + self._pause() - monotonic(), 1e-4))
             try:
                 self._relay()
-                if monotonic() >= looked + self._pause() and not self._stopped:
+                if monotonic() >= polled_at + self._pause() and not self._stopped:
                     self._membership.report_running()
-                    looked = monotonic()
+                    polled_at = monotonic()
                     self._committer.check_files_at = inf
-                    self.look(_TURN_S, thorough=False)
-                    self._rest_if_quiet(looked)
+                    self.poll(_LOCK_WAIT_S, thorough=False)
+                    self._slow_down_if_quiet(polled_at)
             except MqliteError as error:
                 self._logger.debug("could not check for other processes' commits: %s", error)
             except Exception:
                 self._logger.exception("could not check for other processes' commits")
 
-    def _rest_if_quiet(self, now: float) -> None:
+    def _slow_down_if_quiet(self, now: float) -> None:
         """Slows the polling while the file is quiet. Operations then check the files themselves."""
         before, self._written = self._written, self._committer.written
-        if self._written - before > self._resting or not self._listener.hears:
+        if self._written - before > self._resting or not self._listener.is_listening:
             self._written_at = now
         self._resting = now - self._written_at >= _QUIET_S
         if self._resting:
@@ -204,6 +204,6 @@ class Watch:
         then, so that the added latency stays small compared with the transaction's duration."""
         since = monotonic() - self._expected_at
         if since < EXPECTED_S:
-            return max(SOON_S, min(since / 8, NEAR_S))
-        rests = self._resting and monotonic() >= self._awaited_until
-        return FAR_S * _RESTING if rests else FAR_S
+            return max(FASTEST_POLL_S, min(since / 8, FAST_POLL_S))
+        slow = self._resting and monotonic() >= self._awaited_until
+        return FAR_S * _RESTING if slow else FAR_S

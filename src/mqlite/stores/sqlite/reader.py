@@ -24,7 +24,7 @@ from mqlite.stores.sqlite.runner import SqliteRunner
 T = TypeVar("T")
 
 MAX_PENDING: Final = 1_024
-_AT_ONCE_S: Final = 0.001
+_INLINE_WAIT_S: Final = 0.001
 SNAPSHOT_S: Final = 1.0
 """How long a reader keeps one snapshot. A snapshot prevents a reset of the write-ahead log."""
 
@@ -67,23 +67,23 @@ class Reader:
         self._finished = False
         self._stalls = Stalls()
         self._executor = LastingExecutor(1, thread_name_prefix="mqlite-reader")
-        self._room = threading.BoundedSemaphore(MAX_PENDING)
+        self._capacity = threading.BoundedSemaphore(MAX_PENDING)
 
     def run(self, operation: Operation[T], deadline: float) -> T:
         """Returns the operation's result. Raises its errors, or Unavailable if the connection is
         not free before `deadline` (monotonic)."""
-        return self.look(lambda _: self._read(operation), deadline)
+        return self.with_connection(lambda _: self._read(operation), deadline)
 
     async def run_async(self, operation: Operation[T], deadline: float) -> T:
         """Like `run`, for a task. The operation runs on the reader's own thread."""
-        if not self._room.acquire(blocking=False):
+        if not self._capacity.acquire(blocking=False):
             raise _overloaded()
         try:
             reading = self._executor.submit(self.run, operation, deadline)
         except RuntimeError:  # the executor is shut down
-            self._room.release()
+            self._capacity.release()
             raise Closed from None
-        reading.add_done_callback(lambda _: self._room.release())
+        reading.add_done_callback(lambda _: self._capacity.release())
         return await asyncio.wrap_future(reading)
 
     async def seek(self, operation: Operation[T], deadline: float) -> T:
@@ -92,13 +92,13 @@ class Reader:
         if not (self.busy or self._stalls.expected):
             began = monotonic()
             with suppress(Unavailable):
-                found = self.run(operation, began + _AT_ONCE_S)
+                found = self.run(operation, began + _INLINE_WAIT_S)
                 self._stalls.took(monotonic() - began)
                 return found
         return await self.run_async(operation, deadline)
 
-    def look(self, question: Callable[[sqlite3.Connection], T], deadline: float) -> T:
-        """Calls `question` with the connection, and returns its result. Raises Unavailable."""
+    def with_connection(self, query: Callable[[sqlite3.Connection], T], deadline: float) -> T:
+        """Calls `query` with the connection, and returns its result. Raises Unavailable."""
         left = deadline - monotonic()
         if left <= 0 or not taken(self.lock, left):
             raise _overloaded()
@@ -106,16 +106,18 @@ class Reader:
             if self._finished:
                 raise Closed
             self._presence.check()
-            return question(self.connection)
+            return query(self.connection)
         except sqlite3.Error as error:
             refuse(error)
             raise
         finally:
             self.lock.release()
 
-    def between(self, work: Callable[[], T], patience_s: float) -> T:
-        """Calls `work` between two reads. If a read outlasts `patience_s`, calls it anyway."""
-        held = taken(self.lock, patience_s)
+    look = with_connection
+
+    def between(self, work: Callable[[], T], timeout_s: float) -> T:
+        """Calls `work` between two reads. If a read outlasts `timeout_s`, calls it anyway."""
+        held = taken(self.lock, timeout_s)
         try:
             return work()
         finally:

@@ -22,7 +22,7 @@ from mqlite.engine.steps import (
     Row,
     Statement,
 )
-from mqlite.stores.driver import Driver, know_nothing
+from mqlite.stores.driver import Driver, unknown_deadline
 from mqlite.stores.name_cache import Names
 from mqlite.stores.sqlite.name_cache import SET_VERSION, FileNames
 
@@ -46,7 +46,7 @@ class SqliteRunner(Driver):
         cursor: sqlite3.Cursor,
         clock: Clock,
         names: Names,
-        earliest: Callable[[str], int] = know_nothing,
+        earliest: Callable[[str], int] = unknown_deadline,
         effects: list[Effect] | None = None,
     ) -> None:
         self.before_write: Callable[[], None] | None = None
@@ -78,13 +78,13 @@ class SqliteRunner(Driver):
 
     def _last(self, step: Last) -> Any:
         last = step.step
-        answer = self._answers[last.__class__]
+        handler = self._handlers[last.__class__]
         if self.before_write is None or not _is_one_write(last):
-            return answer(last)
+            return handler(last)
         announce, self.before_write = self.before_write, None
         self.wrote_only_once = True
         changes = self._connection.total_changes
-        rows = answer(last)
+        rows = handler(last)
         self.wrote_only_once = self._connection.total_changes != changes
         if not self.wrote_only_once:
             self.before_write = announce

@@ -36,10 +36,10 @@ from mqlite.stores.sqlite.file.presence import Presence
 from mqlite.stores.sqlite.fork_safety import ForkGuard, check_usable, no_fork
 from mqlite.stores.sqlite.inode import mark_in_use
 from mqlite.stores.sqlite.location import SqliteLocation, parse_location
-from mqlite.stores.sqlite.maintenance.checkpoints import Housekeeper
+from mqlite.stores.sqlite.maintenance.checkpoints import Checkpointer
 from mqlite.stores.sqlite.maintenance.periodic import FileUpkeep
 from mqlite.stores.sqlite.name_cache import FileNames
-from mqlite.stores.sqlite.process_watcher import Watch
+from mqlite.stores.sqlite.process_watcher import ProcessWatcher
 from mqlite.stores.sqlite.processes.membership import Membership
 from mqlite.stores.sqlite.reader import Reader
 from mqlite.stores.sqlite.transactions import joined
@@ -63,10 +63,7 @@ _RESERVE_EVERY_MS: Final = 1_000
 
 
 class SqliteStore(Store):
-    """The store on a SQLite file, which other processes may write to as well, or in memory.
-
-    `presence` checks that the file is still there; `reserve` is the disk space kept for consumers.
-    """
+    """The store on a SQLite file, which other processes may also write to, or in memory."""
 
     location: SqliteLocation
     names: FileNames
@@ -82,12 +79,9 @@ class SqliteStore(Store):
         max_pending: int = MAX_PENDING,
         max_pending_bytes: int = MAX_PENDING_BYTES,
     ) -> None:
-        """Open a path, `file:` URI or `:memory:` and bring its schema up to date.
-
-        No thread runs before `start`. With a `clock`, maintenance runs only in `maintain`. Without
-        `share`, no other process can open the file. The `max_pending` arguments limit the writer's
-        backlog. Raises InvalidArgument, DatabaseLocked, SchemaMismatch, and Unavailable.
-        """
+        """Open a path, `file:` URI or `:memory:` and bring its schema up to date. No thread runs
+        before `start`. Without `share`, no other process can open the file. Raises InvalidArgument,
+        DatabaseLocked, SchemaMismatch, and Unavailable."""
         super().__init__(parse_location(database), clock, SystemClock(), logger)
         synchronous = parse_synchronous(synchronous)
         check_library()
@@ -119,7 +113,7 @@ class SqliteStore(Store):
         self._open_writer(undo, backlog, quick=path is None or synchronous in ("OFF", "NORMAL"))
         self._reader: Reader | None = None
         self._seeker: Reader | None = None
-        self._house: Housekeeper | None = None
+        self._house: Checkpointer | None = None
         if path is not None:
             self._open_file(undo, path)
         exclusive = self._writer.exclusive
@@ -133,7 +127,7 @@ class SqliteStore(Store):
             self.waiters.wake,
             self._logger,
         )
-        self._watch = Watch(
+        self._watch = ProcessWatcher(
             membership,
             self._committer,
             exclusive,
@@ -147,7 +141,7 @@ class SqliteStore(Store):
         if access is not None:
             if alone:
                 self._watch.recover("", monotonic() + WAIT_S)
-                self._watch.look()
+                self._watch.poll()
             if self.reserve.was_left:
                 self.reserve.keep()
             access.registry.admit_others()
@@ -184,7 +178,7 @@ class SqliteStore(Store):
         connections.skip_checks(self._connection, True)
         second = connections.open_second(self.location)
         undo.callback(second.close)
-        house = self._house = Housekeeper(
+        checkpointer = self._house = Checkpointer(
             path,
             self._connection,
             second,
@@ -194,11 +188,11 @@ class SqliteStore(Store):
             self._membership.board,
             self._writer.exclusive,
         )
-        self._committer.make_room = house.make_room
-        self._committer.shrink_log = house.shrink_log
-        undo.callback(lambda: house.leave() if self._membership.is_last() else None)
+        self._committer.free_space = checkpointer.free_space
+        self._committer.shrink_log = checkpointer.shrink_log
+        undo.callback(lambda: checkpointer.leave() if self._membership.is_last() else None)
         self._reader, self._seeker = self._open_reader(undo), self._open_reader(undo)
-        readers = house.readers = self._reader, self._seeker
+        readers = checkpointer.readers = self._reader, self._seeker
         guard = ForkGuard(
             path,
             (self._connection, second, *(reader.connection for reader in readers)),
@@ -238,7 +232,7 @@ class SqliteStore(Store):
     async def run_async(
         self,
         operation: Operation[T],
-        timeout: float = WAIT_S,  # noqa: ASYNC109 - of the wait for its turn, not of the call
+        timeout: float = WAIT_S,  # noqa: ASYNC109 - it limits only the wait to start
         abandoned: Callable[[T], object] | None = None,
     ) -> T:
         self.admit()
@@ -254,14 +248,14 @@ class SqliteStore(Store):
         self.admit()
         if not self._started:
             self._start_threads()
-        if not (alone and self._answered_at_once(operation, waiter)):
+        if not (alone and self._try_on_loop(operation, waiter)):
             measured = MeasuredWaiter(self._meter, operation, waiter)
             self._writer.submit(operation, monotonic() + WAIT_S, measured)
 
-    def _answered_at_once(self, operation: Operation[Any], waiter: Waiter) -> bool:
+    def _try_on_loop(self, operation: Operation[Any], waiter: Waiter) -> bool:
         started = perf_counter()
         try:
-            result = self._writer.run_at_once(operation)
+            result = self._writer.run_nonblocking(operation)
         except WouldWait:
             return False
         except BaseException as error:
@@ -302,7 +296,7 @@ class SqliteStore(Store):
             self._maintenance.enable()
             self._upkeep.by_callers(True)
             self._writer.threadless = self._writer.quick
-            self._committer.on_progress = self._look_at_log
+            self._committer.on_progress = self._check_log
 
     def start(self, *, broker: bool = False) -> None:
         self._membership.broker |= broker
@@ -313,7 +307,7 @@ class SqliteStore(Store):
 
     def _start(self) -> None:
         if self._background:
-            self._do_what_is_due()
+            self._run_due_work()
         if forks.in_master():
             self._committer.runner.holder = self._membership.hold_leases()
             self.waiters.poll = self.catch_up
@@ -341,13 +335,13 @@ class SqliteStore(Store):
     def catch_up(self) -> None:
         if self._background and not self._started and not self._membership.is_maintained():
             self.admit()
-            self._do_what_is_due()
+            self._run_due_work()
 
-    def _do_what_is_due(self) -> None:
+    def _run_due_work(self) -> None:
         if monotonic() >= self._catch_up_at:
             self._catch_up_at = monotonic() + _CATCH_UP_S
             with suppress(Unavailable):  # the request itself may need no lock
-                self._watch.look(_CATCH_UP_S)
+                self._watch.poll(_CATCH_UP_S)
         self._maintenance.run_due(self._run_for_caller)
 
     def _run_for_caller(self, operation: Operation[T]) -> T:
@@ -367,7 +361,7 @@ class SqliteStore(Store):
     def look(self) -> None:
         """Checks immediately for other connections' commits. Raises Unavailable."""
         self.admit()
-        self._watch.look()
+        self._watch.poll()
 
     def join(self, connection: Any) -> joined.SqliteJoined | joined.AsyncSqliteJoined:
         path = self.location.path
@@ -401,8 +395,7 @@ class SqliteStore(Store):
             refuse(error)
 
     def vacuum(self, *, full: bool = False) -> None:
-        """Returns free pages to the disk. `full` rewrites the whole file, and blocks all writers.
-        Does nothing for a database in memory. Raises Unavailable."""
+        """Returns free pages to the disk. `full` rewrites the file, and blocks all writers."""
         self.admit()
         if self._house is None:
             return
@@ -426,7 +419,7 @@ class SqliteStore(Store):
     def repair(self) -> None:
         self.admit()
         if self.location.path is not None:
-            integrity_check.check_whole(self.location)
+            integrity_check.check_integrity(self.location)
         super().repair()
 
     def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
@@ -446,7 +439,7 @@ class SqliteStore(Store):
         with Measured(self._meter, operation):
             return self._writer.run(operation, monotonic() + WAIT_S)
 
-    def _look_at_log(self) -> None:
+    def _check_log(self) -> None:
         self._upkeep.watch_log()
         if self._started and self._house is not None and self._house.pressing():
             self._maintenance.ask(_CHECKPOINT)
@@ -464,25 +457,30 @@ class SqliteStore(Store):
                 self.presence,
                 self.reserve,
                 self._transactions.current,
-                endangered=self._foreign.endangered,
+                reset_bug_risk=self._foreign.reset_bug_risk,
             ),
         }
 
     def probe(self) -> Probe:
         return health.probe(
-            self._look, self.location.path, self.presence, self.reserve, self._house, self._meter
+            self._with_connection,
+            self.location.path,
+            self.presence,
+            self.reserve,
+            self._house,
+            self._meter,
         )
 
     def pool(self) -> Pool:
         readers = [each for each in (self._reader, self._seeker) if each is not None]
         return health.pool(self._backlog, self._writer, readers, self._house)
 
-    def _look(self, question: Callable[[sqlite3.Connection], T]) -> T:
+    def _with_connection(self, query: Callable[[sqlite3.Connection], T]) -> T:
         deadline = monotonic() + health.PROBE_WAIT_S
         if self._reader is not None:
-            return self._reader.look(question, deadline)
+            return self._reader.with_connection(query, deadline)
         with self._writer.exclusive(deadline):
-            return question(self._connection)
+            return query(self._connection)
 
     def _drain(self, timeout: float) -> None:
         self._watch.stop()

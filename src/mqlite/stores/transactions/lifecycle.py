@@ -110,7 +110,9 @@ class BackendTransaction(HeldTransaction):
     def commit(self) -> None:
         self._check()
         try:
-            effects = self._commit(self._savepoints.tell() if self._savepoints.seen else None)
+            effects = self._commit(
+                self._savepoints.collect_effects() if self._savepoints.seen else None
+            )
         except BaseException as error:
             self._commit_failed(error)
             raise

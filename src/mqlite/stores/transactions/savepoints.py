@@ -31,7 +31,7 @@ _INSERT_EFFECTS: Final = Sql.write("INSERT INTO mqlite_effects (effects) VALUES 
 _SELECT_EFFECTS: Final = Sql.no_lock("SELECT effects FROM mqlite_effects WHERE id = ?")
 _DELETE_EFFECTS: Final = Sql.write("DELETE FROM mqlite_effects WHERE id = ?")
 
-_Told = Due | Ready | Gone | HeldBack | Signal | Event | Unrouted
+_StoredEffect = Due | Ready | Gone | HeldBack | Signal | Event | Unrouted
 
 
 class Savepoints:
@@ -59,33 +59,33 @@ class Savepoints:
         return Operation(operation.name, lambda: self._writing(operation.start()), operation.size)
 
     def _writing(self, steps: Steps[T]) -> Steps[T]:
-        told: list[Effect] = []
-        answer = None
+        pending: list[Effect] = []
+        step_result = None
         try:
             while True:
-                step = steps.send(answer)
-                answer = None
-                if isinstance(step, _Told):
-                    told.append(step)
+                step = steps.send(step_result)
+                step_result = None
+                if isinstance(step, _StoredEffect):
+                    pending.append(step)
                 else:
                     # Unwrap `Last`, because the INSERT of the effects comes after it.
-                    answer = yield (step.step if isinstance(step, Last) else step)
+                    step_result = yield (step.step if isinstance(step, Last) else step)
         except StopIteration as stop:
             result: T = stop.value
-        if told:
-            rows = yield Statement(_INSERT_EFFECTS, (effects.encode(told),))
+        if pending:
+            rows = yield Statement(_INSERT_EFFECTS, (effects.encode(pending),))
             self._rows.add(rows[0][0])
         return result
 
-    def tell(self) -> Operation[None]:
+    def collect_effects(self) -> Operation[None]:
         """Returns an operation that reads the surviving effects back before the commit.
 
         A rollback may have let another row reuse an id. That is harmless: the current row is the
         valid one.
         """
-        return Operation("tell", self._telling)
+        return Operation("tell", self._collecting)
 
-    def _telling(self) -> Steps[None]:
+    def _collecting(self) -> Steps[None]:
         for id_ in sorted(self._rows):
             rows = yield Statement(_SELECT_EFFECTS, (id_,))
             for (text,) in rows:

@@ -25,7 +25,7 @@ NOTIFY: Final = (
 )
 
 _QUEUE_CHANNELS: Final = 256
-_MOST_WORDS: Final = 500
+_MAX_WORDS: Final = 500
 """The limit for one notification, whose payload holds 8,000 bytes. The next poll covers the
 rest."""
 
@@ -47,4 +47,4 @@ def notifications(common: str, words: Iterable[str], *channels: str) -> tuple[st
     by_channel: dict[str, list[str]] = defaultdict(list, {channel: [] for channel in channels})
     for word in sorted(words, key=len):
         by_channel[channel_for(common, abs(int(word)))].append(word)
-    return (json.dumps({name: ",".join(some[:_MOST_WORDS]) for name, some in by_channel.items()}),)
+    return (json.dumps({name: ",".join(some[:_MAX_WORDS]) for name, some in by_channel.items()}),)

@@ -23,7 +23,7 @@ from mqlite.errors import Unavailable
 from mqlite.runtime.interrupts import InterruptibleEvent, Log
 from mqlite.runtime.threads import daemon
 from mqlite.stores.deadlines import Deadlines
-from mqlite.stores.postgres.clock import ASK_EVERY_S, DatabaseClock
+from mqlite.stores.postgres.clock import SYNC_EVERY_S, DatabaseClock
 from mqlite.stores.postgres.connections import Connection, is_direct
 from mqlite.stores.postgres.name_cache import SharedNames
 from mqlite.stores.postgres.notifications.channels import (
@@ -41,10 +41,10 @@ _LONGEST_PAUSE_S: Final = 0.02
 """The pause after sending a notification, which costs a commit and reaches every listener. It
 doubles under load, so a single message is announced immediately and a stream of them in batches."""
 _POLL_S: Final = 1.0
-_POLL_DEAF_S: Final = 0.1
+_FALLBACK_POLL_S: Final = 0.1
 """The poll interval for queues with waiters, if notifications do not arrive."""
 _PROBE_S: Final = 1.0
-_AGAIN_S: Final = 1.0
+_RETRY_S: Final = 1.0
 _CONNECT_S: Final = 10.0
 
 _STAY_CONNECTED: Final = """
@@ -100,7 +100,7 @@ class Wakeups:
         self._deadlines = deadlines
         self._waiters = waiters
         self._awaited = InterruptibleEvent()
-        waiters.elsewhere = lambda queue_id: self._say(str(queue_id))
+        waiters.elsewhere = lambda queue_id: self._enqueue(str(queue_id))
         waiters.on_wait = self._on_wait
         self._logger = logger
         self._schema = schema
@@ -108,12 +108,12 @@ class Wakeups:
         self._own = f"{self._common}_own_{secrets.token_hex(8)}"
         """The channel on which this process interrupts its listener's wait."""
         self._wanted: set[str] = set()
-        self._interrupt = self._deaf = self._listened = False
+        self._interrupt = self._polling_only = self._listened = False
         self._polled_all = self._clock_set = monotonic()
         self._words: set[str] = set()
-        self._something = InterruptibleEvent()
+        self._pending = InterruptibleEvent()
         self._stopped = threading.Event()
-        self._threads = [daemon(work, "mqlite-wakeups") for work in (self._speak, self._watch)]
+        self._threads = [daemon(work, "mqlite-wakeups") for work in (self._send_loop, self._watch)]
 
     def start(self) -> None:
         for thread in self._threads:
@@ -122,38 +122,38 @@ class Wakeups:
     def stop(self) -> None:
         self._interrupt = self._awaited.is_set()
         self._stopped.set()
-        self._something.set()
+        self._pending.set()
         self._awaited.set()
         for thread in self._threads:
             if thread.ident is not None:
                 thread.join(_POLL_S)
 
-    def tell(self, effects: Sequence[Effect]) -> None:
+    def on_commit(self, effects: Sequence[Effect]) -> None:
         """Notifies other processes of the committed effects that must wake all waiters."""
         for effect in effects:
             if isinstance(effect, HeldBack | Gone):
-                self._say(str(-effect.queue_id))
+                self._enqueue(str(-effect.queue_id))
             elif isinstance(effect, Signal):
-                self._say(str(-effect.channel))
+                self._enqueue(str(-effect.channel))
 
-    def _say(self, word: str) -> None:
+    def _enqueue(self, word: str) -> None:
         self._words.add(word)
-        if not self._something.is_set():
-            self._something.set()
+        if not self._pending.is_set():
+            self._pending.set()
 
     def _on_wait(self, id_: int) -> None:
         if (channel := channel_for(self._common, id_)) not in self._wanted:
             self._wanted.add(channel)
-            self._interrupt = self._awaited.is_set() and not self._deaf
-            self._something.set()
+            self._interrupt = self._awaited.is_set() and not self._polling_only
+            self._pending.set()
             self._awaited.set()
 
-    def _speak(self) -> None:
+    def _send_loop(self) -> None:
         """Sends the pending wake-ups in batches. It sends once more after `stop`, because the
         process may exit right after its last send."""
         pause, failures = _SHORTEST_PAUSE_S, 0
         while True:
-            self._something.clear()
+            self._pending.clear()
             last = self._stopped.is_set()
             if self._words or self._interrupt:
                 try:
@@ -169,7 +169,7 @@ class Wakeups:
                 pause = min(2 * pause, _LONGEST_PAUSE_S) if self._words else _SHORTEST_PAUSE_S
             if last:
                 return
-            self._something.wait()
+            self._pending.wait()
 
     def _notify(self, connection: Connection) -> None:
         words, own = self._words.copy(), [self._own] * self._interrupt
@@ -188,11 +188,11 @@ class Wakeups:
             cause = str(error).partition("\n")[0]
             self._logger.warning("no connection for wake-ups; retrying: %s", cause)
         self.failing.add(thread)
-        return not self._stopped.wait(_AGAIN_S)
+        return not self._stopped.wait(_RETRY_S)
 
     def _watch(self) -> None:
         while not self._awaited.wait(_POLL_S):
-            if self.polls or monotonic() - self._clock_set >= ASK_EVERY_S:
+            if self.polls or monotonic() - self._clock_set >= SYNC_EVERY_S:
                 with suppress(
                     psycopg.Error, Unavailable
                 ):  # the callers' operations report an outage
@@ -210,38 +210,38 @@ class Wakeups:
 
     def _listen(self, connection: Connection) -> None:
         connection.execute(f"LISTEN {self._common}; LISTEN {self._own}", prepare=False)
-        hears = is_direct(connection) or self._probe(connection)
-        if hears:
+        receives = is_direct(connection) or self._probe(connection)
+        if receives:
             connection.execute(_STAY_CONNECTED)
         else:
-            self._go_deaf(connection)
-        self._deaf, listening = not hears, {self._common}
+            self._fall_back_to_polling(connection)
+        self._polling_only, listening = not receives, {self._common}
         self._polled_all = float("-inf")  # a signal may have come before the LISTEN
         while not self._stopped.is_set():
-            if hears and (new := self._wanted - listening):
+            if receives and (new := self._wanted - listening):
                 connection.execute("; ".join(f"LISTEN {name}" for name in new), prepare=False)
                 listening |= new
                 self._polled_all = float("-inf")
             self._poll(connection)
             self._listened = True
-            if hears:
-                self._hear_until(connection, monotonic() + _POLL_S)
+            if receives:
+                self._receive_until(connection, monotonic() + _POLL_S)
             else:
-                self._stopped.wait(_POLL_DEAF_S)
+                self._stopped.wait(_FALLBACK_POLL_S)
 
     def _probe(self, connection: Connection) -> bool:
         """Whether a test notification arrives. It uses a new connection, as a pooled one may be
         dead."""
         with self._connect(_CONNECT_S) as sender:
             sender.execute(NOTIFY, notifications(self._common, (), self._own))
-        return self._hear_until(connection, monotonic() + _PROBE_S)
+        return self._receive_until(connection, monotonic() + _PROBE_S)
 
-    def _hear_until(self, connection: Connection, until: float) -> bool:
+    def _receive_until(self, connection: Connection, until: float) -> bool:
         """Wakes the waiters that incoming notifications name. Returns True as soon as this process
         has notified itself, or False at the deadline."""
         while (left := until - monotonic()) > 0 and not self._stopped.is_set():
-            heard = [*connection.notifies(timeout=left, stop_after=1)]
-            words = {word for each in heard for word in each.payload.split(",")}
+            notifications_received = [*connection.notifies(timeout=left, stop_after=1)]
+            words = {word for each in notifications_received for word in each.payload.split(",")}
             if FOLLOW_UP in words:
                 self._deadlines.note(SLOT_DUE, self._clock.now())
             for id_ in self._waiters.queues():
@@ -249,13 +249,13 @@ class Wakeups:
                     self._waiters.wake_all(id_)
                 elif str(id_) in words:
                     self._waiters.look(id_)
-            if any(each.channel == self._own for each in heard):
+            if any(each.channel == self._own for each in notifications_received):
                 return True
         return False
 
-    def _go_deaf(self, connection: Connection) -> None:
+    def _fall_back_to_polling(self, connection: Connection) -> None:
         connection.execute("UNLISTEN *")  # or the session's next client would get the notifications
-        if not self._deaf and not self._stopped.is_set():
+        if not self._polling_only and not self._stopped.is_set():
             self._logger.warning(
                 "the database's notifications do not arrive, as through a pooler in transaction "
                 "mode: polling every 100 ms while receivers wait"
@@ -286,6 +286,6 @@ class Wakeups:
             self._waiters.wake_all(id_)
         for due in due_times.due_in(times, self._clock.now()):
             self._deadlines.note(due.kind, due.at)
-        if monotonic() - self._clock_set >= ASK_EVERY_S:
+        if monotonic() - self._clock_set >= SYNC_EVERY_S:
             self._clock_set = monotonic()
             self._clock.ask(connection)

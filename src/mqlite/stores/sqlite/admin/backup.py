@@ -15,14 +15,14 @@ from mqlite.runtime.text_input import without_bom
 from mqlite.stores.sqlite.admin.integrity_check import (
     existing,
     reading,
+    require_integrity,
     require_queue,
-    require_whole,
 )
 from mqlite.stores.sqlite.file.preflight import check_file
 from mqlite.stores.sqlite.location import SqliteLocation
 from mqlite.stores.sqlite.processes.access import refuse_other_log
 
-_SIDES: Final = ("-wal", "-journal")
+_SIDE_FILES: Final = ("-wal", "-journal")
 
 
 class Snapshot(NamedTuple):
@@ -88,7 +88,7 @@ def _target(location: SqliteLocation) -> Path:
 
 def _refuse_sides(path: Path) -> None:
     """Refuses a path with a log or journal next to it, which SQLite would apply to the snapshot."""
-    for suffix in _SIDES:
+    for suffix in _SIDE_FILES:
         side = path.with_name(path.name + suffix)
         if side.exists():
             raise InvalidArgument(f"{side} exists, and would change the contents of {path.name}")
@@ -113,7 +113,7 @@ def _examine(path: Path, shown: str) -> list[str]:
     that have orphaned rows. Raises if the file or the queue is damaged."""
     with reading(SqliteLocation(path).uri(mode="ro", immutable=1), shown) as connection:
         require_queue(connection, path)
-        require_whole(connection, shown)
+        require_integrity(connection, shown)
         orphaned = {row[0] for row in connection.execute("PRAGMA foreign_key_check")}
     ours = sorted(table for table in orphaned if table.startswith("mqlite_"))
     if ours:

@@ -60,7 +60,7 @@ class SqliteSide:
                 refuse(error, self.name)
                 raise
             # Do not chain the driver's error, because it quotes the text.
-            where = f"behind {table.said(row)}" if row else f"in {table.name}"
+            where = f"behind {table.describe(row)}" if row else f"in {table.name}"
             raise InvalidArgument(f"{self.name} has text that is not UTF-8 {where}") from None
 
     def insert(self, table: CopiedTable, rows: Sequence[Row]) -> None:
@@ -81,8 +81,8 @@ class SqliteSide:
 
     def number_after(self, table: CopiedTable, last: int) -> None:
         # `sqlite_sequence` has no key for an upsert, and Turso ignores deletions from it.
-        there = self.execute(_SELECT_LAST, (table.name,))
-        self.execute(_UPDATE_LAST if there else _INSERT_LAST, (last, table.name))
+        existing_rows = self.execute(_SELECT_LAST, (table.name,))
+        self.execute(_UPDATE_LAST if existing_rows else _INSERT_LAST, (last, table.name))
 
 
 class _UpstreamSide(SqliteSide):
@@ -106,7 +106,7 @@ def source(database: str) -> Iterator[SqliteSide]:
         )
         connection = held.enter_context(closing(opened))
         # Take the write lock too, because applications that join the queue do not lock the file.
-        connections.patiently(lambda: connection.execute("BEGIN IMMEDIATE"))
+        connections.retry_while_busy(lambda: connection.execute("BEGIN IMMEDIATE"))
         if foreign:
             upstream_import.translate(connection)
         require_queue(connection, path)

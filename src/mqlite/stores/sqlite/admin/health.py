@@ -17,7 +17,7 @@ from mqlite.stores.sqlite.connection import KEPT_BYTES, LOG_RESET_WARNING, pragm
 from mqlite.stores.sqlite.file.disk_reserve import Reserve
 from mqlite.stores.sqlite.file.presence import Presence
 from mqlite.stores.sqlite.location import SqliteLocation, bytes_on_disk
-from mqlite.stores.sqlite.maintenance.checkpoints import Housekeeper
+from mqlite.stores.sqlite.maintenance.checkpoints import Checkpointer
 from mqlite.stores.sqlite.reader import Reader
 from mqlite.stores.sqlite.transactions.explicit import SqliteTransaction
 from mqlite.stores.sqlite.write.writer import Writer
@@ -29,27 +29,27 @@ count messages, and is abandoned after 10 seconds."""
 
 
 def probe(
-    look: Callable[[Callable[[sqlite3.Connection], Any]], Any],
+    with_connection: Callable[[Callable[[sqlite3.Connection], Any]], Any],
     path: Path | None,
     presence: Presence,
     reserve: Reserve,
-    house: Housekeeper | None,
+    checkpointer: Checkpointer | None,
     meter: StorageMeter,
 ) -> Probe:
-    """Times a trivial read, and collects the file sizes. `look` calls a function with a
+    """Times a trivial read, and collects the file sizes. `with_connection` calls a function with a
     connection."""
     free_pages: int | None = None
     ping_s: float | None = None
     started = perf_counter()
     try:
-        free_pages = look(partial(pragma, name="freelist_count"))
+        free_pages = with_connection(partial(pragma, name="freelist_count"))
     except Unavailable as error:
         meter.failed("read", "probe", started, error)
     else:
         meter.succeeded("read", started)
         ping_s = perf_counter() - started
     size = _size(path)
-    log = None if house is None or size is None else house.log_bytes()
+    log = None if checkpointer is None or size is None else checkpointer.log_bytes()
     return Probe(ping_s, free_pages, size, log, not presence.lost, reserve.in_use)
 
 
@@ -62,10 +62,10 @@ def _size(path: Path | None) -> int | None:
 
 
 def pool(
-    backlog: Backlog, writer: Writer, readers: Sequence[Reader], house: Housekeeper | None
+    backlog: Backlog, writer: Writer, readers: Sequence[Reader], checkpointer: Checkpointer | None
 ) -> Pool:
     """Returns the connection counts, and statistics on waits for the writer connection."""
-    number = 1 + len(readers) + (house is not None)
+    number = 1 + len(readers) + (checkpointer is not None)
     in_use = writer.busy + sum(reader.busy for reader in readers)
     return Pool(
         max_open=number,
@@ -85,7 +85,7 @@ def warnings(
     reserve: Reserve,
     transaction: SqliteTransaction | None,
     *,
-    endangered: bool,
+    reset_bug_risk: bool,
 ) -> list[str]:
     """Returns problems that an operator should know about, for the store's status."""
     found = []
@@ -109,6 +109,6 @@ def warnings(
             f"a transaction has been open for {transaction.held_s:.1f} s; nothing else can be "
             "written"
         )
-    if endangered:
+    if reset_bug_risk:
         found.append(LOG_RESET_WARNING)
     return found

@@ -65,18 +65,18 @@ def examine(location: SqliteLocation) -> list[str]:
     """
     path = existing(location)
     check_file(location)
-    with _looking(location) as connection:
+    with _query_only(location) as connection:
         connection.execute("BEGIN")  # all checks use one snapshot
         require_queue(connection, path)
-        require_whole(connection, str(location))
+        require_integrity(connection, str(location))
         rules = SqliteRunner(connection.cursor(), SystemClock(), NoNames()).run(doctor.examine())
         return [*_dangling(connection), *rules]
 
 
-def check_whole(location: SqliteLocation) -> None:
+def check_integrity(location: SqliteLocation) -> None:
     """Raises Unavailable for a damaged file."""
-    with _looking(location) as connection:
-        require_whole(connection, str(location))
+    with _query_only(location) as connection:
+        require_integrity(connection, str(location))
 
 
 def require_queue(connection: sqlite3.Connection, path: Path) -> None:
@@ -85,7 +85,7 @@ def require_queue(connection: sqlite3.Connection, path: Path) -> None:
         raise SchemaMismatch(f"{path} holds no queue")
 
 
-def require_whole(connection: sqlite3.Connection, shown: str) -> None:
+def require_integrity(connection: sqlite3.Connection, shown: str) -> None:
     """Raises Unavailable if SQLite's integrity check finds damaged pages or indexes."""
     found = "; ".join(" ".join(text.split()) for (text,) in connection.execute(_INTEGRITY))
     if found != "ok":
@@ -93,7 +93,7 @@ def require_whole(connection: sqlite3.Connection, shown: str) -> None:
 
 
 @contextmanager
-def _looking(location: SqliteLocation) -> Iterator[sqlite3.Connection]:
+def _query_only(location: SqliteLocation) -> Iterator[sqlite3.Connection]:
     # Not `mode=ro`: a read-only connection that closes last leaves the -wal and -shm files behind.
     with reading(location.uri(mode="rw"), str(location)) as connection:
         connection.execute("PRAGMA query_only = ON")

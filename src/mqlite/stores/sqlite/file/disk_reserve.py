@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from mqlite.errors import Unavailable
-from mqlite.runtime.interrupts import pass_over
+from mqlite.runtime.interrupts import reraise_if_interrupt
 from mqlite.runtime.lazy_imports import shutil
 from mqlite.stores.sqlite.companion_files import Companion, companion_of
 from mqlite.stores.sqlite.location import log_of
@@ -55,7 +55,7 @@ class Reserve:
         self.problem = ""
         self._database = database
         self._file = database and companion_of(database, _SUFFIX)
-        self.wished_bytes = 0
+        self.refused_bytes = 0
         """The space needed by the largest send that was refused since the last `keep`."""
         self._spent = False
         self._changing = threading.Lock()
@@ -69,17 +69,17 @@ class Reserve:
     def is_short(self, size: int) -> bool:
         """Whether the estimated free space is too small for a send of `size` bytes, and must be
         measured again. A send needs its size twice: in the log and in the file."""
-        return not self.in_use and 2 * size > self._room
+        return not self.in_use and 2 * size > self._available
 
     def admit(self, size: int) -> None:
         """Accounts for a send of `size` bytes. Raises Unavailable if it would need the reserve."""
         if self.in_use:  # a commit that restarted the log may have freed space since
             self.watch(self._growth)
-        if not self.in_use and 2 * size <= self._room:
-            self._room -= 2 * size
+        if not self.in_use and 2 * size <= self._available:
+            self._available -= 2 * size
             self._growth += size
         else:
-            self.wished_bytes = max(self.wished_bytes, 2 * size)
+            self.refused_bytes = max(self.refused_bytes, 2 * size)
             raise Unavailable(
                 "the disk is full; the remaining space is reserved for consumers, to drain the "
                 "queue",
@@ -90,15 +90,15 @@ class Reserve:
         """Whether half of the reserve would remain after this growth. The log's space counts as
         available, since the log can be truncated."""
         log = 0 if self._database is None else _size_of(log_of(self._database))
-        left = min(self._held + self._disk()[1] + log, self._below_largest()) - growth
+        left = min(self._held + self._disk()[1] + log, self._below_size_limit()) - growth
         return left >= self._size // 2
 
     def watch(self, growth: int) -> None:
         """Records the pending growth, measures the disk, and updates `in_use` and `low`."""
         self._growth = growth
-        self._room = -self.lacking_bytes
-        self.in_use = self._spent or self._room < 0
-        self.low = self.in_use or self._room < _LOW_BYTES
+        self._available = -self.lacking_bytes
+        self.in_use = self._spent or self._available < 0
+        self.low = self.in_use or self._available < _LOW_BYTES
 
     def growth_to(self, size: int) -> int:
         """Returns how many bytes the file must grow by to reach `size`."""
@@ -109,7 +109,7 @@ class Reserve:
         held, free = self._held, self._disk()[1]
         kept = 0 if deleting else min(_DELETION_BYTES, self._size // 2)
         # New pages take free space twice: in the log, and then in the file.
-        return growth <= min(held + free // 2, held + free - kept, self._below_largest() - kept)
+        return growth <= min(held + free // 2, held + free - kept, self._below_size_limit() - kept)
 
     def cover_growth(self) -> None:
         """Reserves the space that the next checkpoint needs, before the log can take it."""
@@ -132,7 +132,7 @@ class Reserve:
     @property
     def growable_bytes(self) -> int:
         """How much the file can grow without using the reserve."""
-        return min(self._disk()[1], self._below_largest())
+        return min(self._disk()[1], self._below_size_limit())
 
     @property
     def lacking_bytes(self) -> int:
@@ -141,7 +141,7 @@ class Reserve:
         wanted = self._size + max(0, self._growth - self.covered_bytes) + _SPARE_BYTES
         return max(
             wanted - self._held - self._disk()[1],
-            self._size + self._growth - self._below_largest(),
+            self._size + self._growth - self._below_size_limit(),
         )
 
     @property
@@ -151,7 +151,7 @@ class Reserve:
 
     def keep(self) -> None:
         """Restores the reserve, or as much of it as fits on the disk."""
-        self.wished_bytes = 0
+        self.refused_bytes = 0
         with self._changing:
             held = self._held
             wanted = min(self._size, held + self._disk()[1] - _SPARE_BYTES)
@@ -166,7 +166,7 @@ class Reserve:
                     self.problem = "" if full else str(error)
         self.watch(self._growth)
 
-    def give_up(self) -> bool:
+    def release(self) -> bool:
         """Releases the reserve for consumers until the next `keep`. Returns False if it was
         empty."""
         with self._changing:
@@ -196,7 +196,7 @@ class Reserve:
             return False
         return True
 
-    def _below_largest(self) -> int:
+    def _below_size_limit(self) -> int:
         if self._database is None or self._largest == sys.maxsize:
             return sys.maxsize
         return self._largest - _size_of(self._database)
@@ -207,7 +207,7 @@ class Reserve:
         try:
             total, free = _usage(self._file.parent) if self._file else (0, 0)
         except OSError as error:
-            pass_over(error)
+            reraise_if_interrupt(error)
             total = free = 0
         return (total, free) if total else (sys.maxsize, sys.maxsize)
 
@@ -216,7 +216,7 @@ def _size_of(file: Path) -> int:
     try:
         return os.stat(file).st_size
     except OSError as error:
-        pass_over(error)
+        reraise_if_interrupt(error)
         return 0
 
 

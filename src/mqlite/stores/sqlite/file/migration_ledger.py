@@ -11,7 +11,7 @@ from typing import Final
 from mqlite.clock import Clock
 from mqlite.engine.migrations import SCHEMA_VERSION, Migration, digest, migrations
 from mqlite.errors import DatabaseLocked
-from mqlite.stores.sqlite.connection import patiently
+from mqlite.stores.sqlite.connection import retry_while_busy
 from mqlite.stores.sqlite.failures import refuse
 
 BOOKS: Final = """
@@ -45,12 +45,12 @@ def upgrade(
     """Migrates a file that is being opened, and logs an upgrade. Raises Unavailable, or
     DatabaseLocked if migrations are missing and other processes have the file open."""
     try:
-        if not alone and patiently(lambda: _missing(connection)):
+        if not alone and retry_while_busy(lambda: _missing(connection)):
             raise DatabaseLocked(
                 f"an older version of mqlite has {where} open, and it must be upgraded: stop all of "
                 "that version's processes first"
             )
-        applied = patiently(lambda: migrate(connection, clock.now()))
+        applied = retry_while_busy(lambda: migrate(connection, clock.now()))
     except sqlite3.Error as error:
         refuse(error, str(where))
         raise

@@ -57,12 +57,12 @@ class _Log(NamedTuple):
         """A value that changes whenever a checkpoint begins or advances."""
         return self.salts, self.copied, self.attempted
 
-    def place_of(self, frame: int) -> int:
+    def offset_of(self, frame: int) -> int:
         """Returns the offset of a frame in the log. Frames are numbered from 1."""
         return _LOG_HEADER_BYTES + (frame - 1) * (_FRAME_HEADER_BYTES + self.page_bytes)
 
 
-class Contents:
+class OverwriteDetector:
     """Checks the contents of the database and its log. A check is a few system calls, with no
     lock."""
 
@@ -77,7 +77,7 @@ class Contents:
         self._copied: tuple[_Stage, int, bytes] | None = None
         """The database's size and header as last seen, with the checkpoint stage at that time."""
 
-    def harmed(self) -> str | None:
+    def find_overwritten(self) -> str | None:
         """Returns the suffix of the overwritten file ("" for the database), or None if both are
         intact."""
         before = self._read_index()
@@ -106,15 +106,15 @@ class Contents:
         """
         if not log.frames:
             return True
-        places = {_LOG_SALTS, log.place_of(log.frames) + _FRAME_SALTS}
+        places = {_LOG_SALTS, log.offset_of(log.frames) + _FRAME_SALTS}
         if self._log is not None and self._log.salts == log.salts and self._log.frames:
-            places.add(log.place_of(self._log.frames) + _FRAME_SALTS)
+            places.add(log.offset_of(self._log.frames) + _FRAME_SALTS)
         # A failure to open the log is no evidence of damage. Closing it is safe, because SQLite
         # holds no locks on it.
         with suppress(OSError), open(self._log_path, "rb", buffering=0) as file:
             if identity(file.fileno()) != self._log_identity:
                 return True  # `Presence` reports a replaced or deleted log
-            if os.fstat(file.fileno()).st_size < log.place_of(log.frames + 1):
+            if os.fstat(file.fileno()).st_size < log.offset_of(log.frames + 1):
                 return False
             for place in places:
                 file.seek(place)

@@ -66,7 +66,7 @@ def check_file(location: SqliteLocation, *, unfinished: bool = False, in_use: bo
     if path is None or not path.exists() or path.stat().st_size == 0:
         return
     try:
-        uri = location.uri(mode="ro") if in_use else _reading(location, path)
+        uri = location.uri(mode="ro") if in_use else _inspection_uri(location, path)
         connection = sqlite3.Connection(uri, uri=True, isolation_level=None)
         try:
             _check(connection, path, unfinished)
@@ -82,7 +82,7 @@ def check_file(location: SqliteLocation, *, unfinished: bool = False, in_use: bo
         raise
 
 
-def _reading(location: SqliteLocation, path: Path) -> str:
+def _inspection_uri(location: SqliteLocation, path: Path) -> str:
     # Reading a file in WAL mode would create the log and its index. Without a log the file is
     # complete, so it is opened as immutable. A journal left by a killed writer must be rolled back,
     # which needs write access.

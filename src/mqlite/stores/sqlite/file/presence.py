@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from mqlite.stores.sqlite.failures import FileLost
-from mqlite.stores.sqlite.file.overwrite_detection import Contents
+from mqlite.stores.sqlite.file.overwrite_detection import OverwriteDetector
 from mqlite.stores.sqlite.inode import Identity, InodeLock, identity
 from mqlite.stores.sqlite.location import log_of
 
@@ -37,10 +37,10 @@ class Presence:
         self, path: Path | None, lock: InodeLock | None = None, index: InodeLock | None = None
     ) -> None:
         """`lock` and `index` are the locks on the database and its `-shm` file. Raises OSError."""
-        self.lost = self._told = ""
+        self.lost = self._reported = ""
         self.overwritten: str | None = None
-        self._contents = Contents(lock, index, log_of(path)) if path and lock else None
-        self._looking = threading.Lock()
+        self._contents = OverwriteDetector(lock, index, log_of(path)) if path and lock else None
+        self._checking = threading.Lock()
         self._opened: dict[str, tuple[Path, Identity]] = {}
         if path is not None:
             for suffix in _FILES:
@@ -49,18 +49,18 @@ class Presence:
 
     def look(self) -> None:
         """Checks the files, and updates `lost` and `overwritten`."""
-        with self._looking:
+        with self._checking:
             # An overwrite is permanent, because SQLite's cached state of the file is now invalid.
             if self.overwritten is None and self._contents is not None:
-                self.overwritten = self._contents.harmed()
-            fates = ((what, self._fate(suffix)) for suffix, what in _FILES.items())
-            self.lost = next((f"{what} {fate}" for what, fate in fates if fate), "")
+                self.overwritten = self._contents.find_overwritten()
+            problems = ((what, self._problem_with(suffix)) for suffix, what in _FILES.items())
+            self.lost = next((f"{what} {problem}" for what, problem in problems if problem), "")
 
     def has_changed(self) -> bool:
         """Whether `lost` has changed since the previous call."""
-        with self._looking:
-            told, self._told = self._told, self.lost
-            return told != self.lost
+        with self._checking:
+            previous, self._reported = self._reported, self.lost
+            return previous != self.lost
 
     def check(self) -> None:
         """Raises FileLost, an `sqlite3.Error`, if the last check found a problem."""
@@ -70,9 +70,9 @@ class Presence:
     @property
     def log_is_ours(self) -> bool:
         """Whether neither the write-ahead log nor its index has been replaced by another file."""
-        return all(self._fate(suffix) != _REPLACED for suffix in _LOG)
+        return all(self._problem_with(suffix) != _REPLACED for suffix in _LOG)
 
-    def _fate(self, suffix: str) -> str:
+    def _problem_with(self, suffix: str) -> str:
         """Describes what has happened to one of the files, or returns "" if it is in place."""
         if suffix == self.overwritten:
             return _OVERWRITTEN

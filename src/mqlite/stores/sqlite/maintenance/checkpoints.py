@@ -21,7 +21,7 @@ from typing import Final
 
 from mqlite.engine.steps import Pause, Plan
 from mqlite.errors import Unavailable
-from mqlite.runtime.interrupts import pass_over
+from mqlite.runtime.interrupts import reraise_if_interrupt
 from mqlite.stores.sqlite.connection import pragma
 from mqlite.stores.sqlite.failures import is_full, refuse
 from mqlite.stores.sqlite.file.disk_reserve import RESERVE_BYTES, Reserve
@@ -30,7 +30,7 @@ from mqlite.stores.sqlite.location import log_of
 from mqlite.stores.sqlite.processes.board import CHECKPOINT_AT, CHECKPOINTS, JOINED, Board
 from mqlite.stores.sqlite.reader import Reader
 from mqlite.stores.sqlite.write.committer import Committer
-from mqlite.stores.sqlite.write.gil_contention import is_crowded
+from mqlite.stores.sqlite.write.gil_contention import is_gil_contended
 from mqlite.stores.store import WAIT_S
 
 CHECKPOINT_BYTES: Final = 5 * 1024 * 1024
@@ -40,14 +40,14 @@ RECLAIM_PAGES: Final = 256
 
 _CHUNK_PAGES: Final = 512
 _RETRY_S: Final = 1.0
-_CROWDED_BYTES: Final = 4 * CHECKPOINT_BYTES
+_CONTENDED_BYTES: Final = 4 * CHECKPOINT_BYTES
 _LONG_COPY_BYTES: Final = 8 * CHECKPOINT_BYTES
 """From this size on, most of the log is copied before the write lock is taken. Otherwise an
 application's write could time out behind the checkpoint."""
 _OUTRUN_BYTES: Final = 6 * CHECKPOINT_BYTES
 """From this size on, even an idle process blocks the writers, so that the log can be reset."""
 _SYNC_FILE_RANGE_WRITE: Final = 2
-_UNDER_WAY_MS: Final = 250
+_IN_PROGRESS_MS: Final = 250
 READERS_S: Final = 0.05
 """How long a checkpoint, and so every writer, waits for each of our own readers. Without this wait,
 back-to-back reads would always hold a snapshot, and the log could never be reset."""
@@ -60,7 +60,7 @@ _FRAME_HEADER: Final = struct.Struct(">8x8s8x")
 """The salt under which the frame was written."""
 
 
-class Housekeeper:
+class Checkpointer:
     """Runs checkpoints and vacuum for one file.
 
     `connection` is the writer connection, `exclusive` takes its lock, and `second` is the
@@ -99,7 +99,7 @@ class Housekeeper:
         try:
             return os.stat(self._log).st_size
         except OSError as error:
-            pass_over(error)
+            reraise_if_interrupt(error)
             return 0
 
     def pressing(self, size: int = 0) -> bool:
@@ -109,11 +109,11 @@ class Housekeeper:
         Returns False shortly after an incomplete checkpoint: while another connection's snapshot
         pins the log, an immediate retry would only delay the writer.
         """
-        if not (self._rested() and has_reached(self._log, size or CHECKPOINT_BYTES)):
+        if not (self._may_retry() and has_reached(self._log, size or CHECKPOINT_BYTES)):
             return False
-        if abs(_now() - self._board.numbers[CHECKPOINT_AT]) < _UNDER_WAY_MS:
+        if abs(_now() - self._board.numbers[CHECKPOINT_AT]) < _IN_PROGRESS_MS:
             return False
-        return not self._would_delay_others() or has_reached(self._log, _CROWDED_BYTES)
+        return not self._would_delay_others() or has_reached(self._log, _CONTENDED_BYTES)
 
     def start_flush(self) -> None:
         """Starts writing the log to disk in the background, if the system supports that. This
@@ -125,9 +125,9 @@ class Housekeeper:
                     sync_file_range(file.fileno(), 0, 0, _SYNC_FILE_RANGE_WRITE)
 
     def _would_delay_others(self) -> bool:
-        return bool(self._board.numbers[JOINED]) and is_crowded()
+        return bool(self._board.numbers[JOINED]) and is_gil_contended()
 
-    def _rested(self) -> bool:
+    def _may_retry(self) -> bool:
         return self._complete or monotonic() - self._tried >= self._retry_s
 
     def checkpoint(self, wait_s: float = WAIT_S, *, lock: bool = True) -> bool:
@@ -149,7 +149,7 @@ class Housekeeper:
         """Like `checkpoint`, for a caller that holds the writer lock. It does not even try if the
         file cannot grow enough, because a failed attempt would use up the remaining space."""
         growth = self._growth_bytes()
-        lent = growth > self._reserve.growable_bytes and self._reserve.give_up()
+        lent = growth > self._reserve.growable_bytes and self._reserve.release()
         try:
             # Retry soon at first: the usual obstacle is a short read in another process.
             self._retry_s = _RETRY_S / 32 if self._complete else min(2 * self._retry_s, _RETRY_S)
@@ -210,14 +210,14 @@ class Housekeeper:
         self._reserve.watch(0)
         return True
 
-    def make_room(self, size: int) -> bool:
+    def free_space(self, size: int) -> bool:
         """Frees space on a full disk by a checkpoint. The caller must hold the writer lock.
 
         An operation without a `size` may also use the reserve; a send may not. Returns whether a
         retry may succeed, which is never the case for a send.
         """
-        made = not size and self._reserve.give_up()
-        if self._committer.written != self._committer.copied and (not size or self._rested()):
+        made = not size and self._reserve.release()
+        if self._committer.written != self._committer.copied and (not size or self._may_retry()):
             with suppress(Unavailable):
                 if self._copy_log():
                     made = not size
@@ -247,7 +247,7 @@ class Housekeeper:
         try:
             return int(size - os.stat(self._file).st_size)
         except OSError as error:
-            pass_over(error)
+            reraise_if_interrupt(error)
             return 0
 
     def keep_reserve(self) -> Plan[None]:
@@ -255,12 +255,12 @@ class Housekeeper:
         reclaims the file's free pages and truncates the log."""
         if self._presence.lost:
             return
-        lacking = self._reserve.lacking_bytes + self._reserve.wished_bytes
+        lacking = self._reserve.lacking_bytes + self._reserve.refused_bytes
         log_bytes = self.log_bytes() if self._reserve.is_depleted else 0
         try:
             if 0 < lacking <= self._free_bytes() + log_bytes and self.checkpoint():
                 if self._free_bytes():
-                    self._reserve.give_up()  # reclaiming pages needs space in the log
+                    self._reserve.release()  # reclaiming pages needs space in the log
                     yield from self.reclaim(lacking + RESERVE_BYTES)
                 if self._reserve.is_depleted:
                     with self._exclusive(monotonic() + WAIT_S):
@@ -359,7 +359,7 @@ class Housekeeper:
         """Empties the log before the last process closes the file. Otherwise SQLite would start its
         own checkpoint, which on a full disk would fail and waste the consumers' space."""
         if self._growth_bytes() > self._reserve.growable_bytes:
-            self._reserve.give_up()
+            self._reserve.release()
         self._presence.look()
         self.empty_log()
         self._reserve.leave()
@@ -417,7 +417,7 @@ def has_reached(log: Path, size: int) -> bool:
     except struct.error:  # the file is shorter
         return False
     except OSError as error:
-        pass_over(error)
+        reraise_if_interrupt(error)
         return not isinstance(error, FileNotFoundError)  # if in doubt, checkpoint
 
 

@@ -13,9 +13,9 @@ from mqlite.errors import Unavailable
 from mqlite.stores.sqlite.connection import SLICE_S
 from mqlite.stores.sqlite.file.disk_reserve import Reserve
 from mqlite.stores.sqlite.file.presence import Presence
-from mqlite.stores.sqlite.maintenance.checkpoints import CHECKPOINT_BYTES, Housekeeper
+from mqlite.stores.sqlite.maintenance.checkpoints import CHECKPOINT_BYTES, Checkpointer
 from mqlite.stores.sqlite.processes.membership import Membership
-from mqlite.stores.sqlite.write.gil_contention import is_crowded
+from mqlite.stores.sqlite.write.gil_contention import is_gil_contended
 from mqlite.stores.store import WAIT_S
 
 _EVERY_S: Final = 0.05
@@ -38,7 +38,7 @@ class FileUpkeep:
         location: object,
         presence: Presence,
         membership: Membership,
-        house: Housekeeper | None,
+        checkpointer: Checkpointer | None,
         reserve: Reserve,
         exclusive: Callable[[float], AbstractContextManager[None]],
         wake: Callable[[], None],
@@ -49,7 +49,7 @@ class FileUpkeep:
         self._location = location
         self._presence = presence
         self._membership = membership
-        self._house = house
+        self._house = checkpointer
         self._reserve = reserve
         self._exclusive = exclusive
         self._wake = wake
@@ -81,7 +81,7 @@ class FileUpkeep:
         self.due_at = started + _EVERY_S
         with suppress(Unavailable):
             self.check_files()
-            if monotonic() - started > _EVERY_S / 10 and is_crowded():
+            if monotonic() - started > _EVERY_S / 10 and is_gil_contended():
                 self.due_at = monotonic() + _SLOWLY_S
             if self._presence.lost:
                 return

@@ -16,7 +16,7 @@ from time import monotonic
 from typing import Final
 
 from mqlite.errors import DatabaseLocked, Unavailable
-from mqlite.runtime.interrupts import pass_over
+from mqlite.runtime.interrupts import reraise_if_interrupt
 from mqlite.stores.sqlite.companion_files import Companion, open_descriptor, remove
 from mqlite.stores.sqlite.inode import InodeLock, lock_by_name, same
 from mqlite.stores.sqlite.location import log_of
@@ -53,7 +53,7 @@ class FileAccess:
             try:
                 self._acquire(held, board)
             except OSError as error:
-                pass_over(error)
+                reraise_if_interrupt(error)
                 raise Unavailable(
                     f"{database} and the files next to it cannot be written or locked ({error})",
                     reason="read_only",
@@ -103,7 +103,7 @@ class FileAccess:
         try:
             self.registry.enter(now, alone=self.alone)
         except OSError as error:
-            pass_over(error)
+            reraise_if_interrupt(error)
             raise Unavailable(
                 f"no file can be created next to {self._database} ({error})", reason="read_only"
             ) from error
@@ -144,13 +144,13 @@ class FileAccess:
 def _lock_path(database: Path, *, share: bool) -> Companion:
     until = monotonic() + _BUSY_S
     while True:
-        late = monotonic() >= until
+        timed_out = monotonic() >= until
         try:
             lock = Companion(database, _LOCK)
         except PermissionError:
             # Earlier versions created this file for their own user only. It can be replaced if
             # there is no write-ahead log, because no process has the database open then.
-            if late and (log_of(database).exists() or not remove(database, _LOCK)):
+            if timed_out and (log_of(database).exists() or not remove(database, _LOCK)):
                 if log_of(database).exists():
                     raise _closed_to_user(database) from None
                 raise
@@ -161,7 +161,7 @@ def _lock_path(database: Path, *, share: bool) -> Companion:
                     undo.pop_all()
                     return lock
                 ours = (not share and lock.try_lock(shared=True)) or _is_registered(database)
-                if late or (ours and not share):
+                if timed_out or (ours and not share):
                     refusal = _in_use(database, share=share) if ours else _older_version(database)
                     refusal.by_same_name = True
                     raise refusal
@@ -242,4 +242,4 @@ def refuse_other_log(database: Path) -> None:
                 "which has the write-ahead log"
             )
     except OSError as error:
-        pass_over(error)
+        reraise_if_interrupt(error)

@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from mqlite.errors import DatabaseLocked
-from mqlite.runtime.interrupts import pass_over
+from mqlite.runtime.interrupts import reraise_if_interrupt
 from mqlite.stores.sqlite.companion_files import Companion, companion_of
 
 SUFFIX: Final = ".owner"
@@ -52,7 +52,7 @@ def read(database: Path) -> Announcement | None:
     except msgspec.DecodeError:
         return None
     except OSError as error:
-        pass_over(error)
+        reraise_if_interrupt(error)
         return None
 
 

@@ -24,7 +24,7 @@ from mqlite.stores.sqlite.processes.wakeups import Bell, Listener
 _SOON_MS: Final = 2_000
 """Work that is due later than this is not announced. Other processes find it by polling."""
 _SEEN_MS: Final = 1_000
-_MOST_POSTPONED_MS: Final = 10_000
+_MAX_POSTPONED_MS: Final = 10_000
 _AFTER_SLEEP_MS: Final = 8_000
 """The time that workers get to renew their leases after the machine has slept."""
 
@@ -103,7 +103,7 @@ class Membership:
         if until and not slept:
             numbers[board.POSTPONED] = until
         until = numbers[board.POSTPONED]
-        return until if until < self._clock.now() + _MOST_POSTPONED_MS else 0
+        return until if until < self._clock.now() + _MAX_POSTPONED_MS else 0
 
     def hold_leases(self) -> str:
         """Registers this process as a lease holder, and returns the mark for its lease tokens."""

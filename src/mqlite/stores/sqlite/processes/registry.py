@@ -27,7 +27,7 @@ MARK_BYTES: Final = 8
 
 _OPENING_S: Final = 60.0
 """How long a process waits for the first one, which may be migrating a large file."""
-_UNEXPLAINED_S: Final = 0.5
+_GRACE_S: Final = 0.5
 _RETRY_S: Final = 0.004
 _NO_MARK: Final = bytes(MARK_BYTES)
 
@@ -78,7 +78,7 @@ class Registry:
             try:
                 state = Companion(self._database, STATE)
             except PermissionError:  # its creator may not have set the mode yet
-                if waited > _UNEXPLAINED_S and not self._remove_unused():
+                if waited > _GRACE_S and not self._remove_unused():
                     raise
             else:
                 try:
@@ -107,7 +107,7 @@ class Registry:
         self.first = self._exclusive and not occupied
         # A shared lock with no occupied slot means that two processes are starting together. Retry,
         # or each would expect the other to prepare the database.
-        return self._exclusive or occupied or waited > _UNEXPLAINED_S
+        return self._exclusive or occupied or waited > _GRACE_S
 
     def enter(self, now: int, *, alone: bool) -> None:
         """Takes a slot. A process that is `alone` first removes stale state. Raises OSError."""
@@ -194,7 +194,7 @@ class Registry:
         if self._file is None or (self._state.in_place and self._file.in_place):
             return False
         state, file = self._state, self._file
-        self._state = self._lock_state(_UNEXPLAINED_S * 2)
+        self._state = self._lock_state(_GRACE_S * 2)
         state.close()
         try:
             self.enter(now, alone=False)

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from mqlite.engine.steps import DUE_KINDS
-from mqlite.runtime.interrupts import pass_over
+from mqlite.runtime.interrupts import reraise_if_interrupt
 from mqlite.stores.sqlite.companion_files import companion_of, copy_permissions, remove
 from mqlite.stores.sqlite.inode import Identity, identity
 from mqlite.stores.sqlite.processes.board import (
@@ -47,7 +47,7 @@ _UNIX: Final = -1
 """The address that stands for a Unix socket next to the database. Positive addresses are UDP
 ports."""
 _LOOPBACK: Final = "127.0.0.1"
-_MOST_BELLS: Final = 16
+_MAX_BELLS: Final = 16
 
 
 def bucket_of(channel: int) -> int:
@@ -88,7 +88,7 @@ class Bell:
         # the process has ended or is busy; a live one still finds its flag
         except OSError as error:
             if not error.args or "too long" not in str(error):
-                pass_over(error)
+                reraise_if_interrupt(error)
 
     def _socket(self, family: int) -> _socket.socket:
         if family not in self._sockets:
@@ -115,7 +115,7 @@ class Listener:
         self._bound: Path | None = None
 
     @property
-    def hears(self) -> bool:
+    def is_listening(self) -> bool:
         return self.slot < SLOTS and self._board.attached
 
     @property
@@ -218,7 +218,7 @@ def announce_outbox(database: Path) -> None:
     try:
         state = identity(companion_of(database, STATE))
     except OSError as error:
-        pass_over(error)
+        reraise_if_interrupt(error)
         return
     if sys.platform == "win32":  # a mapped file cannot be deleted there, so nothing is cached
         board = Board()
@@ -231,7 +231,7 @@ def announce_outbox(database: Path) -> None:
         board = Board()
         if not board.attach(database):
             return
-        if known is not None or len(_bells) >= _MOST_BELLS:
+        if known is not None or len(_bells) >= _MAX_BELLS:
             _close_bells()
         known = _bells.setdefault(database, (state, Bell(database, board)))
     known[1].ring(OUTBOX)

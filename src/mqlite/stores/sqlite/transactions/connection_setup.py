@@ -67,7 +67,7 @@ def _prepare(connection: Any) -> None:
         cursor.execute("PRAGMA journal_mode = WAL")
     cursor.execute("PRAGMA wal_autocheckpoint = 0")
     with suppress(InvalidArgument):  # a database in memory
-        outbox.attend_to(main_file(connection))
+        outbox.watch_log_of(main_file(connection))
     cursor.execute("PRAGMA busy_timeout")
     if cursor.fetchone()[0] < BUSY_TIMEOUT_MS:
         cursor.execute(f"PRAGMA busy_timeout = {BUSY_TIMEOUT_MS}")

@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 
 from mqlite.engine.steps import Effect, Operation, Plan
 from mqlite.observation.storage import StorageMeter
-from mqlite.stores.futures import TransactionTurn
+from mqlite.stores.futures import TransactionLockHandle
 from mqlite.stores.sqlite.connection import skip_checks
 from mqlite.stores.sqlite.failures import refuse, unavailable
 from mqlite.stores.sqlite.write.committer import Committer, TransactionLost
@@ -30,16 +30,18 @@ LONG_S: Final = 1.0
 
 class SqliteTransaction(BackendTransaction):
     """Holds the writer lock until it ends. `give_back` releases the lock, and is safe against
-    interrupts: see `TransactionTurn`."""
+    interrupts: see `TransactionLockHandle`."""
 
-    def __init__(self, source: Transactions, turn: TransactionTurn, deadline: float) -> None:
+    def __init__(
+        self, source: Transactions, lock_handle: TransactionLockHandle, deadline: float
+    ) -> None:
         super().__init__(source.store, source.meter)
         self.connection = source.connection
-        self.give_back = turn.give_back
+        self.give_back = lock_handle.give_back
         self._enforce_checks = source.enforce_checks
         self._committer = source.committer
         self._logger = source.logger
-        self._turn = turn
+        self._lock_handle = lock_handle
         self._cursors: list[sqlite3.Cursor] = []
         self._reported = False
         try:
@@ -50,7 +52,7 @@ class SqliteTransaction(BackendTransaction):
 
     @property
     def open(self) -> bool:
-        return self._turn.held
+        return self._lock_handle.held
 
     @property
     def held_s(self) -> float:
@@ -106,7 +108,7 @@ class SqliteTransaction(BackendTransaction):
         try:
             self._close_cursors()
         finally:
-            self._committer.settle()
+            self._committer.clean_up()
         self.report_long()
 
     def _close_cursors(self) -> None:
@@ -152,32 +154,32 @@ class Transactions:
     def begin(self, deadline: float) -> SqliteTransaction:
         """Opens a transaction that belongs to the calling context. Raises InTransaction, or
         Unavailable at the `deadline` (monotonic)."""
-        turn = self._writer.turn()
+        lock_handle = self._writer.lock_handle()
         try:
-            self._writer.take(turn, deadline)
-            transaction = self._begin(turn, deadline)
+            self._writer.take(lock_handle, deadline)
+            transaction = self._begin(lock_handle, deadline)
             transaction.belongs_to_context()
         except BaseException:
             try:
-                if turn.held:
-                    self.committer.settle()
+                if lock_handle.held:
+                    self.committer.clean_up()
             finally:
-                turn.give_back()
+                lock_handle.give_back()
             raise
         return transaction
 
     async def begin_async(self, deadline: float) -> HeldAsyncTransaction:
         """Like `begin`, for a task."""
-        turn = self._writer.turn()
-        await self._writer.take_async(turn, deadline)
+        lock_handle = self._writer.lock_handle()
+        await self._writer.take_async(lock_handle, deadline)
         transaction = await HeldAsyncTransaction.begun(
-            self._executor, lambda: self._begin(turn, deadline)
+            self._executor, lambda: self._begin(lock_handle, deadline)
         )
         transaction.transaction.belongs_to_context()
         return transaction
 
-    def _begin(self, turn: TransactionTurn, deadline: float) -> SqliteTransaction:
-        self.current = SqliteTransaction(self, turn, deadline)
+    def _begin(self, lock_handle: TransactionLockHandle, deadline: float) -> SqliteTransaction:
+        self.current = SqliteTransaction(self, lock_handle, deadline)
         return self.current
 
     def report_long(self) -> Plan[None]:

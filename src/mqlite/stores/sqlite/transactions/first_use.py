@@ -30,7 +30,7 @@ def join(
     if path is None:
         raise InvalidArgument("a queue in memory cannot be joined; use mq.transaction()")
 
-    def look(caller: Caller) -> None:
+    def validate(caller: Caller) -> None:
         if not (path.exists() and main_file(caller.connection).samefile(path)):
             same_file(caller, path=path)  # raises the error for a different file
         if not caller.connection.in_transaction:
@@ -44,7 +44,7 @@ def join(
                 " app.prepare() at startup, or start a worker first"
             )
 
-    return joined.join(connection, clock, look)
+    return joined.join(connection, clock, validate)
 
 
 def _create_tables(connection: sqlite3.Connection, now: int) -> None:

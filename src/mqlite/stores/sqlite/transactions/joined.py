@@ -90,7 +90,7 @@ class SqliteJoined:
             if operation.reads:
                 return self._read(cursor, operation)
             self._begin(cursor)
-            return _patiently(cursor, lambda: self._in_savepoint(cursor, operation))
+            return _retry_while_busy(cursor, lambda: self._in_savepoint(cursor, operation))
         except BaseException:
             if not joined:
                 self._connection.rollback()
@@ -108,7 +108,7 @@ class SqliteJoined:
     def _begin(self, cursor: sqlite3.Cursor) -> None:
         if self._connection.in_transaction:
             return
-        if self._caller.commits_by_itself:
+        if self._caller.autocommits:
             raise no_transaction(self._caller.library)
         cursor.execute("BEGIN IMMEDIATE")
 
@@ -120,9 +120,9 @@ class SqliteJoined:
             # once another connection commits. A write waits for the lock instead.
             cursor.execute(TAKE_WRITE_LOCK)
             result = runner.run(operation)
-            told = runner.take_effects()
-            if told:
-                text = effects.encode(told)
+            pending = runner.take_effects()
+            if pending:
+                text = effects.encode(pending)
                 if outbox.leaves_checkpoints(self._connection):
                     text = PREPARED + text
                 cursor.execute(INSERT_EFFECTS, (text,))
@@ -145,12 +145,12 @@ class AsyncSqliteJoined(AsyncJoinedTransaction):
     def __init__(
         self,
         connection: Any,
-        look: Callable[[Caller], None],
+        validate: Callable[[Caller], None],
         clock: Clock,
         admit: Callable[[], None],
     ) -> None:
         self._connection = connection
-        self._look = look
+        self._validate = validate
         self._clock = clock
         self._admit = admit
         self._found: tuple[Any, Caller] | None = None
@@ -159,7 +159,7 @@ class AsyncSqliteJoined(AsyncJoinedTransaction):
         self._admit()
         if self._found is None:
             driver, caller = await recognise_async(self._connection)
-            await post(driver, lambda _: self._look(caller))
+            await post(driver, lambda _: self._validate(caller))
             self._found = driver, caller
         driver, caller = self._found
         caller.check()
@@ -167,7 +167,7 @@ class AsyncSqliteJoined(AsyncJoinedTransaction):
         return await post(driver, lambda _: joined.run(operation))
 
 
-def _patiently(cursor: sqlite3.Cursor, attempt: Callable[[], T]) -> T:
+def _retry_while_busy(cursor: sqlite3.Cursor, attempt: Callable[[], T]) -> T:
     """Retries `attempt` while the write lock is busy, up to the connection's busy timeout.
 
     SQLite itself does not wait when a transaction that has read wants to write. But the lock's
@@ -201,24 +201,24 @@ def _explained(error: sqlite3.Error, library: str) -> Exception:
 def join(
     connection: Any,
     clock: Clock,
-    look: Callable[[Caller], None] | None = None,
+    validate: Callable[[Caller], None] | None = None,
     *,
     admit: Callable[[], None] = lambda: None,
 ) -> SqliteJoined | AsyncSqliteJoined:
     """Joins the caller's transaction on a queue's file.
 
-    `look` validates the connection; the default accepts any file with a queue of this version.
+    `validate` validates the connection; the default accepts any file with a queue of this version.
     `admit` is called before every operation, and raises if the queue accepts no work. Raises
     InvalidArgument, DatabaseLocked, SchemaMismatch or Unavailable. For an async connection, the
     first operation raises them instead.
     """
-    look = look or check_schema
+    validate = validate or check_schema
     if is_async(connection):
         check_async(connection)
-        return AsyncSqliteJoined(connection, look, clock, admit)
+        return AsyncSqliteJoined(connection, validate, clock, admit)
     caller = recognise(connection)
     with remember(caller.connection).lock:
-        look(caller)
+        validate(caller)
     return SqliteJoined(caller, clock, admit)
 
 
@@ -234,7 +234,7 @@ def check_schema(caller: Caller) -> None:
     cursor = sqlite3.Cursor(caller.connection)
     try:
         if caller.connection.in_transaction:
-            _patiently(cursor, lambda: cursor.execute(TAKE_WRITE_LOCK))
+            _retry_while_busy(cursor, lambda: cursor.execute(TAKE_WRITE_LOCK))
         row = cursor.execute(_SELECT_SCHEMA_VERSION).fetchone()
     except sqlite3.OperationalError as error:
         meaning = _explained(error, caller.library)

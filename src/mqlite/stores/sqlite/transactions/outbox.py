@@ -14,8 +14,8 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from mqlite.runtime.interrupts import Elsewhere
-from mqlite.stores.sqlite.caller_connections import Caller, Known, remember
-from mqlite.stores.sqlite.connection import open_second, patiently
+from mqlite.stores.sqlite.caller_connections import Caller, ConnectionState, remember
+from mqlite.stores.sqlite.connection import open_second, retry_while_busy
 from mqlite.stores.sqlite.fork_safety import no_fork
 from mqlite.stores.sqlite.location import SqliteLocation, log_of
 from mqlite.stores.sqlite.maintenance.checkpoints import (
@@ -29,14 +29,14 @@ _UNATTENDED_BYTES: Final = 3 * CHECKPOINT_BYTES
 _OUTRUN_BYTES: Final = 2 * _UNATTENDED_BYTES
 _EVERY_S: Final = 0.05
 _STALLED_S: Final = 1.0
-_MOST_FILES: Final = 16
+_MAX_FILES: Final = 16
 
 _OWN_CHECKPOINT_PAGES: Final = _UNATTENDED_BYTES // 4096
 _SHARED_S: Final = 10.0
 """How long after another connection's commit a sender assumes that it is not the only writer."""
 
 _attended: Final[dict[Path, _UnattendedLog]] = {}
-_senders: Final[WeakKeyDictionary[Known, _PlainSender]] = WeakKeyDictionary()
+_senders: Final[WeakKeyDictionary[ConnectionState, _PlainSender]] = WeakKeyDictionary()
 
 
 def wrote(caller: Caller) -> None:
@@ -45,7 +45,7 @@ def wrote(caller: Caller) -> None:
     announce_outbox(caller.file)
     known = remember(caller.connection)
     if known.prepared and caller.library != "sqlite3":
-        attend_to(caller.file)  # the ORM's hook calls `bound_logs` between transactions
+        watch_log_of(caller.file)  # the ORM's hook calls `bound_logs` between transactions
         return
     with known.lock:
         if leaves_checkpoints(caller.connection):
@@ -79,7 +79,7 @@ class _PlainSender:
             _pragma(connection, "wal_autocheckpoint = 0")
         self._version = version
         if now < self._shared_until:
-            attend_to(caller.file)
+            watch_log_of(caller.file)
             bound_logs(in_background=True)
         elif now >= self._check_at:
             self._check_at = now + _EVERY_S
@@ -92,10 +92,10 @@ def _pragma(connection: sqlite3.Connection, text: str) -> int:
     return int(value)
 
 
-def attend_to(database: Path) -> None:
+def watch_log_of(database: Path) -> None:
     """Include the file in `bound_logs`."""
     if database not in _attended:
-        if len(_attended) >= _MOST_FILES:
+        if len(_attended) >= _MAX_FILES:
             _attended.pop(next(iter(_attended.copy())), None)
         _attended[database] = _UnattendedLog(database)
 
@@ -150,5 +150,5 @@ class _UnattendedLog:
 def _checkpoint_with_lock(first: sqlite3.Connection, second: sqlite3.Connection) -> None:
     """Checkpoints with all writers blocked, which is the only way to let a busy log be reset."""
     first.execute("PRAGMA busy_timeout = 1")  # a longer timeout backs off, and misses the gaps
-    patiently(lambda: first.execute("BEGIN IMMEDIATE"), _STALLED_S)
+    retry_while_busy(lambda: first.execute("BEGIN IMMEDIATE"), _STALLED_S)
     second.execute("PRAGMA wal_checkpoint(PASSIVE)")

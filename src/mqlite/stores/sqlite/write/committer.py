@@ -29,7 +29,7 @@ from mqlite.stores.sqlite.name_cache import FileNames
 from mqlite.stores.sqlite.processes.board import JOINED, WAITING_UNTIL
 from mqlite.stores.sqlite.processes.membership import Membership
 from mqlite.stores.sqlite.runner import SqliteRunner
-from mqlite.stores.sqlite.write.gil_contention import Hurry
+from mqlite.stores.sqlite.write.gil_contention import ShortSwitchInterval
 from mqlite.stores.sqlite.write.lock_wait import LockWait
 from mqlite.stores.sqlite.write.optimistic import NeedsLock, StaleNames, UnlockedRunner
 from mqlite.stores.sqlite.write.space_guard import GrowthRefused, SpaceGuard
@@ -40,7 +40,7 @@ PROGRESS_OPERATIONS: Final = 64
 PROGRESS_BYTES: Final = 64 * 1024
 """Each multiple of this size counts as one more operation."""
 
-_ATTEMPTS_TO_TELL: Final = 5
+_PUBLISH_ATTEMPTS: Final = 5
 _ATTEMPTS_WHEN_FULL: Final = 8
 """More than one retry, because other processes may take the space that was freed."""
 BUSY: Final[Any] = object()
@@ -48,7 +48,7 @@ BUSY: Final[Any] = object()
 NEEDS_LOCK: Final[Any] = object()
 
 
-class Unwanted(Exception):
+class CallerGone(Exception):
     """The caller has stopped waiting for the transaction."""
 
 
@@ -78,8 +78,7 @@ class Committer:
         self.contended = False
         """Whether another connection held the write lock throughout the latest wait."""
         self.torn = False
-        """Whether the open transaction may contain half an operation, whose undo was
-        interrupted."""
+        """Whether the transaction may hold half an operation, whose undo was interrupted."""
         self.copied = 0
         """The value of `written` at the last complete checkpoint. The next commit restarts the
         write-ahead log, and is the only one that syncs under `synchronous=NORMAL`."""
@@ -92,20 +91,20 @@ class Committer:
         """Called before each retry."""
         self.on_progress: Callable[[], None] = lambda: None
         """Called after about every `PROGRESS_OPERATIONS` committed operations."""
-        self.make_room: Callable[[int], bool] = lambda _: False
+        self.free_space: Callable[[int], bool] = lambda _: False
         """Frees disk space for an operation of this size. Returns whether a retry may succeed."""
         self.shrink_log: Callable[[], bool] = lambda: False
         """Truncates the write-ahead log. Returns whether that freed any space."""
         self.foreign = foreign
         self.release_file = connection.rollback
         """Rolls back a transaction that an interrupt left open, which would block other processes.
-        This is a single C call; the next `settle` does the remaining cleanup."""
+        This is a single C call; the next `clean_up` does the remaining cleanup."""
         self._progress = 0
         self._connection = connection
 
         def earliest(kind: str) -> int:
             """The deadline is unknown while another connection may have added earlier work."""
-            return deadlines.earliest(kind) if foreign.doubted == foreign.seen else UNKNOWN
+            return deadlines.earliest(kind) if foreign.invalidated_at == foreign.seen else UNKNOWN
 
         runner = self.runner = SqliteRunner(connection.cursor(), clock, names, earliest)
         self._unlocked = UnlockedRunner(connection.cursor(), clock, names, earliest, runner.effects)
@@ -114,7 +113,7 @@ class Committer:
         self._execute = runner.execute
         self._membership = membership
         self._board = membership.board
-        self._hurry = Hurry()
+        self._switch_interval = ShortSwitchInterval()
         self.wait = LockWait(membership.board, connection)
         self._names = names
         self._names_version = names.version
@@ -129,7 +128,7 @@ class Committer:
         """Set just before COMMIT. If the transaction has ended since, it was committed."""
         self._changes_before: int | None = None
         """The connection's `total_changes` before a statement that may autocommit."""
-        self._untold = 0
+        self._publish_failures = 0
         """The number of consecutive failures to publish committed effects."""
 
     @property
@@ -151,35 +150,37 @@ class Committer:
             try:
                 result = self._attempt(operation)
                 if result is BUSY:
-                    result = self._keep_trying(partial(self._attempt, operation), deadline, wanted)
+                    result = self._retry_while_busy(
+                        partial(self._attempt, operation), deadline, wanted
+                    )
             except BaseException as error:
-                self.settle()
+                self.clean_up()
                 if (translated := unavailable(error)) is None:
                     raise
                 attempts += 1
-                if translated.reason != "disk_full" or not self._free_space(error, size, attempts):
+                if translated.reason != "disk_full" or not self._handle_full(error, size, attempts):
                     raise translated from error
             else:
                 return self.checked(result)
 
     def _copy_log(self) -> None:
         """Frees space by a checkpoint. Passing a size keeps the disk reserve in place."""
-        self.make_room(1)
+        self.free_space(1)
 
-    def _free_space(self, error: BaseException, size: int, attempts: int) -> bool:
+    def _handle_full(self, error: BaseException, size: int, attempts: int) -> bool:
         """Frees space after a "disk full" error. Returns whether a retry may succeed."""
         if attempts == 1:
             self.copied = -1  # the log may hold commits from before this process opened the file
         if isinstance(error, GrowthRefused):
             self._copy_log()
             return attempts == 1 or (attempts < _ATTEMPTS_WHEN_FULL and self.shrink_log())
-        if attempts < _ATTEMPTS_WHEN_FULL and self.make_room(size):
+        if attempts < _ATTEMPTS_WHEN_FULL and self.free_space(size):
             return True
         if not size and self._reserve.is_depleted:  # the failed attempt has grown the log
             self.shrink_log()
         return False
 
-    def run_at_once(self, operation: Operation[T]) -> T:
+    def run_nonblocking(self, operation: Operation[T]) -> T:
         """Like `run_alone`, but raises WouldWait instead of waiting for a lock or the disk."""
         if self.written == self.copied or self.flushing or self._reserve.needs_checkpoint:
             raise WouldWait
@@ -192,7 +193,7 @@ class Committer:
             if result is BUSY:
                 raise WouldWait
         except BaseException as error:
-            self.settle()
+            self.clean_up()
             if unavailable(error) is not None:
                 # Recovery can be slow, so leave it to `run_alone` on another thread.
                 raise WouldWait from error
@@ -204,12 +205,12 @@ class Committer:
         if (
             operation.optimistic
             and not (operation.size and self._reserve.low)  # autocommit skips `SpaceGuard`
-            and not (operation.claims_from and self._is_stocked(operation))
+            and not (operation.claims_from and self._take_ready_hint(operation))
         ):
             result = self._run_unlocked(operation)
             if result is not NEEDS_LOCK:
                 return result
-        if self._begun() is BUSY:
+        if self._try_begin() is BUSY:
             return BUSY  # type: ignore[no-any-return]
         result = self.runner.run(operation)
         self._commit(1 + operation.size // PROGRESS_BYTES)
@@ -218,19 +219,18 @@ class Committer:
 
     def expect_messages(self, queue_id: int) -> None:
         """Makes the next claim on this queue take the lock without reading first. Thread-safe."""
-        self._names.stocked.add(queue_id)
+        self._names.ready_queues.add(queue_id)
 
-    def _is_stocked(self, claim: Operation[Any]) -> bool:
+    def _take_ready_hint(self, claim: Operation[Any]) -> bool:
         """Whether this process knows of ready messages for the claim. Consumes that hint."""
         queue = self._names.known(claim.claims_from)
-        if isinstance(queue, Queue) and queue.id in self._names.stocked:
-            self._names.stocked.discard(queue.id)
+        if isinstance(queue, Queue) and queue.id in self._names.ready_queues:
+            self._names.ready_queues.discard(queue.id)
             return True
         return False
 
     def _run_unlocked(self, operation: Operation[T]) -> T:
-        """Runs the operation without a transaction. Returns its result, or `BUSY` or `NEEDS_LOCK`
-        with nothing written."""
+        """Runs the operation without a transaction, or returns `BUSY` or `NEEDS_LOCK`."""
         sends = bool(operation.size)
         if sends and self._board.numbers[WAITING_UNTIL] and self.wait.must_yield():
             return BUSY  # type: ignore[no-any-return]
@@ -240,7 +240,7 @@ class Committer:
             self._unlocked.may_read = not sends
             try:
                 # A send validates the name cache in its INSERT, or below if it never gets that far.
-                if not sends or self._names.doubtful:
+                if not sends or self._names.unverified:
                     self.foreign.refresh()
                 self._changes_before = changes
                 try:
@@ -277,10 +277,10 @@ class Committer:
     def begin(self, deadline: float) -> None:
         """Opens a write transaction. Raises Unavailable at the deadline."""
         try:
-            if self._begun() is BUSY:
-                self._keep_trying(self._begun, deadline, lambda: True)
+            if self._try_begin() is BUSY:
+                self._retry_while_busy(self._try_begin, deadline, lambda: True)
         except BaseException as error:
-            self.settle()
+            self.clean_up()
             if isinstance(error, sqlite3.Error):
                 refuse(error)
             raise
@@ -330,14 +330,14 @@ class Committer:
             self._commit()
             self.publish()
         except BaseException as error:
-            self.settle()
+            self.clean_up()
             if isinstance(error, sqlite3.Error):
                 if is_full(error):
-                    self._free_space(error, 0, 1)  # for the caller's next attempt
+                    self._handle_full(error, 0, 1)  # for the caller's next attempt
                 refuse(error)
             raise
 
-    def settle(self) -> None:
+    def clean_up(self) -> None:
         """Cleans up after an exception, possibly one in an earlier holder of the writer lock:
         publishes a committed transaction, and rolls back any other."""
         before = self._changes_before
@@ -347,8 +347,8 @@ class Committer:
             try:
                 self.publish()
             except Exception:
-                self._untold += 1
-                if self._untold > _ATTEMPTS_TO_TELL:  # or every later operation would fail
+                self._publish_failures += 1
+                if self._publish_failures > _PUBLISH_ATTEMPTS:  # or every later operation fails
                     self.runner.effects.clear()
                     self._open = self._committing = False
                     self._changes_before = None
@@ -367,8 +367,8 @@ class Committer:
             # SQLite would then postpone the commit of later sends that have no transaction.
             self._execute("")
             self._unlocked.execute("")
-        if self._hurry.usual:
-            self._hurry.end()
+        if self._switch_interval.saved:
+            self._switch_interval.end()
         self.runner.effects.clear()
         if self._names.version != self._names_version:
             self._names.clear()
@@ -376,14 +376,14 @@ class Committer:
 
     def publish(self, *, announce: bool = True) -> None:
         """Publishes the committed effects. With `announce`, also notifies other processes."""
-        if self._hurry.usual:
-            self._hurry.end()
+        if self._switch_interval.saved:
+            self._switch_interval.end()
         effects = self.runner.effects
         if effects:
             plain = True  # for a plain send, `Waiters` notifies other processes
             for effect in effects:
                 if type(effect) is Ready:
-                    self._names.stocked.add(effect.queue_id)
+                    self._names.ready_queues.add(effect.queue_id)
                 elif type(effect) is Changed:
                     self._names.announce()
                 elif type(effect) is not Event:
@@ -394,7 +394,7 @@ class Committer:
             effects.clear()
         self._changes_before = None
         self._open = self._committing = False
-        self._untold = 0
+        self._publish_failures = 0
 
     def checked(self, result: T) -> T:
         """Lets a result revalidate itself, since a lease may have expired during the commit."""
@@ -403,7 +403,7 @@ class Committer:
 
     def _prepare(self) -> None:
         if self._open:
-            self.settle()
+            self.clean_up()
         self._names_version = self._names.version
         self._open = True
         if self.check_files_at != inf and monotonic() >= self.check_files_at:
@@ -412,14 +412,14 @@ class Committer:
         if self._presence.lost:
             self._presence.check()
 
-    def _begun(self) -> Any:
+    def _try_begin(self) -> Any:
         """Opens a write transaction and refreshes the name cache, or returns `BUSY`."""
         if self._board.numbers[WAITING_UNTIL] and self.wait.must_yield():
             return BUSY
         self._prepare()
         joined = self._board.numbers[JOINED]
         if joined and not self._membership.broker:
-            self._hurry.begin()
+            self._switch_interval.begin()
         try:
             self._execute("BEGIN IMMEDIATE")
         except sqlite3.OperationalError as error:
@@ -428,12 +428,12 @@ class Committer:
             self.rollback()
             return BUSY
         self.contended = False
-        if joined or self._names.doubtful:  # only mqlite processes change queues
+        if joined or self._names.unverified:  # only mqlite processes change queues
             self.foreign.refresh()
         self._space.begin()
         return None
 
-    def _keep_trying(
+    def _retry_while_busy(
         self, attempt: Callable[[], T], deadline: float, wanted: Callable[[], bool]
     ) -> T:
         """Retries `attempt` while it returns `BUSY`. Raises Unavailable at the deadline."""
@@ -444,7 +444,7 @@ class Committer:
             while True:
                 self.wait.pause()
                 if not wanted():
-                    raise Unwanted
+                    raise CallerGone
                 self.on_retry()
                 if (result := attempt()) is not BUSY:
                     return result

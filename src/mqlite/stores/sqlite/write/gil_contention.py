@@ -7,11 +7,11 @@ import sys
 from time import process_time, thread_time
 from typing import Final
 
-_CROWDED_S: Final = 0.004
-_HURRIED_S: Final = 0.00002
+_CONTENDED_S: Final = 0.004
+_SHORT_INTERVAL_S: Final = 0.00002
 
 
-def is_crowded() -> bool:
+def is_gil_contended() -> bool:
     """Whether other threads are keeping the GIL busy, measured across two system calls.
 
     Each call into SQLite would then be slow, so this process should avoid taking the write lock.
@@ -19,10 +19,10 @@ def is_crowded() -> bool:
     before = process_time() - thread_time()
     os.access(os.devnull, os.F_OK)
     os.access(os.devnull, os.F_OK)
-    return process_time() - thread_time() - before > _CROWDED_S
+    return process_time() - thread_time() - before > _CONTENDED_S
 
 
-class Hurry:
+class ShortSwitchInterval:
     """Shortens the interpreter's switch interval while this process holds the write lock.
 
     Each call into SQLite gives up the GIL, and a computing thread then keeps it for a whole interval,
@@ -30,15 +30,17 @@ class Hurry:
     """
 
     def __init__(self) -> None:
-        self.usual = 0.0
+        self.saved = 0.0
         """The interval to restore, or 0 while it is not shortened."""
 
     def begin(self) -> None:
-        usual = sys.getswitchinterval()
-        if usual > 2 * _HURRIED_S:  # otherwise another store or the application has shortened it
-            self.usual = usual
-            sys.setswitchinterval(_HURRIED_S)
+        saved = sys.getswitchinterval()
+        if (
+            saved > 2 * _SHORT_INTERVAL_S
+        ):  # otherwise another store or the application has shortened it
+            self.saved = saved
+            sys.setswitchinterval(_SHORT_INTERVAL_S)
 
     def end(self) -> None:
-        sys.setswitchinterval(self.usual + 1e-7)  # CPython truncates to whole microseconds
-        self.usual = 0.0
+        sys.setswitchinterval(self.saved + 1e-7)  # CPython truncates to whole microseconds
+        self.saved = 0.0

@@ -20,9 +20,9 @@ from mqlite.stores.sqlite.write.committer import (
     BUSY,
     NEEDS_LOCK,
     PROGRESS_BYTES,
+    CallerGone,
     Committer,
     TransactionLost,
-    Unwanted,
 )
 from mqlite.stores.store import WAIT_S
 
@@ -43,9 +43,9 @@ class GroupCommitter(Committer):
         if self._reserve.needs_checkpoint:
             self._copy_log()
         try:
-            if self._begun() is BUSY:
-                self._keep_trying(self._begun, inf, lambda: bool(backlog.waiting))
-        except Unwanted:
+            if self._try_begin() is BUSY:
+                self._retry_while_busy(self._try_begin, inf, lambda: bool(backlog.waiting))
+        except CallerGone:
             return
         except sqlite3.Error as error:
             self.rollback()
@@ -57,7 +57,7 @@ class GroupCommitter(Committer):
         except (sqlite3.Error, TransactionLost):
             self.rollback()
             for ticket in done:
-                self._again(ticket)
+                self._retry_alone(ticket)
         else:
             self.publish()
             for ticket in done:
@@ -80,14 +80,14 @@ class GroupCommitter(Committer):
         if len(backlog.waiting) == 1:
             if (ticket := backlog.take(_ANY_SIZE)) is not None:
                 done.append(ticket)
-                self._run_by_itself(ticket)
+                self._run_separately(ticket)
             return True
-        if operation.size or self._is_stocked(operation):
+        if operation.size or self._take_ready_hint(operation):
             return False
         try:
             result = self._run_unlocked(operation)
         except Exception:  # it will fail again in the group, which reports the error
-            self.settle()
+            self.clean_up()
             return False
         if result is BUSY or result is NEEDS_LOCK:
             return False
@@ -98,13 +98,13 @@ class GroupCommitter(Committer):
 
     def _run_members(self, backlog: Backlog, done: list[Ticket]) -> None:
         until = monotonic() + GROUP_S
-        room = GROUP_BYTES
+        capacity = GROUP_BYTES
         while len(done) < GROUP_OPERATIONS:
-            ticket = backlog.take(room if done else _ANY_SIZE)
+            ticket = backlog.take(capacity if done else _ANY_SIZE)
             if ticket is None:
                 return
             done.append(ticket)
-            room -= ticket.size
+            capacity -= ticket.size
             self._run_ticket(ticket, self.run_member)
             if monotonic() >= until:
                 return
@@ -128,12 +128,12 @@ class GroupCommitter(Committer):
                 raise TransactionLost from error  # outside the group, it can use the disk reserve
             ticket.error = unavailable(error) or error
 
-    def _again(self, ticket: Ticket) -> None:
+    def _retry_alone(self, ticket: Ticket) -> None:
         ticket.error = None
         self.on_retry()
-        self._run_by_itself(ticket)
+        self._run_separately(ticket)
 
-    def _run_by_itself(self, ticket: Ticket) -> None:
+    def _run_separately(self, ticket: Ticket) -> None:
         deadline = max(ticket.deadline, monotonic() + WAIT_S * (type(ticket) is Ticket))
         run = partial(self.run_alone, deadline=deadline, wanted=lambda: ticket.wanted)
         self._run_ticket(ticket, run)

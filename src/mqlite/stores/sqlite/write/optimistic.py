@@ -56,7 +56,7 @@ class UnlockedRunner(SqliteRunner):
         """False for sends, because what they read without the lock could change before they
         write."""
         self.before_write = _refuse
-        self._answers[Append] = self._append
+        self._handlers[Append] = self._append
         self._file_names = names
         self._prepared = False
 

@@ -10,7 +10,7 @@ The writer thread starts on first use. A process that only sends has none, and i
 the lock instead.
 
 A holder that is interrupted by an exception always releases the lock. If it leaves a transaction
-unfinished, the next holder cleans up (`Committer.settle`).
+unfinished, the next holder cleans up (`Committer.clean_up`).
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ from mqlite.runtime.threads import daemon
 from mqlite.stores.futures import (
     AsyncTicket,
     Backlog,
-    LoopsTasks,
+    LockHandle,
     SyncTicket,
+    TasksByLoop,
     Ticket,
-    TransactionTurn,
-    Turn,
+    TransactionLockHandle,
     Waiter,
     WaitingTasks,
-    hand_out,
-    too_late,
+    deliver_outcomes,
+    timeout_error,
 )
 from mqlite.stores.sqlite.loop_stalls import Stalls
 from mqlite.stores.sqlite.write.committer import Committer, WouldWait, locked
@@ -46,8 +46,8 @@ from mqlite.stores.sqlite.write.group_commit import GroupCommitter
 
 T = TypeVar("T")
 
-_AT_ONCE: Final = (False,)
-_GIVE_WAY_S: Final = 0.001
+_NON_BLOCKING: Final = (False,)
+_YIELD_S: Final = 0.001
 _POLLS_S: Final = (0.0001, 0.0003, 0.001, 0.003, 0.006)
 _BRIEF_BYTES: Final = 64 * 1024
 
@@ -72,9 +72,9 @@ class Writer:
         self._logger = logger
         self.quick = quick
         self._stalls = Stalls()
-        self.lock = self._turn = threading.Lock()
+        self.lock = self._writer_lock = threading.Lock()
         """The writer lock."""
-        self._tasks = LoopsTasks(backlog.drop, self._late)
+        self._tasks = TasksByLoop(backlog.drop, self._timeout_error)
         self.threadless = False
         """Whether threads wait for the lock themselves, without the writer thread or group
         commit."""
@@ -107,7 +107,7 @@ class Writer:
         stops waiting, a committed result is passed to `abandoned`."""
         if not (self._backlog.waiting or self._next.locked()):
             # This is `taken`, inlined for speed: with `map`, an interrupt cannot lose the result.
-            (free,) = map(self._turn.acquire, _AT_ONCE)
+            (free,) = map(self._writer_lock.acquire, _NON_BLOCKING)
             if free:
                 try:
                     return self._committer.run_alone(operation, deadline)
@@ -115,19 +115,19 @@ class Writer:
                     try:
                         self._committer.release_file()
                     finally:
-                        self._turn.release()
+                        self._writer_lock.release()
         if self.threadless:
-            turn = self.turn()
+            lock_handle = self.lock_handle()
             try:
-                self._wait_for_turn(turn, deadline)
+                self._wait_for_lock(lock_handle, deadline)
                 return self._committer.run_alone(operation, deadline)
             finally:
-                turn.give_back()
+                lock_handle.give_back()
         result: T = self._wait(SyncTicket(operation, deadline, abandoned))
         return result
 
     def _wait(self, ticket: SyncTicket) -> Any:
-        return ticket.wait(self._join, self._backlog.drop, self._late)
+        return ticket.wait(self._join, self._backlog.drop, self._timeout_error)
 
     async def run_async(
         self,
@@ -141,19 +141,19 @@ class Writer:
         result: T = await self._tasks.wait(ticket)
         return result
 
-    def run_at_once(self, operation: Operation[T]) -> T:
+    def run_nonblocking(self, operation: Operation[T]) -> T:
         """Runs the operation on an event loop's thread. Raises WouldWait, with nothing written, if
         that would block the loop."""
-        if not self._can_run_at_once(operation):
+        if not self._can_run_nonblocking(operation):
             raise WouldWait
         began = monotonic()
-        (free,) = map(self._turn.acquire, _AT_ONCE)
+        (free,) = map(self._writer_lock.acquire, _NON_BLOCKING)
         if not free:
             raise WouldWait
         try:
-            result = self._committer.run_at_once(operation)
+            result = self._committer.run_nonblocking(operation)
         finally:
-            self._turn.release()
+            self._writer_lock.release()
         self._stalls.took(monotonic() - began)
         return result
 
@@ -165,19 +165,19 @@ class Writer:
 
     def _enter(self, ticket: AsyncTicket) -> None:
         assert ticket.operation is not None
-        if not self._can_run_at_once(ticket.operation):
+        if not self._can_run_nonblocking(ticket.operation):
             self._join(ticket)
             return
         tasks = self._tasks.of(ticket.loop)
-        if not tasks.round:
-            ticket.loop.call_soon(self._end_round, tasks)
-        tasks.round.append(ticket)
+        if not tasks.arrivals:
+            ticket.loop.call_soon(self._end_iteration, tasks)
+        tasks.arrivals.append(ticket)
 
-    def _end_round(self, tasks: WaitingTasks) -> None:
+    def _end_iteration(self, tasks: WaitingTasks) -> None:
         """Handles the tickets of one loop iteration. A single one runs immediately; several go to
         the writer thread, where they share a transaction."""
-        tickets, tasks.round = tasks.round, []
-        if len(tickets) == 1 and self._served_at_once(tickets[0]):
+        tickets, tasks.arrivals = tasks.arrivals, []
+        if len(tickets) == 1 and self._try_on_loop(tickets[0]):
             return
         for ticket in tickets:
             if ticket.wanted:
@@ -185,26 +185,26 @@ class Writer:
                     self._join(ticket)
                 except MqliteError as error:
                     ticket.error = error
-                    ticket.settle()
+                    ticket.deliver()
 
-    def _served_at_once(self, ticket: AsyncTicket) -> bool:
+    def _try_on_loop(self, ticket: AsyncTicket) -> bool:
         """Runs the ticket on the event loop. Returns False if that would block."""
         assert ticket.operation is not None
         if ticket.wanted:
             try:
-                ticket.result = self.run_at_once(ticket.operation)
+                ticket.result = self.run_nonblocking(ticket.operation)
             except WouldWait:
                 return False
             except BaseException as error:
                 ticket.error = error
-            ticket.settle()
+            ticket.deliver()
         return True
 
-    def _can_run_at_once(self, operation: Operation[Any]) -> bool:
+    def _can_run_nonblocking(self, operation: Operation[Any]) -> bool:
         return (
             operation.brief
             and operation.size <= _BRIEF_BYTES
-            and not (self._backlog.waiting or self._turn.locked())
+            and not (self._backlog.waiting or self._writer_lock.locked())
             and self.quick
             and not self._stalls.expected
         )
@@ -217,45 +217,45 @@ class Writer:
 
     def exclusive(self, deadline: float) -> Exclusive:
         """Returns a context manager that gives the caller sole use of the connection."""
-        return Exclusive(self, self._committer, self._turn, deadline)
+        return Exclusive(self, self._committer, self._writer_lock, deadline)
 
-    def turn(self) -> TransactionTurn:
+    def lock_handle(self) -> TransactionLockHandle:
         """Returns a handle on the writer lock for a transaction. The lock is not acquired yet."""
-        return TransactionTurn(self._turn, self._committer.release_file)
+        return TransactionLockHandle(self._writer_lock, self._committer.release_file)
 
-    def take(self, turn: Turn, deadline: float) -> None:
-        """Waits for the writer lock. After an interrupt, `turn.held` shows whether it was
+    def take(self, lock_handle: LockHandle, deadline: float) -> None:
+        """Waits for the writer lock. After an interrupt, `lock_handle.held` shows whether it was
         acquired."""
         if self.threadless:
-            self._wait_for_turn(turn, deadline)
-        elif self._backlog.waiting or not turn.take_at_once():
-            self._wait(SyncTicket(None, deadline, turn=turn))
+            self._wait_for_lock(lock_handle, deadline)
+        elif self._backlog.waiting or not lock_handle.try_take():
+            self._wait(SyncTicket(None, deadline, lock_handle=lock_handle))
 
-    def _wait_for_turn(self, turn: Turn, deadline: float) -> None:
+    def _wait_for_lock(self, lock_handle: LockHandle, deadline: float) -> None:
         """Polls before it blocks, because waking a waiter after every operation would halve the
         throughput of busy threads."""
         for pause in _POLLS_S:
-            if not self._next.locked() and turn.take_at_once():
+            if not self._next.locked() and lock_handle.try_take():
                 return
             time.sleep(pause)
         if not taken(self._next, max(deadline - monotonic(), 0)):
-            raise self._late()
+            raise self._timeout_error()
         try:
-            if not turn.take_within(max(deadline - monotonic(), 0)):
-                raise self._late()
+            if not lock_handle.take_within(max(deadline - monotonic(), 0)):
+                raise self._timeout_error()
         finally:
             self._next.release()
 
-    async def take_async(self, turn: Turn, deadline: float) -> None:
+    async def take_async(self, lock_handle: LockHandle, deadline: float) -> None:
         """Like `take`, for a task. If the task is canceled, the lock is not held."""
-        ticket = AsyncTicket(None, deadline, turn=turn)
+        ticket = AsyncTicket(None, deadline, lock_handle=lock_handle)
         self._join(ticket)
         await self._tasks.wait(ticket)
 
     @property
     def busy(self) -> bool:
         """Whether the writer lock is held."""
-        return self._turn.locked()
+        return self._writer_lock.locked()
 
     def finish(self, timeout: float) -> bool:
         """Refuses new tickets, runs the queued ones, and takes the writer lock permanently.
@@ -274,33 +274,33 @@ class Writer:
                 return False
         self.threadless = False
         # Queue behind the threads that are already waiting for the lock.
-        turn = Turn(self._turn)
+        lock_handle = LockHandle(self._writer_lock)
         with suppress(Unavailable):
-            self._wait_for_turn(turn, deadline)
-        return turn.held
+            self._wait_for_lock(lock_handle, deadline)
+        return lock_handle.held
 
-    def _late(self) -> Unavailable:
-        return locked() if self._committer.contended else too_late()
+    def _timeout_error(self) -> Unavailable:
+        return locked() if self._committer.contended else timeout_error()
 
     def _serve(self) -> None:
         while self._backlog.wait():
-            self._turn.acquire()
+            self._writer_lock.acquire()
             ticket = self._backlog.take_handover()
             if ticket is not None:
-                assert ticket.turn is not None
-                ticket.turn.held = True
-                hand_out((ticket,))
+                assert ticket.lock_handle is not None
+                ticket.lock_handle.held = True
+                deliver_outcomes((ticket,))
                 continue
             done: list[Ticket] = []
             try:
                 self._serve_group(done)
             finally:
-                self._turn.release()
+                self._writer_lock.release()
             # Report results after the release, so that a caller's next operation finds the lock
             # free.
-            hand_out(done)
+            deliver_outcomes(done)
             if self._backlog.waiting and self._committer.foreign.recent:
-                time.sleep(_GIVE_WAY_S)
+                time.sleep(_YIELD_S)
 
     def _serve_group(self, done: list[Ticket]) -> None:
         try:
@@ -308,7 +308,7 @@ class Writer:
         except BaseException as error:
             self._logger.exception("unexpected error in the writer")
             with suppress(Exception):
-                self._committer.settle()
+                self._committer.clean_up()
             for ticket in done:
                 ticket.error = error
 
@@ -326,15 +326,15 @@ class Exclusive:
         self._deadline = deadline
 
     def __enter__(self) -> None:
-        turn = Turn(self._lock)
+        lock_handle = LockHandle(self._lock)
         try:
-            self._writer.take(turn, self._deadline)
-            self._committer.settle()
+            self._writer.take(lock_handle, self._deadline)
+            self._committer.clean_up()
             # From here on the `with` block owns the lock, and `__exit__` releases it.
-            turn.held = False
+            lock_handle.held = False
         except BaseException:
-            if turn.held:  # inline, because a method call could be interrupted again
-                turn.held = False
+            if lock_handle.held:  # inline, because a method call could be interrupted again
+                lock_handle.held = False
                 self._lock.release()
             raise
 
