@@ -12,15 +12,16 @@ import socket
 import time
 from bisect import bisect_left
 from collections import Counter, deque
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from mqlite import __version__
 from mqlite.errors import Closed, MqliteError, PermissionDenied, Unsupported
 from mqlite.receiver.attempt_reports import report_of, waited_ms
 from mqlite.receiver.claims import Batch, Claim
 from mqlite.receiver.dispatcher.timers import Scheduler
-from mqlite.receiver.lanes import WorkerStamp
+from mqlite.receiver.lanes import LaneGroup, QueueLane, WorkerStamp
 from mqlite.receiver.logins import LoginWatch
 from mqlite.receiver.process_marks import own_mark
 from mqlite.receiver.replies import PREFIX as REPLIES
@@ -41,7 +42,6 @@ from mqlite.types.activity import (
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
-    from mqlite.receiver.dispatcher.run_loop import Run
 
 _NEWS_S: Final = 1.0
 """The interval between checks for changes that are worth a heartbeat."""
@@ -49,6 +49,25 @@ _FAILED: Final = {"completed": False, "abandoned": True, "rejected": True}
 """The outcomes that count in the statistics, and whether each is a failure."""
 _MAX_PROBLEM_CHARS: Final = 500
 _LAST_BUCKET: Final = len(BOUNDS_MS) - 1
+
+
+class ReportedRun(Protocol):
+    """The parts of a dispatcher (`run_loop.Run`) that heartbeats read and control."""
+
+    groups: Sequence[LaneGroup]
+    lanes: dict[str, QueueLane]
+
+    @property
+    def stopping(self) -> bool: ...
+
+    @property
+    def running(self) -> Counter[str]: ...
+
+    def processes(self) -> Mapping[int, Sequence[Batch]]: ...
+
+    def stop(self) -> None: ...
+
+    def fail(self, error: BaseException) -> None: ...
 
 
 class Heartbeats:
@@ -59,7 +78,7 @@ class Heartbeats:
     """
 
     def __init__(
-        self, mq: BaseMQ, run: Run, scheduler: Scheduler, login: LoginWatch | None
+        self, mq: BaseMQ, run: ReportedRun, scheduler: Scheduler, login: LoginWatch | None
     ) -> None:
         self._login = login
         self._mq = mq
