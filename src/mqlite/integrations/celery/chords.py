@@ -7,7 +7,8 @@ still sent if the last part is rerun after its worker died.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from uuid import uuid4
 
 from celery import states
@@ -21,7 +22,23 @@ from mqlite.errors import MessageTooLarge
 from mqlite.integrations.celery.database import logger
 
 if TYPE_CHECKING:
-    from mqlite.integrations.celery.backend import ResultBackend
+    from mqlite.embedded import Outbox
+    from mqlite.queue import MQ
+
+T = TypeVar("T")
+
+
+class ChordBackend(Protocol):
+    """What chords need of the result backend."""
+
+    options: dict[str, Any]
+
+    def retrying(self, call: Callable[[MQ | Outbox], T]) -> T: ...
+
+    def ttl(self, setting: str) -> float | None: ...
+
+    def __getattr__(self, name: str) -> Any:
+        """The members of Celery's base class, which has no type annotations."""
 
 
 def too_large(error: MessageTooLarge) -> Exception:
@@ -31,7 +48,7 @@ def too_large(error: MessageTooLarge) -> Exception:
 
 
 class ChordCounter:
-    def __init__(self, backend: ResultBackend) -> None:
+    def __init__(self, backend: ChordBackend) -> None:
         self._backend = backend
 
     def _keys(self, group_id: str) -> tuple[str, str]:
