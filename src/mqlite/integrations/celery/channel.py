@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 from uuid import uuid4
 
 from amqp.protocol import queue_declare_ok_t
@@ -18,19 +18,35 @@ from mqlite.api.messages import Message
 from mqlite.errors import MessageTooLarge, MqliteError, NotFound, PermissionDenied
 from mqlite.integrations.celery import envelope, hooks
 from mqlite.integrations.celery.commands import CommandOrder
-from mqlite.integrations.celery.database import logger
+from mqlite.integrations.celery.database import SharedDatabase, logger
+from mqlite.integrations.celery.doorbell import Doorbell
 from mqlite.integrations.celery.fetcher import Fetcher, PrefetchWindow
 from mqlite.integrations.celery.leases import LeaseKeeper, Verdict
 from mqlite.integrations.celery.queues import QueueAdmin, QueueDeclaration
 from mqlite.integrations.celery.routing import EXCHANGE_TYPES, RoutingTable
+from mqlite.integrations.celery.settings import TransportOptions
 from mqlite.types.limits import MAX_BATCH
 from mqlite.types.messages import ReceiveMode
 from mqlite.wire.celery import ExchangeBinding
 
-if TYPE_CHECKING:
-    from mqlite.integrations.celery.transport import KombuTransport
-
 _tags: Final = count(1)
+
+
+class ChannelOwner(Protocol):
+    """The state that a connection (`transport.KombuTransport`) shares with its channels."""
+
+    client: Any
+    options: TransportOptions
+    doorbell: Doorbell
+    channels: list[KombuChannel]
+    declarations: dict[str, QueueDeclaration]
+    exchange_types: dict[str, str]
+
+    @property
+    def database(self) -> SharedDatabase: ...
+
+    @property
+    def has_event_loop(self) -> bool: ...
 
 
 class _Consumer(NamedTuple):
@@ -42,8 +58,8 @@ class _Consumer(NamedTuple):
 class KombuChannel(StdChannel):  # type: ignore[misc]
     """Implements the methods that kombu calls on an AMQP channel."""
 
-    def __init__(self, transport: KombuTransport) -> None:
-        self.connection: KombuTransport | None = transport
+    def __init__(self, transport: ChannelOwner) -> None:
+        self.connection: ChannelOwner | None = transport
         self.channel_id = next(_tags)
         self._transport = transport
         self._consumers: dict[str, _Consumer] = {}

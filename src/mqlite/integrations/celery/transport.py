@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import socket
-import threading
-from contextlib import suppress
 from time import monotonic
 from typing import Any, Final
 
@@ -21,6 +18,7 @@ from mqlite.integrations.celery.database import (
     shared_database,
 )
 from mqlite.integrations.celery.directories import default_directory
+from mqlite.integrations.celery.doorbell import Doorbell
 from mqlite.integrations.celery.queues import QueueDeclaration
 from mqlite.integrations.celery.routing import EXCHANGE_TYPES, RoutingTable
 from mqlite.runtime import forks
@@ -29,46 +27,6 @@ from mqlite.stores.urls import relative_to
 _TURN_S: Final = 0.005
 """How long deliveries may occupy the event loop at a time. The solo pool runs its tasks inside the
 delivery callback."""
-
-
-class Doorbell:
-    """Wakes the consumer's thread or event loop."""
-
-    def __init__(self) -> None:
-        self._rung = threading.Event()
-        self._sockets: tuple[socket.socket, socket.socket] | None = None
-
-    def ring(self) -> None:
-        if self._rung.is_set():
-            return
-        self._rung.set()
-        if (sockets := self._sockets) is not None:
-            with suppress(OSError):  # the socket is full or closed
-                sockets[1].send(b"!")
-
-    def clear(self) -> None:
-        """Resets the doorbell. Check for work after this call, so that no ring is missed."""
-        if self._sockets is not None:
-            with suppress(OSError):
-                self._sockets[0].recv(4096)
-        self._rung.clear()
-
-    def wait(self, timeout: float | None) -> None:
-        self._rung.wait(timeout)
-
-    def readable(self) -> socket.socket:
-        """Returns a socket for an event loop, which becomes readable after `ring`."""
-        if self._sockets is None:
-            sockets = socket.socketpair()
-            for each in sockets:
-                each.setblocking(False)
-            self._sockets = sockets
-        return self._sockets[0]
-
-    def close(self) -> None:
-        sockets, self._sockets = self._sockets or (), None
-        for each in sockets:
-            each.close()
 
 
 class _Bindings(base.Management):  # type: ignore[misc]
