@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
@@ -130,3 +130,26 @@ class ChildHandle(ChildLife):
             except (ConnectionError, msgspec.DecodeError):
                 pass
             self.connected = False
+
+
+class ChildControl(Protocol):
+    """What a pool needs of the `monitor.Monitor` that manages its children."""
+
+    children: list[ChildHandle]
+    main: ChildHandle | None
+    killing_all: bool
+    stopped: bool
+
+    @property
+    def ending(self) -> bool: ...
+
+    @property
+    def wake(self) -> Callable[[], None]: ...
+
+    def send(self, child: ChildHandle, message: ToChild) -> None: ...
+
+    def retire(self, child: ChildHandle, reason: str, *, keep_work: bool = False) -> None: ...
+
+    def poll_if_prefetched(self) -> None: ...
+
+    def kill_busy(self) -> None: ...

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from functools import partial
 from itertools import takewhile
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from mqlite.clock import Clock
 from mqlite.receiver.backoff import NEVER
@@ -17,11 +17,9 @@ from mqlite.receiver.reports import log
 from mqlite.supervisor import protocol
 from mqlite.supervisor.children import Assignment, ChildHandle, ChildOptions, lease_deadline
 from mqlite.supervisor.crashes import describe_overdue, is_void
+from mqlite.supervisor.pool import ChildPool
 from mqlite.supervisor.processes import describe_exit, reap_orphans
 from mqlite.supervisor.start_watch import StartWatch
-
-if TYPE_CHECKING:
-    from mqlite.supervisor.pool import ChildPool
 
 _BUSY_MS: Final = 25
 """The interval between checks while a child has work."""
@@ -54,6 +52,7 @@ class Monitor:
     def __init__(
         self, pool: ChildPool, options: ChildOptions, clock: Clock, first: ChildHandle | None
     ) -> None:
+        """`first` is a child that is already running and ready, if there is one."""
         self.children: list[ChildHandle] = []
         self.main = first
         self.killing_all = self.stopped = False

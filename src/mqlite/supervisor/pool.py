@@ -32,10 +32,9 @@ from mqlite.receiver.outcomes import RELEASE, Outcome, Reject, released
 from mqlite.receiver.reports import log
 from mqlite.supervisor import crashes, protocol
 from mqlite.supervisor.child_selector import ChildSelector
-from mqlite.supervisor.children import Assignment, ChildHandle, ChildOptions
+from mqlite.supervisor.children import Assignment, ChildControl, ChildHandle
 from mqlite.supervisor.crashes import live
 from mqlite.supervisor.log_relay import LogRelay
-from mqlite.supervisor.monitor import Monitor
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
@@ -70,10 +69,14 @@ class SharedByPools(NamedTuple):
 
 
 class ChildPool:
-    """The `Executor` for one of the worker's `--processes`. Call `begin` before the dispatcher
-    starts."""
+    """The `Executor` for one of the worker's `--processes`.
+
+    Set `run` and then `monitor` before the dispatcher starts.
+    """
 
     dies_with_handlers: Final = False
+    run: Run
+    monitor: ChildControl
 
     def __init__(self, mq: BaseMQ, hello: protocol.Hello, shared: SharedByPools) -> None:
         self.hello = hello
@@ -92,12 +95,6 @@ class ChildPool:
         self._assigned: dict[Batch, Assignment] = {}
         self._judged_by_child = {each.queue for each in hello.queues if each.judges}
         self.group = LaneGroup([self._lane(each) for each in hello.queues], hello.pool, self)
-
-    def begin(self, run: Run, options: ChildOptions, first: ChildHandle | None) -> None:
-        """Starts monitoring. `first` is a child that is already running and ready, if there is
-        one."""
-        self.run = run
-        self.monitor = Monitor(self, options, self._mq.clock, first)
 
     def _lane(self, declared: protocol.Declared) -> QueueLane:
         report = partial(self._report, declared.queue) if declared.reports else None

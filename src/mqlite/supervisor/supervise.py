@@ -23,6 +23,7 @@ from mqlite.supervisor import protocol
 from mqlite.supervisor.child_selector import ChildSelector
 from mqlite.supervisor.children import ChildHandle, ChildOptions
 from mqlite.supervisor.log_relay import LogRelay
+from mqlite.supervisor.monitor import Monitor
 from mqlite.supervisor.pool import ChildPool, Offenders, SharedByPools
 from mqlite.supervisor.processes import describe_exit
 
@@ -138,16 +139,20 @@ class Supervisor:
         pools = [ChildPool(mq, first.hello, shared) for _ in range(self._processes or 1)]
         run = Run(mq, [p.group for p in pools], wait_for_queues=True, login=login, bell=selector)
         self._runs.append(run)
+        monitors = []
         for pool in pools:
-            pool.begin(run, self._options, first if pool is pools[0] else None)
+            pool.run = run
+            monitor = Monitor(pool, self._options, mq.clock, first if pool is pools[0] else None)
+            pool.monitor = monitor
+            monitors.append(monitor)
         if show is not None:
             timer: Timer = run.watchdog.add(lambda now: timer.due_in(show()))
             timer.wake()
         try:
             return watch_here(run)
         finally:
-            for pool in pools:
-                pool.monitor.close()
+            for monitor in monitors:
+                monitor.close()
 
     def _stop(self, abandon: bool) -> None:
         if self._processes is None:
