@@ -4,18 +4,16 @@ settlement."""
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
 from mqlite.api.messages import BaseMessage
+from mqlite.receiver.lanes import Batch
 from mqlite.receiver.tracebacks import Raised, raised
 from mqlite.requests import settling
 from mqlite.requests.base import Request
 from mqlite.types.activity import AttemptReport
-
-if TYPE_CHECKING:
-    from mqlite.receiver.claims import Batch
 
 _REPORTED: Final = (
     settling.Complete,

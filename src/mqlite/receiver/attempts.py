@@ -14,9 +14,9 @@ from mqlite.api.messages import BaseMessage
 from mqlite.durations import to_ms
 from mqlite.errors import LockLost, OutcomeUnknown, Unavailable
 from mqlite.receiver.attempt_reports import with_report
-from mqlite.receiver.claims import AsyncDelivery, Batch, Claim, Delivery, give
+from mqlite.receiver.claims import AsyncDelivery, Delivery, give
 from mqlite.receiver.job_records import note_running
-from mqlite.receiver.lanes import QueueLane
+from mqlite.receiver.lanes import Batch, Claim, QueueLane
 from mqlite.receiver.outcomes import (
     RELEASE,
     Abandon,

@@ -11,18 +11,17 @@ from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
 from types import TracebackType
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from mqlite.api.messages import BaseMessage
 from mqlite.errors import InvalidArgument
 from mqlite.receiver import stacks
 from mqlite.receiver.attempts import QueueHandler
 from mqlite.receiver.backoff import NEVER
-from mqlite.receiver.claims import AsyncDelivery, Batch, Claim, Delivery
-from mqlite.receiver.executor import AttemptListener
-from mqlite.receiver.lanes import QueueLane
+from mqlite.receiver.claims import AsyncDelivery, Delivery
+from mqlite.receiver.lanes import Batch, Claim, QueueLane
 from mqlite.receiver.options import PoolSettings
-from mqlite.receiver.outcomes import CUT_OFF, RELEASE, Decided
+from mqlite.receiver.outcomes import CUT_OFF, RELEASE, Decided, Outcome
 from mqlite.runtime.threads import daemon
 
 MOST_HANGING: Final = 20
@@ -35,6 +34,21 @@ share their threads."""
 
 current_batch: Final[ContextVar[Batch | None]] = ContextVar("mqlite batch", default=None)
 """The batch that the current asyncio task is handling."""
+
+
+class AttemptListener(Protocol):
+    """Receives an executor's events. The methods may be called from any thread."""
+
+    def began(self, batch: Batch) -> bool:
+        """Called before a handler starts. Returns False if the handler must not be called."""
+
+    def ended(self, batch: Batch) -> bool:
+        """Called when an attempt ends. If this returns True, the executor calls `settle` next."""
+
+    def settle(self, batch: Batch, outcomes: Sequence[tuple[Claim, Outcome]]) -> None: ...
+
+    def fail(self, error: BaseException) -> None:
+        """Stops the worker because of this error."""
 
 
 class _Seat:

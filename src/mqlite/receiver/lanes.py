@@ -1,24 +1,330 @@
-"""A dispatcher's state for each queue (a lane) and for each process that runs handlers (a lane
-group).
+"""The state of a receiver: the messages that it holds, and the queues and processes they belong to.
 
-A slot is a lane's capacity for one batch, which is one handler call.
+- A `Claim` is one leased message.
+- A `Batch` has the claims for one handler call.
+- A `QueueLane` is one queue in one process. Its capacity is counted in slots, one for each batch.
+- A `LaneGroup` has the lanes of one process, and the `Executor` that runs their handlers.
+
+These classes all refer to each other, which is why they share a module.
 """
 
 from __future__ import annotations
 
+import threading
 from collections import deque
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager
+from enum import StrEnum
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import msgspec
 
+from mqlite.api.messages import BaseMessage
+from mqlite.clock import Clock
+from mqlite.errors import LockLost, Unavailable
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.options import PoolSettings, ReceiverSettings
+from mqlite.receiver.outcomes import COMPLETE, Complete, Outcome
 from mqlite.receiver.reports import Reporter
+from mqlite.types.messages import OutMessage, RenewResult
 
 if TYPE_CHECKING:
-    from mqlite.receiver.claims import Batch
-    from mqlite.receiver.executor import Executor
+    from mqlite.receiver.routes import Route
+    from mqlite.receiver.tracebacks import Raised
+    from mqlite.types.activity import AttemptReport
+
+_NOTHING: Final = BaseMessage()
+
+
+class ClaimState(StrEnum):
+    HELD = "held"
+    """The lease is held, and the message can be settled."""
+    SETTLING = "settling"
+    """One thread has the exclusive right to settle the message."""
+    SETTLED = "settled"
+    LOST = "lost"
+    """The lease has ended, or the job was canceled."""
+
+
+# Aliases for speed: looking up an enum member costs as much as a function call.
+_HELD, _SETTLING, _SETTLED, _LOST = ClaimState
+
+TRANSITIONS: Final = {
+    (_HELD, "hold"): _SETTLING,
+    (_HELD, "lose"): _LOST,
+    (_HELD, "hand_over"): _SETTLED,
+    (_SETTLING, "confirm"): _SETTLED,
+    (_SETTLING, "unhold"): _HELD,
+    (_SETTLING, "give_up"): _LOST,
+}
+"""Maps a state and a method of `Claim` to the next state. Other combinations have no effect."""
+
+
+class Blocked(NamedTuple):
+    """A settlement that the handler requested, and that failed because the database was locked.
+
+    If the handler then fails with this `error`, its work is nevertheless done, so the dispatcher
+    settles the message with `outcome`.
+    """
+
+    error: Unavailable
+    outcome: Outcome
+
+
+class Claim:
+    """One leased message. Deadlines are milliseconds of `clock.elapsed()`.
+
+    A thread must call `hold` before it settles the message. That ensures that the message is
+    settled only once, and never after its lease was lost. Only this class's methods change the
+    state and the flags.
+    """
+
+    lane: QueueLane
+    state = ClaimState.HELD
+    forfeited = False
+    """The handler may no longer settle the message, though the dispatcher may."""
+    canceled = False
+    refused = False
+    """The queue has refused to renew the lease."""
+    dead = False
+    """The handler settled the message itself, and it became a dead letter."""
+    outcome: Outcome = COMPLETE
+    reply: OutMessage | None = None
+    result: msgspec.Raw | None = None
+    route: Route | None = None
+    batch: Batch | None = None
+    """Set when the handler is called."""
+    raised: Raised | None = None
+    attempt: AttemptReport | None = None
+    blocked: Blocked | None = None
+    retries = 0
+    retry_at = 0
+    tell_lost: Callable[[Claim], object] | None = None
+    _then: Callable[[], object] | None = None
+
+    def __init__(self, message: BaseMessage, clock: Clock) -> None:
+        self.message = message
+        self.queue = message.queue
+        self.lease = message.seq_number, message.lock_token
+        self.deadline = self.renew_at = int(message.lease_deadline * 1000)
+        self.lease_ms = message.lease_ms
+        self._clock = clock
+        self._lock = threading.Lock()
+
+    def now(self) -> int:
+        return self._clock.elapsed()
+
+    @property
+    def lost(self) -> bool:
+        """Whether the handler has lost the message: the lease has ended, even if that has not been
+        reported yet, or the dispatcher has taken the message back."""
+        return self.lost_at(self.now())
+
+    @property
+    def draining(self) -> bool:
+        """Whether the worker is shutting down, so that the handler should stop when it can."""
+        return self.batch is not None and self.batch.lane.draining
+
+    def lost_at(self, now: int) -> bool:
+        state = self.state
+        return self.forfeited or state is _LOST or (state is _HELD and now >= self.deadline)
+
+    @property
+    def wants_renewal(self) -> bool:
+        """Whether the lease should still be renewed.
+
+        That includes a canceled job that is still running. The queue refuses its renewal, but the
+        request keeps the job's slot in its concurrency limit.
+        """
+        if self.canceled:
+            return True
+        live = self.state in (_HELD, _SETTLING) and not self.refused
+        return live and self.renew_at < self.deadline
+
+    def _move(self, event: str) -> bool:
+        with self._lock:
+            state = TRANSITIONS.get((self.state, event))
+            if state is None or (state is _SETTLING and self.lost_at(self._clock.elapsed())):
+                return False
+            self.state = state
+            then, self._then = self._then, None
+        if then is not None:
+            then()
+        return True
+
+    def hold(self) -> bool:
+        """Acquires the right to settle. Returns False if the message is lost, settled or already
+        being settled."""
+        return self._move("hold")
+
+    def confirm(self) -> None:
+        """Records that the queue has confirmed the settlement."""
+        self._move("confirm")
+
+    def unhold(self) -> None:
+        """Records that the settlement has failed and may be retried."""
+        self._move("unhold")
+
+    def give_up(self) -> None:
+        """Records that the settlement has failed permanently."""
+        self._move("give_up")
+
+    def hand_over(self) -> None:
+        """Records, in a child process, that the supervisor will settle the message."""
+        self._move("hand_over")
+
+    def settled_by_handler(self, outcome: Outcome, *, dead: bool) -> None:
+        self.outcome, self.dead = outcome, dead
+        self.confirm()
+
+    def interrupt(self, interrupted: bool = True) -> None:
+        """Forbids the handler to settle the message after a timeout; False allows it again."""
+        self.forfeited = interrupted
+
+    def cancel(self) -> bool:
+        """Records that the job was canceled. Returns the result of `lose`."""
+        self.canceled = True
+        return self.lose()
+
+    def refuse(self, retry_at: int) -> None:
+        """Records that the queue has refused the renewal."""
+        self.refused, self.renew_at = True, retry_at
+
+    def forfeit(self, outcome: Outcome) -> bool:
+        """Takes the message away from its handler. Returns whether the caller may now settle it
+        with `outcome`."""
+        if not self.hold():
+            return False
+        self.forfeited = True
+        self.outcome = outcome
+        return True
+
+    @property
+    def settled(self) -> bool:
+        return self.state is _SETTLED
+
+    @property
+    def completes(self) -> bool:
+        """False if the handler has already settled the message with another outcome."""
+        return not self.settled or isinstance(self.outcome, Complete)
+
+    def after_settling(self, then: Callable[[], object]) -> bool:
+        """Calls `then` when the settlement in progress ends. Returns False if none is in
+        progress."""
+        with self._lock:
+            if self.state is not ClaimState.SETTLING:
+                return False
+            self._then = then
+            return True
+
+    def lose(self) -> bool:
+        """Records that the lease is lost.
+
+        Returns False if the message is already lost or settled. Also returns False during a
+        settlement, which will detect the loss itself.
+        """
+        if not self._move("lose"):
+            return False
+        if self.tell_lost is not None:
+            self.tell_lost(self)
+        return True
+
+    def let_go(self) -> None:
+        """Drops the references of a finished claim.
+
+        The message and the claim refer to each other, so the body would otherwise stay in memory
+        until the garbage collector runs.
+        """
+        self.message = _NOTHING
+        self.tell_lost = self.blocked = self.batch = None
+
+    @contextmanager
+    def settling(self, outcome: Outcome) -> Generator[None]:
+        """Wraps a settlement that the handler makes itself.
+
+        Raises LockLost if the message is lost or already settled. After any other error the handler
+        can retry.
+        """
+        if not self.hold():
+            raise LockLost(f"{self} {self._why()}")
+        try:
+            yield
+        except LockLost:
+            self.deadline = min(self.deadline, self.now())
+            self.unhold()
+            raise
+        except BaseException:
+            self.unhold()
+            raise
+        self.outcome = outcome
+        self.confirm()
+
+    def check(self) -> None:
+        """Raises LockLost if the lease is lost."""
+        if self.lost:
+            raise LockLost(f"{self} {self._why()}")
+
+    def renewed(self, asked: int, result: RenewResult) -> None:
+        """Extends the deadline after a renewal that was requested at the time `asked`."""
+        told = int(result.lease_deadline * 1000)
+        self.deadline = max(self.deadline, told or asked + self.lease_ms)
+
+    def _why(self) -> str:
+        if self.canceled:
+            return "belongs to a job that was canceled"
+        settled = self.state in (ClaimState.SETTLED, ClaimState.SETTLING)
+        return "is already settled" if settled else "is no longer locked for this handler"
+
+    def __str__(self) -> str:
+        return f"message {self.lease[0]} of {self.queue!r}"
+
+
+class Batch:
+    """The messages for one handler call; a single message unless the handler takes batches.
+
+    `claimed` is when the batch was received, and `began` is when its handler started.
+    """
+
+    __slots__ = (
+        "began",
+        "claimed",
+        "claims",
+        "ended",
+        "failure",
+        "hung_at",
+        "lane",
+        "max_attempts",
+        "once",
+        "thread",
+        "timeout_ms",
+    )
+
+    def __init__(self, lane: QueueLane, claims: list[Claim], claimed: int) -> None:
+        self.lane = lane
+        self.claims = claims
+        self.claimed = claimed
+        self.began: int | None = None
+        self.ended = 0
+        """When the handler returned. Set only if it ran in a child process."""
+        route = claims[0].route if claims else None
+        self.timeout_ms = (route and route.timeout_ms) or lane.settings.timeout_ms
+        self.once = route is not None and not route.repeatable
+        self.max_attempts = route.max_attempts if route else 0
+        self.failure: Exception | None = None
+        """If set, the attempt fails with this error, whatever the handler returns."""
+        self.thread = 0
+        """The id of the thread that runs the handler, if that is a plain function."""
+        self.hung_at: Raised | None = None
+        """Where the handler was when it timed out. Set only if it ran in a child process."""
+
+    def timeout_error(self) -> TimeoutError:
+        limit = f"{self.timeout_ms / 1000:g} s"
+        return TimeoutError(f"the handler timed out after {limit}")
+
+    @property
+    def lost(self) -> bool:
+        """Whether all messages of the batch are lost."""
+        return all(claim.lost for claim in self.claims)
 
 
 class WorkerStamp(msgspec.Struct, array_like=True):
@@ -87,3 +393,46 @@ class LaneGroup:
         """Why the executor cannot run jobs; empty if it can."""
         for place, lane in enumerate(lanes):
             lane.group, lane.rank = self, place if pool.strict_order else 0
+
+
+class Executor(Protocol):
+    """Runs handlers: in this process (`LocalExecutor`), or in child processes (`mqlite.supervisor`)."""
+
+    @property
+    def dies_with_handlers(self) -> bool:
+        """Whether a handler that crashes its process also ends the dispatcher."""
+
+    def give(self, lane: QueueLane, messages: Sequence[BaseMessage]) -> list[Claim]:
+        """Wraps newly received messages in claims."""
+
+    def start(self, batches: Sequence[Batch]) -> None:
+        """Runs the handler for each batch as soon as the concurrency limits allow. All batches
+        belong to the same queue."""
+
+    def report_starts(self) -> None:
+        """Reports every handler start that the dispatcher does not know of yet."""
+
+    def take_back(self, batches: Sequence[Batch]) -> list[Batch]:
+        """Withdraws the batches that have not started, and returns them."""
+
+    def time_out(self, batch: Batch) -> None:
+        """Interrupts a handler that has exceeded its timeout."""
+
+    def drain(self) -> None:
+        """Let handlers see that the worker is shutting down."""
+
+    def cut_off(self, batches: Sequence[Batch]) -> bool:
+        """Asks running handlers to end at a shutdown. Returns False if none can be interrupted."""
+
+    def children(self) -> Mapping[int, Sequence[Batch]]:
+        """Returns the running batches of each child process, by process id."""
+
+    @property
+    def ending(self) -> bool:
+        """Whether `kill` or `stop` is still waiting for a process to exit."""
+
+    def kill(self) -> None:
+        """End the handlers that still run, if that is possible."""
+
+    def stop(self) -> None:
+        """Shuts the executor down. No further batch will be started."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from mqlite.api.messages import BaseMessage
 from mqlite.errors import MqliteError, NotFound, OutcomeUnknown, Unavailable
-from mqlite.receiver.claims import Claim
+from mqlite.receiver.lanes import Claim
 from mqlite.receiver.outcomes import Complete
 from mqlite.receiver.reports import log
 from mqlite.requests.sending import message

@@ -25,10 +25,10 @@ from mqlite.clock import Clock, SystemClock
 from mqlite.errors import Unavailable
 from mqlite.receiver import reconciler
 from mqlite.receiver.attempts import describe
-from mqlite.receiver.claims import Batch, Claim, ClaimState
 from mqlite.receiver.frontend.shutdown import SIGNAL_POLL_S, caught
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.handlers import LocalExecutor, current_batch
+from mqlite.receiver.lanes import Batch, Claim, ClaimState
 from mqlite.receiver.logins import is_refusal
 from mqlite.receiver.outcomes import Complete, Decided, Outcome
 from mqlite.receiver.reports import log

@@ -22,10 +22,9 @@ from mqlite.api.messages import BaseMessage
 from mqlite.errors import MqliteError, Unavailable
 from mqlite.receiver.attempts import Judge, describe
 from mqlite.receiver.backoff import NEVER
-from mqlite.receiver.claims import Batch, Claim, ClaimState
 from mqlite.receiver.dispatcher.run_loop import Run
 from mqlite.receiver.job_records import about
-from mqlite.receiver.lanes import LaneGroup, QueueLane
+from mqlite.receiver.lanes import Batch, Claim, ClaimState, LaneGroup, QueueLane
 from mqlite.receiver.logins import LoginWatch
 from mqlite.receiver.options import ReceiverSettings
 from mqlite.receiver.outcomes import RELEASE, Outcome, Reject, released

@@ -9,7 +9,8 @@ from mqlite.errors import InvalidArgument, LockLost
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.attempt_reports import report_of
 from mqlite.receiver.attempts import QueueHandler
-from mqlite.receiver.claims import AsyncDelivery, Batch, Claim
+from mqlite.receiver.claims import AsyncDelivery
+from mqlite.receiver.lanes import Batch, Claim
 from mqlite.receiver.outcomes import Decided, Outcome, settle
 from mqlite.receiver.replies import failure_of, send_replies
 from mqlite.receiver.reports import Counts

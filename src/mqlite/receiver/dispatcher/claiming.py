@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Final
 from mqlite.api.messages import Message
 from mqlite.errors import Closed, MqliteError, NotFound, Unsupported
 from mqlite.receiver.backoff import lasting, pause_ms
-from mqlite.receiver.claims import Batch, Claim
 from mqlite.receiver.dispatcher.hints import QueueHints
 from mqlite.receiver.dispatcher.inflight import InFlight, SlotReservation, fill_deadline
 from mqlite.receiver.dispatcher.timers import Scheduler
+from mqlite.receiver.lanes import Batch, Claim
 from mqlite.requests.receiving import Receive
 from mqlite.runtime.threads import daemon
 from mqlite.types.limits import MAX_BATCH

@@ -19,9 +19,8 @@ from typing import TYPE_CHECKING, Final, Protocol
 from mqlite import __version__
 from mqlite.errors import Closed, MqliteError, PermissionDenied, Unsupported
 from mqlite.receiver.attempt_reports import report_of, waited_ms
-from mqlite.receiver.claims import Batch, Claim
 from mqlite.receiver.dispatcher.timers import Scheduler
-from mqlite.receiver.lanes import LaneGroup, QueueLane, WorkerStamp
+from mqlite.receiver.lanes import Batch, Claim, LaneGroup, QueueLane, WorkerStamp
 from mqlite.receiver.logins import LoginWatch
 from mqlite.receiver.process_marks import own_mark
 from mqlite.receiver.replies import PREFIX as REPLIES

@@ -16,10 +16,9 @@ from typing import TYPE_CHECKING, Final
 
 from mqlite.errors import MqliteError, NotFound, Unsupported
 from mqlite.receiver.backoff import lasting, pause_ms, wait_until
-from mqlite.receiver.claims import Claim
 from mqlite.receiver.dispatcher.inflight import InFlight
 from mqlite.receiver.dispatcher.timers import Scheduler
-from mqlite.receiver.lanes import QueueLane
+from mqlite.receiver.lanes import Claim, QueueLane
 from mqlite.requests.jobs import CanceledJobs
 from mqlite.requests.receiving import Readiness, WaitForMessages
 from mqlite.runtime.threads import daemon

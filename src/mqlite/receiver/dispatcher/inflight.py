@@ -14,8 +14,7 @@ from typing import Final, NamedTuple
 
 from mqlite.clock import Clock
 from mqlite.receiver.backoff import NEVER
-from mqlite.receiver.claims import Batch, Claim
-from mqlite.receiver.lanes import LaneGroup, QueueLane
+from mqlite.receiver.lanes import Batch, Claim, LaneGroup, QueueLane
 from mqlite.types.limits import MAX_BATCH
 
 UNSETTLED: Final = 2 * MAX_BATCH

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any, Final
 from mqlite.api.messages import AsyncMessage, Message
 from mqlite.errors import InvalidArgument, LockLost, Unsupported
 from mqlite.receiver.backoff import NEVER, lasting
-from mqlite.receiver.claims import AsyncDelivery, Claim, Delivery, give
+from mqlite.receiver.claims import AsyncDelivery, Delivery, give
 from mqlite.receiver.dispatcher.timers import Scheduler
+from mqlite.receiver.lanes import Claim
 from mqlite.receiver.reports import OnError, Reporter
 from mqlite.runtime.threads import daemon
 from mqlite.sleep_watch import SleepWatch

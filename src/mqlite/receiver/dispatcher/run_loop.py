@@ -22,7 +22,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from mqlite.errors import Closed, LockLost, MqliteError, NotFound, OutcomeUnknown
-from mqlite.receiver.claims import Batch, Claim
 from mqlite.receiver.dispatcher.claiming import Claimer
 from mqlite.receiver.dispatcher.heartbeats import Heartbeats
 from mqlite.receiver.dispatcher.hints import BrokerHints, QueueHints, StoreHints
@@ -32,7 +31,7 @@ from mqlite.receiver.dispatcher.settling import Settler
 from mqlite.receiver.dispatcher.skipped_runs import SkippedRuns
 from mqlite.receiver.dispatcher.timers import Scheduler, ThreadBell
 from mqlite.receiver.dispatcher.watchdog import PREFETCH_WAIT_MS, DeadlineWatch
-from mqlite.receiver.lanes import LaneGroup
+from mqlite.receiver.lanes import Batch, Claim, LaneGroup
 from mqlite.receiver.logins import LoginWatch
 from mqlite.receiver.outcomes import COMPLETE, CUT_OFF, Outcome, Reject
 from mqlite.receiver.reports import log

@@ -20,9 +20,9 @@ from mqlite.errors import (
     Unsupported,
 )
 from mqlite.receiver.backoff import NEVER, lasting, pause_ms
-from mqlite.receiver.claims import Claim
 from mqlite.receiver.dispatcher.inflight import InFlight
 from mqlite.receiver.dispatcher.timers import Scheduler
+from mqlite.receiver.lanes import Claim
 from mqlite.receiver.outcomes import Complete, Release, settle
 from mqlite.receiver.replies import failure_of, send_replies
 from mqlite.requests.base import run

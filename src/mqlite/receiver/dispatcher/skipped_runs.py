@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Final
 
 from mqlite.errors import MqliteError
 from mqlite.receiver.backoff import NEVER
-from mqlite.receiver.claims import Claim
 from mqlite.receiver.dispatcher.lease_renewal import Held
 from mqlite.receiver.dispatcher.timers import Scheduler
+from mqlite.receiver.lanes import Claim
 from mqlite.receiver.reports import log
 from mqlite.receiver.schedules import PERIODIC, PREFIX
 
