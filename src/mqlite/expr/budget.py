@@ -28,7 +28,7 @@ _BYTES_BUILT_PER_VISIT = 16
 
 # The charges assume typical values, and a crafted body or pattern can cost much more. So the
 # processor time is also checked, once per this many visits.
-_VISITS_PER_LOOK = 256
+_VISITS_PER_CLOCK_CHECK = 256
 
 
 class Budget:
@@ -39,14 +39,14 @@ class Budget:
     its `work` and its `seconds` of processor time. Each evaluation has its own memory allowance.
     """
 
-    __slots__ = ("_collections", "_look_at", "_until", "locals", "memory", "seconds", "work")
+    __slots__ = ("_check_at", "_collections", "_until", "locals", "memory", "seconds", "work")
 
     def __init__(self, work: int = WORK_BUDGET, seconds: float = math.inf) -> None:
         self.work = work
         self.seconds = seconds
         self.memory = 0
         self.locals: list[Any] = []
-        self._look_at = max(work - _VISITS_PER_LOOK, 0)
+        self._check_at = max(work - _VISITS_PER_CLOCK_CHECK, 0)
         self._until: float | None = None
         self._collections: int | None = None
 
@@ -59,7 +59,7 @@ class Budget:
     def visit(self, times: int = 1) -> None:
         """Charges work. Raises OverBudget when the work or time allowance is used up."""
         self.work -= times
-        if self.work < self._look_at:
+        if self.work < self._check_at:
             self.look()
 
     def look(self) -> None:
@@ -68,13 +68,13 @@ class Budget:
         if self._until is None:
             self._until = now + self.seconds
             self._collections = _full_collections()
-        if now > self._until and not self._begin_anew(now):
+        if now > self._until and not self._restart_after_gc(now):
             self.work = -1
         if self.work < 0:
             raise OverBudget("work budget exceeded")
-        self._look_at = max(self.work - _VISITS_PER_LOOK, 0)
+        self._check_at = max(self.work - _VISITS_PER_CLOCK_CHECK, 0)
 
-    def _begin_anew(self, now: float) -> bool:
+    def _restart_after_gc(self, now: float) -> bool:
         """Restarts the time allowance if a full garbage collection has consumed part of it. Returns
         whether it did.
 

@@ -62,7 +62,7 @@ class _Checker(nodes.Visitor[Type]):
     def error(self, node: Node, message: str, hint: str | None = None) -> ExprTypeError:
         return ExprTypeError(message, self.source, node.pos, hint)
 
-    def judged(
+    def typed_by(
         self, node: Node, rule: Callable[..., Type], *given: Any, at_key: Node | None = None
     ) -> Type:
         """Applies a type rule and returns its result. A failure is reported at `node`, or at
@@ -117,14 +117,14 @@ class _Checker(nodes.Visitor[Type]):
 
     def unary(self, node: nodes.Unary) -> Walk[Type]:
         operand: Type = yield self.visit(node.operand)
-        return self.judged(node, types.unary_type, node.op, operand)
+        return self.typed_by(node, types.unary_type, node.op, operand)
 
     def binary(self, node: nodes.Binary) -> Walk[Type]:
         left: Type = yield self.visit(node.left)
         right: Type = yield self.visit(node.right)
         if node.op == "matches" and isinstance(node.right, nodes.Literal):
             self.check_pattern(node, node.right.value)
-        return self.judged(node, types.binary_type, node.op, left, right)
+        return self.typed_by(node, types.binary_type, node.op, left, right)
 
     def check_pattern(self, node: nodes.Binary, pattern: object) -> None:
         if isinstance(pattern, str):
@@ -169,7 +169,7 @@ class _Checker(nodes.Visitor[Type]):
             if method is not None:
                 return types.function_type(method, receiver=base)
         rule = partial(types.member_type, method=node.method)
-        return self.judged(node, rule, base, key, name, at_key=node.key)
+        return self.typed_by(node, rule, base, key, name, at_key=node.key)
 
     def env_member(self, node: nodes.Member) -> Type:
         # Like the Go implementation, do not check a computed key or its subexpressions.
@@ -224,19 +224,19 @@ class _Checker(nodes.Visitor[Type]):
         Arguments are checked lazily, from left to right, so those after a mismatch are not checked.
         """
         given: list[Type] = []
-        failure = types.Misfit(f"no signature of {name}")
+        failure = types.ArgumentMismatch(f"no signature of {name}")
         for signature in signatures:
-            misfit = types.count_misfit(name, signature, len(node.arguments))
-            if misfit is not None:
+            mismatch = types.count_mismatch(name, signature, len(node.arguments))
+            if mismatch is not None:
                 given += yield self.visit_all(node.arguments[len(given) :])
-                failure = misfit
+                failure = mismatch
                 continue
             for index, wanted in enumerate(signature.parameters):
                 if index == len(given):
                     given.append((yield self.visit(node.arguments[index])))
-                misfit = types.argument_misfit(name, wanted, given[index], index)
-                if misfit is not None:
-                    failure = misfit
+                mismatch = types.argument_mismatch(name, wanted, given[index], index)
+                if mismatch is not None:
+                    failure = mismatch
                     break
             else:
                 return signature.result
@@ -266,13 +266,13 @@ class _Checker(nodes.Visitor[Type]):
             return self.loop(node, builtin.loop)
         if node.name == "get":
             return self.get(node)
-        if builtin.judge is None:
+        if builtin.type_rule is None:
             return self.fit(node, node.name, builtin.signatures)
-        return self.judge_all(node, builtin.judge)
+        return self.check_with_rule(node, builtin.type_rule)
 
-    def judge_all(self, node: nodes.Builtin, judge: TypeRule) -> Walk[Type]:
+    def check_with_rule(self, node: nodes.Builtin, type_rule: TypeRule) -> Walk[Type]:
         given: list[Type] = yield self.visit_all(node.arguments)
-        return self.judged(node, judge, given)
+        return self.typed_by(node, type_rule, given)
 
     def get(self, node: nodes.Builtin) -> Walk[Type]:
         if len(node.arguments) != 2:
@@ -285,7 +285,7 @@ class _Checker(nodes.Visitor[Type]):
             if isinstance(key_node, nodes.Literal) and isinstance(key_node.value, str):
                 return self.env.variables.get(key_node.value, UNKNOWN)
             return UNKNOWN
-        return self.judged(base_node, types.got_type, base, key, at_key=key_node)
+        return self.typed_by(base_node, types.type_of_get, base, key, at_key=key_node)
 
     def loop(self, node: nodes.Builtin, rule: LoopRule) -> Walk[Type]:
         collection: Type = yield self.visit(node.arguments[0])

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from .access import fetch
 from .budget import Budget
-from .forms import Apply, Constant, Evaluator, Form, Values, Variable, placed
+from .forms import Apply, Constant, Evaluator, Form, Values, Variable, call_at
 from .nodes import Member
 from .operations import equal_strings
 from .types import STRING_MAP, STRINGS
@@ -58,7 +58,7 @@ class _ArrayItem(Apply):
             array = values[name]
             if index < len(array):
                 return array[index]
-            return placed(pos, fetch, budget, array, index)
+            return call_at(pos, fetch, budget, array, index)
 
         return item
 
@@ -103,6 +103,6 @@ def _value_equals(value_of: Evaluator, literal: str, pos: int) -> Evaluator:
         value = value_of(values, budget)
         if type(value) is str:
             return value == literal
-        return placed(pos, equal_strings, budget, value, literal)
+        return call_at(pos, equal_strings, budget, value, literal)
 
     return equal

@@ -70,7 +70,7 @@ class Compound(Form):
         """Evaluates the form as a generator, which yields the evaluations of its parts."""
 
 
-def placed(pos: int, function: Callable[..., T], *arguments: Any) -> T:
+def call_at(pos: int, function: Callable[..., T], *arguments: Any) -> T:
     """Calls the function, and attributes an EvaluationError to the source offset `pos`."""
     try:
         return function(*arguments)
@@ -182,7 +182,7 @@ class Apply(Compound):
         arguments: list[Value] = []
         for part in self.parts:
             arguments.append((yield evaluate(part, values, budget)))
-        return placed(self.pos, self.function, budget, *arguments)
+        return call_at(self.pos, self.function, budget, *arguments)
 
 
 def _apply_one(function: Callable[..., Value], pos: int, part: Evaluator) -> Evaluator:
@@ -223,7 +223,7 @@ def _apply_two(
     return apply
 
 
-class Spine(Compound):
+class ChainLink(Compound):
     """One member access or call in a chain. It is skipped once an optional chain has encountered
     nil.
 
@@ -274,7 +274,7 @@ class Spine(Compound):
         if not self.others_first:
             for other in others:
                 arguments.append((yield evaluate(other, values, budget)))
-        return placed(self.pos, self.function, budget, value, *arguments)
+        return call_at(self.pos, self.function, budget, value, *arguments)
 
 
 def _member(
@@ -316,7 +316,7 @@ class Choose(Compound):
             if value is True:
                 return then(values, budget)
             if value is not False:
-                placed(pos, truth, value)
+                call_at(pos, truth, value)
             return otherwise(values, budget)
 
         def both(values: Values, budget: Budget) -> Value:
@@ -324,7 +324,7 @@ class Choose(Compound):
             if value is True:
                 return then(values, budget)
             if value is not False:
-                placed(pos, truth, value)
+                call_at(pos, truth, value)
             return False
 
         def either(values: Values, budget: Budget) -> Value:
@@ -332,7 +332,7 @@ class Choose(Compound):
             if value is False:
                 return otherwise(values, budget)
             if value is not True:
-                placed(pos, truth, value)
+                call_at(pos, truth, value)
             return True
 
         if self.otherwise is FALSE:
@@ -342,7 +342,7 @@ class Choose(Compound):
     def steps(self, values: Values, budget: Budget) -> Walk[Value]:
         value: Value = yield evaluate(self.condition, values, budget)
         if value is not True and value is not False:
-            placed(self.pos, truth, value)
+            call_at(self.pos, truth, value)
         value = yield evaluate(self.then if value else self.otherwise, values, budget)
         return value
 
@@ -381,7 +381,7 @@ class Element(Form):
             value = budget.locals[slot]
             if value is not UNREADABLE:
                 return value
-            return placed(pos, readable, value)
+            return call_at(pos, readable, value)
 
         return element
 
@@ -409,41 +409,41 @@ class LoopOver(Compound):
         collection, body, *extra = [part.code for part in self.parts]
 
         def loop_over(values: Values, budget: Budget) -> Value:
-            gone_over = collection(values, budget)
-            items = placed(pos, opened, budget, gone_over)
+            iterable = collection(values, budget)
+            items = call_at(pos, opened, budget, iterable)
             local = budget.locals
             local[slot : slot + 3] = begin(items)
             loop = start(budget, items, slot, [code(values, budget) for code in extra])
-            made = None
+            result_value = None
             while True:
                 try:
-                    local[slot] = loop.send(made)
+                    local[slot] = loop.send(result_value)
                     budget.visit()
                 except StopIteration as done:
                     return done.value
                 except EvaluationError as fault:
                     raise fault.at(pos) from None
-                made = body(values, budget)
+                result_value = body(values, budget)
 
         return loop_over
 
     def steps(self, values: Values, budget: Budget) -> Walk[Value]:
         collection, body, *others = self.parts
-        gone_over: Value = yield evaluate(collection, values, budget)
-        items = placed(self.pos, opened, budget, gone_over)
+        iterable: Value = yield evaluate(collection, values, budget)
+        items = call_at(self.pos, opened, budget, iterable)
         local = budget.locals
         local[self.slot : self.slot + 3] = begin(items)
         extra: list[Value] = []
         for part in others:
             extra.append((yield evaluate(part, values, budget)))
         loop = self.start(budget, items, self.slot, extra)
-        made: Any = None
+        result_value: Any = None
         while True:
             try:
-                local[self.slot] = loop.send(made)
+                local[self.slot] = loop.send(result_value)
                 budget.visit()
             except StopIteration as done:
                 return done.value
             except EvaluationError as fault:
                 raise fault.at(self.pos) from None
-            made = yield evaluate(body, values, budget)
+            result_value = yield evaluate(body, values, budget)

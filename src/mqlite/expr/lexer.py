@@ -194,7 +194,7 @@ class _Quoted:
         self.as_bytes = as_bytes
         # Set by an escape that is well formed but out of range. As in Go, that error is reported at
         # the closing quote.
-        self.meaningless = False
+        self.bad_escape = False
 
     def read(self) -> tuple[str, int]:
         parts: list[str] = []
@@ -203,7 +203,7 @@ class _Quoted:
                 raise ExprSyntaxError("literal not terminated", self.source, self.at)
             self.at += 1
             parts.append(self.escape() if char == "\\" else self.plain(char))
-        if self.meaningless:
+        if self.bad_escape:
             raise ExprSyntaxError("unable to unescape string", self.source, self.at)
         return "".join(parts), self.at + 1
 
@@ -259,7 +259,7 @@ class _Quoted:
 
     def code(self, value: int, *, limit: int, names_byte: bool = True) -> str:
         if value > limit or (self.as_bytes and not names_byte):
-            self.meaningless = True
+            self.bad_escape = True
             return ""
         return "\ufffd" if 0xD800 <= value <= 0xDFFF else chr(value)
 

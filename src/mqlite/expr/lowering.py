@@ -202,7 +202,7 @@ class _Lowering(nodes.Visitor[Form]):
         base: Form = yield self.visit(node.base)
         key: Form = yield self.visit(node.key)
         fast = known_member(node, base, key)
-        return fast or forms.Spine(fetch, node.pos, base, key, optional=node.optional)
+        return fast or forms.ChainLink(fetch, node.pos, base, key, optional=node.optional)
 
     def slice(self, node: nodes.Slice) -> Walk[Form]:
         parts: list[Form] = [(yield self.visit(node.base))]
@@ -222,11 +222,11 @@ class _Lowering(nodes.Visitor[Form]):
             base: Form = yield self.visit(callee.base)
             method = partial(call_method, str(callee.key.value))
             optional = callee.optional
-            return forms.Spine(
+            return forms.ChainLink(
                 method, node.pos, base, *arguments, optional=optional, others_first=True
             )
         called: Form = yield self.visit(callee)
-        return forms.Spine(call_value, node.pos, called, *arguments, others_first=True)
+        return forms.ChainLink(call_value, node.pos, called, *arguments, others_first=True)
 
     def builtin(self, node: nodes.Builtin) -> Walk[Form]:
         builtin = BUILTINS[node.name]

@@ -16,7 +16,7 @@ from . import regex
 from .budget import Budget
 from .errors import EvaluationError
 from .gotime.clock import Duration, Time
-from .text import is_broken, same_domain, to_bytes
+from .text import is_broken, searchable_forms, to_bytes
 from .values import (
     AnyMap,
     Ints,
@@ -81,7 +81,7 @@ def _of_two_strings(test: Callable[[Any, Any], bool]) -> Callable[..., bool]:
         if type(a) is not str or type(b) is not str:
             raise mismatch(a if type(a) is not str else b, "string")
         budget.read(a)
-        return test(*same_domain(a, b))
+        return test(*searchable_forms(a, b))
 
     return apply
 
@@ -267,23 +267,23 @@ def descending(order: Value, problem: str) -> bool:
     return bool(order == "desc")
 
 
-def sort_values(budget: Budget, items: list[Value], downwards: bool) -> list[Value]:
+def sort_values(budget: Budget, items: list[Value], reverse_order: bool) -> list[Value]:
     """Sorts a list stably in place, and returns it. Raises EvaluationError if two items cannot be
     ordered."""
     budget.visit(len(items))
-    items.sort(key=_sort_key(budget, items), reverse=downwards)
+    items.sort(key=_sort_key(budget, items), reverse=reverse_order)
     return items
 
 
 def sort_by_keys(
-    budget: Budget, items: list[Value], keys: list[Value], downwards: bool
+    budget: Budget, items: list[Value], keys: list[Value], reverse_order: bool
 ) -> list[Value]:
     """Returns the items sorted by their corresponding keys."""
     budget.visit(len(items))
     key = _sort_key(budget, keys)
-    places = range(len(items))
-    order = sorted(places, key=lambda place: key(keys[place]), reverse=downwards)
-    return [items[place] for place in order]
+    indexes = range(len(items))
+    order = sorted(indexes, key=lambda index: key(keys[index]), reverse=reverse_order)
+    return [items[index] for index in order]
 
 
 def _sort_key(budget: Budget, values: list[Value]) -> Callable[[Value], Any]:

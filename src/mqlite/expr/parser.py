@@ -77,7 +77,7 @@ class _Parser(Cursor):
         self.overridden = overridden
         self.predicate_depth = 0
 
-    def made(self, node: N) -> N:
+    def counted(self, node: N) -> N:
         """Counts a new node against the limit, and returns it. Only the nodes that the Go
         implementation counts are passed here."""
         self.nodes_left -= 1
@@ -102,7 +102,7 @@ class _Parser(Cursor):
             items.append((yield self.expression()))
         if len(items) == 1:
             return items[0]
-        return self.made(nodes.Sequence(items, pos=start))
+        return self.counted(nodes.Sequence(items, pos=start))
 
     def expression(self, precedence: int = 0) -> Walk[Node]:
         if precedence > 0:
@@ -119,7 +119,7 @@ class _Parser(Cursor):
         value: Node = yield self.expression()
         self.expect(OPERATOR, ";")
         body: Node = yield self.sequence()
-        return self.made(nodes.Let(name.value, value, body, pos=name.offset))
+        return self.counted(nodes.Let(name.value, value, body, pos=name.offset))
 
     def if_else(self) -> Walk[Node]:
         condition: Node = yield self.expression()
@@ -148,7 +148,7 @@ class _Parser(Cursor):
                 then = yield self.expression()
                 self.expect(OPERATOR, ":")
             otherwise: Node = yield self.expression()
-            node = self.made(nodes.Conditional(node, then, otherwise, pos=self.current.offset))
+            node = self.counted(nodes.Conditional(node, then, otherwise, pos=self.current.offset))
         return node
 
     def operation(self, precedence: int) -> Walk[Node]:
@@ -171,7 +171,7 @@ class _Parser(Cursor):
             else:
                 left = yield self.binary(left, token)
                 if negation is not None:
-                    left = self.made(nodes.Unary("not", left, pos=negation.offset))
+                    left = self.counted(nodes.Unary("not", left, pos=negation.offset))
             previous = token.value
         return left
 
@@ -193,7 +193,7 @@ class _Parser(Cursor):
     def binary(self, left: Node, token: Token) -> Walk[Node]:
         precedence = BINARY[token.value] + (token.value not in _RIGHT_ASSOCIATIVE)
         right: Node = yield self.expression(precedence)
-        return self.made(nodes.Binary(token.value, left, right, pos=token.offset))
+        return self.counted(nodes.Binary(token.value, left, right, pos=token.offset))
 
     def comparison(self, left: Node, token: Token) -> Walk[Node]:
         """Parses a comparison. A chain such as `a < b <= c` becomes `a < b && b <= c`, with `b`
@@ -204,11 +204,13 @@ class _Parser(Cursor):
             following = self.current
             chained = following.kind == OPERATOR and following.value in _COMPARISONS
             middle = nodes.Remember(right, pos=right.pos) if chained else None
-            compared = self.made(nodes.Binary(token.value, left, middle or right, pos=token.offset))
+            compared = self.counted(
+                nodes.Binary(token.value, left, middle or right, pos=token.offset)
+            )
             if whole is None:
                 whole = compared
             else:
-                whole = self.made(nodes.Binary("&&", whole, compared, pos=token.offset))
+                whole = self.counted(nodes.Binary("&&", whole, compared, pos=token.offset))
             if middle is None:
                 return whole
             left = nodes.Recall(middle, pos=right.pos)
@@ -219,7 +221,7 @@ class _Parser(Cursor):
         if token.kind == OPERATOR and token.value in _UNARY:
             self.at += 1
             operand: Node = yield self.expression(_UNARY[token.value])
-            return self.made(nodes.Unary(token.value, operand, pos=token.offset))
+            return self.counted(nodes.Unary(token.value, operand, pos=token.offset))
         node: Node
         if self.accept(BRACKET, "("):
             node = yield self.sequence()
@@ -232,7 +234,7 @@ class _Parser(Cursor):
             return self.number()
         elif token.kind == IDENTIFIER and token.value in _NAMED_LITERALS:
             self.at += 1
-            return self.made(nodes.Literal(_NAMED_LITERALS[token.value], pos=token.offset))
+            return self.counted(nodes.Literal(_NAMED_LITERALS[token.value], pos=token.offset))
         else:
             node = yield self.primary()
         postfixed: Node = yield self.postfix(node)
@@ -246,7 +248,7 @@ class _Parser(Cursor):
         name = ""
         if self.accept(OPERATOR, "#") and self.current.kind == IDENTIFIER:
             name = self.advance().value
-        return self.made(nodes.Pointer(name, pos=start))
+        return self.counted(nodes.Pointer(name, pos=start))
 
     def number(self) -> Node:
         token = self.advance()
@@ -254,13 +256,13 @@ class _Parser(Cursor):
             value = number_value(token.value)
         except ValueError as problem:
             raise self.error(str(problem)) from None
-        return self.made(nodes.Literal(value, pos=token.offset))
+        return self.counted(nodes.Literal(value, pos=token.offset))
 
     def primary(self) -> Walk[Node]:
         token = self.current
         if self.accept(BRACKET, "["):
             items: list[Node] = yield self.items()
-            return self.made(nodes.Array(items, pos=token.offset))
+            return self.counted(nodes.Array(items, pos=token.offset))
         if self.accept(BRACKET, "{"):
             return (yield from self.map(token))
         if token.kind not in (STRING, BYTES, IDENTIFIER):
@@ -268,12 +270,12 @@ class _Parser(Cursor):
         self.at += 1
         if token.kind != IDENTIFIER:
             value = token.value if token.kind == STRING else token.payload
-            return self.made(nodes.Literal(value, pos=token.offset))
+            return self.counted(nodes.Literal(value, pos=token.offset))
         if self.sees(BRACKET, "("):
             return (yield from self.call(token, []))
-        return self.made(nodes.Name(token.value, pos=token.offset))
+        return self.counted(nodes.Name(token.value, pos=token.offset))
 
-    def another(self, closing: str, after: int) -> bool:
+    def has_next_item(self, closing: str, after: int) -> bool:
         """Returns whether another list item follows, consuming the comma before it. Otherwise
         consumes the closing bracket.
 
@@ -288,26 +290,26 @@ class _Parser(Cursor):
     def items(self) -> Walk[list[Node]]:
         """Parses the items of an array, and its closing bracket."""
         items: list[Node] = []
-        while self.another("]", after=len(items)):
+        while self.has_next_item("]", after=len(items)):
             items.append((yield self.expression()))
         return items
 
     def map(self, opening: Token) -> Walk[Node]:
         entries: list[nodes.MapEntry] = []
-        while self.another("}", after=len(entries)):
+        while self.has_next_item("}", after=len(entries)):
             if entries and self.sees(OPERATOR, ","):
                 raise self.unexpected()
             key: Node = yield self.map_key()
             self.expect(OPERATOR, ":")
             value: Node = yield self.expression()
-            entries.append(self.made(nodes.MapEntry(key, value, pos=opening.offset)))
-        return self.made(nodes.Map(entries, pos=opening.offset))
+            entries.append(self.counted(nodes.MapEntry(key, value, pos=opening.offset)))
+        return self.counted(nodes.Map(entries, pos=opening.offset))
 
     def map_key(self) -> Walk[Node]:
         token = self.current
         if token.kind in (NUMBER, STRING, IDENTIFIER):
             self.at += 1
-            return self.made(nodes.Literal(token.value, pos=token.offset))
+            return self.counted(nodes.Literal(token.value, pos=token.offset))
         if not self.sees(BRACKET, "("):
             raise self.error(f"{_KEY_EXPECTED} (unexpected token {token})")
         return (yield from self.expression())
@@ -325,15 +327,15 @@ class _Parser(Cursor):
                 arguments = yield self.loop_arguments(loop.arguments[len(piped) :], piped)
             else:
                 arguments = yield self.arguments(piped)
-            return self.made(nodes.Builtin(name.value, arguments, pos=name.offset))
-        callee = self.made(nodes.Name(name.value, pos=name.offset))
+            return self.counted(nodes.Builtin(name.value, arguments, pos=name.offset))
+        callee = self.counted(nodes.Name(name.value, pos=name.offset))
         arguments = yield self.arguments(piped)
-        return self.made(nodes.Call(callee, arguments, pos=name.offset))
+        return self.counted(nodes.Call(callee, arguments, pos=name.offset))
 
     def arguments(self, piped: list[Node]) -> Walk[list[Node]]:
         arguments = list(piped)
         self.expect(BRACKET, "(")
-        while self.another(")", after=len(arguments) - len(piped)):
+        while self.has_next_item(")", after=len(arguments) - len(piped)):
             arguments.append((yield self.expression()))
         return arguments
 
@@ -366,7 +368,7 @@ class _Parser(Cursor):
             if self.sees(OPERATOR, ";"):
                 raise self.error("wrap predicate with brackets { and }")
         self.predicate_depth -= 1
-        return self.made(nodes.Predicate(body, pos=start.offset))
+        return self.counted(nodes.Predicate(body, pos=start.offset))
 
     # -- postfix ---------------------------------------------------------------------------
 
@@ -391,15 +393,15 @@ class _Parser(Cursor):
             raise self.error("expected name")
         continues = isinstance(node, nodes.Chain)
         base = node.node if isinstance(node, nodes.Chain) else node
-        key = self.made(nodes.Literal(name.value, pos=name.offset))
-        member = self.made(nodes.Member(base, key, optional, pos=name.offset))
+        key = self.counted(nodes.Literal(name.value, pos=name.offset))
+        member = self.counted(nodes.Member(base, key, optional, pos=name.offset))
         result: Node = member
         if self.sees(BRACKET, "("):
             member.method = True
             arguments: list[Node] = yield self.arguments([])
-            result = self.made(nodes.Call(member, arguments, pos=name.offset))
+            result = self.counted(nodes.Call(member, arguments, pos=name.offset))
         if continues or optional:
-            result = self.made(nodes.Chain(result, pos=name.offset))
+            result = self.counted(nodes.Chain(result, pos=name.offset))
         return result
 
     def index(self, node: Node, optional: bool) -> Walk[Node]:
@@ -409,13 +411,13 @@ class _Parser(Cursor):
         if not self.sees(OPERATOR, ":"):
             start = yield self.expression()
         if start is not None and not self.sees(OPERATOR, ":"):
-            result: Node = self.made(nodes.Member(node, start, optional, pos=opening))
+            result: Node = self.counted(nodes.Member(node, start, optional, pos=opening))
             if optional:
-                result = self.made(nodes.Chain(result, pos=opening))
+                result = self.counted(nodes.Chain(result, pos=opening))
             self.expect(BRACKET, "]")
             return result
         self.expect(OPERATOR, ":")
         if not self.sees(BRACKET, "]"):
             stop = yield self.expression()
         self.expect(BRACKET, "]")
-        return self.made(nodes.Slice(node, start, stop, pos=opening))
+        return self.counted(nodes.Slice(node, start, stop, pos=opening))

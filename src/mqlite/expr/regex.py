@@ -116,7 +116,7 @@ def compile(pattern: str) -> Pattern:
     if is_broken(pattern):
         raise PatternError("error parsing regexp: invalid UTF-8")
     if "\\C" in pattern or not pattern.isascii():
-        _refuse_foreign(pattern)
+        _refuse_non_go_syntax(pattern)
     return _compile(pattern)
 
 
@@ -131,7 +131,7 @@ def _compile(pattern: str) -> Pattern:
         raise PatternError(_message(error.args[0].decode("utf-8", "replace"))) from None
 
 
-def _refuse_foreign(pattern: str) -> None:
+def _refuse_non_go_syntax(pattern: str) -> None:
     """Rejects what RE2 accepts but Go does not: `\\C`, and non-ASCII group names."""
     at, in_brackets = 0, False
     while at < len(pattern):

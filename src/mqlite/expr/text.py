@@ -54,7 +54,7 @@ def is_broken(text: str) -> bool:
     return False
 
 
-def same_domain(*texts: str) -> Any:
+def searchable_forms(*texts: str) -> Any:
     """Returns the strings in a form in which Python's search methods give Go's bytewise results.
 
     Valid UTF-8 can only match at character boundaries, so valid strings are returned unchanged. If

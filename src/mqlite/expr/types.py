@@ -176,7 +176,7 @@ def conditional_type(then: Type, otherwise: Type) -> Type:
     return then
 
 
-def _open(left: Type, right: Type, *kinds: str) -> bool:
+def _may_be_valid(left: Type, right: Type, *kinds: str) -> bool:
     """Returns whether the operands may be valid at run time: at least one is unknown, and the other
     is unknown or has one of the `kinds`."""
     if left.is_unknown:
@@ -200,7 +200,7 @@ def _of_pairs(pairs: Mapping[tuple[str, str], Type], gives: Type | None = None) 
         if left.is_number and right.is_number:
             return gives or (FLOAT if "float" in (left.kind, right.kind) else INT)
         known = pairs.get((left.kind, right.kind))
-        return known or ((gives or UNKNOWN) if _open(left, right, *kinds) else None)
+        return known or ((gives or UNKNOWN) if _may_be_valid(left, right, *kinds) else None)
 
     return rule
 
@@ -304,7 +304,7 @@ def member_type(base: Type, key: Type, name: object, *, method: bool) -> Type:
     raise CheckFailed(f"type {base}[{key}] is undefined")
 
 
-def got_type(base: Type, key: Type) -> Type:
+def type_of_get(base: Type, key: Type) -> Type:
     """The type of get(base, key); raises CheckFailed or KeyRefused."""
     if base.is_unknown:
         return UNKNOWN
@@ -326,7 +326,7 @@ def _map_value(base: Type, wanted: Type, key: Type) -> Type:
 # -- arguments ----------------------------------------------------------------------------
 
 
-class Misfit(NamedTuple):
+class ArgumentMismatch(NamedTuple):
     """A mismatch between a call and a signature. `argument` is the index of the wrong argument, or
     None if their number is wrong."""
 
@@ -334,21 +334,25 @@ class Misfit(NamedTuple):
     argument: int | None = None
 
 
-def count_misfit(name: str, signature: Signature, count: int) -> Misfit | None:
+def count_mismatch(name: str, signature: Signature, count: int) -> ArgumentMismatch | None:
     """Returns the mismatch if the number of arguments is wrong, otherwise None."""
     wanted = len(signature.parameters)
     if count == wanted:
         return None
-    return Misfit(f"{'too many' if count > wanted else 'not enough'} arguments to call {name}")
+    return ArgumentMismatch(
+        f"{'too many' if count > wanted else 'not enough'} arguments to call {name}"
+    )
 
 
-def argument_misfit(name: str, wanted: Type, given: Type, index: int) -> Misfit | None:
+def argument_mismatch(name: str, wanted: Type, given: Type, index: int) -> ArgumentMismatch | None:
     """Returns the mismatch if an argument has the wrong type, otherwise None."""
     if _accepts(wanted, given):
         return None
     # The Go implementation ends this message with a space, except for nil.
     shown, end = ("nil", "") if given.is_nil else (given, " ")
-    return Misfit(f"cannot use {shown} as argument (type {wanted}) to call {name}{end}", index)
+    return ArgumentMismatch(
+        f"cannot use {shown} as argument (type {wanted}) to call {name}{end}", index
+    )
 
 
 def _accepts(wanted: Type, given: Type) -> bool:

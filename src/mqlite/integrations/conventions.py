@@ -67,19 +67,19 @@ class Activity(NamedTuple):
 
     @property
     def attributes(self) -> SpanAttributes:
-        told: SpanAttributes = {
+        common: SpanAttributes = {
             "messaging.system.name": "mqlite",
             "messaging.system": "mqlite",  # the attribute's former name, which Sentry still uses
             "messaging.operation.type": self.type,
             "messaging.operation.name": self.name,
         }
         if self.destination:
-            told["messaging.destination.name"] = self.destination
+            common["messaging.destination.name"] = self.destination
         if self.destination.startswith(REPLIES):
-            told["messaging.destination.temporary"] = True
+            common["messaging.destination.temporary"] = True
         if len(self.messages) == 1:
-            return told | identify(self.messages[0])
-        return told | {"messaging.batch.message_count": len(self.messages)}
+            return common | identify(self.messages[0])
+        return common | {"messaging.batch.message_count": len(self.messages)}
 
 
 def of_request(request: Request[Any]) -> Activity | None:
@@ -111,9 +111,9 @@ def identify(message: OutMessage | MessageData | settling.LeaseItem) -> SpanAttr
     return {name: value for field, name in _FIELDS.items() if (value := getattr(message, field, 0))}
 
 
-def identify_sent(request: Request[Any], answer: Any) -> SpanAttributes:
+def identify_sent(request: Request[Any], response: Any) -> SpanAttributes:
     """Returns the ids that the queue assigned, if the request sent a single message."""
-    match request, answer:
+    match request, response:
         case Send(), [seq_number]:
             return {_FIELDS["seq_number"]: seq_number}
         case Publish(), [published]:

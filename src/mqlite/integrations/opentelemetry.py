@@ -28,7 +28,7 @@ _KINDS: Final = {
     "process": SpanKind.CONSUMER,
     "settle": SpanKind.CLIENT,
 }
-_REMEMBERED: Final = 10_000
+_MAX_REMEMBERED: Final = 10_000
 """The maximum number of unsettled messages whose span is remembered. A limit is needed because a
 message whose lease is lost is never settled."""
 
@@ -66,7 +66,7 @@ class _Spans:
             call.request = conventions.carrying(call.request, carrier)
             yield
             span.set_attributes(conventions.identify_sent(call.request, call.answer))
-            _mark(span, call.error)
+            _mark_error(span, call.error)
 
     @contextmanager
     def _receiving(self, activity: Activity, call: Requesting) -> Generator[None]:
@@ -78,19 +78,19 @@ class _Spans:
         if messages or failed:
             activity = activity._replace(messages=messages)
             with self._span(activity, self._link(messages), began=began) as span:
-                _mark(span, call.error)
+                _mark_error(span, call.error)
 
     @contextmanager
     def handling(self, call: Handling) -> Generator[None]:
         """Traces a handler call. Its parent is the sender's span, never the span that was current
         when the receiver started, perhaps days ago."""
         messages = call.messages
-        parent = _sent_in(messages[0]) if len(messages) == 1 else Context()
+        parent = _sender_context(messages[0]) if len(messages) == 1 else Context()
         with self._span(conventions.of_handling(call), self._link(messages), parent) as span:
             for message in messages:
                 self._remember(message, span.get_span_context())
             yield
-            _mark(span, next(iter(conventions.failures(call)), None))
+            _mark_error(span, next(iter(conventions.failures(call)), None))
 
     @contextmanager
     def _settling(self, activity: Activity, call: Requesting) -> Generator[None]:
@@ -106,7 +106,7 @@ class _Spans:
         with self._span(activity, links, parent) as span:
             yield
             lost = isinstance(call.answer, list) and not all(each.ok for each in call.answer)
-            _mark(span, LockLost() if lost else call.error)
+            _mark_error(span, LockLost() if lost else call.error)
 
     @contextmanager
     def _span(
@@ -132,7 +132,7 @@ class _Spans:
         settlement."""
         links = []
         for message in messages:
-            sender = trace.get_current_span(_sent_in(message)).get_span_context()
+            sender = trace.get_current_span(_sender_context(message)).get_span_context()
             if sender.is_valid:
                 links.append(Link(sender, conventions.identify(message)))
                 self._remember(message, sender)
@@ -140,15 +140,15 @@ class _Spans:
 
     def _remember(self, message: MessageData, span: SpanContext) -> None:
         self._unsettled[message.lock_token] = span
-        if len(self._unsettled) > _REMEMBERED:
+        if len(self._unsettled) > _MAX_REMEMBERED:
             self._unsettled.popitem(last=False)
 
 
-def _sent_in(message: MessageData) -> Context:
+def _sender_context(message: MessageData) -> Context:
     return propagate.extract(message.properties, Context())
 
 
-def _mark(span: Span, error: BaseException | None) -> None:
+def _mark_error(span: Span, error: BaseException | None) -> None:
     """Marks the span as failed. Only the error's type is recorded, because its text often quotes
     the body."""
     if error is not None:

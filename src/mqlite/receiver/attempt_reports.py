@@ -37,13 +37,13 @@ def report_of(
     batch: Batch, message: BaseMessage, ended: int, cause: Raised | None
 ) -> AttemptReport:
     """Builds the report of an attempt that ended at `ended`, a time of `Clock.elapsed`."""
-    began, most = batch.began, batch.max_attempts
+    began, max_attempts = batch.began, batch.max_attempts
     report = AttemptReport(
         worker=batch.lane.worker.id,
         waited_ms=waited_ms(batch, message),
         ran_ms=None if began is None else ended - began if ended > began else 0,
-        number=most and message.failure_count + 1,
-        max_attempts=most,
+        number=max_attempts and message.failure_count + 1,
+        max_attempts=max_attempts,
     )
     if cause is not None:
         report.error_type, report.location, report.traceback = cause

@@ -101,18 +101,18 @@ class QueueHandler:
     def call(self, batch: Batch) -> list[Decided]:
         if batch.once:
             message: Any = batch.claims[0].message
-            if refusal := run(message._doer, secure_claim(message)):
-                return [refusal]
+            if release := run(message._doer, secure_claim(message)):
+                return [release]
         handler, messages = self._begin(batch)
-        given, decide = self._prepare(messages)
+        args, decide = self._prepare(messages)
         try:
             result = None
             if not self._around:
-                result = handler(*given) if given else None
+                result = handler(*args) if args else None
             else:
                 try:
                     with self._hooks(batch, messages):
-                        result = handler(*given) if given else None
+                        result = handler(*args) if args else None
                 except Parked as stop:  # raised in a hook; a task's route catches its own
                     result = stop.parking
             if type(result) is Parking:
@@ -132,20 +132,20 @@ class QueueHandler:
         if batch.once:
             message: Any = batch.claims[0].message
             try:
-                if refusal := await run_async(message._doer, secure_claim(message)):
-                    return [refusal]
+                if release := await run_async(message._doer, secure_claim(message)):
+                    return [release]
             except BaseException as error:  # its task was canceled
                 return [replace(error)]
         handler, messages = self._begin(batch)
-        given, decide = self._prepare(messages)
+        args, decide = self._prepare(messages)
         try:
             result = None
             if not self._around:
-                result = (await handler(*given)) if given else None
+                result = (await handler(*args)) if args else None
             else:
                 try:
                     with self._hooks(batch, messages):
-                        result = (await handler(*given)) if given else None
+                        result = (await handler(*args)) if args else None
                 except Parked as stop:
                     result = stop.parking
             if type(result) is Parking:
@@ -228,7 +228,7 @@ class Judge:
                     found = raised(each, with_traceback=self._stores_tracebacks)
                 claim.raised = found
         outcomes = [
-            (claim, self._outcome(claim, each, told=each is last))
+            (claim, self._outcome(claim, each, already_reported=each is last))
             for claim, each, last in zip(claims, decided, before, strict=False)
         ]
         for each in decided:
@@ -236,7 +236,7 @@ class Judge:
                 _drop_tracebacks(each)
         return outcomes
 
-    def _outcome(self, claim: Claim, decided: Decided, *, told: bool) -> Outcome:
+    def _outcome(self, claim: Claim, decided: Decided, *, already_reported: bool) -> Outcome:
         """Returns the outcome of one message.
 
         A failure is not reported if that was done for the previous message, or if the lease was
@@ -255,11 +255,11 @@ class Judge:
             claim.reply = reply_of(claim.message, decided)
         if isinstance(decided, InvalidPayload):
             # Only `on_error` is called; the log reports the dead letter later.
-            self._reporter.hand_on(decided, claim.message)
+            self._reporter.call_on_error(decided, claim.message)
         if isinstance(decided, Outcome):
             return decided
-        if not (told or claim.lost):
-            self._reporter.tell_of_message(HANDLER_FAILED, decided, claim.message)
+        if not (already_reported or claim.lost):
+            self._reporter.report_message_error(HANDLER_FAILED, decided, claim.message)
         return self._failure(claim, decided)
 
     def _failure(self, claim: Claim, error: BaseException) -> Outcome:
@@ -269,7 +269,7 @@ class Judge:
                 return claim.route.failed(message, error)
             ms = to_ms(delay(message) if callable(delay) else delay, "retry_delay")
         except Exception as mistake:
-            self._reporter.tell_of_message("retry_delay failed", mistake, message)
+            self._reporter.report_message_error("retry_delay failed", mistake, message)
             ms = 0
         return Abandon(ms / 1000, describe(error))
 

@@ -11,8 +11,8 @@ from mqlite.clock import Clock
 from mqlite.errors import MqliteError
 
 NEVER: Final = 2**62
-_LONGEST_MS: Final = 3_600_000
-_LASTING: Final = (
+_MAX_WAIT_MS: Final = 3_600_000
+_PERMANENT_ERRORS: Final = (
     errors.Unauthenticated,
     errors.PermissionDenied,
     errors.NotFound,
@@ -22,36 +22,36 @@ _LASTING: Final = (
     errors.WrongProcess,
     errors.InTransaction,
 )
-_FIRST_PAUSE_MS: Final = 250
-_LONGEST_PAUSE_MS: Final = 5000
+_FIRST_BACKOFF_MS: Final = 250
+_MAX_BACKOFF_MS: Final = 5000
 
 
-def wait_until(clock: Clock, at: int, poke: threading.Event) -> None:
-    """Waits until `poke` is set or `clock.elapsed()` reaches `at`. It may return early, so the
+def wait_until(clock: Clock, at: int, wake: threading.Event) -> None:
+    """Waits until `wake` is set or `clock.elapsed()` reaches `at`. It may return early, so the
     caller must check again."""
     # Read `now` first: time that passes between the two reads then shortens the wait instead of
     # extending it.
     now = clock.now()
-    left = min(at - clock.elapsed(), _LONGEST_MS)
+    left = min(at - clock.elapsed(), _MAX_WAIT_MS)
     if left > 0:
-        clock.wait(now + left, poke)
+        clock.wait(now + left, wake)
 
 
-def lasting(error: BaseException) -> bool:
+def is_permanent(error: BaseException) -> bool:
     """Returns whether an error is permanent, so that retrying is pointless.
 
     Any mqlite error that is not listed counts as transient, such as a proxy's response while the
     broker behind it restarts.
     """
-    return isinstance(error, _LASTING) or not isinstance(error, MqliteError)
+    return isinstance(error, _PERMANENT_ERRORS) or not isinstance(error, MqliteError)
 
 
-def pause_ms(failures: int, error: BaseException | None = None) -> int:
+def backoff_ms(failures: int, error: BaseException | None = None) -> int:
     """Returns the backoff after `failures` consecutive failures (at least 1).
 
     It grows exponentially up to 5 s, with jitter so that receivers do not retry in step. Within
     that limit it is at least the broker's `retry_after`.
     """
-    longest = min(_FIRST_PAUSE_MS * 2 ** min(failures - 1, 10), _LONGEST_PAUSE_MS)
-    asked = min((getattr(error, "retry_after", None) or 0) * 1000, _LONGEST_PAUSE_MS)
-    return max(int(longest * random.uniform(0.5, 1)), asked)
+    longest = min(_FIRST_BACKOFF_MS * 2 ** min(failures - 1, 10), _MAX_BACKOFF_MS)
+    retry_after_ms = min((getattr(error, "retry_after", None) or 0) * 1000, _MAX_BACKOFF_MS)
+    return max(int(longest * random.uniform(0.5, 1)), retry_after_ms)

@@ -44,16 +44,16 @@ class Delivery(Message):
     def lost(self) -> bool:
         """Whether the lease is lost. Another consumer may have the message, so stop working on
         it."""
-        return _held(self.claim).lost
+        return _attached(self.claim).lost
 
     @property
     def canceled(self) -> bool:
         """Whether its job was canceled. If so, `lost` is also true."""
-        return _held(self.claim).canceled
+        return _attached(self.claim).canceled
 
     @property
     def _doer(self) -> Doer:
-        return _Guarded(_held(self.claim), super()._doer)
+        return _Guarded(_attached(self.claim), super()._doer)
 
 
 class AsyncDelivery(AsyncMessage):
@@ -67,19 +67,19 @@ class AsyncDelivery(AsyncMessage):
     def lost(self) -> bool:
         """Whether the lease is lost. Another consumer may have the message, so stop working on
         it."""
-        return _held(self.claim).lost
+        return _attached(self.claim).lost
 
     @property
     def canceled(self) -> bool:
         """Whether its job was canceled. If so, `lost` is also true."""
-        return _held(self.claim).canceled
+        return _attached(self.claim).canceled
 
     @property
     def _doer(self) -> AsyncDoer:
-        return _AsyncGuarded(_held(self.claim), super()._doer)
+        return _AsyncGuarded(_attached(self.claim), super()._doer)
 
 
-def _held(claim: Claim | None) -> Claim:
+def _attached(claim: Claim | None) -> Claim:
     assert claim is not None
     return claim
 
@@ -102,8 +102,8 @@ class _Guarded:
         return self._do(request)
 
     def _do(self, request: Request[T]) -> T:
-        with _guarding(self._claim, request) as heard:
-            return heard(self._mq.do(request))
+        with _guarding(self._claim, request) as on_response:
+            return on_response(self._mq.do(request))
         return cast(T, None)
 
 
@@ -125,8 +125,8 @@ class _AsyncGuarded:
         return await self._do(request)
 
     async def _do(self, request: Request[T]) -> T:
-        with _guarding(self._claim, request) as heard:
-            return heard(await self._mq.do(request))
+        with _guarding(self._claim, request) as on_response:
+            return on_response(await self._mq.do(request))
         return cast(T, None)
 
 
@@ -154,19 +154,19 @@ def _guarding(claim: Claim, request: Request[T]) -> Generator[Callable[[T], T]]:
             raise
         return
     claim.check()
-    asked = claim.now()
+    requested_at = claim.now()
 
-    def heard(answer: T) -> T:
+    def on_response(response: T) -> T:
         if isinstance(request, Renew):
-            claim.renewed(asked, RenewResult(request.seq_number, True))
+            claim.renewed(requested_at, RenewResult(request.seq_number, True))
         elif isinstance(request, RenewBatch):
-            for result in cast(list[RenewResult], answer):
+            for result in cast(list[RenewResult], response):
                 if result.ok:
-                    claim.renewed(asked, result)
-        return answer
+                    claim.renewed(requested_at, result)
+        return response
 
     try:
-        yield heard
+        yield on_response
     except Unavailable as error:
         # Progress is advisory: another job's long transaction must not fail this one.
         if not isinstance(request, ReportProgress) or error.reason != "database_locked":

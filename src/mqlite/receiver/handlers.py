@@ -27,7 +27,7 @@ from mqlite.runtime.threads import daemon
 MOST_HANGING: Final = 20
 """The worker stops when this many threads are stuck in handlers that have timed out. Only a restart
 frees them."""
-_OWN_THREADS: Final = 16
+_MAX_QUEUES_WITH_OWN_THREADS: Final = 16
 """Up to this many queues, each queue has its own threads, because a handler may keep an object that
 works only in the thread that created it, such as a `sqlite3` connection. With more queues, all
 share their threads."""
@@ -51,7 +51,7 @@ class AttemptListener(Protocol):
         """Stops the worker because of this error."""
 
 
-class _Seat:
+class _QueueState:
     """The executor's state for one queue.
 
     A batch is admitted once it is within the concurrency limits; until then it is `waiting`.
@@ -77,80 +77,88 @@ class LocalExecutor:
 
     def __init__(
         self,
-        works: Sequence[QueueHandler],
+        queue_handlers: Sequence[QueueHandler],
         pool: PoolSettings,
         mq: Any,
         async_mq: Any = None,
         claim_type: type[Claim] = Claim,
     ) -> None:
-        if async_mq is None and any(work.is_async for work in works):
+        if async_mq is None and any(work.is_async for work in queue_handlers):
             raise InvalidArgument(
                 "handler is a coroutine function; use a handle from open_async or connect_async"
             )
         self.lock = threading.Lock()
         self.context = copy_context()
         self._mq, self._async_mq, self._claim_type = mq, async_mq, claim_type
-        self._most = pool.max_running or NEVER
-        awaits = async_mq is not None and any(work.may_await for work in works)
+        self._max_running = pool.max_running or NEVER
+        awaits = async_mq is not None and any(work.may_await for work in queue_handlers)
         self._tasks = _Tasks(self) if awaits else None
-        shared = _Threads(self) if pool.max_running or len(works) > _OWN_THREADS else None
-        self._seats = {work.lane: _Seat(work, shared or _Threads(self)) for work in works}
+        shared = (
+            _Threads(self)
+            if pool.max_running or len(queue_handlers) > _MAX_QUEUES_WITH_OWN_THREADS
+            else None
+        )
+        self._queues = {
+            work.lane: _QueueState(work, shared or _Threads(self)) for work in queue_handlers
+        }
         self._admitted: set[Batch] = set()
-        self._blocked: dict[_Seat, None] = {}
+        self._blocked: dict[_QueueState, None] = {}
         """The queues whose next batch is held up only by `max_running`."""
         self._hanging: set[Batch] = set()
 
     def work(self, batch: Batch) -> QueueHandler:
-        return self._seats[batch.lane].work
+        return self._queues[batch.lane].work
 
     def give(self, lane: QueueLane, messages: Sequence[BaseMessage]) -> list[Claim]:
-        return self._seats[lane].work.give(messages, self._mq, self._async_mq, self._claim_type)
+        return self._queues[lane].work.give(messages, self._mq, self._async_mq, self._claim_type)
 
     def start(self, batches: Sequence[Batch]) -> None:
-        seat = self._seats[batches[0].lane]
+        state = self._queues[batches[0].lane]
         with self.lock:
-            seat.waiting.extend(batches)
-            self._admit(seat)
+            state.waiting.extend(batches)
+            self._admit(state)
 
-    def _admit(self, seat: _Seat) -> None:
-        while seat.waiting and seat.admitted < seat.work.lane.concurrency:
-            if len(self._admitted) >= self._most:
-                self._blocked[seat] = None
+    def _admit(self, state: _QueueState) -> None:
+        while state.waiting and state.admitted < state.work.lane.concurrency:
+            if len(self._admitted) >= self._max_running:
+                self._blocked[state] = None
                 return
-            batch = seat.waiting.popleft()
-            seat.admitted += 1
+            batch = state.waiting.popleft()
+            state.admitted += 1
             self._admitted.add(batch)
             if self._tasks is not None and isinstance(batch.claims[0].message, AsyncDelivery):
                 self._tasks.put(batch)
             else:
-                seat.threads.put(batch)
+                state.threads.put(batch)
 
-    def vacate(self, batch: Batch) -> None:
+    def free_place(self, batch: Batch) -> None:
         """Frees the batch's place, and admits the next batches. The caller holds the lock."""
         if batch not in self._admitted:
             self._hanging.discard(batch)
             return
         self._admitted.remove(batch)
-        seat = self._seats[batch.lane]
-        seat.admitted -= 1
-        while self._blocked and len(self._admitted) < self._most:
+        state = self._queues[batch.lane]
+        state.admitted -= 1
+        while self._blocked and len(self._admitted) < self._max_running:
             first = next(iter(self._blocked))
             del self._blocked[first]
             self._admit(first)
-        self._admit(seat)
+        self._admit(state)
 
     def report_starts(self) -> None:
         """Does nothing, because each start is reported as it happens."""
 
     def take_back(self, batches: Sequence[Batch]) -> list[Batch]:
         wanted = set(batches)
-        seats = {self._seats[batch.lane] for batch in batches}
+        states = {self._queues[batch.lane] for batch in batches}
         with self.lock:
-            taken = [batch for seat in seats for batch in _remove(seat.waiting, wanted)]
-            lines = [seat.threads.ready for seat in seats]
-            lines += [self._tasks.ready] if self._tasks else []
-            for batch in [batch for line in lines for batch in _remove(line, wanted)]:
-                self.vacate(batch)
+            taken = [batch for state in states for batch in _remove(state.waiting, wanted)]
+            ready_queues = [state.threads.ready for state in states]
+            ready_queues += [self._tasks.ready] if self._tasks else []
+            for batch in [
+                batch for batches_in in ready_queues for batch in _remove(batches_in, wanted)
+            ]:
+                self.free_place(batch)
                 taken.append(batch)
         return taken
 
@@ -202,7 +210,7 @@ class LocalExecutor:
         self.interrupt(batch)
         with self.lock:
             threaded &= batch in self._admitted
-            self.vacate(batch)
+            self.free_place(batch)
             if not threaded:
                 return
             self._hanging.add(batch)
@@ -214,13 +222,13 @@ class LocalExecutor:
             self.listener.fail(TimeoutError(why))
 
     def drain(self) -> None:
-        for lane in self._seats:
+        for lane in self._queues:
             lane.draining = True
 
     def cut_off(self, batches: Sequence[Batch]) -> bool:
         if self._tasks is None:
             return False
-        self._tasks.cutting = True
+        self._tasks.shutting_down = True
         for batch in batches:
             self._tasks.cancel(batch)
         return any(isinstance(claim.message, AsyncDelivery) for b in batches for claim in b.claims)
@@ -233,15 +241,15 @@ class LocalExecutor:
 
     def stop(self) -> None:
         with self.lock:
-            for seat in self._seats.values():
-                seat.threads.stop()
+            for state in self._queues.values():
+                state.threads.stop()
 
 
-def _remove(line: deque[Batch], wanted: Collection[Batch]) -> list[Batch]:
-    found = [batch for batch in line if batch in wanted]
-    kept = [batch for batch in line if batch not in wanted]
-    line.clear()
-    line.extend(kept)
+def _remove(batches_in: deque[Batch], wanted: Collection[Batch]) -> list[Batch]:
+    found = [batch for batch in batches_in if batch in wanted]
+    kept = [batch for batch in batches_in if batch not in wanted]
+    batches_in.clear()
+    batches_in.extend(kept)
     return found
 
 
@@ -259,14 +267,14 @@ class _Threads:
         self._work = threading.Condition(local.lock)
         self._threads = 0
         self._idle = 0
-        self._coming = 0
+        self._wake_pending = 0
         """The number of threads that will check `ready` without another wake-up."""
         self._stopped = False
 
     def put(self, batch: Batch) -> None:
         """Queues a batch for a thread. The caller holds the executor's lock."""
         self.ready.append(batch)
-        if not self._coming:
+        if not self._wake_pending:
             self._wake()
 
     def stop(self) -> None:
@@ -288,7 +296,7 @@ class _Threads:
                     raise
                 return  # the existing threads take the batch; a later call tries again
             self._threads += 1
-        self._coming += 1
+        self._wake_pending += 1
 
     def _serve(self) -> None:
         local, context = self._local, self._local.context.copy()
@@ -304,13 +312,13 @@ class _Threads:
         """Frees the place of `done`, and waits for the next batch. Returns None after `stop`."""
         with self._local.lock:
             if done is not None:
-                self._coming += 1
-                self._local.vacate(done)
+                self._wake_pending += 1
+                self._local.free_place(done)
             while True:
-                self._coming -= 1
+                self._wake_pending -= 1
                 if self.ready:
                     batch = self.ready.popleft()
-                    if self.ready and not self._coming:
+                    if self.ready and not self._wake_pending:
                         self._wake()
                     return batch
                 if self._stopped:
@@ -324,21 +332,21 @@ class _Tasks:
 
     def __init__(self, local: LocalExecutor) -> None:
         self.ready: deque[Batch] = deque()
-        self.cutting = False
+        self.shutting_down = False
         self._local = local
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
         self._tasks: dict[Batch, asyncio.Task[None] | None] = {}
         """The task of each batch; None while the task is being created."""
-        self._coming = False
+        self._wake_pending = False
         """Whether the event loop will check `ready` without another wake-up."""
         self._filling = False
 
     def put(self, batch: Batch) -> None:
         """Queues a batch for the event loop. The caller holds the executor's lock."""
         self.ready.append(batch)
-        if not self._coming:
-            self._coming = True
+        if not self._wake_pending:
+            self._wake_pending = True
             self._loop.call_soon_threadsafe(self._fill)
 
     def cancel(self, batch: Batch) -> None:
@@ -377,7 +385,7 @@ class _Tasks:
 
     def _next(self) -> Batch | None:
         with self._local.lock:
-            self._coming = bool(self.ready)
+            self._wake_pending = bool(self.ready)
             return self.ready.popleft() if self.ready else None
 
     def _begin(self, batch: Batch) -> None:
@@ -389,7 +397,7 @@ class _Tasks:
         for claim in batch.claims:
             claim.tell_lost = partial(self._lost, batch)
         task.add_done_callback(partial(self._never_ran, batch))
-        if self.cutting:
+        if self.shutting_down:
             task.cancel()
 
     async def _call(self, batch: Batch) -> None:
@@ -405,15 +413,15 @@ class _Tasks:
     def _failure(self, batch: Batch, error: BaseException) -> Decided:
         """Maps a cancellation by the shutdown to a release, if the job may run again. Any other
         exception remains a failure."""
-        interrupted = self.cutting and isinstance(error, asyncio.CancelledError)
+        interrupted = self.shutting_down and isinstance(error, asyncio.CancelledError)
         return CUT_OFF if interrupted and not batch.once else error
 
     def _end(self, batch: Batch, decided: Sequence[Decided]) -> None:
         self._tasks.pop(batch, None)
         self._local.end(batch, decided)
         with self._local.lock:
-            self._coming = True
-            self._local.vacate(batch)
+            self._wake_pending = True
+            self._local.free_place(batch)
         self._fill()
 
     def _never_ran(self, batch: Batch, task: asyncio.Task[None]) -> None:

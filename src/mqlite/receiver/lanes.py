@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from mqlite.receiver.tracebacks import Raised
     from mqlite.types.activity import AttemptReport
 
-_NOTHING: Final = BaseMessage()
+_NO_MESSAGE: Final = BaseMessage()
 
 
 class ClaimState(StrEnum):
@@ -100,7 +100,7 @@ class Claim:
     retries = 0
     retry_at = 0
     tell_lost: Callable[[Claim], object] | None = None
-    _then: Callable[[], object] | None = None
+    _on_settled: Callable[[], object] | None = None
 
     def __init__(self, message: BaseMessage, clock: Clock) -> None:
         self.message = message
@@ -147,7 +147,7 @@ class Claim:
             if state is None or (state is _SETTLING and self.lost_at(self._clock.elapsed())):
                 return False
             self.state = state
-            then, self._then = self._then, None
+            then, self._on_settled = self._on_settled, None
         if then is not None:
             then()
         return True
@@ -214,7 +214,7 @@ class Claim:
         with self._lock:
             if self.state is not ClaimState.SETTLING:
                 return False
-            self._then = then
+            self._on_settled = then
             return True
 
     def lose(self) -> bool:
@@ -229,13 +229,13 @@ class Claim:
             self.tell_lost(self)
         return True
 
-    def let_go(self) -> None:
+    def clear_references(self) -> None:
         """Drops the references of a finished claim.
 
         The message and the claim refer to each other, so the body would otherwise stay in memory
         until the garbage collector runs.
         """
-        self.message = _NOTHING
+        self.message = _NO_MESSAGE
         self.tell_lost = self.blocked = self.batch = None
 
     @contextmanager
@@ -246,7 +246,7 @@ class Claim:
         can retry.
         """
         if not self.hold():
-            raise LockLost(f"{self} {self._why()}")
+            raise LockLost(f"{self} {self._loss_reason()}")
         try:
             yield
         except LockLost:
@@ -262,14 +262,14 @@ class Claim:
     def check(self) -> None:
         """Raises LockLost if the lease is lost."""
         if self.lost:
-            raise LockLost(f"{self} {self._why()}")
+            raise LockLost(f"{self} {self._loss_reason()}")
 
-    def renewed(self, asked: int, result: RenewResult) -> None:
-        """Extends the deadline after a renewal that was requested at the time `asked`."""
-        told = int(result.lease_deadline * 1000)
-        self.deadline = max(self.deadline, told or asked + self.lease_ms)
+    def renewed(self, requested_at: int, result: RenewResult) -> None:
+        """Extends the deadline after a renewal that was requested at the time `requested_at`."""
+        reported = int(result.lease_deadline * 1000)
+        self.deadline = max(self.deadline, reported or requested_at + self.lease_ms)
 
-    def _why(self) -> str:
+    def _loss_reason(self) -> str:
         if self.canceled:
             return "belongs to a job that was canceled"
         settled = self.state in (ClaimState.SETTLED, ClaimState.SETTLING)
@@ -352,12 +352,12 @@ class QueueLane:
         self.taken = 0
         """The number of slots that are reserved for a claim or hold a batch."""
         self.unsettled = 0
-        self.lately: deque[int] = deque(maxlen=self.concurrency + settings.prefetch)
+        self.recent_ends: deque[int] = deque(maxlen=self.concurrency + settings.prefetch)
         """The times at which the most recent handlers ended, which determine how much is
         prefetched."""
-        self.enough = 0
+        self.refill_at = 0
         """The lane claims more messages when `taken` has fallen to this number."""
-        self.scarce = False
+        self.no_backlog = False
         """No backlog is known, so nothing is prefetched."""
         self.redelivered = False
         """The last claim found a message that had been delivered before."""
@@ -366,7 +366,7 @@ class QueueLane:
         next."""
         self.filling: Batch | None = None
         """A partial batch that waits for more messages."""
-        self.must_begin: Batch | None = None
+        self.must_start: Batch | None = None
         """A batch that must start before the next claim, because it may be a final delivery."""
 
 
@@ -391,8 +391,8 @@ class LaneGroup:
         self.paused = False
         self.problem = ""
         """Why the executor cannot run jobs; empty if it can."""
-        for place, lane in enumerate(lanes):
-            lane.group, lane.rank = self, place if pool.strict_order else 0
+        for index, lane in enumerate(lanes):
+            lane.group, lane.rank = self, index if pool.strict_order else 0
 
 
 class Executor(Protocol):

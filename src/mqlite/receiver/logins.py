@@ -6,7 +6,7 @@ from typing import Final
 
 from mqlite.errors import MqliteError, Unauthenticated, Unavailable
 
-PATIENCE_MS: Final = 10_000
+LOGIN_RETRY_MS: Final = 10_000
 """How long `mqlite worker` retries refused credentials. A secret store may lag behind the server."""
 _REFUSALS: Final = (
     "authentication failed",
@@ -32,9 +32,9 @@ class LoginWatch:
     """Tracks refused logins in a worker's heartbeats. `since` is when the current series of
     refusals began."""
 
-    def __init__(self, patience_ms: int = PATIENCE_MS) -> None:
+    def __init__(self, retry_ms: int = LOGIN_RETRY_MS) -> None:
         self.since: int | None = None
-        self._patience_ms = patience_ms
+        self._retry_ms = retry_ms
 
     def accepted(self) -> None:
         self.since = None
@@ -46,4 +46,4 @@ class LoginWatch:
             return False
         if self.since is None:
             self.since = now
-        return now - self.since >= self._patience_ms
+        return now - self.since >= self._retry_ms

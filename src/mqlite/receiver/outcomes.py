@@ -218,24 +218,24 @@ def settle(
 ) -> bool:
     """Settles one message, and returns whether it became a dead letter. Errors of the request
     propagate."""
-    held = queue, *lease
+    target = queue, *lease
     if attempt is not None and (request := _uncounted(queue, lease, outcome, attempt)):
         with suppress(Unsupported):  # an older broker does not record uncounted attempts
             return bool(run(mq, request))
     match outcome:
         case Abandon(delay=delay, error=error):
-            return mq.abandon(*held, delay=delay, error=error, attempt=attempt)
+            return mq.abandon(*target, delay=delay, error=error, attempt=attempt)
         case Snooze(delay=delay):
-            return _snooze(mq, held, delay)
+            return _snooze(mq, target, delay)
         case Reject(reason=reason, description=description):
-            mq.reject(*held, reason=reason, description=description, attempt=attempt)
+            mq.reject(*target, reason=reason, description=description, attempt=attempt)
             return True
         case Defer():
-            mq.defer(*held)
+            mq.defer(*target)
         case Release(delay=delay):
-            return _release(mq, held, delay)
+            return _release(mq, target, delay)
         case _:
-            mq.complete(*held, result=result, attempt=attempt)
+            mq.complete(*target, result=result, attempt=attempt)
     return False
 
 
@@ -244,29 +244,34 @@ def _uncounted(
 ) -> Settlement[Any] | None:
     """Returns the request, with its attempt report, for an outcome that is neither a success nor a
     failure; None for other outcomes."""
-    held: Any = {"queue": queue, "seq_number": lease[0], "lock_token": lease[1], "attempt": attempt}
+    target: Any = {
+        "queue": queue,
+        "seq_number": lease[0],
+        "lock_token": lease[1],
+        "attempt": attempt,
+    }
     match outcome:
         case Snooze(delay=delay):
-            return settling.Abandon(**held, delay_ms=to_ms(delay, "delay"), snooze=True)
+            return settling.Abandon(**target, delay_ms=to_ms(delay, "delay"), snooze=True)
         case Defer():
-            return settling.Defer(**held)
+            return settling.Defer(**target)
         case Release(delay=delay):
             attempt.reason = outcome._reason
-            return settling.Release(**held, after_ms=to_ms(delay, "delay"))
+            return settling.Release(**target, after_ms=to_ms(delay, "delay"))
     return None
 
 
-def _snooze(mq: BaseMQ, held: tuple[str, int, str], delay: Duration) -> bool:
+def _snooze(mq: BaseMQ, target: tuple[str, int, str], delay: Duration) -> bool:
     try:
-        return mq.abandon(*held, delay=delay, snooze=True)
+        return mq.abandon(*target, delay=delay, snooze=True)
     except Unsupported:  # an older broker only counts deliveries, so abandoning is equivalent
-        return mq.abandon(*held, delay=delay)
+        return mq.abandon(*target, delay=delay)
 
 
-def _release(mq: BaseMQ, held: tuple[str, int, str], delay: Duration) -> bool:
+def _release(mq: BaseMQ, target: tuple[str, int, str], delay: Duration) -> bool:
     try:
-        mq.release(*held, delay)
+        mq.release(*target, delay)
     # On an older broker, abandon the message, so that it need not wait for its lease to end.
     except Unsupported:
-        return _snooze(mq, held, delay) if delay else mq.abandon(*held)
+        return _snooze(mq, target, delay) if delay else mq.abandon(*target)
     return False

@@ -59,14 +59,14 @@ def _hooked(prepare: Prepare, messages: Sequence[BaseMessage]) -> Prepared:
     The handler runs between `prepare` and `decide`, in the same thread or task.
     """
     ended = hooks.handling(messages[0].queue, messages)
-    given, decide = prepare(messages)
+    args, decide = prepare(messages)
 
-    def decide_and_tell(answer: Any) -> list[Decided]:
-        decided = decide(answer)
+    def decide_and_notify(result: Any) -> list[Decided]:
+        decided = decide(result)
         ended(decided)
         return decided
 
-    return given, decide_and_tell
+    return args, decide_and_notify
 
 
 def _preparing_for(handler: Handler, kind: Any, batch: int) -> Prepare:
@@ -85,42 +85,42 @@ def _preparing_for(handler: Handler, kind: Any, batch: int) -> Prepare:
 
     def prepare(messages: Sequence[BaseMessage]) -> Prepared:
         values: list[Any] = []
-        fitting: list[BaseMessage] = []
+        valid: list[BaseMessage] = []
         refused: dict[int, Decided] = {}
-        for place, message in enumerate(messages):
+        for index, message in enumerate(messages):
             try:
                 values.append(decoded(decode, message))
-                fitting.append(message)
+                valid.append(message)
             except BaseException as error:
-                refused[place] = error
+                refused[index] = error
         if not values:
             return (), lambda _: [*refused.values()]
         if batch:
-            return (values, fitting)[:needed], partial(_decided, len(values), refused)
-        return (values[0], fitting[0])[:needed], _judged
+            return (values, valid)[:needed], partial(_decided, len(values), refused)
+        return (values[0], valid[0])[:needed], _judged
 
     return prepare
 
 
-def _judged(answer: Any) -> list[Decided]:
-    return [judge(answer)]
+def _judged(result: Any) -> list[Decided]:
+    return [judge(result)]
 
 
-def _decided(number: int, refused: Mapping[int, Decided], answer: Any) -> list[Decided]:
+def _decided(number: int, refused: Mapping[int, Decided], result: Any) -> list[Decided]:
     """Maps a batch handler's return value to a result for each message.
 
     A list has one entry for each of the `number` messages that the handler received; any other
     value applies to all of them. `refused` has the results of the messages that could not be
     decoded, by their index in the batch.
     """
-    if isinstance(answer, list) and len(answer) != number:
-        answer = InvalidArgument(
-            f"the handler returned a list of {len(answer)} for {number} messages; return one"
+    if isinstance(result, list) and len(result) != number:
+        result = InvalidArgument(
+            f"the handler returned a list of {len(result)} for {number} messages; return one"
             " result per message, in order, or None"
         )
-    decided = [*map(judge, answer)] if isinstance(answer, list) else [judge(answer)] * number
-    for place, why in refused.items():
-        decided.insert(place, why)
+    decided = [*map(judge, result)] if isinstance(result, list) else [judge(result)] * number
+    for index, why in refused.items():
+        decided.insert(index, why)
     return decided
 
 
@@ -150,9 +150,9 @@ def check_takes_message(
         )
 
 
-def _needed(handler: Handler, most: int) -> int:
+def _needed(handler: Handler, available: int) -> int:
     """Returns how many arguments to pass to the handler. Raises InvalidArgument if it accepts none,
-    or requires more than `most`."""
+    or requires more than `available`."""
     try:
         signature = signature_of(handler)
     except (TypeError, ValueError):  # a callable that is implemented in C may have no signature
@@ -160,10 +160,10 @@ def _needed(handler: Handler, most: int) -> int:
     declared = signature.parameters.values()
     needed = max(sum(p.kind in POSITIONAL and p.default is p.empty for p in declared), 1)
     try:
-        signature.bind(*[None] * min(needed, most))
+        signature.bind(*[None] * min(needed, available))
     except TypeError as error:
-        given = "the message" if most == 1 else "the value and optionally the message"
-        raise InvalidArgument(f"handler must take {given}: {error}") from None
+        expected = "the message" if available == 1 else "the value and optionally the message"
+        raise InvalidArgument(f"handler must take {expected}: {error}") from None
     return needed
 
 

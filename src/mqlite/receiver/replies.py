@@ -22,31 +22,31 @@ PREFIX: Final = "replies."
 """The prefix of the temporary queues that receive replies to `mq.call`."""
 ERROR: Final = "error"
 """The property of a reply that holds the reason why the call failed."""
-_LONGEST_ERROR: Final = 500
+_MAX_ERROR_CHARS: Final = 500
 
 
-def reply_of(asked: BaseMessage, outcome: Complete) -> OutMessage | None:
+def reply_of(request: BaseMessage, outcome: Complete) -> OutMessage | None:
     """Builds the reply from the handler's return value.
 
     A result of None is sent only to `mq.call`, because for other senders the handler may have
     replied itself. A value that cannot be encoded as JSON does not fail the finished work: the
     error is logged, and `mq.call` receives it.
     """
-    if outcome.answer is None and not asked.reply_to.startswith(PREFIX):
+    if outcome.answer is None and not request.reply_to.startswith(PREFIX):
         return None
     try:
-        return message(json=outcome.answer, correlation_id=asked.correlation_id)
+        return message(json=outcome.answer, correlation_id=request.correlation_id)
     except Exception as error:  # encoding runs the value's own code
-        why = in_one_line(f"{type(error).__name__}: {error}")[:_LONGEST_ERROR]
-        log.warning("cannot reply to %r: %s", asked.reply_to, why)
-        return failure_of(asked, why)
+        why = in_one_line(f"{type(error).__name__}: {error}")[:_MAX_ERROR_CHARS]
+        log.warning("cannot reply to %r: %s", request.reply_to, why)
+        return failure_of(request, why)
 
 
-def failure_of(asked: BaseMessage, why: str) -> OutMessage | None:
+def failure_of(request: BaseMessage, why: str) -> OutMessage | None:
     """Builds the error reply for `mq.call`. Returns None for other senders."""
-    if not asked.reply_to.startswith(PREFIX):
+    if not request.reply_to.startswith(PREFIX):
         return None
-    return message(correlation_id=asked.correlation_id, properties={ERROR: why})
+    return message(correlation_id=request.correlation_id, properties={ERROR: why})
 
 
 def send_replies(mq: BaseMQ, claims: Iterable[Claim]) -> None:

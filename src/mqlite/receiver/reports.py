@@ -72,36 +72,36 @@ class Reporter:
     def __init__(self, queue: str, on_error: OnError | None) -> None:
         self._queue = queue
         self._on_error = on_error
-        self._telling = threading.RLock()
-        self._counting = threading.Lock()
+        self._on_error_lock = threading.RLock()
+        self._counts_lock = threading.Lock()
         self._counts = dict.fromkeys(Counts.__struct_fields__, 0)
 
-    def tell_of_message(self, what: str, error: BaseException, message: BaseMessage) -> None:
+    def report_message_error(self, what: str, error: BaseException, message: BaseMessage) -> None:
         """Reports a failure that concerns one message. `what` describes it, such as "lease
         lost"."""
         trace = error if what == HANDLER_FAILED else None
-        self._tell(f"{what}: {self._named(message)}", error, message, trace)
+        self._report(f"{what}: {self._describe(message)}", error, message, trace)
 
-    def tell_of_queue(self, what: str, error: BaseException) -> None:
+    def report_queue_error(self, what: str, error: BaseException) -> None:
         """Reports a failure of the whole queue. `what` precedes the queue's name, such as "stopped
         receiving from"."""
-        self._tell(f"{what} {self._queue!r}", error, None, None)
+        self._report(f"{what} {self._queue!r}", error, None, None)
 
-    def _tell(
+    def _report(
         self,
         text: str,
         error: BaseException,
         message: BaseMessage | None,
         trace: BaseException | None,
     ) -> None:
-        if not self.hand_on(error, message):
+        if not self.call_on_error(error, message):
             self.log(logging.WARNING, "%s: %s", text, error, exc_info=trace, message=message)
 
-    def hand_on(self, error: BaseException, message: BaseMessage | None) -> bool:
+    def call_on_error(self, error: BaseException, message: BaseMessage | None) -> bool:
         """Calls `on_error`, and returns False if there is none."""
         if self._on_error is None:
             return False
-        with self._telling:
+        with self._on_error_lock:
             try:
                 self._on_error(error, message)
             except BaseException:
@@ -124,13 +124,13 @@ class Reporter:
             log.log(level, text, *values, exc_info=exc_info, extra=extra)
 
     def began(self, message: BaseMessage) -> None:
-        again = f", delivery {n}" if (n := message.delivery_count) > 1 else ""
-        self._note(message, f"started {self._named(message)}{again}")
+        redelivery = f", delivery {n}" if (n := message.delivery_count) > 1 else ""
+        self._log_info(message, f"started {self._describe(message)}{redelivery}")
 
     def ended(self, message: BaseMessage, outcome: str, ms: int) -> None:
-        self._note(message, f"{outcome} {self._named(message)} in {ms} ms")
+        self._log_info(message, f"{outcome} {self._describe(message)} in {ms} ms")
 
-    def _note(self, message: BaseMessage, line: str) -> None:
+    def _log_info(self, message: BaseMessage, line: str) -> None:
         """Logs a job's start or end.
 
         Creating a log record costs more than a quick job, so the line goes directly to mqlite's own
@@ -143,23 +143,23 @@ class Reporter:
 
     def canceled(self, message: BaseMessage) -> None:
         self.add("canceled")
-        self.log(logging.INFO, "%s was canceled", self._named(message), message=message)
+        self.log(logging.INFO, "%s was canceled", self._describe(message), message=message)
 
     def dead_lettered(self, message: BaseMessage, why: str) -> None:
         self.log(
-            logging.WARNING, "dead-lettered %s: %s", self._named(message), why, message=message
+            logging.WARNING, "dead-lettered %s: %s", self._describe(message), why, message=message
         )
 
-    def _named(self, message: BaseMessage) -> str:
+    def _describe(self, message: BaseMessage) -> str:
         task = f", {message.subject[:255]!r}" if message.subject else ""
         job = f" (job {message.job_id}{task})" if message.job_id else ""
         return f"message {message.seq_number} of {self._queue!r}{job}"
 
     def add(self, name: str, number: int = 1) -> None:
-        with self._counting:
+        with self._counts_lock:
             self._counts[name] += number
 
     @property
     def counts(self) -> Counts:
-        with self._counting:
+        with self._counts_lock:
             return Counts(**self._counts)

@@ -95,10 +95,10 @@ def signature_of(handler: Any, *, lenient: bool = False) -> Signature:
         return declared_signature(MethodType(stand_in, handler.__self__))
     if not hasattr(handler, "__wrapped__") or hasattr(type(handler), "cache_info"):
         return signature
-    return _through(handler, signature, lenient)
+    return _wrapper_signature(handler, signature, lenient)
 
 
-def _through(wrapper: Any, inner: Signature, lenient: bool) -> Signature:
+def _wrapper_signature(wrapper: Any, inner: Signature, lenient: bool) -> Signature:
     """Returns the effective signature of a wrapper whose `__wrapped__` has the signature
     `inner`."""
     from mqlite.receiver.wrappers import Forwarding, code_of, forwarding
@@ -137,10 +137,10 @@ def _through(wrapper: Any, inner: Signature, lenient: bool) -> Signature:
             found.setdefault(name, Parameter(name, Parameter.KEYWORD_ONLY, default=SUPPLIED))
 
     ordered = sorted(found.values(), key=lambda each: each.kind)
-    for place, each in enumerate(ordered[1:], 1):
-        if each.kind in POSITIONAL and ordered[place - 1].default is not each.empty:
+    for index, each in enumerate(ordered[1:], 1):
+        if each.kind in POSITIONAL and ordered[index - 1].default is not each.empty:
             # Python allows no required parameter after one with a default.
-            ordered[place] = _optional(each)
+            ordered[index] = _optional(each)
     return inner.replace(parameters=ordered)
 
 

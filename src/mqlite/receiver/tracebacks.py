@@ -36,7 +36,7 @@ def raised(decided: Decided, *, with_traceback: bool) -> Raised | None:
         if not isinstance(decided, Abandon | Reject) or isinstance(decided, InvalidPayload):
             return None
         # Twice, because the task layer wraps a task's `Abandon` in another one.
-        error = _behind(_behind(decided))
+        error = _cause_of(_cause_of(decided))
         if not location_of(error):
             return None
     shown = error
@@ -46,7 +46,7 @@ def raised(decided: Decided, *, with_traceback: bool) -> Raised | None:
     return Raised(_storable(_type_of(error)), _storable(location_of(error)), text)
 
 
-def _behind(error: BaseException) -> BaseException:
+def _cause_of(error: BaseException) -> BaseException:
     if not isinstance(error, Outcome):
         return error
     hidden = error.__suppress_context__ and not isinstance(error.__context__, Outcome)

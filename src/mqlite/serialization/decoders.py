@@ -15,7 +15,7 @@ import msgspec
 from mqlite.errors import InvalidArgument
 
 _UNIONS: Final = (Union, UnionType)
-_LONGEST: Final = 500
+_MAX_ERROR_CHARS: Final = 500
 _QUOTING: Final = re.compile(
     r"(Invalid (?:enum )?value|Input tag) .*?( - at `[^`]*`| found using '\w+' does.*)?", re.DOTALL
 )
@@ -26,7 +26,7 @@ ones."""
 def misfit(error: Exception) -> str:
     """Describes a decoding error. It names the invalid field but omits its value, which may be
     sensitive."""
-    return _problem(error).encode(errors="backslashreplace").decode()[:_LONGEST]
+    return _problem(error).encode(errors="backslashreplace").decode()[:_MAX_ERROR_CHARS]
 
 
 def _problem(error: Exception) -> str:

@@ -49,8 +49,8 @@ def refuse_oversized(values: Iterable[Any], limit: Callable[[], int]) -> None:
             pending += value[:_SAMPLED_VALUES]
         elif isinstance(value, dict):
             pending += islice(value.values(), _SAMPLED_VALUES)
-    if size > MAX_MESSAGE_BYTES and size > (most := limit()):
-        raise MessageTooLarge(f"body is at least {size} bytes, the limit is {most} bytes")
+    if size > MAX_MESSAGE_BYTES and size > (max_size := limit()):
+        raise MessageTooLarge(f"body is at least {size} bytes, the limit is {max_size} bytes")
 
 
 def checked_json(

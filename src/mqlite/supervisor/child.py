@@ -199,7 +199,7 @@ class Child:
         self.slots.close_name()
         self._workers = workers
         self._store = store
-        self._works = {work.lane.queue: work for work in workers.prepare()}
+        self._handlers = {work.lane.queue: work for work in workers.prepare()}
         self._jobs: dict[int, _Job] = {}
         self._retired = False
         self._memory = 0
@@ -210,7 +210,9 @@ class Child:
         ended = threading.Event()
         with self._workers.hooks.started(), caught(self._signaled):
             self._begin(
-                _ChildExecutor([*self._works.values()], self._workers.pool, mq, None, _ChildClaim),
+                _ChildExecutor(
+                    [*self._handlers.values()], self._workers.pool, mq, None, _ChildClaim
+                ),
                 ended.set,
             )
             while not ended.wait(SIGNAL_POLL_S):
@@ -223,7 +225,7 @@ class Child:
         async with self._workers.hooks.started_async():
             with mq.blocking() as calls, caught(self._signaled):
                 local = _ChildExecutor(
-                    [*self._works.values()], self._workers.pool, calls, mq, _ChildClaim
+                    [*self._handlers.values()], self._workers.pool, calls, mq, _ChildClaim
                 )
                 self._begin(local, partial(loop.call_soon_threadsafe, ended.set))
                 await ended.wait()
@@ -237,7 +239,7 @@ class Child:
         queues = [
             Declared.of(
                 getattr(worker, "__qualname__", "a handler"),
-                self._works[worker.queue].lane.settings,
+                self._handlers[worker.queue].lane.settings,
                 routed=worker.routed,
             )
             for worker in self._workers
@@ -252,7 +254,7 @@ class Child:
                 if isinstance(message, protocol.Exit):
                     exit_()
                 else:
-                    self._obey(message)
+                    self._handle(message)
         except BaseException:  # for example, a thread could not be started
             log.exception("cannot take work from the supervisor")
             os._exit(1)
@@ -265,10 +267,10 @@ class Child:
         while True:
             self.link.send(protocol.Logged(write_offer(self._offers.get())))
 
-    def _obey(self, message: ToChild) -> None:
+    def _handle(self, message: ToChild) -> None:
         match message:
             case protocol.StartJobs(queue, jobs, worker):
-                self._works[queue].lane.worker = worker
+                self._handlers[queue].lane.worker = worker
                 self._local.start([self._job(queue, *job) for job in jobs])
             case protocol.Revoke(tickets):
                 jobs_ = [job for ticket in tickets if (job := self._jobs.get(ticket))]
@@ -285,13 +287,15 @@ class Child:
                 decided = [protocol.error_of(error)] * len(messages)
                 self._call_back(partial(self._local.end, job, decided))
             case protocol.Report(queue, error, fields):
-                lane = self._works[queue].lane
+                lane = self._handlers[queue].lane
                 about = None
                 if fields is not None:
                     [claim] = self._local.give(lane, [protocol.message_of(fields)])
                     claim.lose()
                     about = claim.message
-                self._call_back(partial(lane.reporter.hand_on, protocol.error_of(error), about))
+                self._call_back(
+                    partial(lane.reporter.call_on_error, protocol.error_of(error), about)
+                )
             case protocol.LogRecords():
                 self._offers.put(message)
             case protocol.CutOff():
@@ -318,7 +322,7 @@ class Child:
         daemon(call, "mqlite callback").start()
 
     def _job(self, queue: str, ticket: int, messages: list[protocol.FieldValues]) -> _Job:
-        lane = self._works[queue].lane
+        lane = self._handlers[queue].lane
         claims = self._local.give(lane, [*map(protocol.message_of, messages)])
         for claim in cast("list[_ChildClaim]", claims):
             claim.child, claim.ticket = self, ticket
@@ -363,7 +367,7 @@ class Child:
         if not (bare and self.slots.finish(job.ticket, job.ended)):
             self.link.send(report)
         for claim in job.claims:
-            claim.let_go()
+            claim.clear_references()
 
     def _report(self, job: _Job, outcomes: Sequence[tuple[Claim, Outcome]]) -> ToSupervisor:
         claim, outcome = outcomes[0]

@@ -13,7 +13,7 @@ from typing import Final
 from mqlite.receiver.dispatcher.timers import ThreadBell
 from mqlite.supervisor.children import ChildHandle
 
-_GATHER_S: Final = 0.001
+_POLL_INTERVAL_S: Final = 0.001
 
 
 class ChildSelector(ThreadBell):
@@ -58,7 +58,7 @@ class ChildSelector(ThreadBell):
             self._register()
         children = [*self.polled]
         if children and timeout != 0 and not self._set:
-            time.sleep(_GATHER_S)
+            time.sleep(_POLL_INTERVAL_S)
             timeout = 0
         self._sleeping = True
         with suppress(OSError):  # the watchdog may have just closed a socket

@@ -55,7 +55,7 @@ class ChildLife:
 
     def __init__(self, now: int) -> None:
         self.state = _STARTING
-        self.started = self.heard = now
+        self.started = self.last_message_at = now
         self.ready_at: int | None = None
         self.connected = True
         self.kill_at = NEVER
@@ -96,11 +96,11 @@ class ChildLife:
         self._move("greet")
 
     def respond(self, now: int) -> None:
-        self.heard = now
+        self.last_message_at = now
         self._move("respond")
 
     def stall(self, now: int) -> None:
-        self.heard = now
+        self.last_message_at = now
         self._move("stall")
 
     def retire(self) -> bool:
@@ -138,7 +138,7 @@ class ChildLife:
         `running` says whether a handler is running, and `needed` whether the child still has jobs
         or log records to process.
         """
-        if self.state is _STALLED and not running and now - self.heard > UNRESPONSIVE_MS:
+        if self.state is _STALLED and not running and now - self.last_message_at > UNRESPONSIVE_MS:
             self.kill_by(now, "it does not respond")
         if not (self.connected or self.dismissed):
             self.suspicious = True

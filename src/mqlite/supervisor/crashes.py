@@ -64,14 +64,14 @@ def examine(child: ChildHandle, code: int, now: int) -> Findings:
     findings = Findings([], [], [], suspects, f"its process {cause}")
     for each in running:
         batch = each.batch
-        if is_void(batch):
+        if must_stop(batch):
             findings.canceled.append(batch)
         elif each in frozen:
             timeout = TimeoutError(f"{batch.failure}; {_KEEPS_GIL}")
             findings.interrupted.append(Interrupted(batch, timeout))
         elif batch.failure is not None and each not in starved:
             findings.guilty.append((batch, batch.failure))
-        elif findings.suspects and len(running) == 1 and not _shared_memory(child, batch):
+        elif findings.suspects and len(running) == 1 and not _may_share_blame(child, batch):
             findings.guilty.append((batch, WorkerCrashed(f"the job's process {cause}")))
         else:
             error = WorkerCrashed(
@@ -96,7 +96,7 @@ def describe_overdue(child: ChildHandle, overdue: Sequence[Assignment], now: int
     return reason
 
 
-def _shared_memory(child: ChildHandle, batch: Batch) -> bool:
+def _may_share_blame(child: ChildHandle, batch: Batch) -> bool:
     """Returns whether the excess memory may be due to another job that ended after this one
     started."""
     return child.over_memory and child.last_ended > (batch.began or 0)
@@ -114,7 +114,7 @@ def single_attempt(mq: BaseMQ, queues: Collection[str]) -> Collection[str]:
         return queues
 
 
-def still_held(renewer: Renewer, batches: Sequence[Batch]) -> bool:
+def refresh_leases(renewer: Renewer, batches: Sequence[Batch]) -> bool:
     """Renews the leases to detect those that are gone, for example because a handler settled its
     message in its own transaction. Returns whether the queue responded."""
     by_queue: dict[str, list[Claim]] = defaultdict(list)
@@ -141,7 +141,7 @@ def record_interrupted(mq: BaseMQ, batches: Sequence[Batch], reason: str) -> Non
                     )
 
 
-def is_void(batch: Batch) -> bool:
+def must_stop(batch: Batch) -> bool:
     """Returns whether the handler must stop, because its job was canceled or its lease has expired.
 
     A refused renewal does not count: the handler may have settled the message in its own

@@ -23,9 +23,9 @@ from mqlite.supervisor.children import ChildHandle
 _RESPONSE_MS: Final = 1000
 _HOLD_MS: Final = 10_000
 """How long a record waits for a child, such as the replacement of one that has crashed."""
-_HURRIED_MS: Final = 250
-_MOST_OFFERED: Final = 200
-_MOST_HELD: Final = 10_000
+_SHORT_HOLD_MS: Final = 250
+_MAX_OFFERED: Final = 200
+_MAX_HELD: Final = 10_000
 _COPIED: Final = ("created", "msecs", "process", "thread", "threadName", *ATTRIBUTES)
 
 _now: Final = SystemClock().elapsed
@@ -79,11 +79,11 @@ class LogRelay(logging.Handler):
         with self._guard:
             if now < self._awaited_until:
                 return
-            while self._held and (self._held[0].until <= now or len(self._held) > _MOST_HELD):
+            while self._held and (self._held[0].until <= now or len(self._held) > _MAX_HELD):
                 self._write(self._held.popleft())
             child = next(filter(self._can_take, children), None)
             if child is not None and self._held:
-                offer = self._offers[child] = [*islice(self._held.copy(), _MOST_OFFERED)]
+                offer = self._offers[child] = [*islice(self._held.copy(), _MAX_OFFERED)]
                 self._awaited, self._awaited_until = child, now + _RESPONSE_MS
                 child.send(protocol.LogRecords([e.fields for e in offer], self._awaited_until))
 
@@ -108,11 +108,11 @@ class LogRelay(logging.Handler):
             if child is self._awaited:
                 self._awaited, self._awaited_until = None, 0
 
-    def hurry(self, now: int) -> None:
+    def shorten_hold(self, now: int) -> None:
         """Shortens the wait of the held records, because a child failed to start and no replacement
         is expected soon."""
         for each in self._held.copy():
-            each.until = min(each.until, now + _HURRIED_MS)
+            each.until = min(each.until, now + _SHORT_HOLD_MS)
 
     def close(self) -> None:
         with self._guard:

@@ -16,7 +16,7 @@ from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.reports import log
 from mqlite.supervisor import protocol
 from mqlite.supervisor.children import Assignment, ChildHandle, ChildOptions, lease_deadline
-from mqlite.supervisor.crashes import describe_overdue, is_void
+from mqlite.supervisor.crashes import describe_overdue, must_stop
 from mqlite.supervisor.pool import ChildPool
 from mqlite.supervisor.processes import describe_exit, reap_orphans
 from mqlite.supervisor.start_watch import StartWatch
@@ -32,8 +32,8 @@ _STALLED_MS: Final = 1000
 _NEW_LOGIN_MS: Final = 3000
 """While the database refuses the login, a child is replaced at this age, so that the new one reads
 the current credentials."""
-_MOST_ISOLATED: Final = 4
-_MOST_STARTING: Final = 2
+_MAX_ISOLATED: Final = 4
+_MAX_STARTING: Final = 2
 _ISOLATED_IDLE_MS: Final = 1000
 
 
@@ -117,7 +117,7 @@ class Monitor:
         with self._pool.lock:
             try:
                 self._check_all(now)
-                self._carry_on()
+                self._dispatch_pending()
             except Exception:
                 for child in self.children:
                     child.process.kill()
@@ -134,9 +134,9 @@ class Monitor:
                 child.flush()
                 self._selector.changed()
             self._read(child, to_the_end=False)
-            self._carry_on()
+            self._dispatch_pending()
 
-    def _carry_on(self) -> None:
+    def _dispatch_pending(self) -> None:
         if self._relay.busy:
             self._relay.pump(sorted(self.children, key=lambda c: c is not self.main), self._now())
             self._selector.changed()  # some of the records may be unsent
@@ -230,8 +230,8 @@ class Monitor:
     def _done(self, child: ChildHandle, report: protocol.DoneFrame) -> None:
         child.last_ended = report.ended
         if (each := child.assignments.get(report.ticket)) is not None:
-            interrupted = each.batch.failure is not None or is_void(each.batch)
-            if interrupted and each.verdict is None and self._left_work(each, report):
+            interrupted = each.batch.failure is not None or must_stop(each.batch)
+            if interrupted and each.verdict is None and self._left_work_running(each, report):
                 # No grace period: the handler has returned, so only a kill stops what it left
                 # running.
                 each.report, each.end_by = report, 0
@@ -242,7 +242,7 @@ class Monitor:
         if child.retired and not child.assignments:
             self.wake()
 
-    def _left_work(self, each: Assignment, report: protocol.DoneFrame) -> bool:
+    def _left_work_running(self, each: Assignment, report: protocol.DoneFrame) -> bool:
         """Returns whether an interrupted handler may have left threads or processes running."""
         child = each.child
         took_s = (self._now() - child.slots.began(each.ticket)) / 1000
@@ -296,7 +296,7 @@ class Monitor:
         for each in aged:
             self._pool.note_start(each)
             child.slots.extend(each.ticket, lease_deadline(each.batch))
-            if each.end_by == NEVER and is_void(each.batch):
+            if each.end_by == NEVER and must_stop(each.batch):
                 each.end_by = now + each.batch.lane.settings.grace_ms
         running = child.running() if aged or not child.available else []
         if overdue := [each for each in running if each.is_overdue(now)]:
@@ -305,7 +305,7 @@ class Monitor:
         if self._options.max_memory and running:
             self._check_memory(child, running, now)
         self._take_back_late(child, aged, now)
-        idle = child.isolated and child.hello and now - child.heard > _ISOLATED_IDLE_MS
+        idle = child.isolated and child.hello and now - child.last_message_at > _ISOLATED_IDLE_MS
         if self.stopped or (idle and not child.assignments and not self._pool.suspects):
             child.retire()
         needed = child.assignments or self._relay.needs(child, now, last=self.stopped)
@@ -325,7 +325,7 @@ class Monitor:
         reason = describe_overdue(child, overdue, now)
         if not child.retired or len(child.assignments) > len(overdue) + len(others):
             self.retire(child, reason)
-        child.had_bystanders |= any(_goes_on(each, now) for each in others)
+        child.had_bystanders |= any(_runs_normally(each, now) for each in others)
         if others and not child.has_overdue:
             self._pool.run.loop.call_soon(partial(self._kill_if_locking, child, reason))
         wait_ms = max((each.batch.lane.settings.drain_ms for each in others), default=0)
@@ -389,7 +389,7 @@ class Monitor:
         pause_ms = self._starts.failed(failure.reason, now, outage=bool(failure.unavailable))
         text = "a process failed to start; retrying in %g s: %s"
         log.error(text, pause_ms / 1000, failure.reason)
-        self._relay.hurry(now)
+        self._relay.shorten_hold(now)
         pool = self._pool
         pool.run.hand_back([*pool.suspects, *(() if self.main else pool.waiting)])
         pool.suspects.clear()
@@ -404,8 +404,8 @@ class Monitor:
             if self.main is None and (pool.verdicts or not pool.run.stopping):
                 self.main = self._add(ChildHandle(self._options, now))
             if (
-                len(spare) < min(len(pool.suspects), _MOST_STARTING)
-                and len(isolated) < _MOST_ISOLATED
+                len(spare) < min(len(pool.suspects), _MAX_STARTING)
+                and len(isolated) < _MAX_ISOLATED
             ):
                 self._add(ChildHandle(self._options, now, isolated=True))
         except OSError as error:
@@ -425,7 +425,7 @@ def _has_prefetched(child: ChildHandle) -> bool:
     return len(child.assignments) > last.batch.lane.concurrency
 
 
-def _goes_on(assignment: Assignment, now: int) -> bool:
+def _runs_normally(assignment: Assignment, now: int) -> bool:
     """Returns whether the job is neither interrupted nor about to time out."""
     batch = assignment.batch
     left_ms = (batch.began or now) + (batch.timeout_ms or NEVER) - now

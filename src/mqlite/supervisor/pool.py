@@ -44,7 +44,7 @@ _VERDICT_MS: Final = 15_000
 _RESPONSE_MS: Final = 1000
 """A child that does not respond to a timeout message within this time is assumed to be in a C
 call."""
-_MOST_OFFENDERS: Final = 10_000
+_MAX_OFFENDERS: Final = 10_000
 
 Offenders = dict[tuple[str, int], None]
 """The queue and sequence number of each message that has caused a child's end. Such messages run in
@@ -90,7 +90,7 @@ class ChildPool:
         self._mq = mq
         self._now = mq.clock.elapsed
         self._offenders = shared.offenders
-        self._most = hello.pool.max_running or NEVER
+        self._max_running = hello.pool.max_running or NEVER
         self._assigned: dict[Batch, Assignment] = {}
         self._judged_by_child = {each.queue for each in hello.queues if each.judges}
         self.group = LaneGroup([self._lane(each) for each in hello.queues], hello.pool, self)
@@ -143,13 +143,13 @@ class ChildPool:
             main = None
         others = [c for c in self.monitor.children if c is not main and c.assignments]
         if main is not None:
-            self._ask_for_verdicts(main)
+            self._request_verdicts(main)
         if not (self.waiting or self.suspects):
             return
         if not (others or self.suspects):
             if main is not None:
-                most = min(len(self.waiting), main.quota, main.slots.room)
-                self._send(main, [self.waiting.popleft() for _ in range(most)])
+                limit = min(len(self.waiting), main.quota, main.slots.free_count)
+                self._send(main, [self.waiting.popleft() for _ in range(limit)])
             return
         busy = Counter(batch.lane for batch, each in self._assigned.items() if not each.verdict)
         for child in self.monitor.children:
@@ -160,16 +160,16 @@ class ChildPool:
             self._send(main, self._within_limits(self.waiting, busy, main.quota))
 
     def _within_limits(
-        self, line: deque[Batch], busy: Counter[QueueLane], most: int
+        self, pending: deque[Batch], busy: Counter[QueueLane], limit: int
     ) -> list[Batch]:
         taken: list[Batch] = []
-        most = min(most, self._most - busy.total())
-        for batch in line:
-            if len(taken) < most and busy[batch.lane] < batch.lane.concurrency:
+        limit = min(limit, self._max_running - busy.total())
+        for batch in pending:
+            if len(taken) < limit and busy[batch.lane] < batch.lane.concurrency:
                 busy[batch.lane] += 1
                 taken.append(batch)
         for batch in taken:
-            line.remove(batch)
+            pending.remove(batch)
         return taken
 
     def _send(self, child: ChildHandle, batches: Sequence[Batch]) -> None:
@@ -196,10 +196,10 @@ class ChildPool:
         assignment = self._assigned[batch] = Assignment(batch, child, now)
         child.assignments[assignment.ticket] = assignment
         for claim in batch.claims:
-            claim.batch, claim.tell_lost = batch, self._tell_lost
+            claim.batch, claim.tell_lost = batch, self._notify_lost
         return assignment
 
-    def _tell_lost(self, claim: Claim) -> None:
+    def _notify_lost(self, claim: Claim) -> None:
         with self.lock:
             if claim.batch and (each := self._assigned.get(claim.batch)):
                 lost = protocol.LostFrame(each.ticket, claim.lease[1], claim.canceled)
@@ -227,11 +227,11 @@ class ChildPool:
         wanted = set(batches)
         with self.lock:
             taken = self.revoke(each for b in batches if (each := self._assigned.get(b)))
-            for line in (self.waiting, self.suspects):
-                kept = [batch for batch in line if batch not in wanted]
-                taken += [batch for batch in line if batch in wanted]
-                line.clear()
-                line.extend(kept)
+            for pending in (self.waiting, self.suspects):
+                kept = [batch for batch in pending if batch not in wanted]
+                taken += [batch for batch in pending if batch in wanted]
+                pending.clear()
+                pending.extend(kept)
             self.assign()
         return taken
 
@@ -365,26 +365,28 @@ class ChildPool:
             return
         for claim in batch.claims:
             self._offenders[claim.queue, claim.lease[0]] = None
-        for key in [*self._offenders][:-_MOST_OFFENDERS]:
+        for key in [*self._offenders][:-_MAX_OFFENDERS]:
             self._offenders.pop(key, None)
 
     def _resume(self, found: crashes.Findings) -> None:
         """Reruns suspects in isolation, and releases other interrupted batches. This calls the
         queue, so it runs on the loop's thread."""
         single = crashes.single_attempt(self._mq, {e.batch.lane.queue for e in found.interrupted})
-        again = [b for b, _ in found.interrupted if not (b.once or b.lane.queue in single)]
-        rerun = found.suspects and again and crashes.still_held(self.run.renewer, again)
+        rerunnable = [b for b, _ in found.interrupted if not (b.once or b.lane.queue in single)]
+        rerun = (
+            found.suspects and rerunnable and crashes.refresh_leases(self.run.renewer, rerunnable)
+        )
         if rerun:
-            crashes.record_interrupted(self._mq, again, found.cause)
+            crashes.record_interrupted(self._mq, rerunnable, found.cause)
         with self.lock:
             for each in found.interrupted:
-                if each.batch not in again:
+                if each.batch not in rerunnable:
                     self._fail(each.batch, each.error)
             if rerun:
-                log.warning("rerunning %d jobs, each in a process of its own", len(again))
-                self.put_back(again, isolated=True)
+                log.warning("rerunning %d jobs, each in a process of its own", len(rerunnable))
+                self.put_back(rerunnable, isolated=True)
             else:
-                self.run.hand_back(again, released(found.cause))
+                self.run.hand_back(rerunnable, released(found.cause))
         self.monitor.wake()
 
     def _fail(self, batch: Batch, error: Exception) -> None:
@@ -398,7 +400,7 @@ class ChildPool:
         else:
             self._judge_here(batch, error)
 
-    def _ask_for_verdicts(self, child: ChildHandle) -> None:
+    def _request_verdicts(self, child: ChildHandle) -> None:
         for batch, (error, _) in self.verdicts.items():
             if batch not in self._assigned:
                 each = self._assign(batch, child, self._now())

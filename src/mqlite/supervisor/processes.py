@@ -29,7 +29,7 @@ _BOOTSTRAP: Final = (
 )
 
 
-_own: Final[set[int]] = set()
+_child_pids: Final[set[int]] = set()
 """The ids of our children. `reap_orphans` must not reap them, because their `Process` needs the
 exit code."""
 _starting: Final = threading.Lock()
@@ -40,17 +40,17 @@ class Process:
     it inherits no Python state. Raises OSError."""
 
     def __init__(self, entry: str, memory: int | str, variables: Mapping[str, str]) -> None:
-        self.socket, theirs = socket.socketpair()
+        self.socket, child_socket = socket.socketpair()
         flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
         command = [sys.executable, *flags, "-c", _BOOTSTRAP.format(entry)]
         environment = {**variables} | {
-            SOCKET_VARIABLE: str(theirs.fileno()),
+            SOCKET_VARIABLE: str(child_socket.fileno()),
             _PATH_VARIABLE: os.pathsep.join(map(str, sys.path)),
         }
         try:
-            with theirs, _starting:
-                self._popen, self._tether = _spawn(command, environment, theirs, memory)
-                _own.add(self._popen.pid)
+            with child_socket, _starting:
+                self._popen, self._group_handle = _spawn(command, environment, child_socket, memory)
+                _child_pids.add(self._popen.pid)
         except BaseException:
             self.socket.close()
             raise
@@ -87,9 +87,9 @@ class Process:
     def close(self) -> None:
         """Waits for the process to exit, and kills the rest of its group."""
         self._popen.wait()
-        _own.discard(self._popen.pid)
+        _child_pids.discard(self._popen.pid)
         self.socket.close()
-        _end_group(self._popen.pid, self._tether)
+        _end_group(self._popen.pid, self._group_handle)
 
 
 def reap_orphans() -> None:
@@ -98,7 +98,7 @@ def reap_orphans() -> None:
     if sys.platform == "linux" and os.getpid() == 1:
         with _starting, suppress(ChildProcessError):
             while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-                if ended.si_pid in _own:  # leave it to its `Process`; a later call continues
+                if ended.si_pid in _child_pids:  # leave it to its `Process`; a later call continues
                     return
                 os.waitpid(ended.si_pid, os.WNOHANG)
 
@@ -135,7 +135,10 @@ if sys.platform == "win32":
     _SUSPENDED: Final = 4
 
     def _spawn(
-        command: list[str], environment: dict[str, str], theirs: socket.socket, memory: int | str
+        command: list[str],
+        environment: dict[str, str],
+        child_socket: socket.socket,
+        memory: int | str,
     ) -> tuple[subprocess.Popen[bytes], Any]:
         # Winsock does not support inherited sockets everywhere, so the socket is shared instead. A
         # shared socket is valid for only one process id, so bypass the launcher of a virtual
@@ -162,7 +165,7 @@ if sys.platform == "win32":
                 creationflags=subprocess.CREATE_NEW_PROCESS_GROUP | _SUSPENDED,
             )
             try:
-                pipe.write(theirs.share(popen.pid))
+                pipe.write(child_socket.share(popen.pid))
             except BaseException:
                 popen.kill()
                 raise
@@ -181,8 +184,8 @@ if sys.platform == "win32":
         with open(msvcrt.open_osfhandle(handle, os.O_RDONLY), "rb") as pipe:
             os.environ[SOCKET_VARIABLE] = str(socket.fromshare(pipe.read()).detach())
 
-    def _end_group(pid: int, tether: Any) -> None:
-        _kernel.CloseHandle(tether)
+    def _end_group(pid: int, group_handle: Any) -> None:
+        _kernel.CloseHandle(group_handle)
 
     def end_own_group() -> None:
         os._exit(1)
@@ -191,11 +194,14 @@ else:
     import fcntl
 
     def _spawn(
-        command: list[str], environment: dict[str, str], theirs: socket.socket, memory: int | str
+        command: list[str],
+        environment: dict[str, str],
+        child_socket: socket.socket,
+        memory: int | str,
     ) -> tuple[subprocess.Popen[bytes], Any]:
         reading, writing = os.pipe()
         try:
-            inherited = theirs.fileno(), int(memory), reading
+            inherited = child_socket.fileno(), int(memory), reading
             popen = subprocess.Popen(
                 command, env=environment, pass_fds=inherited, start_new_session=True
             )
@@ -211,10 +217,10 @@ else:
             os.close(reading)
         return popen, writing
 
-    def _end_group(pid: int, tether: Any) -> None:
+    def _end_group(pid: int, group_handle: Any) -> None:
         with suppress(OSError):
             os.killpg(pid, signal.SIGKILL)
-        os.close(tether)
+        os.close(group_handle)
         with suppress(ChildProcessError):  # as process 1 of a container, reap the group's orphans
             while os.getpid() == 1:
                 os.waitpid(-pid, 0)

@@ -62,7 +62,7 @@ class Slots:
             os.close(self.name)
 
     @property
-    def room(self) -> int:
+    def free_count(self) -> int:
         return CAPACITY - self._used + len(self._free)
 
     def take(self, deadline: int) -> int:

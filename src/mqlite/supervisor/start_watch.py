@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-_MOST_FAILURES: Final = 3
+_MAX_FAILURES: Final = 3
 _SLOW_START_MS: Final = 15_000
 _HEALTHY_MS: Final = 10_000
 _FIRST_PAUSE_MS: Final = 250
@@ -57,6 +57,6 @@ class StartWatch:
         if self._missing_since is None:
             self._missing_since = now
         overdue = now - self._missing_since >= self._limit_ms
-        if self._failures >= _MOST_FAILURES or (self._failures and overdue):
+        if self._failures >= _MAX_FAILURES or (self._failures and overdue):
             return f"its child processes fail to start: {self._reason}"
         return f"no child process has started within {self._limit_ms // 1000} s" if overdue else ""

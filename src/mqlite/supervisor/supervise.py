@@ -17,7 +17,7 @@ from mqlite.errors import MqliteError, Unavailable
 from mqlite.receiver.dispatcher.run_loop import Run
 from mqlite.receiver.dispatcher.timers import Timer
 from mqlite.receiver.frontend.shutdown import watch_here
-from mqlite.receiver.logins import PATIENCE_MS, LoginWatch
+from mqlite.receiver.logins import LOGIN_RETRY_MS, LoginWatch
 from mqlite.receiver.reports import Counts, log
 from mqlite.supervisor import protocol
 from mqlite.supervisor.child_selector import ChildSelector
@@ -30,7 +30,7 @@ from mqlite.supervisor.processes import describe_exit
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
-_LOOK_S: Final = 0.2
+_POLL_S: Final = 0.2
 _EXIT_S: Final = 10
 _GC_THRESHOLD: Final = 50_000
 
@@ -47,7 +47,7 @@ def start_child(options: ChildOptions, relay: LogRelay, *, joins: bool) -> Child
             return _start_child(options, relay, joins)
         except Unavailable as error:
             log.warning("waiting to start: %s", error)
-            relay.hurry(SystemClock().elapsed())
+            relay.shorten_hold(SystemClock().elapsed())
 
 
 def _start_child(options: ChildOptions, relay: LogRelay, joins: bool) -> ChildHandle:
@@ -70,7 +70,7 @@ def _wait_for_hello(child: ChildHandle, relay: LogRelay) -> None:
         while True:
             child.flush()
             relay.pump((), SystemClock().elapsed())
-            selector.select(_LOOK_S)
+            selector.select(_POLL_S)
             code = child.process.poll()
             for message in child.read():
                 if isinstance(message, protocol.Failed):
@@ -84,7 +84,7 @@ def _wait_for_hello(child: ChildHandle, relay: LogRelay) -> None:
             if code is not None:
                 raise StartFailed(f"the worker's process {describe_exit(code)} as it started")
             if not child.connected:
-                time.sleep(_LOOK_S / 10)
+                time.sleep(_POLL_S / 10)
 
 
 def dismiss(child: ChildHandle) -> None:
@@ -92,7 +92,7 @@ def dismiss(child: ChildHandle) -> None:
     child.send(protocol.Exit())
     until = time.monotonic() + _EXIT_S
     while child.process.poll() is None and time.monotonic() < until:
-        time.sleep(_LOOK_S / 10)
+        time.sleep(_POLL_S / 10)
     child.process.kill()
     child.process.close()
 
@@ -131,7 +131,7 @@ class Supervisor:
         gc.freeze()
         gc.set_threshold(_GC_THRESHOLD)
         start_ms = first.ready_at - first.started
-        login = LoginWatch(PATIENCE_MS + 3 * start_ms)
+        login = LoginWatch(LOGIN_RETRY_MS + 3 * start_ms)
         selector = ChildSelector()
         shared = SharedByPools(
             self._offenders, self._stop, selector, self._relay, login, follow, start_ms

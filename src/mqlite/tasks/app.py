@@ -367,23 +367,25 @@ class App:
         for module in self._include:
             import_module(module)
 
-    def _check_ceilings(self) -> Asking[None]:
+    def _check_delivery_limits(self) -> Asking[None]:
         """Warns if a queue, such as one created by hand, allows fewer deliveries than a task has
         attempts."""
         try:
-            most = {each.name: each.config.max_delivery_count for each in (yield list_queues())}
+            max_deliveries = {
+                each.name: each.config.max_delivery_count for each in (yield list_queues())
+            }
         except PermissionDenied:
             return
         for task in self._tasks.values():
-            if (attempts := task._rules.retry.attempts) > most.get(task.queue, attempts):
+            if (attempts := task._rules.retry.attempts) > max_deliveries.get(task.queue, attempts):
                 log.warning(
                     "task %s has %d attempts, but queue %r allows only %d; raise its max_delivery_count",
-                    *(task.name, attempts, task.queue, most[task.queue]),
+                    *(task.name, attempts, task.queue, max_deliveries[task.queue]),
                 )
 
     def _establish(self) -> Asking[None]:
         yield from create_queues(self.queues)
-        yield from self._check_ceilings()
+        yield from self._check_delivery_limits()
         schedules = {
             (task.queue, task.name): task._rules.schedule(task.priority)
             for task in self._tasks.values()

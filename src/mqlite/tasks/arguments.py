@@ -185,7 +185,7 @@ class _Parameters:
         # value.
         given = [
             (name, name if name in self._keywords and not by_position else None, value)
-            for name, value in zip(self._places(), args, strict=False)
+            for name, value in zip(self._positional_names(), args, strict=False)
         ]
         given += [(self._parameter_of(key), key, value) for key, value in kwargs.items()]
         encoded = [self._json(*each) for each in given]
@@ -216,7 +216,7 @@ class _Parameters:
             self._signature.bind(*body.args, **body.kwargs)
         except TypeError as error:
             raise InvalidPayload(f"{self._task}(): {error}") from None
-        args = [*map(self._decoded, self._places(), body.args)]
+        args = [*map(self._decoded, self._positional_names(), body.args)]
         kwargs = {k: self._decoded(self._parameter_of(k), raw) for k, raw in body.kwargs.items()}
         for name in self._positional[len(args) : count]:
             if name not in kwargs or name not in self._keywords:
@@ -224,7 +224,7 @@ class _Parameters:
             args.append(kwargs.pop(name))
         return tuple(args), kwargs
 
-    def _places(self) -> Iterator[str]:
+    def _positional_names(self) -> Iterator[str]:
         """Yields the name of the parameter that receives each positional argument."""
         return chain(self._positional, repeat(self._var_args))
 

@@ -34,7 +34,7 @@ DEFAULT_UNKNOWN_WAIT: Final = "1h"
 
 _SHORTEST_PAUSE_MS: Final = 1000
 _LONGEST_PAUSE_MS: Final = 30_000
-_MOST_REPORTED: Final = 1000
+_MAX_REPORTED: Final = 1000
 
 
 def route_of(
@@ -108,7 +108,7 @@ def route_of(
     return Route(
         async_handler if is_async else handler,
         timeout_ms=rules.timeout_ms,
-        repeatable=retry.most_starts > 1,
+        repeatable=retry.max_starts > 1,
         failed=on_failure,
         max_attempts=retry.attempts,
         scope=scope,
@@ -130,7 +130,7 @@ class UnknownTasks:
         age = max(now - _waiting_since(message, now), 0)
         if age >= self._wait_ms:
             return Reject(UNKNOWN_TASK, problem)
-        if problem not in self._reported and len(self._reported) < _MOST_REPORTED:
+        if problem not in self._reported and len(self._reported) < _MAX_REPORTED:
             self._reported.add(problem)
             log.warning(
                 "%s; its jobs wait up to %g s for a newer worker", problem, self._wait_ms / 1000

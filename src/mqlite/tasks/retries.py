@@ -51,7 +51,7 @@ class RetryPolicy:
         """Raises InvalidArgument."""
         retries = options.get("retries", DEFAULT_RETRIES)
         self.attempts = 1 + checks.integer(retries, "retries", 0, MAX_ATTEMPTS - 1)
-        self.most_starts = self.attempts + spare_crashes
+        self.max_starts = self.attempts + spare_crashes
         self._retry_on = retry_on = options.get("retry_on", BaseException)
         if not callable(retry_on) or isinstance(retry_on, type):
             many = isinstance(retry_on, tuple | list | set | frozenset)
@@ -71,7 +71,7 @@ class RetryPolicy:
 
     def admit(self, message: BaseMessage) -> None:
         """Raises Reject if no attempt is left, as when the last one's lease expired."""
-        if attempt_of(message) > self.most_starts:
+        if attempt_of(message) > self.max_starts:
             raise Reject(
                 "MaxDeliveryCountExceeded",
                 f"{NO_ATTEMPTS_LEFT}; the last attempt's worker was lost, or retries was lowered",
@@ -83,7 +83,7 @@ class RetryPolicy:
         """The outcome of an attempt that raised, timed out or crashed. `lost` counts it as a crash."""
         attempt, crashed = attempt_of(message), lost or isinstance(error, WorkerCrashed)
         kind, text = describe(error)
-        if attempt < (self.most_starts if crashed else self.attempts) and (
+        if attempt < (self.max_starts if crashed else self.attempts) and (
             crashed or self._retries(error)
         ):
             return Abandon(self._delay_ms(attempt) / 1000, f"{kind}: {text}" if text else kind)

@@ -24,7 +24,7 @@ P = ParamSpec("P")
 Ret_co = TypeVar("Ret_co", covariant=True)
 V_co = TypeVar("V_co", covariant=True)
 
-_ELSEWHERE = {
+_FOREIGN_NAMES = {
     **dict.fromkeys(("delay", "send", "defer"), "enqueue(...)"),
     **dict.fromkeys(("kiq", "defer_async"), "aenqueue(...)"),
     **dict.fromkeys(("apply_async", "send_with_options", "schedule"), "using(...).enqueue(...)"),
@@ -196,7 +196,7 @@ class TaskCaller(Generic[P, V_co]):
     if not TYPE_CHECKING:  # type checkers must still report unknown attributes
 
         def __getattr__(self, name: str) -> Any:
-            hint = f"; use task.{_ELSEWHERE[name]}" if name in _ELSEWHERE else ""
+            hint = f"; use task.{_FOREIGN_NAMES[name]}" if name in _FOREIGN_NAMES else ""
             raise AttributeError(f"a task has no attribute {name!r}{hint}", name=name, obj=self)
 
     def _prepare(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> OutJob:

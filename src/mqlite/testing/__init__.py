@@ -50,7 +50,7 @@ def open_memory() -> Embedded:
 def open_file(path: str | os.PathLike[str]) -> Embedded:
     """A queue in a file or at a PostgreSQL URL, for code that uses `mqlite.outbox`. The outbox uses
     the system's time, so this clock keeps running; `later` moves it ahead."""
-    return open_queue(path, clock=_Ahead())
+    return open_queue(path, clock=_OffsetClock())
 
 
 @contextmanager
@@ -72,7 +72,7 @@ def open_app(
     """
     with ExitStack() as stack:
         opened = mq or stack.enter_context(open_memory())
-        if isinstance(opened.clock, _Ahead):
+        if isinstance(opened.clock, _OffsetClock):
             # Release the file for the next test. This handle reopens it if it is used again.
             stack.callback(opened.opened.suspend)
         sender = opened.core.sender
@@ -92,19 +92,19 @@ def enqueued(task: Task[..., Any, Any]) -> list[dict[str, Any]]:
     return apps.inline(task._app).enqueued(task)
 
 
-class _Ahead(ManualClock):
+class _OffsetClock(ManualClock):
     """A clock that runs with the system clock, plus an offset that tests can advance."""
 
     def __init__(self) -> None:
         self._system = SystemClock()
-        self._ahead = 0
+        self._offset = 0
         super().__init__(self._system.now())
 
     def now(self) -> int:
-        return self._system.now() + self._ahead
+        return self._system.now() + self._offset
 
     def set(self, now: int) -> int:
-        self._ahead = now - self._system.now()
+        self._offset = now - self._system.now()
         return super().set(now)
 
     def advance(self, ms: int) -> int:
@@ -159,9 +159,9 @@ def work(mq: Embedded | App, workers: Workers | None = None) -> dict[str, Counts
         return apps.inline(mq).work()
     check_sync(mq, instead="work_async")
     workers = workers or mq.workers
-    works = workers.prepare()
+    queue_handlers = workers.prepare()
     run(mq, workers.establish(mq))
-    inlines = [Inline(mq, _plain(each)) for each in works]
+    inlines = [Inline(mq, _plain(each)) for each in queue_handlers]
     while any(inline.run() for inline in inlines):
         pass
     return {inline.queue: inline.counts for inline in inlines}
@@ -173,16 +173,16 @@ async def work_async(mq: AsyncEmbedded | App, workers: Workers | None = None) ->
         return await apps.inline(mq).work_async()
     check_async(mq, instead="work")
     workers = workers or mq.workers
-    works = workers.prepare()
+    queue_handlers = workers.prepare()
     await run_async(mq, workers.establish(mq))
     with mq.blocking() as calls:
-        inlines = [Inline(calls, each, mq) for each in works]
-        while await _one_of(inlines):
+        inlines = [Inline(calls, each, mq) for each in queue_handlers]
+        while await _run_one(inlines):
             pass
     return {inline.queue: inline.counts for inline in inlines}
 
 
-async def _one_of(inlines: list[Inline]) -> bool:
+async def _run_one(inlines: list[Inline]) -> bool:
     for inline in inlines:
         if await inline.run_async():
             return True

@@ -79,7 +79,7 @@ class Inline:
             dead = settle(self._calls, claim.queue, claim.lease, outcome, claim.result, report)
         except LockLost as error:
             self._reporter.add("lost")
-            self._reporter.tell_of_message("lease lost", error, claim.message)
+            self._reporter.report_message_error("lease lost", error, claim.message)
         else:
             claim.confirm()
             self._settled(claim, outcome, dead=dead)

@@ -25,7 +25,7 @@ from mqlite.expr.values import (
     kind_name,
 )
 
-from .registry import builtin, elements, exactly, go_kind, judged, shown, signature, takes_one
+from .registry import builtin, elements, exactly, go_kind, shown, signature, takes_one, typed_by
 
 _MAX_DEPTH = 10_000
 _INTS = Type("[]int", "array")
@@ -45,13 +45,13 @@ def _refuse(problem: str, value: Value) -> EvaluationError:
 # -- elements ------------------------------------------------------------------------------
 
 
-@judged("first", takes_one("cannot get first element from {}", "array", gives=_element_type))
+@typed_by("first", takes_one("cannot get first element from {}", "array", gives=_element_type))
 def first(budget: Budget, value: Value) -> Value:
     """The first element, or nil."""
     return _element(budget, value, 0)
 
 
-@judged("last", takes_one("cannot get last element from {}", "array", gives=_element_type))
+@typed_by("last", takes_one("cannot get last element from {}", "array", gives=_element_type))
 def last(budget: Budget, value: Value) -> Value:
     """The last element, or nil."""
     return _element(budget, value, -1)
@@ -64,7 +64,7 @@ def _element(budget: Budget, value: Value, index: int) -> Value:
         return None
 
 
-def _judge_take(types: list[Type]) -> Type:
+def _take_type(types: list[Type]) -> Type:
     exactly(2, types)
     source, count = types
     if go_kind(source) not in ("array", "unknown"):
@@ -74,7 +74,7 @@ def _judge_take(types: list[Type]) -> Type:
     return ARRAY if source.name == ARRAY.name else source
 
 
-@judged("take", _judge_take)
+@typed_by("take", _take_type)
 def take(budget: Budget, value: Value, count: Value) -> Value:
     """The first `count` elements."""
     if not is_array(value):
@@ -88,7 +88,7 @@ def take(budget: Budget, value: Value, count: Value) -> Value:
     return slice_of(budget, value, count, 0)
 
 
-@judged("reverse", takes_one("cannot reverse {}", "array", gives=ARRAY))
+@typed_by("reverse", takes_one("cannot reverse {}", "array", gives=ARRAY))
 def reverse(budget: Budget, value: Value) -> list[Value]:
     """The elements in reverse order."""
     if not is_array(value):
@@ -97,7 +97,7 @@ def reverse(budget: Budget, value: Value) -> list[Value]:
     return elements(value)[::-1]
 
 
-@judged("uniq", takes_one("cannot uniq {}", "array", gives=ARRAY))
+@typed_by("uniq", takes_one("cannot uniq {}", "array", gives=ARRAY))
 def uniq(budget: Budget, value: Value) -> list[Value]:
     """The elements without duplicates, keeping the first of each."""
     if not is_array(value):
@@ -132,7 +132,7 @@ def _identity(item: Value) -> Hashable:
     return None
 
 
-def _judge_concat(types: list[Type]) -> Type:
+def _concat_type(types: list[Type]) -> Type:
     if not types:
         raise CheckFailed("invalid number of arguments (expected at least 1, got 0)")
     for given in types:
@@ -141,7 +141,7 @@ def _judge_concat(types: list[Type]) -> Type:
     return ARRAY
 
 
-@judged("concat", _judge_concat)
+@typed_by("concat", _concat_type)
 def concat(budget: Budget, *arrays: Value) -> list[Value]:
     """The elements of all arrays, in order."""
     joined: list[Value] = []
@@ -153,7 +153,7 @@ def concat(budget: Budget, *arrays: Value) -> list[Value]:
     return joined or NIL_ANYS
 
 
-@judged("flatten", takes_one("cannot flatten {}", "array", gives=ARRAY))
+@typed_by("flatten", takes_one("cannot flatten {}", "array", gives=ARRAY))
 def flatten(budget: Budget, value: Value) -> list[Value]:
     """The elements of an array, with nested arrays replaced by their elements."""
     if not is_array(value):
@@ -180,11 +180,11 @@ def flatten(budget: Budget, value: Value) -> list[Value]:
 )
 def sort(budget: Budget, value: Value, order: Value = "asc") -> list[Value]:
     """The sorted elements. As in Go, a value that is not a sortable type of array gives nil."""
-    downwards = descending(order, "invalid order {}, expected asc or desc")
+    reverse_order = descending(order, "invalid order {}, expected asc or desc")
     if type(value) not in (list, tuple, range, Ints):
         return NIL_ANYS
     budget.grow(len(value))
-    return sort_values(budget, list(value), downwards)
+    return sort_values(budget, list(value), reverse_order)
 
 
 # -- maps ----------------------------------------------------------------------------------
@@ -194,7 +194,7 @@ def _entries(value: Value) -> list[tuple[Value, Value]]:
     return list(value.entries.values() if isinstance(value, AnyMap) else value.items())
 
 
-@judged("keys", takes_one("cannot get keys from {}", "map", gives=ARRAY))
+@typed_by("keys", takes_one("cannot get keys from {}", "map", gives=ARRAY))
 def keys(budget: Budget, value: Value) -> list[Value]:
     """The keys of a map."""
     if not is_map(value):
@@ -203,7 +203,7 @@ def keys(budget: Budget, value: Value) -> list[Value]:
     return [key for key, _ in _entries(value)]
 
 
-@judged("values", takes_one("cannot get values from {}", "map", gives=ARRAY))
+@typed_by("values", takes_one("cannot get values from {}", "map", gives=ARRAY))
 def values(budget: Budget, value: Value) -> list[Value]:
     """The values of a map."""
     if not is_map(value):
@@ -212,7 +212,7 @@ def values(budget: Budget, value: Value) -> list[Value]:
     return [held for _, held in _entries(value)]
 
 
-@judged("toPairs", takes_one("cannot transform {} to pairs", "map", gives=ARRAY))
+@typed_by("toPairs", takes_one("cannot transform {} to pairs", "map", gives=ARRAY))
 def to_pairs(budget: Budget, value: Value) -> Pairs:
     """A map's entries, each as an array of key and value."""
     if not is_map(value):
@@ -221,7 +221,7 @@ def to_pairs(budget: Budget, value: Value) -> Pairs:
     return Pairs(Pair(entry) for entry in _entries(value))
 
 
-@judged("fromPairs", takes_one("cannot transform {} from pairs", "array", gives=PAIRS_MAP))
+@typed_by("fromPairs", takes_one("cannot transform {} from pairs", "array", gives=PAIRS_MAP))
 def from_pairs(budget: Budget, value: Value) -> AnyMap:
     """A map built from [key, value] pairs. For duplicate keys, the last one wins."""
     if not is_array(value):

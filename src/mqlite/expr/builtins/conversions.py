@@ -33,7 +33,7 @@ from mqlite.expr.values import (
     truncate,
 )
 
-from .registry import builtin, judged, signature, takes_one
+from .registry import builtin, signature, takes_one, typed_by
 
 # The quantifiers are possessive, because the text comes from messages and the budget cannot
 # interrupt a match that backtracks.
@@ -48,7 +48,9 @@ _BASE64 = re.compile(r"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{
 _JSON_READ_PER_VISIT = 4
 
 
-@judged("len", takes_one("invalid argument for len (type {})", "array", "map", "string", gives=INT))
+@typed_by(
+    "len", takes_one("invalid argument for len (type {})", "array", "map", "string", gives=INT)
+)
 def length(budget: Budget, value: Value) -> int:
     """The number of characters in a string, or of elements in an array or map."""
     if isinstance(value, str) or is_array(value) or is_map(value):
@@ -76,7 +78,7 @@ def type_name(budget: Budget, value: Value) -> str:
     return go_name(value).removeprefix("*")
 
 
-@judged("get", lambda types: UNKNOWN)
+@typed_by("get", lambda types: UNKNOWN)
 def get(budget: Budget, base: Value, key: Value) -> Value:
     """Like `base[key]`, but nil if the element does not exist."""
     if is_nil(base):
@@ -97,7 +99,7 @@ def get(budget: Budget, base: Value, key: Value) -> Value:
     return None
 
 
-@judged(
+@typed_by(
     "int", takes_one("invalid argument for int (type {})", "integer", "float", "string", gives=INT)
 )
 def to_integer(budget: Budget, value: Value) -> int:
@@ -119,7 +121,7 @@ def to_integer(budget: Budget, value: Value) -> int:
     raise EvaluationError(f"invalid operation: int({_named(value)})")
 
 
-@judged(
+@typed_by(
     "float",
     takes_one("invalid argument for float (type {})", "integer", "float", "string", gives=FLOAT),
 )

@@ -103,18 +103,18 @@ def _same(collection: Type, _: Type | None) -> Type:
     return array_of(collection.item) if collection.is_array else ARRAY
 
 
-_ASKS = LoopRule(lambda collection, body: BOOL, wants_bool=True)
+_RETURNS_BOOL = LoopRule(lambda collection, body: BOOL, wants_bool=True)
 _FINDS = LoopRule(lambda collection, body: collection.item, wants_bool=True)
 _FINDS_INDEX = LoopRule(lambda collection, body: INT, wants_bool=True)
 _OPTIONAL_BODY = ("value", "predicate?")
 _OPTIONAL_LAST = ("value", "predicate", "value?")
 
 
-def _decided(name: str, by: bool, then: bool) -> None:
+def _short_circuit(name: str, by: bool, then: bool) -> None:
     """Registers a loop that returns `then` as soon as the body's result is `by`, and otherwise the
     opposite."""
 
-    @_loop(name, _TEST + "bool", _ASKS)
+    @_loop(name, _TEST + "bool", _RETURNS_BOOL)
     def decide(run: LoopRun) -> Loop:
         for item in run.items:
             if truth((yield item)) is by:
@@ -122,12 +122,12 @@ def _decided(name: str, by: bool, then: bool) -> None:
         return not then
 
 
-_decided("all", by=False, then=False)
-_decided("none", by=True, then=False)
-_decided("any", by=True, then=True)
+_short_circuit("all", by=False, then=False)
+_short_circuit("none", by=True, then=False)
+_short_circuit("any", by=True, then=True)
 
 
-@_loop("one", _TEST + "bool", _ASKS)
+@_loop("one", _TEST + "bool", _RETURNS_BOOL)
 def _one(run: LoopRun) -> Loop:
     found = 0
     for item in run.items:
@@ -159,9 +159,9 @@ def filter_map(run: LoopRun) -> Loop:
     """`filter` fused with a following `map`. The body returns SKIP for rejected elements."""
     kept: list[Value] = []
     for item in run.items:
-        made = yield item
-        if made is not SKIP:
-            kept.append(made)
+        result_value = yield item
+        if result_value is not SKIP:
+            kept.append(result_value)
     run.budget.grow(len(kept))
     return kept
 
@@ -172,13 +172,13 @@ def filter_map(run: LoopRun) -> Loop:
     LoopRule(lambda collection, body: array_of(body or UNKNOWN), pointers={"index": INT}),
 )
 def _map(run: LoopRun) -> Loop:
-    made: list[Value] = []
+    result_value: list[Value] = []
     local = run.budget.locals
     for index, item in enumerate(run.items):
         local[run.slot + INDEX] = index
-        made.append((yield item))
-    run.budget.grow(len(made))
-    return made
+        result_value.append((yield item))
+    run.budget.grow(len(result_value))
+    return result_value
 
 
 def _found(run: LoopRun, items: Iterable[Value]) -> Loop:
@@ -205,24 +205,24 @@ def _find_last(run: LoopRun) -> Loop:
 
 def find_map(run: LoopRun) -> Loop:
     """`find` fused with a following `map`. The body returns SKIP for elements that do not match."""
-    return _first_made(run, run.items)
+    return _first_mapped(run, run.items)
 
 
 def find_last_map(run: LoopRun) -> Loop:
     """Like `find_map`, but searches from the end."""
-    return _first_made(run, reversed(run.items))
+    return _first_mapped(run, reversed(run.items))
 
 
-def _first_made(run: LoopRun, items: Iterable[Value]) -> Loop:
+def _first_mapped(run: LoopRun, items: Iterable[Value]) -> Loop:
     for item in items:
-        made = yield item
-        if made is not SKIP:
-            return made
+        result_value = yield item
+        if result_value is not SKIP:
+            return result_value
     return _missed(run)
 
 
-def _found_at(run: LoopRun, places: Iterable[int]) -> Loop:
-    for index in places:
+def _found_at(run: LoopRun, indexes: Iterable[int]) -> Loop:
+    for index in indexes:
         if truth((yield run.items[index])):
             return index
     return None
@@ -269,12 +269,14 @@ def _group_by(run: LoopRun) -> Loop:
 
 @_loop("sortBy", _MAPPING + "[]interface {}", LoopRule(_same, arguments=_OPTIONAL_LAST))
 def _sort_by(run: LoopRun) -> Loop:
-    downwards = descending(run.extra[0] if run.extra else "asc", "unknown order, use asc or desc")
+    reverse_order = descending(
+        run.extra[0] if run.extra else "asc", "unknown order, use asc or desc"
+    )
     keys: list[Value] = []
     for item in run.items:
         keys.append((yield item))
     run.budget.grow(len(keys))
-    return sort_by_keys(run.budget, list(map(readable, run.items)), keys, downwards)
+    return sort_by_keys(run.budget, list(map(readable, run.items)), keys, reverse_order)
 
 
 @_loop(

@@ -14,7 +14,7 @@ from mqlite.expr.trampoline import Walk
 from mqlite.expr.types import ANY, FLOAT, INT, CheckFailed, Type
 from mqlite.expr.values import Value, go_name, is_array, is_int, is_number, wrap
 
-from .registry import TypeRule, builtin, elements, go_kind, judged, shown, signature, takes_one
+from .registry import TypeRule, builtin, elements, go_kind, shown, signature, takes_one, typed_by
 
 _MAX_DEPTH = 10_000
 
@@ -29,7 +29,7 @@ def _need_number(name: str, value: Value) -> Value:
     raise EvaluationError(f"invalid argument for {name} (type {go_name(value)})")
 
 
-@judged("abs", _takes_number("abs", lambda number: number))
+@typed_by("abs", _takes_number("abs", lambda number: number))
 def absolute(budget: Budget, value: Value) -> Value:
     """The absolute value. For the smallest integer it overflows, which leaves the value
     unchanged."""
@@ -48,7 +48,7 @@ def _rounding(name: str, function: Callable[[float], int]) -> None:
     """Registers a rounding builtin. Its result is a float, and keeps the sign of zero, infinities
     and NaN."""
 
-    @judged(name, _takes_number(name, FLOAT))
+    @typed_by(name, _takes_number(name, FLOAT))
     def apply(budget: Budget, value: Value) -> float:
         number = float(_need_number(name, value))
         if not math.isfinite(number):
@@ -64,7 +64,7 @@ _rounding("round", _half_away)
 # -- aggregates ----------------------------------------------------------------------------
 
 
-def _judge_aggregate(name: str, types: list[Type]) -> Type:
+def _aggregate_type(name: str, types: list[Type]) -> Type:
     if not types:
         raise CheckFailed(f"not enough arguments to call {name}")
     for given in types:
@@ -75,28 +75,28 @@ def _judge_aggregate(name: str, types: list[Type]) -> Type:
     return types[0]
 
 
-@judged("max", lambda types: _judge_aggregate("max", types))
+@typed_by("max", lambda types: _aggregate_type("max", types))
 def maximum(budget: Budget, *values: Value) -> Value:
     """The largest number, including those in nested arrays; nil if there is none."""
     return trampoline.run(_extreme(budget, "max", "<", values, 0))
 
 
-@judged("min", lambda types: _judge_aggregate("min", types))
+@typed_by("min", lambda types: _aggregate_type("min", types))
 def minimum(budget: Budget, *values: Value) -> Value:
     """The smallest number, including those in nested arrays; nil if there is none."""
     return trampoline.run(_extreme(budget, "min", ">", values, 0))
 
 
-def _too_deep(depth: int) -> None:
+def _check_depth(depth: int) -> None:
     if depth > _MAX_DEPTH:
         raise EvaluationError("recursion depth exceeded")
 
 
 def _extreme(
-    budget: Budget, name: str, beaten: str, values: tuple[Value, ...], depth: int
+    budget: Budget, name: str, op: str, values: tuple[Value, ...], depth: int
 ) -> Walk[Value]:
-    _too_deep(depth)
-    beats = ORDERINGS[beaten]
+    _check_depth(depth)
+    replaces = ORDERINGS[op]
     best: Value = None
     for value in values:
         budget.visit()
@@ -105,22 +105,22 @@ def _extreme(
                 if len(values) == 1:
                     return value
                 raise EvaluationError(f"invalid argument for {name} (type {go_name(value)})")
-            if best is None or beats(budget, best, value):
+            if best is None or replaces(budget, best, value):
                 best = value
             continue
         for item in elements(value):
             budget.visit()
             inner = item
             if not is_number(item):
-                inner = yield _extreme(budget, name, beaten, (item,), depth + 1)
+                inner = yield _extreme(budget, name, op, (item,), depth + 1)
             if not is_number(inner):
                 raise EvaluationError(f"invalid argument for {name} (type {go_name(inner)})")
-            if best is None or beats(budget, best, inner):
+            if best is None or replaces(budget, best, inner):
                 best = inner
     return best
 
 
-@judged("mean", lambda types: _judge_aggregate("mean", types))
+@typed_by("mean", lambda types: _aggregate_type("mean", types))
 def mean(budget: Budget, *values: Value) -> float:
     """The mean of the numbers, including those in nested arrays; 0 if there are none."""
     count, total = trampoline.run(_total(budget, values, 0))
@@ -128,7 +128,7 @@ def mean(budget: Budget, *values: Value) -> float:
 
 
 def _total(budget: Budget, values: tuple[Value, ...], depth: int) -> Walk[tuple[int, float]]:
-    _too_deep(depth)
+    _check_depth(depth)
     count, total = 0, 0.0
     for value in values:
         budget.visit()
@@ -140,7 +140,7 @@ def _total(budget: Budget, values: tuple[Value, ...], depth: int) -> Walk[tuple[
     return count, total
 
 
-@judged("median", lambda types: _judge_aggregate("median", types))
+@typed_by("median", lambda types: _aggregate_type("median", types))
 def median(budget: Budget, *values: Value) -> float:
     """The median of the numbers, including those in nested arrays; 0 if there are none."""
     numbers = sorted(_numbers(budget, values))
@@ -159,7 +159,7 @@ def _numbers(budget: Budget, values: tuple[Value, ...]) -> list[float]:
         value, depth = pending.pop()
         budget.visit()
         if is_array(value):
-            _too_deep(depth + 1)
+            _check_depth(depth + 1)
             pending.extend((item, depth + 1) for item in reversed(elements(value)))
         else:
             numbers.append(_as_float("median", value))

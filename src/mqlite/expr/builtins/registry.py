@@ -36,7 +36,7 @@ class LoopRule:
 class BuiltinFunction:
     """A builtin: its static type check and its implementation.
 
-    The arguments must match one of the `signatures`, or pass the `judge` function, which returns
+    The arguments must match one of the `signatures`, or pass the `type_rule` function, which returns
     the result type or raises CheckFailed. At run time `call` receives the evaluation's Budget and
     the arguments, which may have any type.
     """
@@ -44,7 +44,7 @@ class BuiltinFunction:
     name: str
     call: Implementation
     signatures: tuple[Signature, ...] = ()
-    judge: TypeRule | None = None
+    type_rule: TypeRule | None = None
     shown: Type | None = None
     loop: LoopRule | None = None
     """Set for a builtin that takes a body. Its `call` then returns a generator; see `loops`."""
@@ -93,11 +93,11 @@ def builtin(name: str, *signatures: Signature) -> Callable[[Implementation], Imp
     return declare
 
 
-def judged(name: str, judge: TypeRule) -> Callable[[Implementation], Implementation]:
+def typed_by(name: str, type_rule: TypeRule) -> Callable[[Implementation], Implementation]:
     """Declare a builtin whose argument types are checked by a function instead of signatures."""
 
     def declare(call: Implementation) -> Implementation:
-        BUILTINS[name] = BuiltinFunction(name, call, judge=judge)
+        BUILTINS[name] = BuiltinFunction(name, call, type_rule=type_rule)
         return call
 
     return declare
@@ -123,13 +123,13 @@ def takes_one(problem: str, *kinds: str, gives: Type | Callable[[Type], Type]) -
     the error message, with `{}` for the argument's type.
     """
 
-    def judge(types: list[Type]) -> Type:
+    def type_rule(types: list[Type]) -> Type:
         exactly(1, types)
         if not types[0].is_unknown and go_kind(types[0]) not in kinds:
             raise CheckFailed(problem.format(shown(types[0])))
         return gives if isinstance(gives, Type) else gives(types[0])
 
-    return judge
+    return type_rule
 
 
 def shown(type: Type) -> str:

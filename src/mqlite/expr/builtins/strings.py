@@ -15,7 +15,7 @@ from mqlite.expr.text import (
     from_bytes,
     joined,
     replace_broken,
-    same_domain,
+    searchable_forms,
 )
 from mqlite.expr.types import ARRAY, BOOL, INT, STRING, STRINGS
 from mqlite.expr.values import NIL_STRINGS, Value, go_name, need_string
@@ -53,7 +53,7 @@ def trim(budget: Budget, text: Value, chars: Value = WHITE_SPACE) -> str:
 def _without_end(name: str, remove: Callable[[Any, Any], str | bytes]) -> None:
     @builtin(name, _TWO, _ONE)
     def apply(budget: Budget, text: Value, end: Value = " ") -> str:
-        whole, part = same_domain(need_string(text), need_string(end))
+        whole, part = searchable_forms(need_string(text), need_string(end))
         budget.read(whole)
         return _text(remove(whole, part))
 
@@ -125,7 +125,7 @@ def _split(budget: Budget, text: str, separator: str, count: int, *, keep: bool)
     budget.read(text)
     if not separator:
         return _characters(budget, text, count)
-    whole, part = same_domain(text, separator)
+    whole, part = searchable_forms(text, separator)
     budget.visit(whole.count(part) + 1)
     pieces = whole.split(part, count - 1 if count > 0 else -1)
     if keep:
@@ -150,7 +150,7 @@ def replace(budget: Budget, text: Value, old: Value, new: Value, count: Value = 
     negative."""
     text, old, new = need_string(text), need_string(old), need_string(new)
     limit = to_int(count)
-    whole, part, other = same_domain(text, old, new)
+    whole, part, other = searchable_forms(text, old, new)
     found = whole.count(part)
     replaced = found if limit < 0 else min(found, limit)
     budget.build(len(whole) + replaced * len(other))
@@ -206,7 +206,7 @@ def last_index_of(budget: Budget, text: Value, part: Value) -> int:
 
 def _position(budget: Budget, text: str, part: str, *, last: bool) -> int:
     budget.read(text)
-    whole, wanted = same_domain(text, part)
+    whole, wanted = searchable_forms(text, part)
     at = _find_last(whole, wanted) if last else whole.find(wanted)
     return byte_offset(text, at) if isinstance(whole, str) and at > 0 else at
 
@@ -221,7 +221,7 @@ def _find_last(text: AnyStr, part: AnyStr) -> int:
 def _has_end(name: str, has: Callable[[Any, Any], bool]) -> None:
     @builtin(name, signature(STRING, STRING, gives=BOOL))
     def apply(budget: Budget, text: Value, end: Value) -> bool:
-        whole, part = same_domain(need_string(text), need_string(end))
+        whole, part = searchable_forms(need_string(text), need_string(end))
         budget.read(whole)
         return has(whole, part)
 

@@ -12,19 +12,19 @@ from mqlite.expr.types import DURATION, LOCATION, STRING, TIME, CheckFailed, Typ
 from mqlite.expr.values import Value, need_string
 from mqlite.runtime.quoting import quote
 
-from .registry import builtin, exactly, judged, signature
+from .registry import builtin, exactly, signature, typed_by
 
 # The work charged for parsing a date and for loading a zone, in units of one element visit.
 _PARSING_COST = 20
 _ZONE_COST = 50
 
 
-def _judge_now(types: list[Type]) -> Type:
+def _now_type(types: list[Type]) -> Type:
     exactly(0, types)
     return TIME
 
 
-@judged("now", _judge_now)
+@typed_by("now", _now_type)
 def now(budget: Budget) -> Time:
     """The current wall-clock time, in the host's zone."""
     return Time(time.time_ns(), LOCAL)
@@ -55,7 +55,7 @@ def _zone(name: str) -> TimeZone:
         raise EvaluationError(f"unknown time zone {name}") from None
 
 
-def _judge_date(types: list[Type]) -> Type:
+def _date_type(types: list[Type]) -> Type:
     if not types:
         raise CheckFailed("invalid number of arguments (expected at least 1, got 0)")
     if len(types) > 3:
@@ -63,7 +63,7 @@ def _judge_date(types: list[Type]) -> Type:
     return TIME
 
 
-@judged("date", _judge_date)
+@typed_by("date", _date_type)
 def date(budget: Budget, first: Value, *arguments: Value) -> Time:
     """Parses a time: `date(text, layout, zone)`, where the layout and zone are optional.
 

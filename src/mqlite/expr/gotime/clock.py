@@ -322,8 +322,8 @@ DURATION_UNITS: Mapping[str, int] = {
 }
 
 # Go accepts both the micro sign (U+00B5) and the Greek letter mu (U+03BC).
-_STOCK_UNITS = {**_NANOS, "μs": 1_000}
-_STOCK_PART = re.compile(r"([0-9]*)(?:\.([0-9]*))?(ns|us|µs|μs|ms|s|m|h)")
+_GO_UNITS = {**_NANOS, "μs": 1_000}
+_GO_PART = re.compile(r"([0-9]*)(?:\.([0-9]*))?(ns|us|µs|μs|ms|s|m|h)")
 _PART = re.compile(r"([0-9]+(?:\.[0-9]+)?|\.[0-9]+)(ns|us|µs|ms|s|m|h|d|w)")
 
 
@@ -332,12 +332,12 @@ def parse_duration(text: str) -> Duration:
 
     The result is exact to the nanosecond. Raises ValueError for invalid text or an overflow.
     """
-    sign, parts = _parts(text, _STOCK_PART)
+    sign, parts = _parts(text, _GO_PART)
     total = 0
     for whole, fraction, unit in parts:
         if not (whole or fraction):
             raise ValueError(text)
-        scale = _STOCK_UNITS[unit]
+        scale = _GO_UNITS[unit]
         total += int(whole or 0) * scale + int(fraction or 0) * scale // 10 ** len(fraction or "")
     if not MIN_INT <= sign * total <= MAX_INT:
         raise ValueError(text)

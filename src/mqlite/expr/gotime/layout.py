@@ -240,9 +240,9 @@ class _LayoutReader:
         self.rest = self.rest[found.end() :]
         return found.group()
 
-    def number(self, pattern: str, least: int, most: int) -> int:
+    def number(self, pattern: str, least: int, greatest: int) -> int:
         value = int(self.take(pattern))
-        if not least <= value <= most:
+        if not least <= value <= greatest:
             raise BadTime("out of range")
         return value
 

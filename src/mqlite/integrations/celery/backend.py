@@ -97,8 +97,8 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
             try:
                 return call(self._database.mq)
             except MqliteError as error:
-                most = policy["max_retries"]
-                if not is_transient(error) or (most is not None and retries >= most):
+                max_retries = policy["max_retries"]
+                if not is_transient(error) or (max_retries is not None and retries >= max_retries):
                     raise
                 logger.warning("the result backend is unavailable; retrying: %s", error)
             pause = policy["interval_start"] + policy["interval_step"] * retries
@@ -231,7 +231,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
                 keys, read_all_at = [*pending], now + _TICK_S
             else:
                 keys = [*islice(pending, _WATCHED)]
-                ticks = len(pending) > _WATCHED or _does_something(on_interval)
+                ticks = len(pending) > _WATCHED or _has_callback(on_interval)
                 wait = min(max(deadline - now, 0), _TICK_S if ticks else MAX_WAIT_MS / 1000)
                 if wait and self._database.lock_holder() is not None:
                     raise InTransaction(
@@ -288,7 +288,7 @@ def _chunks(keys: list[str]) -> Iterator[list[str]]:
     return (keys[start : start + MAX_KEYS] for start in range(0, len(keys), MAX_KEYS))
 
 
-def _does_something(on_interval: Any) -> bool:
+def _has_callback(on_interval: Any) -> bool:
     """Returns whether `on_interval` has a callback. `AsyncResult.get` passes an empty promise if
     there is none."""
     if isinstance(on_interval, promise):

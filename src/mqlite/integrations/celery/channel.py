@@ -243,8 +243,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             # Recreate a missing queue, unless it was temporary: replies and events for those are
             # dropped.
             declared = self._transport.declarations.get(queue)
-            lasting = arguments["subject"] or (declared and not declared.temporary)
-            if lasting and not (routed and queue in self._routing.temporary_queues()):
+            durable = arguments["subject"] or (declared and not declared.temporary)
+            if durable and not (routed and queue in self._routing.temporary_queues()):
                 self._admin.create(self._declared(queue))
                 sender.send(queue, **arguments)
 
@@ -289,7 +289,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             self._command_queue = None
             self._commands.forget(queue.name)
         if queue.temporary:
-            self._admin.let_go(queue)
+            self._admin.stop_keeping(queue)
         if queue.exclusive:
             with suppress(MqliteError):  # on failure, it is deleted when its mark expires
                 self._admin.delete(queue.name)

@@ -20,9 +20,9 @@ from mqlite.types.limits import MAX_BATCH, MAX_WAIT_MS
 _WAIT_S: Final = MAX_WAIT_MS / 1000
 _BATCH_WINDOW_S: Final = 0.002
 _SAMPLE_S: Final = 0.05
-_BUSY: Final = 10
+_MIN_BUSY_RATE: Final = 10
 """A channel claims ahead only if it settles at least this many messages per sample period."""
-_MOST_AHEAD: Final = 128
+_MAX_AHEAD: Final = 128
 _RETRY_S: Final = (0.1, 2.0)
 _JOIN_S: Final = 2.0
 
@@ -51,8 +51,8 @@ class PrefetchWindow:
     @property
     def free(self) -> int:
         """How many more messages to claim; negative if the channel holds too many."""
-        room = min(self.limit - len(self.unsettled), MAX_BATCH) if self.limit else MAX_BATCH
-        return max(room, 0) + self.ahead - len(self.undelivered)
+        capacity = min(self.limit - len(self.unsettled), MAX_BATCH) if self.limit else MAX_BATCH
+        return max(capacity, 0) + self.ahead - len(self.undelivered)
 
     @property
     def batch(self) -> int:
@@ -68,8 +68,8 @@ class PrefetchWindow:
         now, (began, settled) = monotonic(), self._sample
         if now - began >= _SAMPLE_S:
             pace = int((self.settled - settled) * _SAMPLE_S / (now - began))
-            busy = 0 < self.limit < pace and pace >= _BUSY
-            self.ahead, self._sample = min(pace, _MOST_AHEAD) * busy, (now, self.settled)
+            busy = 0 < self.limit < pace and pace >= _MIN_BUSY_RATE
+            self.ahead, self._sample = min(pace, _MAX_AHEAD) * busy, (now, self.settled)
 
     def take_back(self, count: int) -> list[Message]:
         """Removes and returns up to `count` undelivered messages, newest first."""
@@ -106,7 +106,7 @@ class Fetcher:
         self._deliver = deliver
         self._fail = fail
         self._strict_order = strict_order
-        self._turns: deque[str] = deque()
+        self._ready_queues: deque[str] = deque()
         self._stopped = threading.Event()
         self._thread = daemon(self._run, "mqlite celery fetcher")
         self._thread.start()
@@ -167,8 +167,8 @@ class Fetcher:
         if len(self._queues) == 1:
             [name] = self._queues
             return self._mq.receive(name, max_messages=count, wait=wait)
-        if self._strict_order or not self._turns:
-            self._turns = deque(self._mq.wait_for_messages(self._queues, wait=wait))
-        if not self._turns or self._stopped.is_set():
+        if self._strict_order or not self._ready_queues:
+            self._ready_queues = deque(self._mq.wait_for_messages(self._queues, wait=wait))
+        if not self._ready_queues or self._stopped.is_set():
             return []
-        return self._mq.receive(self._turns.popleft(), max_messages=count)
+        return self._mq.receive(self._ready_queues.popleft(), max_messages=count)

@@ -21,7 +21,7 @@ Verdict = Literal["complete", "release", "requeue", "reject"]
 
 _BATCH_WINDOW_S: Final = 0.02
 """After a batch of settlements, the thread waits this long to collect the next batch."""
-_TOGETHER_S: Final = 0.2
+_RENEW_WINDOW_S: Final = 0.2
 """Renewals that are due this soon join the batch."""
 _RETRY_S: Final = 0.25
 _CLOSE_S: Final = 5.0
@@ -166,7 +166,7 @@ class LeaseKeeper:
             return
         due: dict[str, list[_HeldMessage]] = defaultdict(list)
         for key, held in self._held.copy().items():
-            if held.renew_at > now + _TOGETHER_S:
+            if held.renew_at > now + _RENEW_WINDOW_S:
                 continue
             if held.still_needed is None or held.still_needed():
                 due[held.message.queue].append(held)

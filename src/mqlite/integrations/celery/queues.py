@@ -158,7 +158,7 @@ class QueueAdmin:
         self._routing.add(queue.bindings, [queue.name])
 
     def keep(self, queue: QueueDeclaration) -> None:
-        """Refresh the queue's mark until `let_go`."""
+        """Refresh the queue's mark until `stop_keeping`."""
         if not queue.expiring:
             self.mark(queue)
         self._in_use.append(queue)
@@ -167,7 +167,7 @@ class QueueAdmin:
                 self._thread = daemon(lambda: self._run(queue.lease_ms), "mqlite celery queues")
                 self._thread.start()
 
-    def let_go(self, queue: QueueDeclaration) -> None:
+    def stop_keeping(self, queue: QueueDeclaration) -> None:
         self._in_use.remove(queue)
 
     def close(self) -> None:

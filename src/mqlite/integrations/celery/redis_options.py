@@ -14,7 +14,7 @@ from mqlite.integrations.celery.directories import directory_of
 from mqlite.integrations.celery.settings import DatabaseAddress, parse_url
 from mqlite.stores.urls import relative_to
 
-_MEANINGLESS: Final = frozenset(
+_IGNORED: Final = frozenset(
     [
         "ack_emulation",
         "additional_connection_errors",
@@ -57,11 +57,11 @@ def _ignored_by_broker(given: Mapping[str, Any]) -> set[str]:
     unused = {"result_chord_ordered", "retry_policy"}  # only Redis's result backend reads these
     if not given.get("global_keyprefix"):
         unused.add("global_keyprefix")
-    return given.keys() & (_MEANINGLESS | unused)
+    return given.keys() & (_IGNORED | unused)
 
 
 def _ignored_by_backend(given: Mapping[str, Any]) -> set[str]:
-    return given.keys() & (_MEANINGLESS | {"queue_order_strategy"})
+    return given.keys() & (_IGNORED | {"queue_order_strategy"})
 
 
 def for_broker(address: DatabaseAddress, given: Mapping[str, Any]) -> dict[str, Any]:

@@ -24,7 +24,7 @@ from mqlite.integrations.celery.routing import EXCHANGE_TYPES, RoutingTable
 from mqlite.runtime import forks
 from mqlite.stores.urls import relative_to
 
-_TURN_S: Final = 0.005
+_TIME_SLICE_S: Final = 0.005
 """How long deliveries may occupy the event loop at a time. The solo pool runs its tasks inside the
 delivery callback."""
 
@@ -62,7 +62,7 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
         self.declarations: dict[str, QueueDeclaration] = {}
         self.exchange_types: dict[str, str] = {}
         self._database: SharedDatabase | None = None
-        self._pid = self._turn = 0
+        self._pid = self._next_channel = 0
         self._loop: Any = None
 
     @property
@@ -129,7 +129,7 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
 
     def _on_readable(self) -> None:
         self._prepare()
-        until, drained = monotonic() + _TURN_S, False
+        until, drained = monotonic() + _TIME_SLICE_S, False
         try:
             while not drained and monotonic() < until:
                 drained = not self._deliver_next()
@@ -145,8 +145,8 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
             if channel.takes_commands and channel.deliver_next():
                 return True
         for _ in channels:
-            self._turn += 1
-            if channels[self._turn % len(channels)].deliver_next():
+            self._next_channel += 1
+            if channels[self._next_channel % len(channels)].deliver_next():
                 return True
         return False
 

@@ -199,12 +199,14 @@ class MqliteBackend(BaseTaskBackend):
             merged: Any = {"retries": config.attempts - 1, "retain": config.retain, **own}
             if "retries" not in own or "retry_initial_delay" in config.queue:
                 merged.setdefault("backoff", 0)  # the queue's retry policy decides
-            most = config.queue.get("max_delivery_count", config.attempts + _SPARE_DELIVERIES)
+            max_deliveries = config.queue.get(
+                "max_delivery_count", config.attempts + _SPARE_DELIVERIES
+            )
             self._rules[task.func] = TaskRules(
                 task.module_path,
                 options.as_enqueued(task.func, task.takes_context),
                 merged,
-                spare_crashes=0 if "retries" in own else most - config.attempts,
+                spare_crashes=0 if "retries" in own else max_deliveries - config.attempts,
             )
         return self._rules[task.func]
 
@@ -224,7 +226,7 @@ class MqliteBackend(BaseTaskBackend):
                 decode=lambda job: msgspec.convert(job.result, TaskRecord).return_value,
                 # Only timeouts and crashes reach this callback; `run_task` handles the task's own
                 # exceptions.
-                failed=partial(retry.failed, lost=retry.most_starts > retry.attempts),
+                failed=partial(retry.failed, lost=retry.max_starts > retry.attempts),
             )
         return self._routes[path]
 

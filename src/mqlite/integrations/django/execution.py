@@ -99,7 +99,7 @@ class _Execution:
             if task._parking:  # the task caught the exception that parks it
                 return
             self._record.return_value = results.as_json(returned)
-            kept = encode_result(self._message, self._record.fitted())
+            kept = encode_result(self._message, self._record.for_storage())
         except mqlite.Snooze:
             raise
         except BaseException as error:  # a task that calls sys.exit must not end the worker

@@ -50,7 +50,7 @@ class TaskRecord(msgspec.Struct, omit_defaults=True):
     errors: list[str] = []
     return_value: Any = None
 
-    def fitted(self) -> TaskRecord:
+    def for_storage(self) -> TaskRecord:
         """Returns the record to store. The arguments are omitted if they would make the result too
         large."""
         record = TaskRecord(self.call, return_value=self.return_value)

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from mqlite.api.messages import Message
 from mqlite.errors import Closed, MqliteError, NotFound, Unsupported
-from mqlite.receiver.backoff import lasting, pause_ms
+from mqlite.receiver.backoff import backoff_ms, is_permanent
 from mqlite.receiver.dispatcher.hints import QueueHints
 from mqlite.receiver.dispatcher.inflight import InFlight, SlotReservation, fill_deadline
 from mqlite.receiver.dispatcher.timers import Scheduler
@@ -27,15 +27,15 @@ from mqlite.types.limits import MAX_BATCH
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
-_GRACE_S: Final = 0.2
-_MOST_NAMED: Final = 100
+_POLL_HEAD_START_S: Final = 0.2
+_MAX_LISTED_QUEUES: Final = 100
 """A claim over HTTP lists the worker's queues only if there are at most this many."""
 
 
 class _PendingClaim:
     """A receive request for reserved slots, kept until it succeeds.
 
-    It requests `most` messages, of which at most `last` may be on their final delivery. Retries use
+    It requests `max_messages` messages, of which at most `max_final` may be on their final delivery. Retries use
     the same `id`, so that after a lost response the broker returns the same messages.
     """
 
@@ -51,18 +51,18 @@ class _PendingClaim:
         # started.
         self.singly = lane.group.executor.dies_with_handlers and not size
         if self.filling is None:
-            self.most = min(size or reservation.slots, MAX_BATCH)
+            self.max_messages = min(size or reservation.slots, MAX_BATCH)
             self.wait_ms = lane.settings.wait_ms if idle else 0
         else:
-            self.most = min(size - len(self.filling.claims), MAX_BATCH)
+            self.max_messages = min(size - len(self.filling.claims), MAX_BATCH)
             self.wait_ms = min(max(fill_deadline(lane) - now, 0), lane.settings.wait_ms)
-        self.last = self.most if size else min(idle, 1) if self.singly else idle
+        self.max_final = self.max_messages if size else min(idle, 1) if self.singly else idle
 
 
 class Claimer:
     """Makes one claim each time that `timer` is due.
 
-    It passes the new claims to `look_after`, and each batch that is ready for a handler to `begin`.
+    It passes the new claims to `track_claims`, and each batch that is ready for a handler to `begin`.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class Claimer:
         inflight: InFlight,
         hints: QueueHints,
         scheduler: Scheduler,
-        look_after: Callable[[Sequence[Claim]], None],
+        track_claims: Callable[[Sequence[Claim]], None],
         begin: Callable[[list[Batch]], None],
         fail: Callable[[BaseException], None],
         *,
@@ -83,13 +83,13 @@ class Claimer:
         self._now = mq.clock.elapsed
         self._inflight = inflight
         self._hints = hints
-        self._look_after = look_after
+        self._track_claims = track_claims
         self._begin = begin
         self._fail = fail
         self._wait_for_queues = wait_for_queues
         queues = [*inflight.groups[0].lanes]
         self._long_polls = mq.remote and len(queues) == 1
-        named = len(queues) > 1 and not (mq.remote and len(queues) > _MOST_NAMED)
+        named = len(queues) > 1 and not (mq.remote and len(queues) > _MAX_LISTED_QUEUES)
         self._served = queues if named else []
         self._pending: _PendingClaim | None = None
         self._old_broker = self._failing = self._stopped = False
@@ -108,16 +108,16 @@ class Claimer:
         self._hints.stop_claiming()
         self.timer.wake()
         if self._remote:
-            daemon(self._break_off, "mqlite closing").start()
+            daemon(self._interrupt_poll, "mqlite closing").start()
 
-    def _break_off(self) -> None:
+    def _interrupt_poll(self) -> None:
         """Interrupts the long poll by closing its handle.
 
         This runs in its own thread, because closing may wait for a connection attempt. It first
-        gives the poll time to reach the broker. Otherwise the request in `_left_behind` could
+        gives the poll time to reach the broker. Otherwise the request in `_recover_claimed` could
         overtake the poll and miss its messages.
         """
-        self._responded.wait(max(self._began_s + _GRACE_S - time.monotonic(), 0))
+        self._responded.wait(max(self._began_s + _POLL_HEAD_START_S - time.monotonic(), 0))
         self._hints.claims.close()
 
     def _step(self, now: int) -> int:
@@ -141,7 +141,7 @@ class Claimer:
                 return False
             claims = lane.group.executor.give(lane, messages) if messages else []
         except BaseException as error:
-            lane.reporter.tell_of_queue("stopped receiving from", error)
+            lane.reporter.report_queue_error("stopped receiving from", error)
             self._fail(error)
         for claim in claims:
             claim.lane = lane
@@ -158,10 +158,10 @@ class Claimer:
             batches = [Batch(lane, part, now) for part in parts]
             self._inflight.admit(pending.reservation, batches, singly=pending.singly)
             batch = batches[0] if size and batches else None
-        self._look_after(claims)
+        self._track_claims(claims)
         if size:
             if batch is not None and len(batch.claims) < size:
-                more = len(claims) == pending.most
+                more = len(claims) == pending.max_messages
                 if more or now < batch.claimed + lane.settings.batch_wait_ms:
                     self._inflight.fill(lane, batch)
                     return
@@ -174,7 +174,7 @@ class Claimer:
         lane = pending.lane
         self._began_s = time.monotonic()
         if self._stopped:
-            return self._left_behind(pending) if pending.failures and self._remote else []
+            return self._recover_claimed(pending) if pending.failures and self._remote else []
         if self._remote:
             self._responded.clear()
         try:
@@ -195,8 +195,8 @@ class Claimer:
         # Decide whether to claim again without waiting for a hint. A local store sends a hint
         # whenever a claim leaves messages behind, so claiming a single job need not be followed by
         # an empty claim.
-        full = len(messages) == pending.most and (self._remote or pending.most > 1)
-        if self._long_polls or full or not pending.last:
+        full = len(messages) == pending.max_messages and (self._remote or pending.max_messages > 1)
+        if self._long_polls or full or not pending.max_final:
             self._inflight.may_have_messages([lane.queue])
         else:
             self._hints.emptied()
@@ -207,7 +207,7 @@ class Claimer:
         # immediately.
         request = Receive(
             queue=pending.lane.queue,
-            max_messages=pending.most,
+            max_messages=pending.max_messages,
             wait_time_ms=pending.wait_ms if self._long_polls and not self._failing else 0,
             receive_attempt_id=pending.id,
         )
@@ -216,7 +216,9 @@ class Claimer:
             request.served_queues = self._served
             request.strict_order = bool(self._served) and self._inflight.strict_order
             request.worker = pending.lane.settings.auto_renew
-            request.max_last_deliveries = pending.last if pending.last < pending.most else None
+            request.max_last_deliveries = (
+                pending.max_final if pending.max_final < pending.max_messages else None
+            )
         try:
             return self._hints.claims._receive(request)
         except Unsupported:
@@ -234,21 +236,23 @@ class Claimer:
         pending.failures += 1
         if self._stopped:
             return
-        if lasting(error):
+        if is_permanent(error):
             raise error
         if pending.failures > 1 or self._remote:
-            pending.retry_at = self._now() + pause_ms(pending.failures, error)
+            pending.retry_at = self._now() + backoff_ms(pending.failures, error)
             self._failing = True
-            pending.lane.reporter.tell_of_queue("cannot receive from", error)
+            pending.lane.reporter.report_queue_error("cannot receive from", error)
 
-    def _left_behind(self, pending: _PendingClaim) -> list[Message]:
+    def _recover_claimed(self, pending: _PendingClaim) -> list[Message]:
         """Fetches any messages that the interrupted poll had claimed, so that they can be
         released."""
         lane = pending.lane
         try:
-            return self._mq.receive(lane.queue, max_messages=pending.most, attempt_id=pending.id)
+            return self._mq.receive(
+                lane.queue, max_messages=pending.max_messages, attempt_id=pending.id
+            )
         except Closed:
             return []
         except MqliteError as error:
-            lane.reporter.tell_of_queue("cannot release messages possibly claimed from", error)
+            lane.reporter.report_queue_error("cannot release messages possibly claimed from", error)
             return []

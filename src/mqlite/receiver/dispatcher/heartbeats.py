@@ -136,15 +136,19 @@ class Heartbeats:
 
     def _report(self, *, last: bool) -> None:
         self._mark = self._mark or own_mark()
-        self._sum_up()
+        self._aggregate()
         running, draining = self._running(), self._run.stopping
-        news = [(job.seq_number, job.delivery_count) for job in running], draining, self._problem()
+        status = (
+            [(job.seq_number, job.delivery_count) for job in running],
+            draining,
+            self._problem(),
+        )
         now_s, period_s = time.monotonic(), HEARTBEAT_MS / 1000 - _NEWS_S
         # Writing samples takes a dozen statements and the rest only one, so samples are sent less
         # often.
         if sampled := bool(self._samples) and (last or now_s >= self._samples_due_s):
             self._samples_due_s = now_s + period_s
-        if not (last or sampled or news != self._reported or now_s >= self._due_s):
+        if not (last or sampled or status != self._reported or now_s >= self._due_s):
             return
         try:
             if last and self._unconfirmed:
@@ -159,7 +163,7 @@ class Heartbeats:
         except MqliteError as error:
             self._failed(error)
         else:
-            self._reported, self._failing = news, False
+            self._reported, self._failing = status, False
             self._due_s = time.monotonic() + period_s
             if self._login is not None:
                 self._login.accepted()
@@ -188,7 +192,7 @@ class Heartbeats:
             problem=self._problem(),
             process_mark=self._mark,
         )
-        asked = self._clock.elapsed()
+        requested_at = self._clock.elapsed()
         reply = self._mq.do(
             Heartbeat(
                 worker=worker,
@@ -200,7 +204,7 @@ class Heartbeats:
         )
         self._unconfirmed = []
         # The store read its clock between the request and the response.
-        earliest, latest = reply.now_ms - self._clock.elapsed(), reply.now_ms - asked
+        earliest, latest = reply.now_ms - self._clock.elapsed(), reply.now_ms - requested_at
         self._worker.epoch_ms = min(max(self._worker.epoch_ms, earliest), latest)
         if reply.drain and not draining:
             log.info("stopping: a drain of this worker was requested")
@@ -211,7 +215,7 @@ class Heartbeats:
         problems = [group.problem for group in self._run.groups]
         return problems[0][:_MAX_PROBLEM_CHARS] if all(problems) else ""
 
-    def _sum_up(self) -> None:
+    def _aggregate(self) -> None:
         samples, take = self._samples, self._ended.popleft
         # Count equal entries first: under load, most attempts have identical timings.
         ended = Counter([take() for _ in range(len(self._ended))])

@@ -15,7 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from mqlite.errors import MqliteError, NotFound, Unsupported
-from mqlite.receiver.backoff import lasting, pause_ms, wait_until
+from mqlite.receiver.backoff import backoff_ms, is_permanent, wait_until
 from mqlite.receiver.dispatcher.inflight import InFlight
 from mqlite.receiver.dispatcher.timers import Scheduler
 from mqlite.receiver.lanes import Claim, QueueLane
@@ -32,7 +32,7 @@ _RECHECK_MS: Final = 1000
 released message is ready again in a queue that was already reported as ready."""
 _POLL_MS: Final = 50
 _OLD_BROKER_MS: Final = 250
-_FEW: Final = 2
+_MAX_UNCHECKED: Final = 2
 """If more queues than this were woken, one query first finds those that have messages."""
 
 
@@ -142,8 +142,8 @@ class StoreHints(QueueHints):
                         self._cancel(held)
                     self._must_read_cancellations = False
 
-    def _check(self, queues: Collection[str], few: int = _FEW) -> None:
-        if len(queues) > few:
+    def _check(self, queues: Collection[str], max_unchecked: int = _MAX_UNCHECKED) -> None:
+        if len(queues) > max_unchecked:
             with suppress(MqliteError):  # the claims will report the error
                 states = self._subscription.states(queues)
                 # Also claim from queues that were deleted or created, so that the change is logged.
@@ -155,7 +155,7 @@ class StoreHints(QueueHints):
     def _check_missing(self, now: int) -> None:
         if self._missing and not self._stopped:
             self._recheck.due_in(_RECHECK_MS / 1000)
-            self._check([*self._missing], few=0)
+            self._check([*self._missing], max_unchecked=0)
 
     def _check_all(self, now: int) -> int:
         """Checks all queues periodically, in case a wake-up was lost or the store sends none."""
@@ -192,7 +192,7 @@ class _LongPolls:
         self.failures = 0
         self._mq = mq
         self._polls: BaseMQ | None = None
-        self._poke = threading.Event()
+        self._wake = threading.Event()
         self._thread = daemon(partial(self._run, poll), f"mqlite {name}")
 
     def start(self) -> None:
@@ -201,7 +201,7 @@ class _LongPolls:
 
     def stop(self, timeout: float) -> None:
         self.stopped = True
-        self._poke.set()
+        self._wake.set()
         polls, self._polls = self._polls, None
         if polls is not None:
             # Close in another thread, because closing may wait for a connection attempt.
@@ -215,8 +215,8 @@ class _LongPolls:
                 poll(polls)
 
     def pause(self, ms: int) -> None:
-        wait_until(self._mq.clock, self._mq.clock.elapsed() + ms, self._poke)
-        self._poke.clear()
+        wait_until(self._mq.clock, self._mq.clock.elapsed() + ms, self._wake)
+        self._wake.clear()
 
 
 class BrokerHints(QueueHints):
@@ -273,15 +273,15 @@ class BrokerHints(QueueHints):
 
     def _failed(self, error: MqliteError) -> None:
         reporter = next(iter(self._lanes.values())).reporter
-        if lasting(error):
-            reporter.tell_of_queue("stopped receiving from", error)
+        if is_permanent(error):
+            reporter.report_queue_error("stopped receiving from", error)
             self._queues.stopped = True
             self._fail(error)
             return
         self._queues.failures += 1
         if self._queues.failures > 1:
-            reporter.tell_of_queue("cannot receive from", error)
-        self._queues.pause(pause_ms(self._queues.failures, error))
+            reporter.report_queue_error("cannot receive from", error)
+        self._queues.pause(backoff_ms(self._queues.failures, error))
 
     def _watch_cancellations(self) -> None:
         self._jobs.start()
@@ -291,10 +291,10 @@ class BrokerHints(QueueHints):
             self._wait_for_cancellations(polls)
             self._jobs.failures = 0
         except MqliteError as error:
-            if lasting(error) and not isinstance(error, NotFound):
+            if is_permanent(error) and not isinstance(error, NotFound):
                 raise
             self._jobs.failures += 1
-            self._jobs.pause(pause_ms(self._jobs.failures))
+            self._jobs.pause(backoff_ms(self._jobs.failures))
         self._cancel(self._inflight.held())
 
     def _wait_for_cancellations(self, polls: BaseMQ) -> None:

@@ -17,9 +17,9 @@ from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.lanes import Batch, Claim, LaneGroup, QueueLane
 from mqlite.types.limits import MAX_BATCH
 
-UNSETTLED: Final = 2 * MAX_BATCH
+MAX_UNSETTLED: Final = 2 * MAX_BATCH
 """How many finished messages of a queue may wait to be settled before claims pause."""
-AHEAD_MS: Final = 50
+PREFETCH_WINDOW_MS: Final = 50
 """A lane prefetches as many messages as its handlers finished within this period."""
 _RANK: Final = attrgetter("rank")
 _TAKEN: Final = attrgetter("taken")
@@ -59,7 +59,7 @@ class InFlight:
         self.groups = groups
         self.strict_order = groups[0].strict_order
         self.stopped = False
-        self._turns = [*groups]
+        self._rotation = [*groups]
         self._clock = clock
         self._draining = draining
         self._lock = threading.Lock()
@@ -78,10 +78,10 @@ class InFlight:
                 if lane.queue in self._ready or fill_deadline(lane) <= self._clock.elapsed():
                     self._ready.pop(lane.queue, None)
                     return SlotReservation(lane, 0, 1)
-            for group in sorted(self._turns, key=_TAKEN):
+            for group in sorted(self._rotation, key=_TAKEN):
                 if not group.paused and (reservation := self._choose(group)):
-                    self._turns.remove(group)
-                    self._turns.append(group)
+                    self._rotation.remove(group)
+                    self._rotation.append(group)
                     return reservation
         return None
 
@@ -113,17 +113,17 @@ class InFlight:
 
     def _free(self, lane: QueueLane) -> int:
         slots, idle = lane.concurrency, self._idle(lane)
-        if not (lane.redelivered or lane.group.ordered) and not lane.scarce:
-            since = self._clock.elapsed() - AHEAD_MS
-            while lane.lately and lane.lately[0] <= since:
-                lane.lately.popleft()
-            slots = max(slots, len(lane.lately))
-        lane.enough = max(slots // 2, lane.concurrency - 1)
-        first = lane.must_begin
-        if lane.taken > lane.enough or (first and first.began is None):
+        if not (lane.redelivered or lane.group.ordered) and not lane.no_backlog:
+            since = self._clock.elapsed() - PREFETCH_WINDOW_MS
+            while lane.recent_ends and lane.recent_ends[0] <= since:
+                lane.recent_ends.popleft()
+            slots = max(slots, len(lane.recent_ends))
+        lane.refill_at = max(slots // 2, lane.concurrency - 1)
+        first = lane.must_start
+        if lane.taken > lane.refill_at or (first and first.began is None):
             return 0
-        most = lane.concurrency + (0 if lane.redelivered else UNSETTLED)
-        free = max(min(slots, most - lane.unsettled) - lane.taken, 0)
+        max_held = lane.concurrency + (0 if lane.redelivered else MAX_UNSETTLED)
+        free = max(min(slots, max_held - lane.unsettled) - lane.taken, 0)
         return free if slots > lane.concurrency else min(free, idle)
 
     def _take(self, lane: QueueLane, slots: int) -> None:
@@ -141,19 +141,19 @@ class InFlight:
         with self._lock:
             lane.group.batches.update(dict.fromkeys(batches))
             self._take(lane, len(batches) - slots)
-            lane.scarce = len(batches) < slots or slots <= idle
+            lane.no_backlog = len(batches) < slots or slots <= idle
             counts = [c.message.delivery_count for b in batches for c in b.claims]
             lane.redelivered = max(counts, default=0) > 1
             # A claim returns at most one final delivery, and stops before a second one.
             maybe_last = singly and (len(batches) == 1 or lane.redelivered)
-            lane.must_begin = batches[-1] if maybe_last else None
+            lane.must_start = batches[-1] if maybe_last else None
             if not self.strict_order:
                 lane.rank += len(batches) / lane.settings.weight
             if self.stopped:
                 self._draining()
 
     def began(self, batch: Batch) -> None:
-        if batch.lane.must_begin is batch and batch.lane.taken <= batch.lane.enough:
+        if batch.lane.must_start is batch and batch.lane.taken <= batch.lane.refill_at:
             self.may_claim()
 
     def fill(self, lane: QueueLane, batch: Batch | None) -> None:
@@ -209,15 +209,15 @@ class InFlight:
                 lane.unsettled += len(batch.claims)
                 lane.taken -= 1
                 group.taken -= 1
-                if lane.must_begin is batch:
-                    lane.must_begin = None
+                if lane.must_start is batch:
+                    lane.must_start = None
                 # Released without starting: the handlers have slowed down, so stop prefetching.
                 if batch.began is None:
-                    lane.lately.clear()
+                    lane.recent_ends.clear()
                 else:
-                    lane.lately.append(now)
-                    lane.scarce &= lane.queue not in self._ready
-                if lane.taken <= lane.enough or group.taken == group.most - 1:
+                    lane.recent_ends.append(now)
+                    lane.no_backlog &= lane.queue not in self._ready
+                if lane.taken <= lane.refill_at or group.taken == group.most - 1:
                     changed = True
             if changed or self.stopped:
                 self._changed()
@@ -230,7 +230,7 @@ class InFlight:
                 if claim in self._unsettled:
                     del self._unsettled[claim]
                     claim.lane.unsettled -= 1
-                claim.let_go()
+                claim.clear_references()
             self._changed()
 
     def stop(self) -> None:

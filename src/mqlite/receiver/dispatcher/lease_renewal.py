@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from mqlite.api.messages import AsyncMessage, Message
 from mqlite.errors import InvalidArgument, LockLost, Unsupported
-from mqlite.receiver.backoff import NEVER, lasting
+from mqlite.receiver.backoff import NEVER, is_permanent
 from mqlite.receiver.claims import AsyncDelivery, Delivery, give
 from mqlite.receiver.dispatcher.timers import Scheduler
 from mqlite.receiver.lanes import Claim
@@ -24,15 +24,15 @@ from mqlite.types.messages import Lease, RenewResult
 if TYPE_CHECKING:
     from mqlite.api.operations import AsyncBaseMQ, BaseMQ
 
-_EARLY: Final = (0.25, 0.33)
+_RENEW_AFTER: Final = (0.25, 0.33)
 """A lease is renewed after a random fraction of its duration in this range."""
-_TOGETHER: Final = 0.1
+_BATCH_FRACTION: Final = 0.1
 """Renewals that are due within this fraction of the remaining lease are sent in the same
 request."""
 _RETRY_MS: Final = 100
 _POSTPONED_MS: Final = 500
 _SLEEP_CHECK_MS: Final = 1000
-_UNTOLD_MS: Final = 3000
+_ASSUMED_LEASE_MS: Final = 3000
 """The assumed duration of a lease if the broker reports neither its length nor its end."""
 
 Held = Callable[[], Sequence[Claim]]
@@ -61,17 +61,17 @@ class Renewer:
         self._reporter = reporter
         self._lost = lost
         self._fail = fail
-        self._told: set[bool] = set()
+        self._reported: set[bool] = set()
         self._postponed: list[Claim] = []
         self._batches = True
         self._sleep = SleepWatch(mq.clock)
 
     def keep(self, claims: Sequence[Claim]) -> None:
         """Schedules the next renewal of claims that were received or renewed together."""
-        now, early, first = self._clock.elapsed(), random.uniform(*_EARLY), NEVER
+        now, fraction, first = self._clock.elapsed(), random.uniform(*_RENEW_AFTER), NEVER
         for claim in claims:
             lease_ms = claim.lease_ms or claim.deadline - now
-            claim.renew_at = claim.deadline - lease_ms + int(lease_ms * early)
+            claim.renew_at = claim.deadline - lease_ms + int(lease_ms * fraction)
             first = min(first, claim.renew_at)
         self._timer.due(min(first, now + _SLEEP_CHECK_MS) if self._sleep.applies else first)
 
@@ -84,7 +84,7 @@ class Renewer:
         queues = {claim.queue for claim in live if claim.renew_at <= now}
         due: dict[str, list[Claim]] = defaultdict(list)
         for claim in live:
-            soon = now + max(claim.deadline - now, 0) * _TOGETHER
+            soon = now + max(claim.deadline - now, 0) * _BATCH_FRACTION
             if claim.queue in queues and claim.renew_at <= soon:
                 due[claim.queue].append(claim)
         for claims in due.values():
@@ -107,25 +107,25 @@ class Renewer:
     def renew(self, claims: Sequence[Claim]) -> bool:
         """Renews claims of one queue immediately, on the calling thread. Returns whether the queue
         responded."""
-        asked = self._clock.elapsed()
+        requested_at = self._clock.elapsed()
         try:
             results = self._results(claims[0].queue, [claim.lease for claim in claims])
         except Exception as error:
             if not self.scheduler.stopped:  # otherwise the shutdown caused the error
                 self._not_renewed(claims, error)
             return False
-        self._told.clear()
+        self._reported.clear()
         renewed, refused = [], []
         for claim, result in zip(claims, results, strict=True):
             if not result.ok:
-                claim.refuse(asked + max(claim.lease_ms // 3, _RETRY_MS))
+                claim.refuse(requested_at + max(claim.lease_ms // 3, _RETRY_MS))
                 refused.append(claim)
                 continue
-            claim.renewed(asked, result)
+            claim.renewed(requested_at, result)
             # The lease was not fully extended, because the database is locked. Retry soon.
-            if 0 < result.lease_ms < claim.lease_ms * (1 - _EARLY[0]):
+            if 0 < result.lease_ms < claim.lease_ms * (1 - _RENEW_AFTER[0]):
                 pause = min(_POSTPONED_MS, result.lease_ms // 4)
-                claim.renew_at = asked + pause
+                claim.renew_at = requested_at + pause
                 self._postponed.append(claim)
                 self._timer.due(claim.renew_at)
                 self._retry.due_in(pause / 1000)
@@ -142,7 +142,7 @@ class Renewer:
                 return self._mq.renew_batch(queue, leases)
             except Unsupported as error:
                 self._batches = False
-                self._reporter(queue).tell_of_queue(
+                self._reporter(queue).report_queue_error(
                     "falling back to individual lease renewals for", error
                 )
         return [self._result(queue, lease) for lease in leases]
@@ -159,11 +159,11 @@ class Renewer:
         During an outage, only the first transient and the first permanent error are reported. A
         permanent error also stops the receiver.
         """
-        over = lasting(error)
-        if over not in self._told:
-            self._reporter(claims[0].queue).tell_of_queue("cannot renew leases of", error)
-        self._told.add(over)
-        if over:
+        permanent = is_permanent(error)
+        if permanent not in self._reported:
+            self._reporter(claims[0].queue).report_queue_error("cannot renew leases of", error)
+        self._reported.add(permanent)
+        if permanent:
             self._fail(error)
         now = self._clock.elapsed()
         for claim in claims:
@@ -217,7 +217,7 @@ def _keeping(mq: BaseMQ, claims: list[Claim], on_error: OnError | None) -> Gener
     renewer = Renewer(mq, lambda: claims, lambda _: reporter, lost, lambda error: None)
     for claim in claims:
         if not claim.deadline:
-            claim.lease_ms = claim.lease_ms or _UNTOLD_MS
+            claim.lease_ms = claim.lease_ms or _ASSUMED_LEASE_MS
             claim.deadline = clock.elapsed() + claim.lease_ms
     renewer.keep(claims)
     try:
@@ -228,4 +228,4 @@ def _keeping(mq: BaseMQ, claims: list[Claim], on_error: OnError | None) -> Gener
             0
         )  # Do not wait for the thread: a renewal in progress may hang until `mq` is closed.
         for claim in claims:
-            claim.let_go()
+            claim.clear_references()

@@ -73,7 +73,7 @@ class Run:
         self._wait_for_queues = wait_for_queues
         self._clock = clock = mq.clock
         self._stopped_at = 0
-        self._hurried = False
+        self._abandoned = False
         self._failing = threading.Lock()
         self.loop = loop = Scheduler(clock, self._crashed, bell)
         self.watchdog = Scheduler(clock, self._crashed)
@@ -92,7 +92,7 @@ class Run:
             inflight,
             self._hints,
             self._claims,
-            self._look_after,
+            self._track_claims,
             self._begin,
             self.fail,
             wait_for_queues=wait_for_queues,
@@ -138,7 +138,7 @@ class Run:
 
     def abandon(self) -> None:
         """Stops, and releases all messages without waiting for their handlers."""
-        self._hurried = True
+        self._abandoned = True
         self.stop()
 
     def pause(self, group: LaneGroup, paused: bool) -> None:
@@ -180,7 +180,7 @@ class Run:
         if not self.stopping:
             error = Closed()
             for lane in self.lanes.values():
-                lane.reporter.tell_of_queue("stopped receiving from", error)
+                lane.reporter.report_queue_error("stopped receiving from", error)
             self.fail(error)
 
     def began(self, batch: Batch) -> bool:
@@ -262,11 +262,11 @@ class Run:
         for claim in lost:
             claim.lane.reporter.add("lost")
         for claim in lost:
-            claim.lane.reporter.tell_of_message(
+            claim.lane.reporter.report_message_error(
                 "lease lost", LockLost(f"the lease on {claim} {how}"), messages[claim]
             )
 
-    def _look_after(self, claims: Sequence[Claim]) -> None:
+    def _track_claims(self, claims: Sequence[Claim]) -> None:
         """Starts renewing and watching the leases that one receive request returned."""
         if not claims or self.stopping:
             return
@@ -309,8 +309,8 @@ class Run:
         self._wait(self._drain_deadline)
         if self._inflight.batches():
             self.clean = False
-            asked = [group.executor.cut_off([*group.batches]) for group in self.groups]
-            if any(asked):
+            interrupted = [group.executor.cut_off([*group.batches]) for group in self.groups]
+            if any(interrupted):
                 self._wait_briefly()
             for group in self.groups:
                 group.executor.kill()
@@ -321,7 +321,7 @@ class Run:
     def _drain_deadline(self) -> int:
         """Returns when the drain ends, by the longest `drain_timeout` of the queues that still hold
         messages."""
-        if self._hurried:
+        if self._abandoned:
             return 0
         queues = {claim.queue for claim in self._inflight.held()} or self.lanes
         return self._stopped_at + max(self.lanes[queue].settings.drain_ms for queue in queues)
@@ -363,9 +363,9 @@ class Run:
         if self._claimer.waits_for_response:
             unknown = OutcomeUnknown("the receiver stopped before its last receive returned")
             reporter = next(iter(self.lanes.values())).reporter
-            reporter.tell_of_queue("may have claimed messages from", unknown)
+            reporter.report_queue_error("may have claimed messages from", unknown)
         for claim in self._inflight.held():
             self.clean = False
             claim.lane.reporter.add("unsettled")
             error = OutcomeUnknown(f"{claim} was not settled before the receiver stopped")
-            claim.lane.reporter.tell_of_message("may not be settled", error, claim.message)
+            claim.lane.reporter.report_message_error("may not be settled", error, claim.message)

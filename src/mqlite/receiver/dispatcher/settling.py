@@ -19,7 +19,7 @@ from mqlite.errors import (
     Unavailable,
     Unsupported,
 )
-from mqlite.receiver.backoff import NEVER, lasting, pause_ms
+from mqlite.receiver.backoff import NEVER, backoff_ms, is_permanent
 from mqlite.receiver.dispatcher.inflight import InFlight
 from mqlite.receiver.dispatcher.timers import Scheduler
 from mqlite.receiver.lanes import Claim
@@ -36,10 +36,10 @@ if TYPE_CHECKING:
 
 _GATHER_S: Final = 0.005
 """How long a finished message waits to be batched with others, if more are prefetched."""
-_ENOUGH: Final = 3 * MAX_BATCH // 4
+_FLUSH_SIZE: Final = 3 * MAX_BATCH // 4
 """This many finished messages are settled without waiting, because unsettled messages hold up
 claims."""
-_TURN_S: Final = 0.005
+_TIME_SLICE_S: Final = 0.005
 """After settling for this long, the loop runs its other duties before it continues."""
 
 
@@ -61,7 +61,7 @@ class Settler:
         self._new: deque[Claim] = deque()
         self._requests: deque[Callable[[], object]] = deque()
         self._failed: list[Claim] = []
-        self._gather_until_s = 0.0
+        self._batch_until_s = 0.0
         self._stopped = False
         self.given_up = False
         """Set when the shutdown has reported what is still unsettled."""
@@ -75,7 +75,7 @@ class Settler:
         """Queues claims to be settled with their `outcome`. The caller must have called `hold` on
         each."""
         self._new.extend(claims)
-        if claims and (not self._gather_until_s or len(self._new) >= _ENOUGH):
+        if claims and (not self._batch_until_s or len(self._new) >= _FLUSH_SIZE):
             self._timer.wake()
 
     def forget(self, claim: Claim) -> None:
@@ -95,27 +95,27 @@ class Settler:
 
     def _step(self, now: int) -> int:
         began_s = monotonic()
-        if not self._requests and not self._gathers(began_s):
+        if not self._requests and not self._waits_for_batch(began_s):
             self._plan(self._due(NEVER if self._stopped else now))
         while self._requests:
             self._requests.popleft()()
-            if monotonic() - began_s >= _TURN_S:
+            if monotonic() - began_s >= _TIME_SLICE_S:
                 break
-        if self._requests or (self._new and not self._gather_until_s):
+        if self._requests or (self._new and not self._batch_until_s):
             return 0
-        if self._gather_until_s:
-            self._timer.due_in(self._gather_until_s - monotonic())
+        if self._batch_until_s:
+            self._timer.due_in(self._batch_until_s - monotonic())
             return NEVER
         retries = [0 if self._stopped else claim.retry_at for claim in self._failed]
         return min(retries, default=NEVER)
 
-    def _gathers(self, now_s: float) -> bool:
+    def _waits_for_batch(self, now_s: float) -> bool:
         """Returns whether to wait for messages that are about to finish, to batch them."""
-        until_s, new = self._gather_until_s, self._new
+        until_s, new = self._batch_until_s, self._new
         if not until_s and new and self._inflight.has_prefetched(new[0].lane):
             until_s = now_s + _GATHER_S
-        waits = now_s < until_s and len(new) < _ENOUGH and not self._stopped
-        self._gather_until_s = until_s if waits else 0.0
+        waits = now_s < until_s and len(new) < _FLUSH_SIZE and not self._stopped
+        self._batch_until_s = until_s if waits else 0.0
         return waits
 
     def _due(self, now: int) -> list[Claim]:
@@ -127,21 +127,21 @@ class Settler:
         return claims
 
     def _plan(self, claims: Sequence[Claim]) -> None:
-        together: dict[tuple[str, bool], list[Claim]] = defaultdict(list)
-        singly = []
+        batchable: dict[tuple[str, bool], list[Claim]] = defaultdict(list)
+        individual = []
         for claim in claims:
             outcome = claim.outcome
             completes = isinstance(outcome, Complete)
             if completes or (isinstance(outcome, Release) and not outcome.delay):
-                together[claim.queue, completes].append(claim)
+                batchable[claim.queue, completes].append(claim)
             else:
-                singly.append(claim)
-        for (_, completes), alike in together.items():
+                individual.append(claim)
+        for (_, completes), group in batchable.items():
             settle_all = self._complete if completes else self._release
-            for start in range(0, len(alike), MAX_BATCH):
-                part = alike[start : start + MAX_BATCH]
-                self._requests.append(partial(self._settle_together, part, settle_all))
-        self._requests += [partial(self._settle_one, claim) for claim in singly]
+            for start in range(0, len(group), MAX_BATCH):
+                part = group[start : start + MAX_BATCH]
+                self._requests.append(partial(self._settle_batch, part, settle_all))
+        self._requests += [partial(self._settle_one, claim) for claim in individual]
 
     def _complete(self, claims: Sequence[Claim]) -> list[SettleResult]:
         leases, results = [each.lease for each in claims], [each.result for each in claims]
@@ -165,7 +165,7 @@ class Settler:
                 return run(self._mq, replace(request, attempts=attempts))
         return run(self._mq, request)
 
-    def _settle_together(
+    def _settle_batch(
         self, claims: Sequence[Claim], settle_all: Callable[[Sequence[Claim]], list[SettleResult]]
     ) -> None:
         try:
@@ -181,7 +181,7 @@ class Settler:
             # cancel its job. Settle them individually, so that it does not block the others.
             if held and len(claims) > 1:
                 for claim in claims:
-                    self._settle_together([claim], settle_all)
+                    self._settle_batch([claim], settle_all)
             else:
                 self._not_settled(claims, error)
             return
@@ -205,10 +205,10 @@ class Settler:
             self._not_settled([claim], error)
         else:
             if dead:
-                self._bury(claim)
+                self._report_dead_letter(claim)
             self._settled([claim])
 
-    def _bury(self, claim: Claim) -> None:
+    def _report_dead_letter(self, claim: Claim) -> None:
         """Logs a new dead letter, and notifies a caller that waits for its reply."""
         why = claim.outcome.why
         claim.lane.reporter.dead_lettered(claim.message, why)
@@ -216,7 +216,9 @@ class Settler:
         try:
             send_replies(self._mq, [claim])
         except MqliteError as error:
-            claim.lane.reporter.tell_of_message("cannot notify the caller", error, claim.message)
+            claim.lane.reporter.report_message_error(
+                "cannot notify the caller", error, claim.message
+            )
 
     def _settled(self, claims: Sequence[Claim]) -> None:
         for claim in claims:
@@ -228,7 +230,7 @@ class Settler:
     def _lost(self, claim: Claim, error: LockLost) -> None:
         claim.give_up()
         claim.lane.reporter.add("lost")
-        claim.lane.reporter.tell_of_message("lease lost", error, claim.message)
+        claim.lane.reporter.report_message_error("lease lost", error, claim.message)
         if claim.message.job_id:  # the job may just have been canceled
             self._free_limit(claim)
         else:
@@ -238,18 +240,20 @@ class Settler:
         if self.given_up:
             return
         now = self._clock.elapsed()
-        over = lasting(error)
-        given_up = [claim for claim in claims if over or self._stopped or now >= claim.deadline]
+        permanent = is_permanent(error)
+        given_up = [
+            claim for claim in claims if permanent or self._stopped or now >= claim.deadline
+        ]
         for claim in claims:
             claim.retries += 1
-            claim.retry_at = min(now + pause_ms(claim.retries, error), claim.deadline)
+            claim.retry_at = min(now + backoff_ms(claim.retries, error), claim.deadline)
         self._failed += [claim for claim in claims if claim not in given_up]
         what = "may not be settled" if isinstance(error, OutcomeUnknown) else "not settled"
         for claim in given_up:
             claim.give_up()
-            claim.lane.reporter.tell_of_message(what, error, claim.message)
+            claim.lane.reporter.report_message_error(what, error, claim.message)
         claims[0].lane.reporter.add("unsettled", len(given_up))
         # InvalidArgument is the handler's mistake, and no reason to stop the worker.
-        if over and not isinstance(error, InvalidArgument):
+        if permanent and not isinstance(error, InvalidArgument):
             self._fail(error)
         self._inflight.settled(given_up)

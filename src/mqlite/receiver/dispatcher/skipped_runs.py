@@ -17,8 +17,8 @@ from mqlite.receiver.schedules import PERIODIC, PREFIX
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
-_EVERY_MS: Final = 1000
-_LATEST: Final = 20
+_POLL_MS: Final = 1000
+_RUNS_READ: Final = 20
 
 _Key = tuple[str, str]
 """The queue and name of a schedule."""
@@ -61,11 +61,11 @@ class SkippedRuns:
                 del self._since[key]
             with suppress(MqliteError):  # failed claims already report an outage
                 self._log(key, since)
-        return now + _EVERY_MS if self._since else NEVER
+        return now + _POLL_MS if self._since else NEVER
 
     def _log(self, key: _Key, since: int) -> None:
         queue, name = key
-        runs = self._mq.schedule_runs(name, queue=queue, limit=_LATEST)
+        runs = self._mq.schedule_runs(name, queue=queue, limit=_RUNS_READ)
         skipped = [run for run in runs if run.status == "skipped" and run.finished_at_ms >= since]
         for run in reversed(skipped):
             if run.id not in self._logged.get(key, ()):

@@ -120,7 +120,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     def call(self, mq: Any, value: T, /, **options: Unpack[CallOptions]) -> Any:
         """Send a value and wait for the handler's return value, decoded to its declared return
         type. Takes the options of `mq.call`."""
-        return mq.call(self.queue, json=self._checked(value, mq), type=self._answer, **options)
+        return mq.call(self.queue, json=self._checked(value, mq), type=self._result_type, **options)
 
     @overload
     def enqueue(self, mq: Sending, value: T, /, **options: Unpack[JobOptions]) -> Job: ...
@@ -163,7 +163,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     def wait(self, mq: Any, job: JobRef, /, *, timeout: Duration | None = None) -> Any:
         """Wait for a job and return its result, decoded to the handler's declared return type; see
         `mq.wait_job`."""
-        return mq.wait_job(job, timeout=timeout, type=self._answer)
+        return mq.wait_job(job, timeout=timeout, type=self._result_type)
 
     def _checked(self, value: T, mq: Any) -> Any:
         if self._decode is None:
@@ -178,7 +178,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         return None if kind is None else decoder(kind)
 
     @cached_property
-    def _answer(self) -> Any:
+    def _result_type(self) -> Any:
         """The type to decode the handler's results to.
 
         None for a batch handler, and if the return annotation is missing or cannot be decoded from

@@ -37,7 +37,7 @@ def check_async(mq: object, *, instead: str) -> None:
 
 def begin_run(
     mq: BaseHandle,
-    works: Sequence[QueueHandler],
+    queue_handlers: Sequence[QueueHandler],
     pool: PoolSettings,
     starting: Callable[[Run], object],
     finished: Callable[[], object],
@@ -51,8 +51,8 @@ def begin_run(
     """
     awaits = hasattr(mq, "__aenter__")
     calls = mq.blocking() if awaits else cast("BaseMQ", mq)
-    executor = LocalExecutor(works, pool, calls, mq if awaits else None)
-    group = LaneGroup([work.lane for work in works], pool, executor)
+    executor = LocalExecutor(queue_handlers, pool, calls, mq if awaits else None)
+    group = LaneGroup([work.lane for work in queue_handlers], pool, executor)
     # Only `mqlite worker` sets `wait_for_queues`. It exits if its credentials are refused, so that
     # a process manager can restart it with new ones.
     login = LoginWatch() if wait_for_queues else None
@@ -129,8 +129,8 @@ class _Receiver:
         self._check_process()
         if self._run is not None:
             raise InvalidArgument("a receiver can run only once; create a new one")
-        works = [QueueHandler(self._lane, handler)]
-        return begin_run(self._mq, works, PoolSettings(), self._starting, finished)
+        queue_handlers = [QueueHandler(self._lane, handler)]
+        return begin_run(self._mq, queue_handlers, PoolSettings(), self._starting, finished)
 
     def _starting(self, run: Run) -> None:
         """Stores the run, and stops it if `stop` was called before it existed."""

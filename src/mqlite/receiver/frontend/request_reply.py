@@ -34,32 +34,32 @@ if TYPE_CHECKING:
 
 _INBOX: Final = re.compile(re.escape(PREFIX) + "[0-9a-f]{16}")
 """Matches the names of reply queues. Any other queue belongs to the application."""
-_TICK: Final = 60
-_KEPT: Final = "1h"
+_TICK_S: Final = 60
+_MESSAGE_TTL: Final = "1h"
 """The TTL of messages in a reply queue. If its owner is suspended or disconnected for longer, the
 queue becomes empty and counts as orphaned."""
-_AT_ONCE: Final = 100
-_LOOKED_AT: Final = 20
+_CONCURRENCY: Final = 100
+_MAX_ORPHAN_CHECKS: Final = 20
 """How many other reply queues are checked for being orphaned, before a new one is created."""
 
 
-class Question:
-    """A call that waits for its reply. The callback `came` is called when the reply arrives."""
+class PendingCall:
+    """A call that waits for its reply. The callback `on_reply` is called when the reply arrives."""
 
     def __init__(
-        self, queue: str, timeout: Duration, kind: Any, clock: Clock, came: Callable[[], object]
+        self, queue: str, timeout: Duration, kind: Any, clock: Clock, on_reply: Callable[[], object]
     ) -> None:
         self.id = secrets.token_hex(16)
         self.timeout_ms = max(to_ms(timeout, "timeout"), 1)
         self.until = clock.elapsed() + self.timeout_ms
-        self.answer: BaseMessage | BaseException | None = None
+        self.reply: BaseMessage | BaseException | None = None
         self._queue = queue
         self._decode = None if kind is None else decoder(kind)
-        self._came = came
+        self._on_reply = on_reply
 
-    def answered(self, answer: BaseMessage | BaseException) -> None:
-        self.answer = answer
-        self._came()
+    def resolve(self, reply: BaseMessage | BaseException) -> None:
+        self.reply = reply
+        self._on_reply()
 
     def fields(self, given: SendFields) -> dict[str, Any]:
         """Returns the options for sending the request. Its TTL is the timeout, so that no worker
@@ -71,18 +71,18 @@ class Question:
     def result(self) -> Any:
         """Returns the decoded reply. Raises TimeoutError, CallFailed, or the error that ended the
         wait."""
-        answer = self.answer
-        if answer is None:
+        reply = self.reply
+        if reply is None:
             limit = f"{self.timeout_ms / 1000:g} s"
             raise TimeoutError(f"no reply from {self._queue!r} within {limit}")
-        if isinstance(answer, BaseException):
-            raise answer
-        if why := answer.properties.get(ERROR):
+        if isinstance(reply, BaseException):
+            raise reply
+        if why := reply.properties.get(ERROR):
             raise CallFailed(f"the call to {self._queue!r} failed: {why}")
         if self._decode is None:
-            return answer.json() if answer.content_type == "application/json" else answer.body
+            return reply.json() if reply.content_type == "application/json" else reply.body
         try:
-            return decoded(self._decode, answer)
+            return decoded(self._decode, reply)
         except InvalidPayload as error:
             raise CallFailed(
                 f"the reply from {self._queue!r} does not match the expected type: {error}"
@@ -99,16 +99,16 @@ def call(
     fields: SendFields,
 ) -> Any:
     """See `MQ.call`."""
-    came = InterruptibleEvent()
-    asked = Question(queue, timeout, kind, mq.clock, came.set)
-    options = asked.fields(fields)
-    with inbox.expecting(asked) as replies:
+    on_reply = InterruptibleEvent()
+    pending = PendingCall(queue, timeout, kind, mq.clock, on_reply.set)
+    options = pending.fields(fields)
+    with inbox.expecting(pending) as replies:
         mq.send(queue, body, reply_to=replies or undisturbed(inbox.open), **options)
-        while asked.answer is None and mq.clock.elapsed() < asked.until:
-            wait_until(mq.clock, asked.until, came)
+        while pending.reply is None and mq.clock.elapsed() < pending.until:
+            wait_until(mq.clock, pending.until, on_reply)
     if forks.in_master():
         inbox.close()
-    return asked.result()
+    return pending.result()
 
 
 async def call_async(
@@ -121,17 +121,17 @@ async def call_async(
     fields: SendFields,
 ) -> Any:
     """See `AsyncMQ.call`."""
-    came = asyncio.Event()
-    wake = partial(asyncio.get_running_loop().call_soon_threadsafe, came.set)
+    on_reply = asyncio.Event()
+    wake = partial(asyncio.get_running_loop().call_soon_threadsafe, on_reply.set)
     clock = mq.clock
-    asked = Question(queue, timeout, kind, clock, wake)
-    options = asked.fields(fields)
-    with inbox.expecting(asked) as replies:
+    pending = PendingCall(queue, timeout, kind, clock, wake)
+    options = pending.fields(fields)
+    with inbox.expecting(pending) as replies:
         replies = replies or await asyncio.to_thread(inbox.open)
         await mq.send(queue, body, reply_to=replies, **options)
-        while asked.answer is None and (left := asked.until - clock.elapsed()) > 0:
-            await clock.wait_async(clock.now() + left, came)
-    return asked.result()
+        while pending.reply is None and (left := pending.until - clock.elapsed()) > 0:
+            await clock.wait_async(clock.now() + left, on_reply)
+    return pending.result()
 
 
 class Inbox:
@@ -152,15 +152,15 @@ class Inbox:
     def reset(self) -> None:
         """Forgets the queue. A forked child must do so, or its parent would receive its replies."""
         self._receiver: Receiver | AsyncReceiver | None = None
-        self._calls: dict[str, Question] = {}
+        self._calls: dict[str, PendingCall] = {}
         self._queue = ""
         self._used = False
         self._lock = threading.Lock()
         self._opening = threading.Lock()
-        self._gone = InterruptibleEvent()
+        self._deleted = InterruptibleEvent()
 
     @contextmanager
-    def expecting(self, call: Question) -> Generator[str]:
+    def expecting(self, call: PendingCall) -> Generator[str]:
         """Registers a call for its reply. Yields the name of the reply queue, or "" if there is
         none yet."""
         forks.check()
@@ -191,17 +191,17 @@ class Inbox:
         forks.check()
         if self._queue and self._receiver is not None:
             self._receiver.abandon()
-            self._gone.wait(1)
+            self._deleted.wait(1)
 
     def _begin(self, mq: BaseMQ) -> str:
         others = [each for each in mq.list_queues() if _INBOX.fullmatch(each.name)]
-        for other in random.sample(others, min(len(others), _LOOKED_AT)):
+        for other in random.sample(others, min(len(others), _MAX_ORPHAN_CHECKS)):
             with suppress(MqliteError):  # it may be in use, or gone, by now
                 if not mq.peek(other.name, max_messages=1):
                     mq.delete_queue(other.name, generation=other.generation)
-        queue = _made(mq)
-        self._gone.clear()
-        options = ReceiverOptions(concurrency=_AT_ONCE, on_error=lambda error, message: None)
+        queue = _create_reply_queue(mq)
+        self._deleted.clear()
+        options = ReceiverOptions(concurrency=_CONCURRENCY, on_error=lambda error, message: None)
         self._receiver = receiver = receiver_on(self._handle, queue, options)
         arrived = partial(self._arrived, mq, queue)
         receiver.begin(arrived, partial(self._ended, mq, queue, receiver))
@@ -214,7 +214,7 @@ class Inbox:
         with self._lock:
             call = self._calls.pop(message.correlation_id, None)
         if call is not None:
-            call.answered(message)
+            call.resolve(message)
 
     def _tick(self, mq: BaseMQ, queue: str) -> None:
         """Schedules the next tick, or stops the receiver if no call was made since the last one."""
@@ -227,31 +227,31 @@ class Inbox:
                 self._queue = ""
                 return
             self._used = False
-        mq.send(queue, delay=_TICK)
+        mq.send(queue, delay=_TICK_S)
 
     def _ended(self, mq: BaseMQ, queue: str, receiver: Receiver | AsyncReceiver) -> None:
         """Cleans up after the receiver has stopped, whether because it was idle or has failed."""
-        calls: list[Question] = []
+        calls: list[PendingCall] = []
         with self._lock:
             if self._queue == queue:
                 self._queue = ""
                 calls, self._calls = list(self._calls.values()), {}
         for call in calls:
-            call.answered(receiver.error or Closed())
+            call.resolve(receiver.error or Closed())
         with suppress(MqliteError):
             mq.delete_queue(queue, discard_messages=True)
         mq.close()
-        self._gone.set()
+        self._deleted.set()
 
 
-def _made(mq: BaseMQ) -> str:
+def _create_reply_queue(mq: BaseMQ) -> str:
     """Creates a reply queue with its first tick, and returns its name."""
     while True:
         queue = PREFIX + secrets.token_hex(8)
-        mq.create_queue(queue, default_ttl=_KEPT, dead_letter_on_expire=False)
+        mq.create_queue(queue, default_ttl=_MESSAGE_TTL, dead_letter_on_expire=False)
         # Another process may delete the queue as orphaned while it is still empty.
         with suppress(NotFound):
-            mq.send(queue, delay=_TICK)
+            mq.send(queue, delay=_TICK_S)
             return queue
 
 

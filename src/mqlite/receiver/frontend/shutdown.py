@@ -35,7 +35,7 @@ class _Waiter:
         self.run: Run | None = None
         self._notify = notify
         self._ended = False
-        self._signals = self._obeyed = 0
+        self._signals = self._processed = 0
 
     @property
     def live(self) -> bool:
@@ -49,20 +49,20 @@ class _Waiter:
         self.run = begin(ended)
 
     def signaled(self) -> None:
-        """Counts a signal. Stopping the run is not safe in a signal handler, so `obey_signals` does
+        """Counts a signal. Stopping the run is not safe in a signal handler, so `process_signals` does
         that later."""
         self._signals += 1
         self._notify()
 
-    def obey_signals(self) -> None:
-        while self.run is not None and self._obeyed < self._signals:
-            self._obeyed += 1
+    def process_signals(self) -> None:
+        while self.run is not None and self._processed < self._signals:
+            self._processed += 1
             running = self.run.running.total()
-            if self._obeyed == 1:
+            if self._processed == 1:
                 then = "; a second signal requeues their messages" if running else ""
                 log.info("stopping: waiting for %d running handlers%s", running, then)
                 self.run.stop()
-            elif self._obeyed == 2:
+            elif self._processed == 2:
                 log.info("requeuing the messages of %d running handlers", running)
                 self.run.abandon()
 
@@ -81,14 +81,14 @@ class _Waiter:
 def run_until_stopped(begin: Begin, *, handle_signals: bool) -> bool:
     """Starts a run and waits for its end. Returns whether every handler finished, or raises the
     error that ended the run."""
-    news: queue.SimpleQueue[None] = queue.SimpleQueue()
-    waiter = _Waiter(partial(news.put, None))
+    wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
+    waiter = _Waiter(partial(wakeups.put, None))
 
     def wait() -> None:
         while waiter.live:
             with suppress(queue.Empty):
-                news.get(timeout=SIGNAL_POLL_S)
-                undisturbed(waiter.obey_signals)
+                wakeups.get(timeout=SIGNAL_POLL_S)
+                undisturbed(waiter.process_signals)
 
     with caught(waiter.signaled) if handle_signals else nullcontext():
         try:
@@ -105,18 +105,18 @@ def run_until_stopped(begin: Begin, *, handle_signals: bool) -> bool:
 async def run_until_stopped_async(begin: Begin, *, handle_signals: bool) -> bool:
     """The async version of `run_until_stopped`. Canceling the task abandons the run."""
     loop = asyncio.get_running_loop()
-    news: asyncio.Queue[None] = asyncio.Queue()
+    wakeups: asyncio.Queue[None] = asyncio.Queue()
 
     def notify() -> None:
         with suppress(RuntimeError):  # the loop is closed
-            loop.call_soon_threadsafe(news.put_nowait, None)
+            loop.call_soon_threadsafe(wakeups.put_nowait, None)
 
     async def wait() -> None:
         while waiter.live:
             with suppress(TimeoutError):
                 async with asyncio.timeout(SIGNAL_POLL_S):
-                    await news.get()
-                waiter.obey_signals()
+                    await wakeups.get()
+                waiter.process_signals()
 
     waiter = _Waiter(notify)
     with caught(waiter.signaled) if handle_signals else nullcontext():
@@ -135,7 +135,7 @@ def watch_here(run: Run) -> bool:
     supervisor a thread."""
 
     def check(now: int) -> None:
-        waiter.obey_signals()
+        waiter.process_signals()
         timer.due_in(SIGNAL_POLL_S)
 
     timer = run.watchdog.add(check)
@@ -172,8 +172,8 @@ if hasattr(os, "register_at_fork"):
 
 
 @contextmanager
-def caught(tell: Callable[[], object]) -> Generator[None]:
-    """Calls `tell` from a signal handler for each SIGINT and SIGTERM, also on Windows.
+def caught(notify_signal: Callable[[], object]) -> Generator[None]:
+    """Calls `notify_signal` from a signal handler for each SIGINT and SIGTERM, also on Windows.
 
     Only the main thread may install signal handlers, so on other threads this does nothing.
     """
@@ -185,7 +185,7 @@ def caught(tell: Callable[[], object]) -> Generator[None]:
 
     def on_signal(number: int, frame: FrameType | None) -> None:
         if os.getpid() == owner:
-            tell()
+            notify_signal()
             return
         # A child that was forked by C code inherits this handler. Restore the original one and send
         # the signal again, so that the child stops normally.

@@ -248,7 +248,7 @@ class Workers:
 
     def prepare(self) -> list[QueueHandler]:
         """Creates the `QueueHandler`s for a run in this process. Raises InvalidArgument."""
-        works = [
+        queue_handlers = [
             QueueHandler(
                 QueueLane(read_options(worker.queue, worker.options), self.pool),
                 worker if worker.args or worker.keywords else worker.func,
@@ -257,15 +257,15 @@ class Workers:
             )
             for worker in self.declared()
         ]
-        self._lanes = [work.lane for work in works]
-        return works
+        self._lanes = [work.lane for work in queue_handlers]
+        return queue_handlers
 
     def attach(self, run: Running) -> None:
         """Make `stop`, `abandon` and `running` refer to this run."""
         self._run, self._pid = run, os.getpid()
 
     def _begin(self, mq: BaseMQ | AsyncBaseMQ, wait_for_queues: bool) -> Begin:
-        works = self.prepare()
+        queue_handlers = self.prepare()
         return partial(
-            begin_run, mq, works, self.pool, self.attach, wait_for_queues=wait_for_queues
+            begin_run, mq, queue_handlers, self.pool, self.attach, wait_for_queues=wait_for_queues
         )
