@@ -99,6 +99,8 @@ class QueueHandler:
             return Route(lambda _: failure)
 
     def call(self, batch: Batch) -> list[Decided]:
+        """Calls a plain function for the batch, and returns its result for each message. Exceptions
+        are returned, not raised."""
         if batch.once:
             message: Any = batch.claims[0].message
             if release := run(message._doer, secure_claim(message)):

@@ -29,8 +29,8 @@ MOST_HANGING: Final = 20
 frees them."""
 _MAX_QUEUES_WITH_OWN_THREADS: Final = 16
 """Up to this many queues, each queue has its own threads, because a handler may keep an object that
-works only in the thread that created it, such as a `sqlite3` connection. With more queues, all
-share their threads."""
+works only in the thread that created it, such as a `sqlite3` connection. With more
+queues, or with `max_running`, all share their threads."""
 
 current_batch: Final[ContextVar[Batch | None]] = ContextVar("mqlite batch", default=None)
 """The batch that the current asyncio task is handling."""

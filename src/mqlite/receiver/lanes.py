@@ -309,6 +309,7 @@ class Batch:
         route = claims[0].route if claims else None
         self.timeout_ms = (route and route.timeout_ms) or lane.settings.timeout_ms
         self.once = route is not None and not route.repeatable
+        """Whether the job must never be started twice."""
         self.max_attempts = route.max_attempts if route else 0
         self.failure: Exception | None = None
         """If set, the attempt fails with this error, whatever the handler returns."""

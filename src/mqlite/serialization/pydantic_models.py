@@ -61,6 +61,7 @@ def _schemas(node: Any) -> Iterator[Schema]:
 
 
 def _asymmetric(schema: Schema) -> bool:
+    """Returns whether pydantic writes this schema differently from how it reads it."""
     if schema["type"] not in _RECORDS:
         return bool(schema["type"] == "json")
     # A pydantic dataclass is encoded by msgspec, which ignores aliases.
@@ -146,6 +147,7 @@ class _Translator(NamedTuple):
 
 
 def _could_write(fields: list[_ModelField], computed: set[str], data: dict[str, Any]) -> bool:
+    """Returns whether `data` has all keys and literal tags that this record type writes."""
     written = [field for field in fields if not field.excluded]
     if not data.keys() >= computed | {field.written for field in written}:
         return False

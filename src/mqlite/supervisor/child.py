@@ -311,6 +311,7 @@ class Child:
         self.link.send(protocol.HungAt(job.ticket, hung_at, blocker))
 
     def _blocker(self, job: _Job) -> str:
+        """Describes the other job that occupies the event loop; empty if there is none."""
         other = self._local.on_loop()
         if other is None or not self.slots.starved(job.ticket):
             return ""
@@ -370,6 +371,7 @@ class Child:
             claim.clear_references()
 
     def _report(self, job: _Job, outcomes: Sequence[tuple[Claim, Outcome]]) -> ToSupervisor:
+        """Builds the report of an attempt, using the compact `Completed` where possible."""
         claim, outcome = outcomes[0]
         special = (
             job.lane.settings.batch or claim.reply or job.failure is not None or claim.canceled

@@ -50,6 +50,7 @@ class Findings(NamedTuple):
 
 
 def examine(child: ChildHandle, code: int, now: int) -> Findings:
+    """Classifies the batches that were running in a child that has ended with this exit code."""
     running = [each for each in child.running() if each.report is None]
     cause = f"was killed: {child.killed_for}" if child.killed else describe_exit(code)
     # A task cannot stop while another job blocks the event loop, so its timeout does not prove it
@@ -155,4 +156,5 @@ def must_stop(batch: Batch) -> bool:
 
 
 def live(batch: Batch) -> list[Claim]:
+    """Returns the batch's claims that are neither settled nor lost."""
     return [claim for claim in batch.claims if claim.state is ClaimState.HELD]

@@ -145,6 +145,8 @@ class Monitor:
         self.poll_if_prefetched()
 
     def poll_if_prefetched(self) -> None:
+        """Polls the main child's shared memory for completions while it has prefetched jobs; see
+        `ChildSelector.polled`."""
         polled = self._selector.polled
         for child in self.children:
             if (wanted := child is self.main and _has_prefetched(child)) != (child in polled):
@@ -159,6 +161,7 @@ class Monitor:
             self._pool.run.pause(self._pool.group, paused)
 
     def _read(self, child: ChildHandle, *, to_the_end: bool = True) -> None:
+        """Handles the child's new reports, from shared memory and from its socket."""
         pool = self._pool
         now, was_connected = self._now(), child.connected
         completed = [protocol.Completed(*each) for each in child.slots.finished()]
@@ -210,6 +213,7 @@ class Monitor:
             self.wake()
 
     def _greeted(self, child: ChildHandle) -> None:
+        """Marks a child as ready. Fails the run if it declares other work than the first child."""
         assert child.hello is not None
         child.process.pid = child.hello.pid
         child.first_memory = child.process.memory()
@@ -290,6 +294,8 @@ class Monitor:
             self.retire(main, "the database refuses the login")
 
     def _check(self, child: ChildHandle, now: int) -> None:
+        """Checks a live child for overdue handlers, excess memory and stalls, and ends it if
+        necessary."""
         self._read(child)
         # Check only batches that were sent a while ago. Most quick jobs end before that.
         aged = [*takewhile(lambda each: now - each.sent >= _BUSY_MS, child.assignments.values())]
@@ -397,6 +403,7 @@ class Monitor:
             pool.waiting.clear()
 
     def _spawn_missing(self, now: int) -> None:
+        """Starts a main child if there is none, and an isolated child if suspects are waiting."""
         pool = self._pool
         isolated = [child for child in self.children if child.isolated and not child.retired]
         spare = [child for child in isolated if not child.assignments]

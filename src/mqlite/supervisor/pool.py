@@ -162,6 +162,8 @@ class ChildPool:
     def _within_limits(
         self, pending: deque[Batch], busy: Counter[QueueLane], limit: int
     ) -> list[Batch]:
+        """Removes and returns up to `limit` batches that fit the concurrency limits, and adds them
+        to `busy`."""
         taken: list[Batch] = []
         limit = min(limit, self._max_running - busy.total())
         for batch in pending:
@@ -320,6 +322,7 @@ class ChildPool:
         self.finish(batch, outcomes)
 
     def finish(self, batch: Batch, outcomes: dict[Claim, Outcome]) -> None:
+        """Settles a batch. Claims without an outcome are released."""
         if (hung_at := batch.hung_at) is not None:
             for claim in batch.claims:
                 if claim.raised is not None and claim.raised.error_type == hung_at.error_type:
@@ -390,6 +393,8 @@ class ChildPool:
         self.monitor.wake()
 
     def _fail(self, batch: Batch, error: Exception) -> None:
+        """Fails an attempt. If the application's callbacks decide the outcome, it waits for a
+        child's verdict."""
         batch.ended = self._now()
         if (
             batch.lane.queue in self._judged_by_child

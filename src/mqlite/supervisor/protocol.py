@@ -68,12 +68,16 @@ class Revoke(_Frame):
 
 
 class LostFrame(_Frame):
+    """This message's lease was lost, or its job was canceled."""
+
     ticket: int
     token: str
     canceled: bool
 
 
 class TimeOut(_Frame):
+    """This batch's handler has exceeded its timeout: interrupt it."""
+
     ticket: int
 
 
@@ -213,6 +217,8 @@ class HungAt(_Frame):
 
 
 class Skipped(_Frame):
+    """This batch was not started, and will not be."""
+
     ticket: int
 
 

@@ -65,6 +65,7 @@ def _wait(job_id: str, own_id: str, worker_id: str) -> Asking[Job]:
 
 
 def _all_slots_wait(job: Job, own_id: str, worker_id: str) -> Asking[bool]:
+    """Returns whether every slot of the workers that serve the job's queue holds a waiting task."""
     workers: list[WorkerInfo] = yield activity.list_workers()
     draining = [each for each in workers if each.state == "draining"]
     if any(other.job_id == job.id for each in draining for other in each.running):

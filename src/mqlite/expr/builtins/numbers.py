@@ -95,6 +95,8 @@ def _check_depth(depth: int) -> None:
 def _extreme(
     budget: Budget, name: str, op: str, values: tuple[Value, ...], depth: int
 ) -> Walk[Value]:
+    """Returns the maximum or minimum. A value replaces the best so far if `best op value` is
+    true."""
     _check_depth(depth)
     replaces = ORDERINGS[op]
     best: Value = None

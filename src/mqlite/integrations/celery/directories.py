@@ -34,6 +34,7 @@ def default_directory() -> str:
 
 
 def anchor_paths() -> None:
+    """Patches `Celery` to record each app's directory, and to resolve its URLs against it."""
     init, connection, backend = Celery.__init__, Celery._connection, Celery._get_backend
 
     @wraps(init)

@@ -42,6 +42,7 @@ class PrefetchWindow:
         """The delivered messages, by delivery tag."""
         self.changed = threading.Event()
         self.exhausted = False
+        """Whether the fetcher has no capacity, and must be woken by the next settlement."""
         self._sample = (monotonic(), 0)
 
     @property
@@ -61,10 +62,12 @@ class PrefetchWindow:
         return (min(self.limit or MAX_BATCH, MAX_BATCH) + self.ahead) // 2
 
     def notify(self) -> None:
+        """Wakes the fetcher if enough capacity has become free."""
         if not self.changed.is_set() and (self.exhausted or self.free >= self.batch):
             self.changed.set()
 
     def measure(self) -> None:
+        """Sets `ahead` from the settlement rate, once per sample period."""
         now, (began, settled) = monotonic(), self._sample
         if now - began >= _SAMPLE_S:
             pace = int((self.settled - settled) * _SAMPLE_S / (now - began))

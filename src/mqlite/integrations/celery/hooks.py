@@ -27,6 +27,8 @@ _STORE_MODULES: Final = {
 
 
 def prepare_new_apps() -> None:
+    """Patches `Celery` so that each new app preloads its stores and watches Django's
+    connections."""
     from celery import Celery
 
     init = Celery.__init__

@@ -91,6 +91,7 @@ class Claimer:
         self._long_polls = mq.remote and len(queues) == 1
         named = len(queues) > 1 and not (mq.remote and len(queues) > _MAX_LISTED_QUEUES)
         self._served = queues if named else []
+        """The worker's queues, which each claim lists if there are several."""
         self._pending: _PendingClaim | None = None
         self._old_broker = self._failing = self._stopped = False
         self._began_s = 0.0
@@ -121,6 +122,7 @@ class Claimer:
         self._hints.claims.close()
 
     def _step(self, now: int) -> int:
+        """Makes or retries one claim. Returns when to run again; 0 means immediately."""
         if self._pending is None and (reservation := self._inflight.reserve()):
             self._pending = _PendingClaim(reservation, now, remote=self._remote)
         claimed = False
@@ -150,6 +152,8 @@ class Claimer:
         return True
 
     def _admit(self, pending: _PendingClaim, claims: list[Claim]) -> None:
+        """Puts new claims into batches and starts them. A partial batch is kept until it is full or
+        its `batch_wait` has passed."""
         lane, batch, now = pending.lane, pending.filling, self._now()
         size, batches = lane.settings.batch, []
         # A shutdown may have released the batch that was being filled.
@@ -203,6 +207,8 @@ class Claimer:
         return messages
 
     def _request(self, pending: _PendingClaim) -> list[Message]:
+        """Sends the receive request. If an older broker rejects the newer fields, it is sent again
+        without them."""
         # During an outage the request does not long-poll, so that the recovery is logged
         # immediately.
         request = Receive(

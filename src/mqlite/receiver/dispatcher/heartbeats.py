@@ -93,8 +93,11 @@ class Heartbeats:
         )  # The receiver of `mq.call` replies is not a worker.
         self._mark = ""
         self._ended: deque[tuple[str, str, bool, int | None, int | None]] = deque()
+        """The attempts that are not aggregated yet: queue, task, whether it failed, and its waiting
+        and running time."""
         self._samples: dict[tuple[str, str], TaskSample] = {}
         self._unconfirmed: list[TaskSample] = []
+        """The samples that were sent, but not confirmed by a response."""
         self._batch = 0
         self._reported: object = None
         self._due_s = self._samples_due_s = 0.0
@@ -135,6 +138,7 @@ class Heartbeats:
             self._timer.due_in(_NEWS_S)
 
     def _report(self, *, last: bool) -> None:
+        """Sends a heartbeat if one is due, the status has changed, or this is the `last` one."""
         self._mark = self._mark or own_mark()
         self._aggregate()
         running, draining = self._running(), self._run.stopping
@@ -216,6 +220,7 @@ class Heartbeats:
         return problems[0][:_MAX_PROBLEM_CHARS] if all(problems) else ""
 
     def _aggregate(self) -> None:
+        """Adds the recorded attempts to the samples, one for each queue and task."""
         samples, take = self._samples, self._ended.popleft
         # Count equal entries first: under load, most attempts have identical timings.
         ended = Counter([take() for _ in range(len(self._ended))])

@@ -124,6 +124,7 @@ class StoreHints(QueueHints):
         self._must_read_cancellations = False
 
     def _take(self, now: int) -> None:
+        """Handles the store's notifications of new messages and cancellations."""
         if not self._subscription.is_notified():
             self._fallback.due(now + _POLL_MS)
         if self._stopped:
@@ -143,6 +144,7 @@ class StoreHints(QueueHints):
                     self._must_read_cancellations = False
 
     def _check(self, queues: Collection[str], max_unchecked: int = _MAX_UNCHECKED) -> None:
+        """Marks those of the queues as ready that may have messages."""
         if len(queues) > max_unchecked:
             with suppress(MqliteError):  # the claims will report the error
                 states = self._subscription.states(queues)
@@ -254,6 +256,7 @@ class BrokerHints(QueueHints):
                 self._failed(error)
 
     def _wait_for_messages(self, polls: BaseMQ, before: Readiness) -> None:
+        """Long-polls for a change since `before` in which queues are ready or missing."""
         if len(self._lanes) == 1 and not self._missing:
             self._emptied.wait(_RECHECK_MS / 1000)
             self._seen = Readiness()

@@ -94,6 +94,8 @@ class InFlight:
         return min(map(fill_deadline, self._filling), default=NEVER)
 
     def _choose(self, group: LaneGroup) -> SlotReservation | None:
+        """Reserves slots in the group's lowest-ranked lane that may have messages and has free
+        slots."""
         for lane in sorted([group.lanes[queue] for queue in self._ready], key=_RANK):
             if slots := min(self._free(lane), 1 if lane.settings.batch else MAX_BATCH):
                 idle = min(self._idle(lane), slots)
@@ -109,9 +111,12 @@ class InFlight:
         return None
 
     def _idle(self, lane: QueueLane) -> int:
+        """Returns how many more handlers the lane could start immediately."""
         return max(min(lane.concurrency - lane.taken, lane.group.most - lane.group.taken), 0)
 
     def _free(self, lane: QueueLane) -> int:
+        """Returns how many slots the lane may reserve now, including those for prefetching. Also
+        updates its `refill_at`."""
         slots, idle = lane.concurrency, self._idle(lane)
         if not (lane.redelivered or lane.group.ordered) and not lane.no_backlog:
             since = self._clock.elapsed() - PREFETCH_WINDOW_MS
@@ -153,6 +158,7 @@ class InFlight:
                 self._draining()
 
     def began(self, batch: Batch) -> None:
+        """Lets claims resume if they were waiting for this batch to start."""
         if batch.lane.must_start is batch and batch.lane.taken <= batch.lane.refill_at:
             self.may_claim()
 
@@ -239,6 +245,7 @@ class InFlight:
             self.stopped = True
 
     def held(self) -> list[Claim]:
+        """Returns all claims: those that are waiting, running or not yet settled."""
         with self._lock:
             running = [c for group in self.groups for batch in group.batches for c in batch.claims]
             return [*running, *self._unsettled]

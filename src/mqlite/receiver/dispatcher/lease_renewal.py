@@ -76,6 +76,8 @@ class Renewer:
         self._timer.due(min(first, now + _SLEEP_CHECK_MS) if self._sleep.applies else first)
 
     def _renew_due(self, now: int) -> int:
+        """Renews the leases that are due, and those of the same queues that are due soon. Returns
+        the next due time."""
         live = [claim for claim in self._held() if claim.wants_renewal]
         # After a system suspend, the leases may have expired by the queue's clock.
         if self._sleep.has_slept():

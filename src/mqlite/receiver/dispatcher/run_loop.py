@@ -303,6 +303,8 @@ class Run:
             self.hand_back(group.executor.take_back([b for b in batches if b.lane.group is group]))
 
     def _drain(self) -> None:
+        """Waits for running handlers. After the drain timeout it cancels them, then kills them, and
+        finally releases their messages."""
         for group in self.groups:
             group.executor.drain()
         self._take_back(self._inflight.batches())
@@ -343,6 +345,7 @@ class Run:
         return not any(group.executor.ending for group in self.groups)
 
     def _close(self) -> None:
+        """Stops all threads and executors, after a last attempt to settle."""
         wait_s = HARD_STOP_MS / 1000
         self._settler.stop()
         self.watchdog.run_until(lambda: self._inflight.empty, wait_s)

@@ -94,6 +94,7 @@ class Settler:
         self._inflight.settled([claim])
 
     def _step(self, now: int) -> int:
+        """Sends settlements for one time slice. Returns when to run again; 0 means immediately."""
         began_s = monotonic()
         if not self._requests and not self._waits_for_batch(began_s):
             self._plan(self._due(NEVER if self._stopped else now))
@@ -119,6 +120,7 @@ class Settler:
         return waits
 
     def _due(self, now: int) -> list[Claim]:
+        """Takes the new claims, and the failed ones whose retry is due."""
         take = self._new.popleft
         claims = [take() for _ in range(min(len(self._new), MAX_BATCH))]
         if self._failed and len(claims) < MAX_BATCH:
@@ -127,6 +129,8 @@ class Settler:
         return claims
 
     def _plan(self, claims: Sequence[Claim]) -> None:
+        """Queues the requests for these claims. Completions and immediate releases are batched by
+        queue."""
         batchable: dict[tuple[str, bool], list[Claim]] = defaultdict(list)
         individual = []
         for claim in claims:
@@ -237,6 +241,8 @@ class Settler:
             self._inflight.settled([claim])
 
     def _not_settled(self, claims: Sequence[Claim], error: Exception) -> None:
+        """Schedules a retry of a failed settlement, or gives up if the error is permanent, the
+        lease has ended or the worker is stopping."""
         if self.given_up:
             return
         now = self._clock.elapsed()

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 _INBOX: Final = re.compile(re.escape(PREFIX) + "[0-9a-f]{16}")
 """Matches the names of reply queues. Any other queue belongs to the application."""
 _TICK_S: Final = 60
+"""The interval of the message that shows that a reply queue's owner is alive."""
 _MESSAGE_TTL: Final = "1h"
 """The TTL of messages in a reply queue. If its owner is suspended or disconnected for longer, the
 queue becomes empty and counts as orphaned."""
@@ -194,6 +195,7 @@ class Inbox:
             self._deleted.wait(1)
 
     def _begin(self, mq: BaseMQ) -> str:
+        """Deletes orphaned reply queues, creates a new one and starts receiving from it."""
         others = [each for each in mq.list_queues() if _INBOX.fullmatch(each.name)]
         for other in random.sample(others, min(len(others), _MAX_ORPHAN_CHECKS)):
             with suppress(MqliteError):  # it may be in use, or gone, by now
