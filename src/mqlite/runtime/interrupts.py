@@ -205,6 +205,8 @@ def _leave(
     error: BaseException | None,
     traceback: TracebackType | None,
 ) -> None:
+    """Resumes the block's generator after its `yield`, throwing in the block's exception, if
+    any."""
     steps = entered()
     assert steps is not None
     try:

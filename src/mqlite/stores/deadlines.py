@@ -23,9 +23,12 @@ class Deadlines:
 
     def __init__(self) -> None:
         self.on_sooner: Callable[[], None] = lambda: None
+        """Called when a known deadline moves earlier."""
         self._lock = threading.Lock()
         self._known: dict[str, int] = {}
+        """The deadline of each kind whose pass has completed."""
         self._noted: dict[str, int] = {}
+        """The earliest time reported for each kind since its pass last started."""
 
     def earliest(self, kind: str) -> int:
         """Returns epoch milliseconds, `UNKNOWN` if a query is needed, or `NEVER` if there is no

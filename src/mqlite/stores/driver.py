@@ -86,6 +86,7 @@ class Driver(ABC):
         self.has_space: Callable[[int], bool] = lambda size: True
         """Handles the `HasSpace` step. A store that keeps a disk reserve replaces it."""
         self.unlocked = False
+        """This and the next four attributes supply the results of steps in `engine/steps.py`."""
         self.in_caller = False
         self.expects_follow_ups: Callable[[], bool] = bool
         self.holder = ""

@@ -105,7 +105,7 @@ class TransactionLockHandle(LockHandle):
 
 
 class Ticket:
-    """A request in the backlog: an `operation` to run, or else a `lock_handle` that needs the writer lock.
+    """A request in the backlog: an `operation` to run, or a `lock_handle` for the writer lock.
 
     `deadline` is on the monotonic clock. If the caller stops waiting, `abandoned` receives the
     committed result, on any thread.
@@ -163,27 +163,27 @@ class Ticket:
 class SyncTicket(Ticket):
     """The ticket of a waiting thread, which a signal handler may interrupt at any point."""
 
-    __slots__ = ("_done", "_left")
+    __slots__ = ("_caller_left", "_done")
 
     def _prepare(self) -> None:
-        self._left = False
+        self._caller_left = False
         self._done = threading.Lock()
         self._done.acquire()
 
     @property
     def wanted(self) -> bool:
-        return not self._left
+        return not self._caller_left
 
     def finish(self, loops: dict[asyncio.AbstractEventLoop, list[AsyncTicket]]) -> None:
-        if self._left:
+        if self._caller_left:
             self.report_abandoned()
         self._done.release()
 
     def wait(
         self, join: Callable[[Ticket], None], drop: Drop, on_timeout: Callable[[], Exception]
     ) -> Any:
-        """Joins the backlog and waits for the result. Raises the operation's error, or `on_timeout()` if
-        the operation has not started by the deadline."""
+        """Joins the backlog and waits for the result. Raises the operation's error, or
+        `on_timeout()` if the operation has not started by the deadline."""
         error: BaseException | None
         try:
             join(self)
@@ -200,7 +200,7 @@ class SyncTicket(Ticket):
         except BaseException:
             # Set this first. If the cleanup below is interrupted too, the store's thread sees the
             # flag and handles the result.
-            self._left = True
+            self._caller_left = True
             if not drop(self) and self.started:
                 with self._done:
                     self.report_abandoned()
@@ -429,8 +429,8 @@ class Backlog:
             return next(iter(self._tickets), None)
 
     def take(self, capacity: int, only: Ticket | None = None) -> Ticket | None:
-        """Removes and returns the next ticket if it has an operation of at most `capacity` bytes. If
-        `only` is given, no other ticket is taken."""
+        """Removes and returns the next ticket if it has an operation of at most `capacity` bytes.
+        If `only` is given, no other ticket is taken."""
         with self._lock:
             ticket = next(iter(self._tickets), None)
             if ticket is None or ticket.operation is None or ticket.size > capacity:

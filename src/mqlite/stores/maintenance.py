@@ -29,10 +29,14 @@ _EARLY: Final = 0.95
 """A pass may run after this fraction of its period, so that passes of equal period share a
 wake-up."""
 _CALLER_S: Final = 1.0
+"""The longest time that a caller's thread spends on maintenance."""
 _LONG_S: Final = 0.05
+"""After this time a pass counts as long, and lets urgent passes run between its operations."""
 _RETRY_MS: Final = 1000
 _DEFERRED_MS: Final = 100
+"""The extra delay for due work while another process has priority."""
 _DEFERRED_CADENCE: Final = 5
+"""The factor by which slow periodic passes are stretched in that case."""
 _URGENT_MS: Final = 1000
 """A pass that runs at least this often, like the checkpoint, may interrupt a long pass."""
 
@@ -55,10 +59,11 @@ class Maintenance:
         self._deadlines = deadlines
         self._meter = meter
         self._stop = Stop(InterruptibleEvent())
-        self._alone = threading.RLock()
+        self._run_lock = threading.RLock()
         self._thread: threading.Thread | None = None
         # A deadline is unknown until its pass has run, so passes with deadlines run immediately.
         self._ran = {each.name: float("-inf") if each.due else monotonic() for each in passes}
+        """When (monotonic) each pass last ended."""
         self._requested: set[str] = set()
         self.periodic = True
         """If false, a pass runs only when its work is known to be due."""
@@ -154,7 +159,7 @@ class Maintenance:
             return (run or self._run_operation)(operation)
 
         looking = nullcontext() if each.due is None else self._deadlines.looking(each.due)
-        with self._alone, self._meter.run(each.name) as measured:
+        with self._run_lock, self._meter.run(each.name) as measured:
             try:
                 with looking:
                     drive(each.start(), measured.watched(run_operation), self._clock, self._stop)

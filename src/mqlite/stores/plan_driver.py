@@ -41,7 +41,7 @@ def drive(
     while (step := plan_run.next(stop)) is not None:
         if isinstance(step, Pause):
             end = clock.elapsed() + step.ms
-            while (left := _left(clock, end, stop)) > 0:
+            while (left := _time_left(clock, end, stop)) > 0:
                 clock.wait(clock.now() + left, stop.event)
             continue
         try:
@@ -62,7 +62,7 @@ async def drive_async(
     while (step := plan_run.next(stop)) is not None:
         if isinstance(step, Pause):
             end = clock.elapsed() + step.ms
-            while (left := _left(clock, end, stop)) > 0:
+            while (left := _time_left(clock, end, stop)) > 0:
                 await clock.wait_async(clock.now() + left, stop.event)
             continue
         try:
@@ -103,6 +103,6 @@ class _PlanRun(Generic[T]):
         return self._plan.send(step_result) if error is None else self._plan.throw(error)
 
 
-def _left(clock: Clock, end: int, stop: Stop[Any]) -> int:
+def _time_left(clock: Clock, end: int, stop: Stop[Any]) -> int:
     stop.event.clear()
     return 0 if stop.requested else end - clock.elapsed()

@@ -96,6 +96,8 @@ class ShieldedTransaction(HeldTransaction):
             raise
 
     def _ending(self) -> Generator[None]:
+        """A generator whose `close` is `give_back`. That is a C call, which no interrupt can
+        skip."""
         try:
             yield
         finally:

@@ -138,8 +138,9 @@ class Store(ABC):
         timeout: float = WAIT_S,
         abandoned: Callable[[T], object] | None = None,
     ) -> T:
-        """Run and commit an operation, waiting at most `timeout` seconds for it to start. If the caller
-        is interrupted, a committed result goes to `abandoned`. Raises the operation's errors."""
+        """Run and commit an operation, waiting at most `timeout` seconds for it to start. If the
+        caller is interrupted, a committed result goes to `abandoned`. Raises the operation's
+        errors."""
 
     @abstractmethod
     async def run_async(
@@ -186,8 +187,8 @@ class Store(ABC):
 
     @abstractmethod
     def maintain_with(self, passes: Sequence[Pass]) -> None:
-        """Install the engine's maintenance passes; called once. Without an injected clock they run in
-        the background, from `start` on at the latest."""
+        """Install the engine's maintenance passes; called once. Without an injected clock they run
+        in the background, from `start` on at the latest."""
 
     def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
         return Maintenance(

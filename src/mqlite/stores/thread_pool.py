@@ -137,6 +137,7 @@ class Line:
         return bool(self._queued) or any(self._running.values())
 
     def _wake_if_drained(self) -> None:
+        """Wakes all threads once no work is left, so that they exit."""
         if not self.busy:
             for _ in self._threads:
                 self._wakeup.put(None)
@@ -160,6 +161,7 @@ class Line:
         self._announce(lane, ticket.settles)
 
     def _announce(self, lane: _Lane, settles: bool) -> None:
+        """Marks the lane as ready if it may start a batch, and wakes an idle thread."""
         if lane.free and not lane.announced:
             self._ready[settles].append(lane)
             if self._idle:

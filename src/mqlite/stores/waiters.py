@@ -197,6 +197,7 @@ class _Registration:
         self.queue_id = queue_id
         self.position = 0
         self.woken = self.was_woken = False
+        """`woken` is a pending wake-up. `was_woken` is set once a wake-up has been used."""
         self._waiters = waiters
         self._clock = clock
 

@@ -23,6 +23,7 @@ class LibsqlClock(SystemClock):
     def __init__(self) -> None:
         self._ahead_ms = 0
         self._origin = float("inf")
+        """Wall time minus monotonic time at the last measurement. A change reveals a jump."""
 
     def now(self) -> int:
         return super().now() + self._ahead_ms

@@ -90,7 +90,8 @@ def pause_after(error: Exception) -> float | None:
 def open_with_retries(
     work: Callable[[], T], deadline: float, retried: Callable[[], None] = lambda: None
 ) -> T:
-    """Like `with_retries`, for the first requests, when a missing database may mean a wrong address.
+    """Like `with_retries`, for the first requests, when a missing database may mean a wrong
+    address.
 
     That raises InvalidArgument. It is retried first only if the response came from sqld, which may
     be restarting.

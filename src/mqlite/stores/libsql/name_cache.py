@@ -1,5 +1,5 @@
-"""The cache of queues and topics. Any process may change them, so the server checks the cache's version
-in the same round trip as the statements that rely on it."""
+"""The cache of queues and topics. Any process may change them, so the server checks the cache's
+version in the same round trip as the statements that rely on it."""
 
 from __future__ import annotations
 

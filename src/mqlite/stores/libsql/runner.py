@@ -55,7 +55,7 @@ _CHOSEN: Final = """
             ON held.seq = json_extract(lease.value, '$[0]')
            AND held.lock_token = json_extract(lease.value, '$[1]'))
 """
-_OWN: Final = {
+_TURSO_VARIANTS: Final = {
     sql: sql.text.replace(_JOINED, _CHOSEN)
     for sql in (renew.RENEW_BATCH, lease_expiry.RELEASE_SEVERAL)
 }
@@ -76,8 +76,8 @@ class LibsqlRunner(Driver):
     """Runs one operation, or a caller's whole transaction.
 
     Statements whose results are not needed are buffered, and sent with the next one whose result
-    is. BEGIN is sent with the first batch, and COMMIT with the last. A read-only operation keeps no
-    transaction open between requests.
+    is. BEGIN is sent with the first batch, and COMMIT with the last. A read-only operation normally
+    keeps no transaction open between requests.
     """
 
     def __init__(
@@ -93,9 +93,9 @@ class LibsqlRunner(Driver):
         cached: bool = True,
         row_limit: int = 0,
     ) -> None:
-        """`row_limit` limits the messages claimed and the rows read at a time. It is set for a retry
-        after a response or row was too large. Unless `cached` is set, queues and topics are read
-        from the database, and OutdatedNames cannot occur."""
+        """`row_limit` limits the messages claimed and the rows read at a time. It is set for a
+        retry after a response or row was too large. Unless `cached` is set, queues and topics are
+        read from the database, and OutdatedNames cannot occur."""
         self.claims = False
         """Whether the operation has tried to claim several messages."""
         self._row_limit = row_limit
@@ -109,6 +109,7 @@ class LibsqlRunner(Driver):
         self._handlers[Holder] = lambda _: holder()
         self.repeatable = operation is not None and operation.repeatable
         self._held = operation is None
+        """Whether this is a caller's transaction, which stays open between operations."""
         self._sent = False
         self._recorded_effects = 0
         self._deadline = deadline
@@ -226,8 +227,8 @@ class LibsqlRunner(Driver):
         undo: str = "",
         last: bool = False,
     ) -> list[QueryResult]:
-        """One round trip, in which the versions of names and schema are checked after `begin`. Returns
-        the results of `queries`."""
+        """One round trip, in which the versions of names and schema are checked after `begin`.
+        Returns the results of `queries`."""
         check = self.names.check(begins=bool(begin), commits=last)
         self._sent = True
         every = [*begin, *check, *queries]
@@ -246,7 +247,7 @@ class LibsqlRunner(Driver):
             return Query(step.sql.text, (*which, number, min(size, PORTION_BYTES)))
         if _is_divisible(step.sql):
             self.largest_row_limit = max(self.largest_row_limit, self._row_limit or 2 * _FIRST_PAGE)
-        return Query(*with_plain_lists(_OWN.get(step.sql, step.sql.text), step.params))
+        return Query(*with_plain_lists(_TURSO_VARIANTS.get(step.sql, step.sql.text), step.params))
 
     def _statement(self, step: Statement) -> list[Row]:
         query = self._query(step)
@@ -304,6 +305,7 @@ class LibsqlRunner(Driver):
 
 
 def _is_divisible(sql: Sql) -> bool:
+    """Whether the statement's result can be fetched in several smaller parts."""
     return sql is receive.LOCK or sql.text.lstrip().startswith("SELECT")
 
 

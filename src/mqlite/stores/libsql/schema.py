@@ -25,6 +25,7 @@ from mqlite.types.activity import DEAD_AFTER_MS
 
 _SELECT_TABLES: Final = Query("SELECT name FROM sqlite_master WHERE type = 'table'")
 _WORKERS_MIGRATION: Final = 11
+"""The migration that created the table of workers."""
 _SHARING_MIGRATION: Final = 13
 """A version without this migration assumes that no other process uses the database."""
 _SELECT_HEARTBEATS: Final = f"""

@@ -14,6 +14,7 @@ from mqlite.engine.steps import Effect, Row, Signal
 from mqlite.stores.libsql.hrana import Query
 
 KEPT: Final = 256
+"""How many of the latest signals the row keeps."""
 _COUNT: Final = 16
 _CHANNEL: Final = 8
 """The widths of the count, in decimal digits, and of a channel, in hexadecimal digits."""

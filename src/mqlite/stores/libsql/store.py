@@ -49,6 +49,7 @@ _READERS: Final = 4
 _SHARE: Final = 0.1
 """The fraction of a round trip that a batch waits for more operations."""
 _PAUSE_S: Final = 0.005
+"""The upper limit for that wait."""
 _MIN_PASS_PERIOD_MS: Final = 60_000
 """The shortest period of a maintenance pass. The watcher reports work that falls due."""
 _CLOSE_S: Final = 1.0
@@ -58,8 +59,8 @@ _SELECT_SIZE: Final = Query(
 
 
 class LibsqlStore(RemoteStore):
-    """The `Store` on a libSQL server. Each operation is a transaction of its own; the server runs one
-    at a time."""
+    """The `Store` on a libSQL server. Each operation is a transaction of its own; the server runs
+    one at a time."""
 
     visitable = True
     location: LibsqlLocation

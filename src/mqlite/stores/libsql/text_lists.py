@@ -1,8 +1,9 @@
 """Rewrites the JSON lists that a server would misread or refuse.
 
-Turso's `json_each` does not decode escapes, and in an IN it takes texts such as "12" for numbers. sqld
-refuses a parameter over 5 MB, and a statement with more than 32,766 parameters. So each text gets a
-prefix and percent escapes, which SQL removes again, and a long list is split into a few parameters.
+Turso's `json_each` does not decode escapes, and in an IN it takes texts such as "12" for numbers.
+sqld refuses a parameter over 5 MB, and a statement with more than 32,766 parameters. So each text
+gets a prefix and percent escapes, which SQL removes again, and a long list is split into a few
+parameters.
 """
 
 from __future__ import annotations

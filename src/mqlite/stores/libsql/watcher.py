@@ -1,8 +1,8 @@
 """Polls the server for what other processes have done, because libSQL has no notifications.
 
-A poll reads the state itself, so it also makes up for a lost response, an outage or a process that has
-died. Turso bills by rows read: while nothing is ready, a poll reads a few rows, whatever the number of
-queues and messages.
+A poll reads the state itself, so it also makes up for a lost response, an outage or a process that
+has died. Turso bills by rows read: while nothing is ready, a poll reads a few rows, whatever the
+number of queues and messages.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ _BACKOFF: Final = 0.25
 """While a caller waits, the pause between polls is this fraction of the time since the last
 activity."""
 _DEADLINES_S: Final = 1.0
+"""How often deadlines and versions are read in a process that does more than send."""
 _SENDER_S: Final = 10.0
 """The poll interval of a process that has only sent so far."""
 _STOP_S: Final = 1.0

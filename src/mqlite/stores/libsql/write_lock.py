@@ -27,30 +27,32 @@ class Gate:
         self.waited_s = 0.0
         """Their total waiting time."""
         self._inside = 0
-        self._left = threading.Condition()
+        self._writer_left = threading.Condition()
 
     @contextmanager
     def shared(self, deadline: float) -> Iterator[None]:
         """Holds shared access for the block."""
         self._take(deadline)
-        with self._left:
+        with self._writer_left:
             self._inside += 1
         self.lock.release()
         try:
             yield
         finally:
-            with self._left:
+            with self._writer_left:
                 self._inside -= 1
-                self._left.notify_all()
+                self._writer_left.notify_all()
 
     def take(self, lock_handle: LockHandle, deadline: float) -> None:
-        """Takes exclusive access until `lock_handle`, a handle on `lock`, is released. If this raises, the
+        """Takes exclusive access until `lock_handle` is released. If this raises, the
         lock may still be held, so the caller must always release the handle."""
         (lock_handle.held,) = map(self.lock.acquire, (True,), (max(0.0, deadline - monotonic()),))
         if not lock_handle.held:
             raise _locked()
-        with self._left:
-            if not self._left.wait_for(lambda: not self._inside, max(0.0, deadline - monotonic())):
+        with self._writer_left:
+            if not self._writer_left.wait_for(
+                lambda: not self._inside, max(0.0, deadline - monotonic())
+            ):
                 raise _locked()
 
     def _take(self, deadline: float) -> None:

@@ -11,7 +11,14 @@ from mqlite.engine.steps import Append
 from mqlite.types.messages import MESSAGE_TEXTS
 
 _MESSAGE: Final = f"{send.PLACED}, {columns.SENT}".split(", ")
-_MORE: Final = ["catalogue", "job_id", "job_subject", "job_retain_ms", "job_call_id", "queue_name"]
+_EXTRA_COLUMNS: Final = [
+    "catalogue",
+    "job_id",
+    "job_subject",
+    "job_retain_ms",
+    "job_call_id",
+    "queue_name",
+]
 _TEXT: Final = {"state", "properties", "job_id", "job_subject", "queue_name", *MESSAGE_TEXTS}
 _BRIEF_WAIT: Final = "set_config('lock_timeout', '50', true) = '50ms'"
 """Limits the wait for another open transaction that has inserted a job with the same id."""
@@ -31,7 +38,7 @@ def text(same: str, *, apart: bool) -> str:
     """
     given = {
         name: f"${number}::{'bytea' if name == 'body' else 'text' if name in _TEXT else 'bigint'}"
-        for number, name in enumerate(_MORE + _MESSAGE, 1)
+        for number, name in enumerate(_EXTRA_COLUMNS + _MESSAGE, 1)
     }
     stored = given | {"group_id": f"nullif({given['group_id']}, '')", "payload_id": "NULL"}
     source = f"""

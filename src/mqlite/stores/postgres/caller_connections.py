@@ -53,8 +53,9 @@ class PostgresCaller(NamedTuple):
 
 
 def recognise(connection: Any) -> PostgresCaller:
-    """Accept a psycopg or asyncpg connection, a SQLAlchemy `Connection` or `Session`, sync or async, or
-    a Django connection. Async calls wait through `wait_for`. Raises InvalidArgument for anything else."""
+    """Accept a psycopg or asyncpg connection, a SQLAlchemy `Connection` or `Session`, sync or
+    async, or a Django connection. Async calls wait through `wait_for`. Raises InvalidArgument for
+    anything else."""
     wait: Callable[[Any], Any] = wait_for if is_async(connection) else lambda result: result
     found = unwrap(connection, wait)
     if "asyncpg" in packages_of(found.driver):

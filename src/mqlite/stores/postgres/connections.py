@@ -32,7 +32,7 @@ from mqlite.stores.postgres.silence import WatchedConnection, is_direct as is_di
 from mqlite.stores.transactions.orm import unproxied
 
 CONNECTIONS: Final = 8
-_OWN: Final = ("schema", "connections")
+_OWN_PARAMETERS: Final = ("schema", "connections")
 _URL: Final = re.compile(r"(\w+://(?:[^/@]*@)?)([^?]*)\??(.*)", re.DOTALL)
 _SCHEMA: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")
 _KEEPALIVES: Final = {
@@ -95,7 +95,7 @@ def parse_location(url: str) -> PostgresLocation:
     credentials, place, query = found.groups() if found else ("", "@", "")
     pairs = [pair for pair in query.split("&") if pair]
     own = {name: unquote(value) for name, _, value in (p.partition("=") for p in pairs)}
-    theirs = "&".join(pair for pair in pairs if pair.partition("=")[0] not in _OWN)
+    theirs = "&".join(pair for pair in pairs if pair.partition("=")[0] not in _OWN_PARAMETERS)
     try:
         parameters = conninfo_to_dict(f"{credentials}{place}{theirs and '?'}{theirs}")
     except psycopg.ProgrammingError:
@@ -122,7 +122,7 @@ def parse_location(url: str) -> PostgresLocation:
 def _unknown_parameter(query: str) -> str:
     """Returns an error suffix that names the first unknown parameter, unless that may be part of an
     unescaped password."""
-    known = {*_OWN, "ssl", *(each.keyword.decode() for each in Conninfo.get_defaults())}
+    known = {*_OWN_PARAMETERS, "ssl", *(each.keyword.decode() for each in Conninfo.get_defaults())}
     for name in [] if "@" in query else re.findall(r"(?:^|&)([^=&]*)=", query):
         if "password" in name:
             break

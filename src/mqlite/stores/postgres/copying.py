@@ -109,7 +109,7 @@ class PostgresSide:
 @contextmanager
 def source(database: str) -> Iterator[PostgresSide]:
     """Opens a queue that no program has open, and locks its tables against any remaining writer."""
-    with _alone(database) as (location, connection):
+    with _exclusive_connection(database) as (location, connection):
         tables = schema.tables(connection, location)
         if not tables:
             raise SchemaMismatch(f"{location} holds no queue")
@@ -126,7 +126,7 @@ def source(database: str) -> Iterator[PostgresSide]:
 @contextmanager
 def target(database: str) -> Iterator[PostgresSide]:
     """Opens a schema as the target, creating it if needed."""
-    with _alone(database) as (location, connection):
+    with _exclusive_connection(database) as (location, connection):
         schema.migrate(connection, location, SystemClock().now(), unfinished=True)
         yield PostgresSide(location, connection)
         # The copy is complete even if the vacuum times out, or another role owns the tables.
@@ -136,7 +136,7 @@ def target(database: str) -> Iterator[PostgresSide]:
 
 
 @contextmanager
-def _alone(database: str) -> Iterator[tuple[PostgresLocation, Connection]]:
+def _exclusive_connection(database: str) -> Iterator[tuple[PostgresLocation, Connection]]:
     """Connects once no other program has the same queue open. Raises DatabaseLocked."""
     location = replace(parse_location(database), prepares=False)  # the URL may lead to a pooler
     try:

@@ -22,6 +22,7 @@ from mqlite.stores.postgres.connections import Connection
 T = TypeVar("T")
 
 _SOON_S: Final = 0.007
+"""The pause before retrying after a conflict or a dropped connection."""
 _LATER_S: Final = 0.2
 """The pause before retrying a server that could not be reached."""
 

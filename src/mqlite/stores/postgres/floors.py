@@ -35,9 +35,11 @@ QUEUE_PARAMETER: Final = {
 """The statements that scan the ready index, and which of their parameters is the queue's id."""
 
 SLOW_S: Final = 0.001
+"""A claim that takes this long triggers a probe."""
 _MANY: Final = 2000
 """This many dead entries about double the time of a claim."""
 _AFTER_NONE_S: Final = 1.0
+"""The minimum pause between probes while there are no floors."""
 _SOONEST_S: Final = 0.1
 _REST: Final = 20
 """The pause between probes, in multiples of a probe's duration."""

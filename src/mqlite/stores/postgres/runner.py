@@ -131,6 +131,7 @@ class PostgresRunner(Driver):
         self._floors = floors.QueueFloors() if queue_floors is None else queue_floors
         self._locker = KeyLocker(self.execute)
         self._autocommits = True
+        """Whether single statements may run outside a transaction."""
         self._same = f"{SAME} AND {statements.UNFLUSHED}" if synchronous == "OFF" else SAME
         self._flushes_leases = synchronous not in ("NORMAL", "OFF")
         super().__init__(clock, shared, earliest)
@@ -161,8 +162,10 @@ class PostgresRunner(Driver):
         self._among_jobs = self._has_committed = False
         self.in_caller = operation is None
         self._single = operation is not None
+        """Whether the transaction holds one operation, and is not a caller's."""
         self._began_locked = any(locks)
         self._leases = operation is not None and not self._flushes_leases
+        """Whether a commit that takes a lease may skip waiting for the disk."""
         self._reads = operation is not None and operation.reads
         self.repeatable = operation is not None and operation.repeatable
         self._no_wait = operation is not None and operation.no_wait

@@ -161,7 +161,7 @@ _SELECT_TABLES: Final = """
     SELECT tablename::text FROM pg_tables
      WHERE schemaname = $1 AND starts_with(tablename, 'mqlite_') ORDER BY 1
 """
-_MANY: Final = 10_000
+_MANY_DEAD: Final = 10_000
 """Fewer dead rows than this have no noticeable cost."""
 
 _SELECT_OLDEST: Final = """
@@ -277,7 +277,7 @@ def vacuum(location: PostgresLocation, *, full: bool) -> None:
 def vacuum_warnings(connection: Connection, location: PostgresLocation) -> list[str]:
     """Returns a warning if an old transaction keeps vacuum from removing many dead rows, which slow
     every claim. Without `pg_read_all_stats`, only our own role's transactions are visible."""
-    found = connection.execute(qualified(location.schema, _SELECT_OLDEST), (_MANY,)).fetchall()
+    found = connection.execute(qualified(location.schema, _SELECT_OLDEST), (_MANY_DEAD,)).fetchall()
     return [
         f"{who}{_opened(seconds)} keeps the server from removing {rows} rows of messages that are"
         " gone: claims become slower until it ends"

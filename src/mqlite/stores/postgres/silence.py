@@ -25,7 +25,7 @@ _MAX_UNREACHABLE: Final = 2
 _MAX_INCONCLUSIVE: Final = 60
 """A high limit, because a server that is full or refuses the login is still alive."""
 
-_WORKS: Final = """
+_IS_WORKING: Final = """
     (state IS NULL OR state = 'disabled' OR (
         state NOT LIKE 'idle%' AND wait_event IS DISTINCT FROM 'ClientRead'
         AND wait_event IS DISTINCT FROM 'ClientWrite'))
@@ -33,12 +33,12 @@ _WORKS: Final = """
 _OURS: Final = "usename = session_user AND datname = current_database() AND pid <> pg_backend_pid()"
 _RECENTLY: Final = "clock_timestamp() - make_interval(secs => $1)"
 _SELECT_SESSION: Final = f"""
-    SELECT {_WORKS} OR state_change > {_RECENTLY} FROM pg_stat_activity WHERE {_OURS} AND pid = $2
+    SELECT {_IS_WORKING} OR state_change > {_RECENTLY} FROM pg_stat_activity WHERE {_OURS} AND pid = $2
 """
 """A session that has only just become idle counts as working: its response may be in transit."""
 _SELECT_ANY_SESSION: Final = f"""
     SELECT true FROM pg_stat_activity
-     WHERE {_OURS} AND {_WORKS} AND coalesce(query_start < {_RECENTLY}, true) LIMIT 1
+     WHERE {_OURS} AND {_IS_WORKING} AND coalesce(query_start < {_RECENTLY}, true) LIMIT 1
 """
 """Behind a pooler the session is not known, so any long statement may be ours."""
 _END_SESSION: Final = f"""

@@ -117,6 +117,7 @@ class PostgresStore(RemoteStore):
         self._caller = threading.Lock()
         """Held by the one caller that is running an operation on its own thread."""
         self._caller_exposed = False
+        """Whether a signal handler or gevent can interrupt that caller."""
         self._follow_ups_until = float("-inf")
         self._line = Line(self._run, self.location.connections, _SETTLING)
         self._wakeups = Wakeups(
@@ -181,8 +182,8 @@ class PostgresStore(RemoteStore):
         return super()._dispatch(operation, deadline, abandoned)
 
     def _run(self, operation: Operation[T], deadline: float, waits_for_locks: bool) -> T:
-        """Runs the operation in its own transaction, retrying after conflicts. Unless `waits_for_locks` is
-        set, it raises Contended after a short wait for a lock."""
+        """Runs the operation in its own transaction, retrying after conflicts. Unless
+        `waits_for_locks` is set, it raises Contended after a short wait for a lock."""
 
         def run_on(connection: Connection) -> T:
             started = monotonic()
@@ -208,6 +209,8 @@ class PostgresStore(RemoteStore):
         return failures.with_retries(run, deadline, self._meter.retried)
 
     def _run_on(self, connection: Connection, operation: Operation[T], wait_s: float) -> T:
+        """Runs and commits the operation, restarting it when it needs other locks or fresh
+        names."""
         runner = self.runner(connection)
         if runner.worked_s >= REPLAN_S:
             runner.worked_s = 0

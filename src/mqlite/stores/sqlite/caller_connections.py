@@ -62,8 +62,8 @@ class Caller:
 
 
 def recognise(connection: Any) -> Caller:
-    """Accept a `sqlite3.Connection`, a SQLAlchemy `Connection` or `Session`, or a Django connection.
-    Raises InvalidArgument for anything else."""
+    """Accept a `sqlite3.Connection`, a SQLAlchemy `Connection` or `Session`, or a Django
+    connection. Raises InvalidArgument for anything else."""
     found = unwrap(connection)
     alchemy = found.orm == "SQLAlchemy"
     if alchemy and "aiosqlite" in packages_of(found.driver):

@@ -33,7 +33,7 @@ LOG_RESET_WARNING: Final = (
 _SLICE_MS: Final = int(SLICE_S * 1000)
 _OPEN_S: Final = 5.0
 _STATEMENTS: Final = 256
-_SHOWN: Final = (
+_REPORTED_PRAGMAS: Final = (
     "journal_mode",
     "synchronous",
     "fullfsync",
@@ -132,7 +132,7 @@ def retry_while_busy(call: Callable[[], T], seconds: float | None = None) -> T:
 def settings(connection: sqlite3.Connection) -> dict[str, str | int]:
     """Returns the connection's current settings."""
     found = {}
-    for name in _SHOWN:
+    for name in _REPORTED_PRAGMAS:
         row = pragma(connection, name)
         if row is not None:
             found[name] = row

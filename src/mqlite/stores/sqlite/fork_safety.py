@@ -35,8 +35,8 @@ _opening: Final[set[threading.Event]] = set()
 _all: Final[WeakSet[ForkGuard]] = WeakSet()
 _unusable: Final[set[Path]] = set()
 _abandoned: Final[list[ForkGuard]] = []
-"""Connections that were in use at the fork. They are never freed, because closing them would roll
-back the parent's transaction."""
+"""Connections that were in use at the fork. They are never freed, because SQLite's cleanup on
+closing must not run in the child, on files that the parent is using."""
 
 
 class ForkGuard:
@@ -69,6 +69,8 @@ class ForkGuard:
         return all(lock in self._taken or not lock.locked() for lock in locks)
 
     def pause(self) -> None:
+        """Takes the locks before a fork, so that no connection is in use. Gives up after
+        `_WAIT_S`."""
         until = monotonic() + _WAIT_S
         for lock in self._locks:
             if not taken(lock, max(until - monotonic(), 0)):

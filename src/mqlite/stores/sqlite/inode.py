@@ -185,6 +185,7 @@ def _control(descriptor: int, command: str, kind: str, start: int, length: int) 
 
 
 def _open(path: Path) -> int:
+    """Returns a descriptor for the file, reusing a kept one if possible."""
     with suppress(FileNotFoundError):
         wanted = identity(path)
         for descriptor in _kept:
@@ -195,6 +196,7 @@ def _open(path: Path) -> int:
 
 
 def _close_kept() -> None:
+    """Closes each kept descriptor, unless the process has another one for the same file."""
     others = set()
     try:
         for name in os.listdir(_OPEN_FILES):

@@ -24,6 +24,7 @@ class Stalls:
 
     @property
     def expected(self) -> bool:
+        """Whether the next operation is likely to block the loop for too long."""
         return self._slow >= _SLOW_IN_A_ROW and monotonic() < self._until
 
     def took(self, seconds: float) -> None:

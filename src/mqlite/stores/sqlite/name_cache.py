@@ -38,6 +38,7 @@ class FileNames(NameCache):
 
     @property
     def unverified(self) -> bool:
+        """Whether the cache must be checked against the database's version."""
         return self.catalog is None or self._board.numbers[CATALOG] != self._hint
 
     def record_hint(self) -> None:

@@ -41,6 +41,7 @@ _AWAITED_S: Final = 30.0
 FALLBACK_S: Final = 1.0
 """How often waiters are woken after other processes' commits, in case a wake-up was lost."""
 _HOLDERS_S: Final = 0.2
+"""How often to check for lease holders that have died."""
 _LOCK_WAIT_S: Final = 0.5
 """The timeout for the writer lock. It is short, so that the files are still checked regularly."""
 
@@ -111,6 +112,7 @@ class ProcessWatcher:
                 raise
 
     def _collect(self, deadline: float) -> None:
+        """Publishes the effects that applications' transactions have stored."""
         sole = not self._membership.board.numbers[board.JOINED]
         collect = self._foreign.collect(suspicious=sole and self._foreign.seen > 1)
         while (rows := self._committer.run_alone(collect, deadline)) >= foreign_commits.CHUNK:
@@ -126,6 +128,8 @@ class ProcessWatcher:
             return self._committer.run_alone(operation, deadline)
 
     def _fall_back(self, seen: int) -> None:
+        """After another connection's commit, rechecks deadlines and wakes waiters, in case its
+        wake-up was lost."""
         if seen != self._foreign.invalidated_at:
             self._deadlines.invalidate(self._clock.now())
             self._foreign.invalidated_at = seen
@@ -182,6 +186,7 @@ class ProcessWatcher:
             self._committer.check_files_at = now + FAR_S
 
     def _relay(self) -> None:
+        """Passes wake-ups from other processes on to this process's waiters and deadlines."""
         rung = self._listener.take_rung()
         if not rung:
             return

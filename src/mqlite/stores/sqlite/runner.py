@@ -77,6 +77,7 @@ class SqliteRunner(Driver):
         return self._execute(step.sql.text, step.params).rowcount
 
     def _last(self, step: Last) -> Any:
+        """Runs the operation's final step. If that is its only write, `before_write` is skipped."""
         last = step.step
         handler = self._handlers[last.__class__]
         if self.before_write is None or not _is_one_write(last):

@@ -142,6 +142,7 @@ class Wakeups:
             self._pending.set()
 
     def _on_wait(self, id_: int) -> None:
+        """Subscribes to a new waiter's channel, interrupting the listener so that it can LISTEN."""
         if (channel := channel_for(self._common, id_)) not in self._wanted:
             self._wanted.add(channel)
             self._interrupt = self._awaited.is_set() and not self._polling_only
@@ -191,6 +192,7 @@ class Wakeups:
         return not self._stopped.wait(_RETRY_S)
 
     def _watch(self) -> None:
+        """The receiving thread: polls until a caller first waits, and listens from then on."""
         while not self._awaited.wait(_POLL_S):
             if self.polls or monotonic() - self._clock_set >= SYNC_EVERY_S:
                 with suppress(

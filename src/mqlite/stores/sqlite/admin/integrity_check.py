@@ -22,8 +22,8 @@ _BUSY_S: Final = 10.0
 _STEPS: Final = 100_000
 """How many SQLite instructions run between two checks for a signal: a few milliseconds' worth."""
 _LEDGER: Final = "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = 'mqlite_ledger'"
-_SHOWN: Final = 5
-_INTEGRITY: Final = f"PRAGMA integrity_check({_SHOWN})"
+_MAX_PROBLEMS: Final = 5
+_INTEGRITY: Final = f"PRAGMA integrity_check({_MAX_PROBLEMS})"
 _DANGLING: Final = """
     SELECT "table", parent, count(*) FROM pragma_foreign_key_check GROUP BY 1, 2
 """

@@ -58,6 +58,7 @@ class Reserve:
         self.refused_bytes = 0
         """The space needed by the largest send that was refused since the last `keep`."""
         self._spent = False
+        """Whether the reserve was released, and has not been restored yet."""
         self._changing = threading.Lock()
         # Opening the database may need the space of a leftover reserve file. The caller must call
         # `keep` as soon as the database is open.
@@ -184,6 +185,7 @@ class Reserve:
 
     @property
     def _held(self) -> int:
+        """The current size of the reserve file."""
         return 0 if self._file is None else _size_of(self._file)
 
     def _free_file(self) -> bool:
@@ -197,6 +199,8 @@ class Reserve:
         return True
 
     def _below_size_limit(self) -> int:
+        """Returns how much the database can grow before it reaches the process's file size
+        limit."""
         if self._database is None or self._largest == sys.maxsize:
             return sys.maxsize
         return self._largest - _size_of(self._database)

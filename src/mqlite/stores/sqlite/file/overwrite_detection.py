@@ -29,12 +29,14 @@ _INDEX_BYTES: Final = 132
 _COPY: Final = slice(0, 48), slice(48, 96)
 """The two copies of the WAL index's header. They differ while SQLite is updating it."""
 _COPIED: Final = 96
+"""This and `_ATTEMPTED` are the offsets of the checkpoint's counters in the WAL index."""
 _ATTEMPTED: Final = 128
 
 _LOG_HEADER_BYTES: Final = 32
 _FRAME_HEADER_BYTES: Final = 24
 _LOG_SALTS: Final = 16
 _FRAME_SALTS: Final = 8
+"""The offset of the salts in a frame's header. `_LOG_SALTS` is that in the log's header."""
 
 
 _Stage: TypeAlias = tuple[bytes, int, int]

@@ -41,6 +41,7 @@ RECLAIM_PAGES: Final = 256
 _CHUNK_PAGES: Final = 512
 _RETRY_S: Final = 1.0
 _CONTENDED_BYTES: Final = 4 * CHECKPOINT_BYTES
+"""From this size on, a checkpoint runs even if busy threads make it slow for other processes."""
 _LONG_COPY_BYTES: Final = 8 * CHECKPOINT_BYTES
 """From this size on, most of the log is copied before the write lock is taken. Otherwise an
 application's write could time out behind the checkpoint."""
@@ -48,6 +49,7 @@ _OUTRUN_BYTES: Final = 6 * CHECKPOINT_BYTES
 """From this size on, even an idle process blocks the writers, so that the log can be reset."""
 _SYNC_FILE_RANGE_WRITE: Final = 2
 _IN_PROGRESS_MS: Final = 250
+"""For this long after a process has started a checkpoint, others do not start one."""
 READERS_S: Final = 0.05
 """How long a checkpoint, and so every writer, waits for each of our own readers. Without this wait,
 back-to-back reads would always hold a snapshot, and the log could never be reset."""
@@ -90,7 +92,9 @@ class Checkpointer:
         self._board = board
         self._seen = self._seen_own = self._checkpoints = self._copied_frames = 0
         self._advancing = True
+        """Whether the last checkpoint without the write lock made progress."""
         self._complete = True
+        """Whether the last checkpoint copied the whole log."""
         self._retry_s = _RETRY_S
         self._tried = float("-inf")
 
@@ -125,6 +129,7 @@ class Checkpointer:
                     sync_file_range(file.fileno(), 0, 0, _SYNC_FILE_RANGE_WRITE)
 
     def _would_delay_others(self) -> bool:
+        """Whether busy threads would make this process hold the write lock for long."""
         return bool(self._board.numbers[JOINED]) and is_gil_contended()
 
     def _may_retry(self) -> bool:
@@ -191,6 +196,7 @@ class Checkpointer:
         return True
 
     def _copy_unlocked(self) -> bool:
+        """Checkpoints without the write lock. Returns whether the whole log was copied."""
         self._presence.look()
         written = self._committer.written
         try:
@@ -389,9 +395,9 @@ def checkpoint_without_lock(
     """Copy committed frames into the file while other connections write. Returns how many frames
     the log has, and how many of them are copied. Raises sqlite3.Error.
 
-    SQLite's WAL-reset bug needs a writer to reset the log during a checkpoint that copies. A snapshot
-    on `guard` excludes that: it either prevents the reset or, if the whole log is already copied,
-    prevents the copying."""
+    SQLite's WAL-reset bug needs a writer to reset the log during a checkpoint that copies. A
+    snapshot on `guard` excludes that: it either prevents the reset or, if the whole log is already
+    copied, prevents the copying."""
     try:
         guard.execute("BEGIN")
         guard.execute("PRAGMA schema_version").fetchall()

@@ -19,8 +19,10 @@ from mqlite.stores.sqlite.write.gil_contention import is_gil_contended
 from mqlite.stores.store import WAIT_S
 
 _EVERY_S: Final = 0.05
-_SLOWLY_S: Final = 1.0
+_SLOW_INTERVAL_S: Final = 1.0
+"""The interval for the expensive checks, and for all checks while threads compete for the GIL."""
 _CHECKPOINT_S: Final = 0.5
+"""How long a caller's checkpoint waits for locks."""
 _PRODUCER_BYTES: Final = CHECKPOINT_BYTES * 3 // 2
 """The log size at which a caller checkpoints. It is above the maintenance thread's threshold, so
 that a process with that thread does the work first, without delaying any caller."""
@@ -55,7 +57,7 @@ class FileUpkeep:
         self._wake = wake
         self._logger = logger
         self._inline = False
-        self._restore_at = monotonic() + _SLOWLY_S
+        self._restore_at = monotonic() + _SLOW_INTERVAL_S
         self._reserve_at = 0 if reserve.in_use else self._restore_at
 
     def by_callers(self, inline: bool) -> None:
@@ -82,11 +84,11 @@ class FileUpkeep:
         with suppress(Unavailable):
             self.check_files()
             if monotonic() - started > _EVERY_S / 10 and is_gil_contended():
-                self.due_at = monotonic() + _SLOWLY_S
+                self.due_at = monotonic() + _SLOW_INTERVAL_S
             if self._presence.lost:
                 return
             if started >= self._reserve_at:
-                self._reserve_at = started + _SLOWLY_S
+                self._reserve_at = started + _SLOW_INTERVAL_S
                 for _ in self._house.keep_reserve():  # the plan yields only pauses
                     pass
             if self._house.pressing(_PRODUCER_BYTES):
@@ -99,11 +101,12 @@ class FileUpkeep:
         if self._presence.has_changed():
             self._moved()
         if monotonic() >= self._restore_at and not self._presence.lost:
-            self._restore_at = monotonic() + _SLOWLY_S
+            self._restore_at = monotonic() + _SLOW_INTERVAL_S
             self._membership.restore()
         return not self._presence.lost
 
     def _moved(self) -> None:
+        """Logs that the database has disappeared or returned. If it is gone, empties its log."""
         if not self._presence.lost:
             self._logger.warning("%s is back in its place, and in use again", self._location)
             return

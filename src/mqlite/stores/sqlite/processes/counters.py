@@ -33,7 +33,9 @@ queues."""
 _EVENTS: Final = (*EVENTS, *FILTER_EVENTS)
 _COLUMNS: Final = {event: column for column, event in enumerate(_EVENTS, 1)}
 _NANOSECONDS: Final = 1
+"""In a storage operation's record, the index of the total time."""
 _BUCKETS: Final = 2
+"""The index at which that record's histogram starts."""
 
 
 class SharedCounters:

@@ -24,6 +24,7 @@ from mqlite.stores.sqlite.processes.wakeups import Bell, Listener
 _SOON_MS: Final = 2_000
 """Work that is due later than this is not announced. Other processes find it by polling."""
 _SEEN_MS: Final = 1_000
+"""A process counts as running for this long after its last heartbeat."""
 _MAX_POSTPONED_MS: Final = 10_000
 _AFTER_SLEEP_MS: Final = 8_000
 """The time that workers get to renew their leases after the machine has slept."""

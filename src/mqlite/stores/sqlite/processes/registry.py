@@ -28,6 +28,7 @@ MARK_BYTES: Final = 8
 _OPENING_S: Final = 60.0
 """How long a process waits for the first one, which may be migrating a large file."""
 _GRACE_S: Final = 0.5
+"""How long to wait for another starting process to finish a step of its registration."""
 _RETRY_S: Final = 0.004
 _NO_MARK: Final = bytes(MARK_BYTES)
 

@@ -41,6 +41,7 @@ DUE: Final = {kind: bucket for bucket, kind in enumerate(DUE_KINDS, 1)}
 """The buckets that announce maintenance work that will soon be due, by kind."""
 
 _FIXED: Final = 1 + len(DUE)
+"""The number of buckets with a fixed meaning. Channels share the remaining ones."""
 _IDLE, _ARMED, _RUNG = range(3)
 _FIND_ARMED: Final = bytes([_ARMED])
 _UNIX: Final = -1
@@ -69,6 +70,7 @@ class Bell:
             self.ring(bucket_of(channel))
 
     def ring(self, bucket: int) -> None:
+        """Marks the bucket's armed flags as rung, and wakes their processes."""
         memory, start = self._board.memory, FLAGS + bucket * SLOTS
         at = memory.find(_FIND_ARMED, start, start + SLOTS)
         while at >= 0:
@@ -78,6 +80,7 @@ class Bell:
             at = memory.find(_FIND_ARMED, at + 1, start + SLOTS)
 
     def poke(self, slot: int) -> None:
+        """Sends a datagram to the process in this slot."""
         address = self._board.numbers[ADDRESSES + slot]
         try:
             if sys.platform != "win32" and address == _UNIX:

@@ -1,8 +1,8 @@
 """Lets an application write while it loops over a query.
 
-A cursor with unread rows keeps its connection on an old snapshot. SQLite then refuses a write, without
-waiting, if another connection has committed since or holds the lock. So the unread rows are fetched
-before the connection writes. A loop that only reads keeps streaming.
+A cursor with unread rows keeps its connection on an old snapshot. SQLite then refuses a write,
+without waiting, if another connection has committed since or holds the lock. So the unread rows are
+fetched before the connection writes. A loop that only reads keeps streaming.
 """
 
 from __future__ import annotations

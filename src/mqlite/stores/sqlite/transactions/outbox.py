@@ -26,9 +26,12 @@ from mqlite.stores.sqlite.maintenance.checkpoints import (
 from mqlite.stores.sqlite.processes.wakeups import announce_outbox
 
 _UNATTENDED_BYTES: Final = 3 * CHECKPOINT_BYTES
+"""A log of this size shows that no maintenance thread is running checkpoints."""
 _OUTRUN_BYTES: Final = 2 * _UNATTENDED_BYTES
+"""From this size on, a checkpoint may block the writers so that the log can be reset."""
 _EVERY_S: Final = 0.05
 _STALLED_S: Final = 1.0
+"""The pause after a checkpoint that made no progress."""
 _MAX_FILES: Final = 16
 
 _OWN_CHECKPOINT_PAGES: Final = _UNATTENDED_BYTES // 4096

@@ -23,7 +23,15 @@ def guarded_insert(into: str, values: str, rows: int) -> str:
 
 
 _MESSAGE: Final = f"{send.PLACED}, {columns.SENT}".split(", ")
-_MORE: Final = ["apart", "line", "job_id", "job_subject", "job_retain_ms", "job_call_id", "catalog"]
+_EXTRA_COLUMNS: Final = [
+    "apart",
+    "line",
+    "job_id",
+    "job_subject",
+    "job_retain_ms",
+    "job_call_id",
+    "catalog",
+]
 _COMPUTED: Final = {
     "payload_id": "CASE WHEN NEW.apart THEN last_insert_rowid() END",
     "properties": "CASE WHEN NEW.apart THEN '' ELSE NEW.properties END",
@@ -34,8 +42,8 @@ _COMPUTED: Final = {
 # belong to the connection, and leave the file's format alone.
 PREPARE: Final = (
     "CREATE TEMP TABLE IF NOT EXISTS mqlite_appended AS SELECT 0 AS seq, 0 AS head",
-    f"""CREATE TEMP VIEW IF NOT EXISTS mqlite_append ({", ".join(_MESSAGE + _MORE)})
-        AS SELECT {", ".join(["NULL"] * len(_MESSAGE + _MORE))}""",
+    f"""CREATE TEMP VIEW IF NOT EXISTS mqlite_append ({", ".join(_MESSAGE + _EXTRA_COLUMNS)})
+        AS SELECT {", ".join(["NULL"] * len(_MESSAGE + _EXTRA_COLUMNS))}""",
     f"""CREATE TEMP TRIGGER IF NOT EXISTS mqlite_appending INSTEAD OF INSERT ON mqlite_append
         WHEN NEW.catalog = {CATALOG_VERSION}
     BEGIN

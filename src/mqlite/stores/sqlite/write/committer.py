@@ -76,7 +76,7 @@ class Committer:
         deadlines: Deadlines,
     ) -> None:
         self.contended = False
-        """Whether another connection held the write lock throughout the latest wait."""
+        """Set when a wait for the write lock exceeds `SLICE_S`, until the lock is next acquired."""
         self.torn = False
         """Whether the transaction may hold half an operation, whose undo was interrupted."""
         self.copied = 0

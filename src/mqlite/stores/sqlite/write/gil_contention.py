@@ -25,8 +25,9 @@ def is_gil_contended() -> bool:
 class ShortSwitchInterval:
     """Shortens the interpreter's switch interval while this process holds the write lock.
 
-    Each call into SQLite gives up the GIL, and a computing thread then keeps it for a whole interval,
-    5 ms by default. Other processes would wait that long for every statement of a transaction.
+    Each call into SQLite gives up the GIL, and a computing thread then keeps it for a whole
+    interval, 5 ms by default. Other processes would wait that long for every statement of a
+    transaction.
     """
 
     def __init__(self) -> None:

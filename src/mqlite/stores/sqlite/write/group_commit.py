@@ -139,6 +139,7 @@ class GroupCommitter(Committer):
         self._run_ticket(ticket, run)
 
     def _refuse(self, backlog: Backlog, done: list[Ticket], error: sqlite3.Error) -> None:
+        """Fails a group of waiting tickets, because the transaction could not begin."""
         while len(done) < GROUP_OPERATIONS and (ticket := backlog.take(_ANY_SIZE)) is not None:
             ticket.error = unavailable(error) or error
             done.append(ticket)

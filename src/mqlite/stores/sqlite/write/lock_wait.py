@@ -20,8 +20,11 @@ from mqlite.stores.sqlite.processes.board import WAITING_SINCE, WAITING_UNTIL, B
 RETRY_S: Final = 0.0005
 _SLOWEST_S: Final = 0.004
 _STARVING_MS: Final = 150
+"""A writer that has waited this long requests priority."""
 _PRECEDENCE_MS: Final = 3
+"""How long such a request lasts."""
 _SLOW_MS: Final = 10
+"""The pause between slow polls."""
 _QUICK_AT_FIRST_S: Final = 2.0
 """Poll quickly at first even without commits: transactions that write nothing also have gaps."""
 _QUICK_AFTER_COMMIT_S: Final = 10.0
@@ -75,6 +78,7 @@ class LockWait:
             self.sleeping = False
 
     def _expects_gaps(self) -> bool:
+        """Whether quick polling is worthwhile: the wait has just begun, or commits were seen recently."""
         now = time.monotonic()
         if self._version is not None and now < self._quick_until:
             return True

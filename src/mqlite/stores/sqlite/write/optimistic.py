@@ -81,6 +81,8 @@ class UnlockedRunner(SqliteRunner):
         return [last] if number == 1 else [*range(last - number + 1, last + 1)]
 
     def _append(self, step: Append) -> int:
+        """Writes a message with its payload and job in one statement, through a temporary
+        trigger."""
         if not self._prepared:
             for sql in autocommit_send.PREPARE:
                 self.execute(sql)

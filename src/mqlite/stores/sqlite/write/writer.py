@@ -48,8 +48,10 @@ T = TypeVar("T")
 
 _NON_BLOCKING: Final = (False,)
 _YIELD_S: Final = 0.001
+"""The pause between two groups while other processes write too, to let them take the write lock."""
 _POLLS_S: Final = (0.0001, 0.0003, 0.001, 0.003, 0.006)
 _BRIEF_BYTES: Final = 64 * 1024
+"""The largest operation that may run on an event loop."""
 
 
 class Writer:
@@ -283,6 +285,7 @@ class Writer:
         return locked() if self._committer.contended else timeout_error()
 
     def _serve(self) -> None:
+        """The main loop of the writer thread."""
         while self._backlog.wait():
             self._writer_lock.acquire()
             ticket = self._backlog.take_handover()
