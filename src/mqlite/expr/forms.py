@@ -414,16 +414,16 @@ class LoopOver(Compound):
             local = budget.locals
             local[slot : slot + 3] = begin(items)
             loop = start(budget, items, slot, [code(values, budget) for code in extra])
-            result_value = None
+            body_result = None
             while True:
                 try:
-                    local[slot] = loop.send(result_value)
+                    local[slot] = loop.send(body_result)
                     budget.visit()
                 except StopIteration as done:
                     return done.value
                 except EvaluationError as fault:
                     raise fault.at(pos) from None
-                result_value = body(values, budget)
+                body_result = body(values, budget)
 
         return loop_over
 
@@ -437,13 +437,13 @@ class LoopOver(Compound):
         for part in others:
             extra.append((yield evaluate(part, values, budget)))
         loop = self.start(budget, items, self.slot, extra)
-        result_value: Any = None
+        body_result: Any = None
         while True:
             try:
-                local[self.slot] = loop.send(result_value)
+                local[self.slot] = loop.send(body_result)
                 budget.visit()
             except StopIteration as done:
                 return done.value
             except EvaluationError as fault:
                 raise fault.at(self.pos) from None
-            result_value = yield evaluate(body, values, budget)
+            body_result = yield evaluate(body, values, budget)

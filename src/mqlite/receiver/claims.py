@@ -1,7 +1,7 @@
 """The messages that handlers receive.
 
-A `Delivery` is a message together with its `Claim`, the receiver's record of the lease. It checks and
-updates the claim whenever the handler settles or renews the message itself.
+A `Delivery` is a message together with its `Claim`, the receiver's record of the lease. It checks
+and updates the claim whenever the handler settles or renews the message itself.
 """
 
 from __future__ import annotations

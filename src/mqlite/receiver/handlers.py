@@ -29,8 +29,8 @@ MOST_HANGING: Final = 20
 frees them."""
 _MAX_QUEUES_WITH_OWN_THREADS: Final = 16
 """Up to this many queues, each queue has its own threads, because a handler may keep an object that
-works only in the thread that created it, such as a `sqlite3` connection. With more
-queues, or with `max_running`, all share their threads."""
+works only in the thread that created it, such as a `sqlite3` connection. With more queues, or with
+`max_running`, all share their threads."""
 
 current_batch: Final[ContextVar[Batch | None]] = ContextVar("mqlite batch", default=None)
 """The batch that the current asyncio task is handling."""
@@ -57,8 +57,8 @@ class _QueueState:
     A batch is admitted once it is within the concurrency limits; until then it is `waiting`.
     """
 
-    def __init__(self, work: QueueHandler, threads: _Threads) -> None:
-        self.work = work
+    def __init__(self, queue_handler: QueueHandler, threads: _Threads) -> None:
+        self.queue_handler = queue_handler
         self.threads = threads
         self.admitted = 0
         self.waiting: deque[Batch] = deque()
@@ -83,7 +83,7 @@ class LocalExecutor:
         async_mq: Any = None,
         claim_type: type[Claim] = Claim,
     ) -> None:
-        if async_mq is None and any(work.is_async for work in queue_handlers):
+        if async_mq is None and any(queue_handler.is_async for queue_handler in queue_handlers):
             raise InvalidArgument(
                 "handler is a coroutine function; use a handle from open_async or connect_async"
             )
@@ -91,7 +91,9 @@ class LocalExecutor:
         self.context = copy_context()
         self._mq, self._async_mq, self._claim_type = mq, async_mq, claim_type
         self._max_running = pool.max_running or NEVER
-        awaits = async_mq is not None and any(work.may_await for work in queue_handlers)
+        awaits = async_mq is not None and any(
+            queue_handler.may_await for queue_handler in queue_handlers
+        )
         self._tasks = _Tasks(self) if awaits else None
         shared = (
             _Threads(self)
@@ -99,18 +101,21 @@ class LocalExecutor:
             else None
         )
         self._queues = {
-            work.lane: _QueueState(work, shared or _Threads(self)) for work in queue_handlers
+            queue_handler.lane: _QueueState(queue_handler, shared or _Threads(self))
+            for queue_handler in queue_handlers
         }
         self._admitted: set[Batch] = set()
         self._blocked: dict[_QueueState, None] = {}
         """The queues whose next batch is held up only by `max_running`."""
         self._hanging: set[Batch] = set()
 
-    def work(self, batch: Batch) -> QueueHandler:
-        return self._queues[batch.lane].work
+    def queue_handler(self, batch: Batch) -> QueueHandler:
+        return self._queues[batch.lane].queue_handler
 
     def give(self, lane: QueueLane, messages: Sequence[BaseMessage]) -> list[Claim]:
-        return self._queues[lane].work.give(messages, self._mq, self._async_mq, self._claim_type)
+        return self._queues[lane].queue_handler.give(
+            messages, self._mq, self._async_mq, self._claim_type
+        )
 
     def start(self, batches: Sequence[Batch]) -> None:
         state = self._queues[batches[0].lane]
@@ -119,7 +124,7 @@ class LocalExecutor:
             self._admit(state)
 
     def _admit(self, state: _QueueState) -> None:
-        while state.waiting and state.admitted < state.work.lane.concurrency:
+        while state.waiting and state.admitted < state.queue_handler.lane.concurrency:
             if len(self._admitted) >= self._max_running:
                 self._blocked[state] = None
                 return
@@ -155,9 +160,7 @@ class LocalExecutor:
             taken = [batch for state in states for batch in _remove(state.waiting, wanted)]
             ready_queues = [state.threads.ready for state in states]
             ready_queues += [self._tasks.ready] if self._tasks else []
-            for batch in [
-                batch for batches_in in ready_queues for batch in _remove(batches_in, wanted)
-            ]:
+            for batch in [batch for ready in ready_queues for batch in _remove(ready, wanted)]:
                 self.free_place(batch)
                 taken.append(batch)
         return taken
@@ -168,7 +171,7 @@ class LocalExecutor:
             return False
         if batch.failure is not None:
             decided = [batch.failure] * len(batch.claims)
-        outcomes = self.work(batch).outcomes(batch, decided)
+        outcomes = self.queue_handler(batch).outcomes(batch, decided)
         for each in decided:
             if not isinstance(each, Exception | asyncio.CancelledError):
                 self.listener.fail(each)  # such as SystemExit, which stops the worker
@@ -245,11 +248,11 @@ class LocalExecutor:
                 state.threads.stop()
 
 
-def _remove(batches_in: deque[Batch], wanted: Collection[Batch]) -> list[Batch]:
-    found = [batch for batch in batches_in if batch in wanted]
-    kept = [batch for batch in batches_in if batch not in wanted]
-    batches_in.clear()
-    batches_in.extend(kept)
+def _remove(ready: deque[Batch], wanted: Collection[Batch]) -> list[Batch]:
+    found = [batch for batch in ready if batch in wanted]
+    kept = [batch for batch in ready if batch not in wanted]
+    ready.clear()
+    ready.extend(kept)
     return found
 
 
@@ -261,10 +264,10 @@ class _Threads:
     waking a thread for each.
     """
 
-    def __init__(self, local: LocalExecutor) -> None:
+    def __init__(self, executor: LocalExecutor) -> None:
         self.ready: deque[Batch] = deque()
-        self._local = local
-        self._work = threading.Condition(local.lock)
+        self._executor = executor
+        self._has_work = threading.Condition(executor.lock)
         self._threads = 0
         self._idle = 0
         self._wake_pending = 0
@@ -280,14 +283,14 @@ class _Threads:
     def stop(self) -> None:
         """Lets idle threads exit. The caller holds the executor's lock."""
         self._stopped = True
-        self._work.notify_all()
+        self._has_work.notify_all()
 
     def _wake(self) -> None:
         """Wakes an idle thread or starts a new one. Raises RuntimeError if not even the first
         thread can be started."""
         if self._idle:
             self._idle -= 1
-            self._work.notify()
+            self._has_work.notify()
         else:
             try:
                 daemon(self._serve, f"mqlite handler {self._threads + 1}").start()
@@ -299,21 +302,21 @@ class _Threads:
         self._wake_pending += 1
 
     def _serve(self) -> None:
-        local, context = self._local, self._local.context.copy()
+        executor, context = self._executor, self._executor.context.copy()
         batch, thread = None, threading.get_ident()
         while (batch := self._next(batch)) is not None:
             batch.thread = thread
-            if local.listener.began(batch):
-                local.end(batch, context.copy().run(local.work(batch).call, batch))
+            if executor.listener.began(batch):
+                executor.end(batch, context.copy().run(executor.queue_handler(batch).call, batch))
             else:
-                local.end(batch, [])
+                executor.end(batch, [])
 
     def _next(self, done: Batch | None) -> Batch | None:
         """Frees the place of `done`, and waits for the next batch. Returns None after `stop`."""
-        with self._local.lock:
+        with self._executor.lock:
             if done is not None:
                 self._wake_pending += 1
-                self._local.free_place(done)
+                self._executor.free_place(done)
             while True:
                 self._wake_pending -= 1
                 if self.ready:
@@ -324,16 +327,16 @@ class _Threads:
                 if self._stopped:
                     return None
                 self._idle += 1
-                self._work.wait()
+                self._has_work.wait()
 
 
 class _Tasks:
     """Runs coroutine functions as tasks of the current event loop. Any thread may add batches."""
 
-    def __init__(self, local: LocalExecutor) -> None:
+    def __init__(self, executor: LocalExecutor) -> None:
         self.ready: deque[Batch] = deque()
         self.shutting_down = False
-        self._local = local
+        self._executor = executor
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
         self._tasks: dict[Batch, asyncio.Task[None] | None] = {}
@@ -384,13 +387,13 @@ class _Tasks:
             self._filling = False
 
     def _next(self) -> Batch | None:
-        with self._local.lock:
+        with self._executor.lock:
             self._wake_pending = bool(self.ready)
             return self.ready.popleft() if self.ready else None
 
     def _begin(self, batch: Batch) -> None:
         self._tasks[batch] = None
-        task = self._loop.create_task(self._call(batch), context=self._local.context.copy())
+        task = self._loop.create_task(self._call(batch), context=self._executor.context.copy())
         if task.done():  # an eager task factory has already run it to its end
             return
         self._tasks[batch] = task
@@ -403,10 +406,10 @@ class _Tasks:
     async def _call(self, batch: Batch) -> None:
         # The result is not stored in a variable: a failure's traceback refers to this frame, so
         # that would create a reference cycle.
-        if self._local.listener.began(batch):
+        if self._executor.listener.began(batch):
             current_batch.set(batch)
             failure = partial(self._failure, batch)
-            self._end(batch, await self._local.work(batch).call_async(batch, failure))
+            self._end(batch, await self._executor.queue_handler(batch).call_async(batch, failure))
         else:
             self._end(batch, [])
 
@@ -418,10 +421,10 @@ class _Tasks:
 
     def _end(self, batch: Batch, decided: Sequence[Decided]) -> None:
         self._tasks.pop(batch, None)
-        self._local.end(batch, decided)
-        with self._local.lock:
+        self._executor.end(batch, decided)
+        with self._executor.lock:
             self._wake_pending = True
-            self._local.free_place(batch)
+            self._executor.free_place(batch)
         self._fill()
 
     def _never_ran(self, batch: Batch, task: asyncio.Task[None]) -> None:

@@ -397,7 +397,8 @@ class LaneGroup:
 
 
 class Executor(Protocol):
-    """Runs handlers: in this process (`LocalExecutor`), or in child processes (`mqlite.supervisor`)."""
+    """Runs handlers: in this process (`LocalExecutor`), or in child processes
+    (`mqlite.supervisor`)."""
 
     @property
     def dies_with_handlers(self) -> bool:

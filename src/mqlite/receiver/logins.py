@@ -7,7 +7,8 @@ from typing import Final
 from mqlite.errors import MqliteError, Unauthenticated, Unavailable
 
 LOGIN_RETRY_MS: Final = 10_000
-"""How long `mqlite worker` retries refused credentials. A secret store may lag behind the server."""
+"""How long `mqlite worker` retries refused credentials. A secret store may lag behind the
+server."""
 _REFUSALS: Final = (
     "authentication failed",
     "not permitted to log in",

@@ -170,26 +170,26 @@ Decided = Outcome | BaseException
 """A handler's result for one message: an outcome, or any other exception, which is a failure."""
 
 
-def judge(answer: Any) -> Decided:
+def judge(result: Any) -> Decided:
     """Interprets a value that a handler returned or raised.
 
     Outcomes and exceptions are returned as they are. An awaitable or a generator is a failure,
     because its work was never done. Any other value completes the message.
     """
-    if answer is None:
+    if result is None:
         return COMPLETE
-    if isinstance(answer, BaseException):
-        return answer
-    if isinstance(answer, type) and issubclass(answer, Outcome):
-        return answer()
-    if inspect.isawaitable(answer) or inspect.isgenerator(answer) or inspect.isasyncgen(answer):
-        if inspect.iscoroutine(answer):
-            answer.close()
+    if isinstance(result, BaseException):
+        return result
+    if isinstance(result, type) and issubclass(result, Outcome):
+        return result()
+    if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
+        if inspect.iscoroutine(result):
+            result.close()
         return InvalidArgument(
-            f"the handler's return value of type {type(answer).__name__} is never awaited or"
+            f"the handler's return value of type {type(result).__name__} is never awaited or"
             " iterated; await it in an `async def`, with a handle from open_async or connect_async"
         )
-    return Complete(answer)
+    return Complete(result)
 
 
 def outcome_of(request: Settlement[Any]) -> Outcome:

@@ -137,7 +137,8 @@ def annotated_payload(handler: Handler) -> type | None:
 def check_takes_message(
     handler: Handler, parameter: inspect.Parameter, *, batch: bool = False
 ) -> None:
-    """Raises InvalidArgument if the parameter that gets the message is annotated as another type."""
+    """Raises InvalidArgument if the parameter that gets the message is annotated as another
+    type."""
     kind = resolved(handler, parameter.annotation)
     if not may_be_message(kind, batch=batch):
         gets, wanted = (

@@ -1,4 +1,5 @@
-"""Makes the stored schedules match those that the code declares: cron functions and periodic tasks."""
+"""Makes the stored schedules match those that the code declares: cron functions and periodic
+tasks."""
 
 from __future__ import annotations
 

@@ -199,7 +199,9 @@ class Child:
         self.slots.close_name()
         self._workers = workers
         self._store = store
-        self._handlers = {work.lane.queue: work for work in workers.prepare()}
+        self._handlers = {
+            queue_handler.lane.queue: queue_handler for queue_handler in workers.prepare()
+        }
         self._jobs: dict[int, _Job] = {}
         self._retired = False
         self._memory = 0
@@ -224,15 +226,15 @@ class Child:
         loop.set_default_executor(_TrackingExecutor(thread_name_prefix="asyncio"))
         async with self._workers.hooks.started_async():
             with mq.blocking() as calls, caught(self._signaled):
-                local = _ChildExecutor(
+                executor = _ChildExecutor(
                     [*self._handlers.values()], self._workers.pool, calls, mq, _ChildClaim
                 )
-                self._begin(local, partial(loop.call_soon_threadsafe, ended.set))
+                self._begin(executor, partial(loop.call_soon_threadsafe, ended.set))
                 await ended.wait()
 
-    def _begin(self, local: _ChildExecutor, exit_: Callable[[], object]) -> None:
-        self._local = local
-        local.listener = self
+    def _begin(self, executor: _ChildExecutor, exit_: Callable[[], object]) -> None:
+        self._executor = executor
+        executor.listener = self
         self._workers.attach(self)
         reconciler.suspend(False)
         self._memory = processes.memory_of(os.getpid())
@@ -271,10 +273,10 @@ class Child:
         match message:
             case protocol.StartJobs(queue, jobs, worker):
                 self._handlers[queue].lane.worker = worker
-                self._local.start([self._job(queue, *job) for job in jobs])
+                self._executor.start([self._job(queue, *job) for job in jobs])
             case protocol.Revoke(tickets):
                 jobs_ = [job for ticket in tickets if (job := self._jobs.get(ticket))]
-                for batch in self._local.take_back(jobs_):
+                for batch in self._executor.take_back(jobs_):
                     self.settle(batch, [])
             case protocol.LostFrame(ticket, token, canceled) if job := self._jobs.get(ticket):
                 for claim in job.claims:
@@ -285,12 +287,12 @@ class Child:
             case protocol.JudgeFrame(queue, ticket, messages, error):
                 job = self._job(queue, ticket, messages)
                 decided = [protocol.error_of(error)] * len(messages)
-                self._call_back(partial(self._local.end, job, decided))
+                self._call_back(partial(self._executor.end, job, decided))
             case protocol.Report(queue, error, fields):
                 lane = self._handlers[queue].lane
                 about = None
                 if fields is not None:
-                    [claim] = self._local.give(lane, [protocol.message_of(fields)])
+                    [claim] = self._executor.give(lane, [protocol.message_of(fields)])
                     claim.lose()
                     about = claim.message
                 self._call_back(
@@ -299,23 +301,23 @@ class Child:
             case protocol.LogRecords():
                 self._offers.put(message)
             case protocol.CutOff():
-                self._local.cut_off([*self._jobs.values()])
+                self._executor.cut_off([*self._jobs.values()])
 
     def _time_out(self, job: _Job) -> None:
-        if self._local.is_starved(job):
+        if self._executor.is_starved(job):
             self.slots.note_starved(job.ticket)
-        blocker, error = self._blocker(job), self._local.timeout_error(job)
+        blocker, error = self._blocker(job), self._executor.timeout_error(job)
         hung_at = raised(error, with_traceback=job.lane.settings.tracebacks)
         job.failure = error
-        self._local.interrupt(job)
+        self._executor.interrupt(job)
         self.link.send(protocol.HungAt(job.ticket, hung_at, blocker))
 
     def _blocker(self, job: _Job) -> str:
         """Describes the other job that occupies the event loop; empty if there is none."""
-        other = self._local.on_loop()
+        other = self._executor.on_loop()
         if other is None or not self.slots.starved(job.ticket):
             return ""
-        return f"{other.claims[0]} at {location_of(self._local.timeout_error(other))}"
+        return f"{other.claims[0]} at {location_of(self._executor.timeout_error(other))}"
 
     def _call_back(self, call: Callable[[], object]) -> None:
         """Runs an application callback in a new thread, so that it cannot delay the supervisor's
@@ -324,7 +326,7 @@ class Child:
 
     def _job(self, queue: str, ticket: int, messages: list[protocol.FieldValues]) -> _Job:
         lane = self._handlers[queue].lane
-        claims = self._local.give(lane, [*map(protocol.message_of, messages)])
+        claims = self._executor.give(lane, [*map(protocol.message_of, messages)])
         for claim in cast("list[_ChildClaim]", claims):
             claim.child, claim.ticket = self, ticket
         job = self._jobs[ticket] = _Job(lane, claims, 0)

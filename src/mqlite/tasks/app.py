@@ -207,13 +207,14 @@ class App:
         return hook
 
     def on_child_stop(self, hook: H) -> H:
-        """Call the decorated function after the last job of a worker process, unless it is killed."""
+        """Call the decorated function after the last job of a worker process, unless it is
+        killed."""
         self._hooks.add_stop(hook)
         return hook
 
     def around_job(self, hook: H) -> H:
-        """Wrap each attempt in the decorated function; see `Workers.around_job`. The `subject` of the
-        message that it gets is the task's name."""
+        """Wrap each attempt in the decorated function; see `Workers.around_job`. The `subject` of
+        the message that it gets is the task's name."""
         self._hooks.add_around(hook)
         return hook
 

@@ -172,7 +172,8 @@ class _Parameters:
     def encode(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], limit: Callable[[], int]
     ) -> bytes:
-        """Stores arguments by name where Python allows, so that parameters can be added anywhere."""
+        """Stores arguments by name where Python allows, so that parameters can be added
+        anywhere."""
         names = self._names
         if names is None or names[len(args) :] != [*kwargs] or len(args) > len(names):
             try:

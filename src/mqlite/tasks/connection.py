@@ -225,11 +225,11 @@ class AppConnection:
             mq, self._mq = self._mq, None
             mq.close()
 
-    def run(self, asked: Asked[T]) -> T:
-        return run(self.mq, asked)
+    def run(self, request: Asked[T]) -> T:
+        return run(self.mq, request)
 
-    async def run_async(self, asked: Asked[T]) -> T:
-        return await run_async(await self.async_handle(), asked)
+    async def run_async(self, request: Asked[T]) -> T:
+        return await run_async(await self.async_handle(), request)
 
     def wait(self, job_id: str, timeout: Duration | None) -> Job:
         """Returns the job when it has finished, or when the timeout expires."""
@@ -239,7 +239,8 @@ class AppConnection:
         return await self.run_async(jobs.get_job(job_id, wait=timeout))
 
     def enqueue(self, wanted: list[OutJob], queue_names: Collection[str], on: Any) -> list[Job]:
-        """Enqueue, in the transaction `on` if there is one. Creates the queues if one is missing."""
+        """Enqueue, in the transaction `on` if there is one. Creates the queues if one is
+        missing."""
         check_not_awaited(on)
         target = self.mq if on is None else self._joined(on)
         try:

@@ -19,8 +19,8 @@ _MARK: Final = {PERIODIC: "1"}
 def establish(
     declared: Schedules, queues: Collection[str], is_known: Callable[[str], bool]
 ) -> Asking[None]:
-    """Create or update the declared schedules, and delete those of known tasks that have moved or are
-    no longer periodic."""
+    """Create or update the declared schedules, and delete those of known tasks that have moved or
+    are no longer periodic."""
     return reconcile(_PeriodicTasks(declared, queues, is_known))
 
 

@@ -80,7 +80,8 @@ class RetryPolicy:
     def failed(
         self, message: BaseMessage, error: BaseException, *, lost: bool = False
     ) -> Abandon | Reject:
-        """The outcome of an attempt that raised, timed out or crashed. `lost` counts it as a crash."""
+        """The outcome of an attempt that raised, timed out or crashed. `lost` counts it as a
+        crash."""
         attempt, crashed = attempt_of(message), lost or isinstance(error, WorkerCrashed)
         kind, text = describe(error)
         if attempt < (self.max_starts if crashed else self.attempts) and (

@@ -59,8 +59,8 @@ class TaskJob(Generic[V_co]):
 
     def result(self, timeout: Duration | None = None) -> V_co:
         """Wait for what the task returns. Raises JobFailed if the job failed or was canceled,
-        TimeoutError (the job goes on), and NotFound once it is no longer retained. Inside a task, use
-        `gather` instead."""
+        TimeoutError (the job goes on), and NotFound once it is no longer retained. Inside a task,
+        use `gather` instead."""
         connection = self._app._connection
         if wait := result_waits.guarded(self.id, forever=_checked(timeout) is None):
             return self._result(connection.run(wait))
@@ -159,8 +159,8 @@ class TaskCaller(Generic[P, V_co]):
         self._template = rules.template(fields)
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskJob[V_co]:
-        """Have a worker call the task with these arguments. Raises TypeError as a direct call would,
-        and InvalidArgument for a value that does not fit its annotation."""
+        """Have a worker call the task with these arguments. Raises TypeError as a direct call
+        would, and InvalidArgument for a value that does not fit its annotation."""
         app, wanted = self._app, self._prepare(args, kwargs)
         [job] = app._connection.enqueue([wanted], app.queues, self._on)
         return TaskJob(app, job.id, duplicate=job.duplicate)
@@ -208,8 +208,8 @@ class TaskCaller(Generic[P, V_co]):
 
 
 class Task(TaskCaller[P, V_co], Generic[P, Ret_co, V_co]):
-    """A function that can be enqueued, and can still be called directly. Its type parameters are the
-    function's parameters, its return type, and the type of the job's result."""
+    """A function that can be enqueued, and can still be called directly. Its type parameters are
+    the function's parameters, its return type, and the type of the job's result."""
 
     def __init__(
         self,

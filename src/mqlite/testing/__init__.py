@@ -131,7 +131,7 @@ def drain(mq: Embedded, queue: str, handler: Handler, **options: Unpack[Receiver
     Without a retry delay, a failing message is handled again until it is dead-lettered.
     """
     check_sync(mq, instead="drain_async")
-    inline = Inline(mq, _plain(_work(queue, handler, options)))
+    inline = Inline(mq, _plain(_queue_handler(queue, handler, options)))
     while inline.run():
         pass
     return inline.counts
@@ -143,7 +143,7 @@ async def drain_async(
     """`drain` for an async handle. The handler may be sync or async."""
     check_async(mq, instead="drain")
     with mq.blocking() as calls:
-        inline = Inline(calls, _work(queue, handler, options), mq)
+        inline = Inline(calls, _queue_handler(queue, handler, options), mq)
         while await inline.run_async():
             pass
     return inline.counts
@@ -189,7 +189,7 @@ async def _run_one(inlines: list[Inline]) -> bool:
     return False
 
 
-def _work(queue: str, handler: Handler, options: ReceiverOptions) -> QueueHandler:
+def _queue_handler(queue: str, handler: Handler, options: ReceiverOptions) -> QueueHandler:
     return QueueHandler(QueueLane(read_options(queue, options), PoolSettings()), handler)
 
 

@@ -21,12 +21,14 @@ from mqlite.types.limits import MAX_BATCH
 class Inline:
     """Passes the due messages of one queue to a handler, and settles them as a receiver would."""
 
-    def __init__(self, calls: MQ, work: QueueHandler, async_mq: AsyncMQ | None = None) -> None:
-        self.queue = work.lane.queue
+    def __init__(
+        self, calls: MQ, queue_handler: QueueHandler, async_mq: AsyncMQ | None = None
+    ) -> None:
+        self.queue = queue_handler.lane.queue
         self._calls = calls
-        self._work = work
+        self._handler = queue_handler
         self._async_mq = async_mq
-        self._reporter = work.lane.reporter
+        self._reporter = queue_handler.lane.reporter
 
     @property
     def counts(self) -> Counts:
@@ -36,32 +38,32 @@ class Inline:
         """Handles the next message or batch. Returns whether there was one."""
         batch = self._next()
         if not _is_awaited(batch):
-            return bool(batch.claims) and self._end(batch, self._work.call(batch))
+            return bool(batch.claims) and self._end(batch, self._handler.call(batch))
         if asyncio._get_running_loop() is not None:
             self._calls.release(self.queue, *batch.claims[0].lease)
             raise InvalidArgument("an event loop is running; await work_async or aresult")
-        return self._end(batch, asyncio.run(self._work.call_async(batch, lambda error: error)))
+        return self._end(batch, asyncio.run(self._handler.call_async(batch, lambda error: error)))
 
     async def run_async(self, *, in_thread: bool = False) -> bool:
         """Like `run`, but awaits an async handler. `in_thread` runs a plain function in a thread,
         so that it can start its own event loop."""
         batch = self._next()
         if _is_awaited(batch):
-            return self._end(batch, await self._work.call_async(batch, lambda error: error))
+            return self._end(batch, await self._handler.call_async(batch, lambda error: error))
         if batch.claims and in_thread:
-            return self._end(batch, await asyncio.to_thread(self._work.call, batch))
-        return bool(batch.claims) and self._end(batch, self._work.call(batch))
+            return self._end(batch, await asyncio.to_thread(self._handler.call, batch))
+        return bool(batch.claims) and self._end(batch, self._handler.call(batch))
 
     def _next(self) -> Batch:
-        lane = self._work.lane
+        lane = self._handler.lane
         most = min(lane.settings.batch or 1, MAX_BATCH)
         messages = self._calls.receive(self.queue, max_messages=most)
-        return Batch(lane, self._work.give(messages, self._calls, self._async_mq), 0)
+        return Batch(lane, self._handler.give(messages, self._calls, self._async_mq), 0)
 
     def _end(self, batch: Batch, decided: list[Decided]) -> Literal[True]:
         """Settles the batch. An exception that would stop a worker, such as SystemExit, is raised
         again here."""
-        for claim, outcome in self._work.outcomes(batch, decided):
+        for claim, outcome in self._handler.outcomes(batch, decided):
             self._settle(claim, outcome, report_of(batch, claim.message, 0, claim.raised))
         for each in decided:
             if not isinstance(each, Exception):

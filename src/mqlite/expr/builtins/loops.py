@@ -159,9 +159,9 @@ def filter_map(run: LoopRun) -> Loop:
     """`filter` fused with a following `map`. The body returns SKIP for rejected elements."""
     kept: list[Value] = []
     for item in run.items:
-        result_value = yield item
-        if result_value is not SKIP:
-            kept.append(result_value)
+        body_result = yield item
+        if body_result is not SKIP:
+            kept.append(body_result)
     run.budget.grow(len(kept))
     return kept
 
@@ -172,13 +172,13 @@ def filter_map(run: LoopRun) -> Loop:
     LoopRule(lambda collection, body: array_of(body or UNKNOWN), pointers={"index": INT}),
 )
 def _map(run: LoopRun) -> Loop:
-    result_value: list[Value] = []
+    mapped: list[Value] = []
     local = run.budget.locals
     for index, item in enumerate(run.items):
         local[run.slot + INDEX] = index
-        result_value.append((yield item))
-    run.budget.grow(len(result_value))
-    return result_value
+        mapped.append((yield item))
+    run.budget.grow(len(mapped))
+    return mapped
 
 
 def _found(run: LoopRun, items: Iterable[Value]) -> Loop:
@@ -215,9 +215,9 @@ def find_last_map(run: LoopRun) -> Loop:
 
 def _first_mapped(run: LoopRun, items: Iterable[Value]) -> Loop:
     for item in items:
-        result_value = yield item
-        if result_value is not SKIP:
-            return result_value
+        body_result = yield item
+        if body_result is not SKIP:
+            return body_result
     return _missed(run)
 
 

@@ -36,9 +36,9 @@ class LoopRule:
 class BuiltinFunction:
     """A builtin: its static type check and its implementation.
 
-    The arguments must match one of the `signatures`, or pass the `type_rule` function, which returns
-    the result type or raises CheckFailed. At run time `call` receives the evaluation's Budget and
-    the arguments, which may have any type.
+    The arguments must match one of the `signatures`, or pass the `type_rule` function, which
+    returns the result type or raises CheckFailed. At run time `call` receives the evaluation's
+    Budget and the arguments, which may have any type.
     """
 
     name: str

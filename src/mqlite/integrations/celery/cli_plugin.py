@@ -1,4 +1,5 @@
-"""The plugin of the `celery` command. Loading it sets up mqlite before the command creates an app."""
+"""The plugin of the `celery` command. Loading it sets up mqlite before the command creates an
+app."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The kombu transport: a connection, whose channels pass their messages to the consumer's thread."""
+"""The kombu transport: a connection, whose channels pass their messages to the consumer's
+thread."""
 
 from __future__ import annotations
 

@@ -20,8 +20,8 @@ periodic_paths: Final[dict[str, None]] = {}
 
 
 def task_options(**options: Unpack[TaskBehavior]) -> Callable[[T], T]:
-    """A decorator, above or below `@task`, with the options of `App.task` except `name`, `queue` and
-    `priority`. Raises InvalidArgument."""
+    """A decorator, above or below `@task`, with the options of `App.task` except `name`, `queue`
+    and `priority`. Raises InvalidArgument."""
     checks.check_known(options, TaskBehavior, "option")
 
     def decorate(decorated: T) -> T:

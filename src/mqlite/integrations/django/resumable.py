@@ -17,8 +17,8 @@ def job(task: Any, /, *args: Any, **kwargs: Any) -> mqlite.OutJob:
 
 
 def signal(task: Any, result_id: str, name: str, value: Any = None) -> mqlite.Job:
-    """Send the value that `wait_signal(name)` returns in the run of `task` with this result id. Like an
-    enqueue, it is part of the caller's transaction. See `mqlite.TaskJob.signal`."""
+    """Send the value that `wait_signal(name)` returns in the run of `task` with this result id.
+    Like an enqueue, it is part of the caller's transaction. See `mqlite.TaskJob.signal`."""
     with _backend_of(task)._outbox() as outbox:
         signaled: mqlite.Job = outbox.signal_job(str(result_id), name, value)
     return signaled

@@ -35,8 +35,9 @@ _MAX_LISTED_QUEUES: Final = 100
 class _PendingClaim:
     """A receive request for reserved slots, kept until it succeeds.
 
-    It requests `max_messages` messages, of which at most `max_final` may be on their final delivery. Retries use
-    the same `id`, so that after a lost response the broker returns the same messages.
+    It requests `max_messages` messages, of which at most `max_final` may be on their final
+    delivery. Retries use the same `id`, so that after a lost response the broker returns the same
+    messages.
     """
 
     def __init__(self, reservation: SlotReservation, now: int, *, remote: bool) -> None:
@@ -62,7 +63,8 @@ class _PendingClaim:
 class Claimer:
     """Makes one claim each time that `timer` is due.
 
-    It passes the new claims to `track_claims`, and each batch that is ready for a handler to `begin`.
+    It passes the new claims to `track_claims`, and each batch that is ready for a handler to
+    `begin`.
     """
 
     def __init__(

@@ -1,4 +1,5 @@
-"""The application's hooks: at the start and end of a process that runs handlers, and around each job."""
+"""The application's hooks: at the start and end of a process that runs handlers, and around each
+job."""
 
 from __future__ import annotations
 

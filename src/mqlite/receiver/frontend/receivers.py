@@ -52,7 +52,7 @@ def begin_run(
     awaits = hasattr(mq, "__aenter__")
     calls = mq.blocking() if awaits else cast("BaseMQ", mq)
     executor = LocalExecutor(queue_handlers, pool, calls, mq if awaits else None)
-    group = LaneGroup([work.lane for work in queue_handlers], pool, executor)
+    group = LaneGroup([queue_handler.lane for queue_handler in queue_handlers], pool, executor)
     # Only `mqlite worker` sets `wait_for_queues`. It exits if its credentials are refused, so that
     # a process manager can restart it with new ones.
     login = LoginWatch() if wait_for_queues else None

@@ -1,4 +1,5 @@
-"""Request-reply (`mq.call`): sends a message and waits for the response in a temporary reply queue."""
+"""Request-reply (`mq.call`): sends a message and waits for the response in a temporary reply
+queue."""
 
 from __future__ import annotations
 
@@ -100,13 +101,13 @@ def call(
     fields: SendFields,
 ) -> Any:
     """See `MQ.call`."""
-    on_reply = InterruptibleEvent()
-    pending = PendingCall(queue, timeout, kind, mq.clock, on_reply.set)
+    replied = InterruptibleEvent()
+    pending = PendingCall(queue, timeout, kind, mq.clock, replied.set)
     options = pending.fields(fields)
     with inbox.expecting(pending) as replies:
         mq.send(queue, body, reply_to=replies or undisturbed(inbox.open), **options)
         while pending.reply is None and mq.clock.elapsed() < pending.until:
-            wait_until(mq.clock, pending.until, on_reply)
+            wait_until(mq.clock, pending.until, replied)
     if forks.in_master():
         inbox.close()
     return pending.result()
@@ -122,8 +123,8 @@ async def call_async(
     fields: SendFields,
 ) -> Any:
     """See `AsyncMQ.call`."""
-    on_reply = asyncio.Event()
-    wake = partial(asyncio.get_running_loop().call_soon_threadsafe, on_reply.set)
+    replied = asyncio.Event()
+    wake = partial(asyncio.get_running_loop().call_soon_threadsafe, replied.set)
     clock = mq.clock
     pending = PendingCall(queue, timeout, kind, clock, wake)
     options = pending.fields(fields)
@@ -131,7 +132,7 @@ async def call_async(
         replies = replies or await asyncio.to_thread(inbox.open)
         await mq.send(queue, body, reply_to=replies, **options)
         while pending.reply is None and (left := pending.until - clock.elapsed()) > 0:
-            await clock.wait_async(clock.now() + left, on_reply)
+            await clock.wait_async(clock.now() + left, replied)
     return pending.result()
 
 

@@ -49,8 +49,8 @@ class _Waiter:
         self.run = begin(ended)
 
     def signaled(self) -> None:
-        """Counts a signal. Stopping the run is not safe in a signal handler, so `process_signals` does
-        that later."""
+        """Counts a signal. Stopping the run is not safe in a signal handler, so `process_signals`
+        does that later."""
         self._signals += 1
         self._notify()
 

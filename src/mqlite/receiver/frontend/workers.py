@@ -257,7 +257,7 @@ class Workers:
             )
             for worker in self.declared()
         ]
-        self._lanes = [work.lane for work in queue_handlers]
+        self._lanes = [queue_handler.lane for queue_handler in queue_handlers]
         return queue_handlers
 
     def attach(self, run: Running) -> None:

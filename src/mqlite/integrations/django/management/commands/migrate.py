@@ -1,6 +1,7 @@
 """`manage.py migrate`, whose `--check` also covers mqlite's tables and queues.
 
-Django sends no signal during `--check`, and a Django migration could not notice a new name in QUEUES.
+Django sends no signal during `--check`, and a Django migration could not notice a new name in
+QUEUES.
 """
 
 from __future__ import annotations
