@@ -334,11 +334,8 @@ def _zone(name: str) -> tzinfo:
     if _ZONE_NAME.fullmatch(name) and name.split("/")[0].lower() not in _NOT_IANA:
         try:
             return zoneinfo.ZoneInfo(name)
-        except (
-            zoneinfo.ZoneInfoNotFoundError,
-            ValueError,
-            OSError,
-        ):  # OSError: the name is a directory, such as "Europe"
+        except (zoneinfo.ZoneInfoNotFoundError, ValueError, OSError):
+            # An OSError means that the name is a directory, such as "Europe".
             _check_zone_data(name)
     raise InvalidArgument(f"timezone must be an IANA name such as Europe/Berlin, got {name!r}")
 

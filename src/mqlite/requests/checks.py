@@ -109,9 +109,7 @@ def collection(values: Iterable[T], field: str, max_items: int = MAX_ITEMS) -> l
 
 def lease(number: int, lock_token: str) -> Lease:
     has_usual_types = type(number) is int and type(lock_token) is str and lock_token.isascii()
-    if (
-        has_usual_types and 0 <= number <= MAX_INT64
-    ):  # a fast path, because a batch has hundreds of leases
+    if has_usual_types and 0 <= number <= MAX_INT64:  # a fast path for large batches
         return number, lock_token
     return seq_number(number), text(lock_token, "lock_token")
 

@@ -25,11 +25,11 @@ from mqlite.types.messages import OutMessage, PeekedMessage
 MAX_REQUEST_BYTES: Final = 32 * 1024 * 1024
 R = TypeVar("R", bound=Request[Any])
 
+# A large request is scanned before it is decoded, to bound memory: an empty object or array takes
+# three bytes of JSON, but hundreds once it is decoded.
 _UNSCANNED_BYTES: Final = 1024 * 1024
 _MAX_OBJECTS: Final = 400_000
 _MAX_VALUES: Final = 2_000_000
-# These limits bound memory: an empty object or array takes three bytes in a request, but hundreds
-# once it is decoded.
 
 _UNKNOWN: Final = re.compile(r"Object contains unknown field `.*?`(?: - at `\$(.*)`)?", re.DOTALL)
 # Longer errors are not parsed; they quote a field's name, which may be as long as the request.
@@ -85,11 +85,8 @@ def _decode_leniently(kind: Any, body: bytes | bytearray, problem: Exception) ->
         return msgspec.convert(_relaxed(msgspec.json.decode(body), kind), kind)
     except msgspec.ValidationError as remaining:
         raise InvalidArgument(_with_known_fields(str(remaining), kind)) from None
-    except (
-        msgspec.DecodeError,
-        UnicodeDecodeError,
-        RecursionError,
-    ):  # the JSON is also malformed further on, so report the first error
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        # The JSON is also malformed further on, so report the first error.
         raise InvalidArgument(_with_known_fields(str(problem), kind)) from None
 
 

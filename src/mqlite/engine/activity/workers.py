@@ -93,9 +93,8 @@ def heartbeat(
         replace(job, started_at_ms=min(max(job.started_at_ms - clock_skew, 0), now))
         for job in worker.running[:MAX_RUNNING]
     ]
-    report = json.dumps(
-        msgspec.to_builtins(replace(worker, running=running))
-    )  # `json.dumps` writes only ASCII, which every database encoding can store
+    # `json.dumps` writes only ASCII, which every database encoding can store.
+    report = json.dumps(msgspec.to_builtins(replace(worker, running=running)))
     if len(report) > _MAX_REPORT_BYTES:
         raise MessageTooLarge(f"the report of a worker must be at most {_MAX_REPORT_BYTES} bytes")
     register = Statement(REGISTER, (worker.id, key_id, now, int(draining), int(stopped), report))

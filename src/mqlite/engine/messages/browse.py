@@ -40,9 +40,9 @@ _FILTER_S: Final = 0.2
 """The processor time that a filter may spend on one chunk."""
 
 SEQ: Final = dict.fromkeys(IN_STATE, "seq") | {"locked": "+seq"}
-# About `SEQ`: locked messages are indexed only by deadline, because every claim would pay for
-# another index. Few are locked at a time, so sorting them is cheap. The unary plus stops the
-# planner from scanning the whole table in sequence order.
+"""The sort key for each state. Locked messages are indexed only by deadline, because every claim
+would pay for another index. Few are locked at a time, so sorting them is cheap. The unary plus stops
+the planner from scanning the whole table in sequence order."""
 FAILING: Final = {
     "dead_lettered": IN_STATE["dead_lettered"],
     "retrying": "failure_count > 0 AND state <> 'dead_lettered'",

@@ -65,12 +65,13 @@ def cancel_message(topic: str, message_id: str, reason: str) -> Steps[list[Deliv
         for seq, state, _, *ref in rows:
             if state in _UNFINISHED:
                 yield from cancel_live(queue, MessageRef(*ref), reason)
+                # The status is built here, because the queue may not retain a canceled delivery.
                 canceled[seq] = msgspec.structs.replace(
                     delivery,
                     state="canceled",
                     finished_at_ms=now,
                     reason=failure_history.shortened(reason),
-                )  # built here, because the queue may not retain a canceled delivery
+                )
     kept = {each.seq_number: each for each in (yield from _deliveries(found, message_id))}
     if not (kept or canceled):
         raise _no_message(topic, message_id)

@@ -263,9 +263,8 @@ def claim(
         yield from expire_active(queue, now)
     if (yield UNLOCKED) and not (yield Statement(ANY_READY, (queue.id, now))):
         return claimed
-    if (
-        yield FOLLOW_UPS_EXPECTED
-    ):  # so that a program that commits and then claims sees all effects of its commit
+    if (yield FOLLOW_UPS_EXPECTED):
+        # A program that commits and then claims must see all effects of its commit.
         yield from follow_up_runner.run_due(waits=True).start()
     until = now + (lease_ms or queue.config.lock_duration_ms)
     token = lease_expiry.new_token(None if remote else (yield HOLDER))
