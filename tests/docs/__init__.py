@@ -1,1 +1,1 @@
-"""What the documentation says, held against what is there."""
+"""Checks the documentation against the product."""

@@ -1,4 +1,4 @@
-"""The pages of the documentation, and what can be read out of them."""
+"""Helpers that extract code blocks, sections and tables from the documentation's pages."""
 
 from __future__ import annotations
 
@@ -19,26 +19,26 @@ def text(page: str) -> str:
 
 
 def programs(page: str) -> Iterator[str]:
-    """The snippets that are meant to be run, on the lines they have in the page."""
+    """Yields the `python run` blocks, padded so that tracebacks show the page's line numbers."""
     whole = text(page)
     for fence in _RUNNABLE.finditer(whole):
         yield "\n" * whole.count("\n", 0, fence.start(1)) + fence[1]
 
 
 def shell(page: str) -> Iterator[list[str]]:
-    """What is to be typed into a shell: of each block its lines, continued ones put together."""
+    """Yields the lines of each `bash` block, with continuation lines joined."""
     for language, block in _FENCE.findall(text(page)):
         if language == "bash":
             yield textwrap.dedent(block).replace("\\\n", " ").splitlines()
 
 
 def prose(part: str) -> str:
-    """`part` without what is fenced off in it."""
+    """Returns `part` without its code blocks."""
     return _FENCE.sub("", part)
 
 
 def section(page: str, title: str) -> str:
-    """What stands between a heading and the next one."""
+    """Returns the text between a second-level heading and the next one."""
     _, _, rest = text(page).partition(f"\n## {title}\n")
     assert rest, f"{page} has no section {title!r}"
     return rest.partition("\n## ")[0]
@@ -52,5 +52,5 @@ def rows(part: str) -> list[list[str]]:
 
 
 def quoted(cell: str) -> list[str]:
-    """What a cell has in code quotes."""
+    """Returns the text of each code span in a cell."""
     return _QUOTED.findall(cell)

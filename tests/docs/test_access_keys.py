@@ -50,7 +50,7 @@ EXAMPLES = {
 
 
 def documented(column: int) -> list[tuple[str, str]]:
-    """Each name in a column with its row's permission, in the contract's words."""
+    """Pairs each name in a column with its row's permission, as the contract spells it."""
     return sorted(
         (name, row[0].replace("`", "").replace("monitor", "observe"))
         for row in ROWS
@@ -91,7 +91,7 @@ def broker():
 
 
 def filled(mq) -> dict[str, object]:
-    """Something for each command to act on."""
+    """Creates the data that the commands act on."""
     mq.delete_queue("q", discard_messages=True)
     mq.create_queue("q")
     done = mq.enqueue("q")

@@ -1,4 +1,4 @@
-"""docs/http.md against the wire: its paths, fields, settings and errors."""
+"""docs/http.md against the broker: its paths, fields, settings and errors."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PAGE = "docs/http.md"
 
 
 def documented() -> dict[str, tuple[list[str], list[str]]]:
-    """The request and answer fields of every path; "as X" stands for those of X."""
+    """The request and response fields of every path; "as X" stands for those of X."""
     table: dict[str, tuple[list[str], list[str]]] = {}
     for service in ("QueueService", "AdminService", "AuthService"):
         for path, request, answer in pages.rows(pages.section(PAGE, service)):
@@ -51,7 +51,7 @@ MATTERS: dict[type, set[str]] = {
     Abandon: {"delay_ms", "snooze", "error"},
     Reject: {"dead_letter_reason", "dead_letter_description"},
 }
-"""What a settlement has beside its lease; all of them accept all of that."""
+"""The fields of a settlement besides its lease. Every settlement accepts all of them."""
 OF_OTHERS = set().union(*MATTERS.values())
 
 
@@ -64,7 +64,7 @@ def test_request_fields(path: str) -> None:
 
 
 @pytest.mark.parametrize("path", BY_PATH)
-def test_answer_fields(path: str) -> None:
+def test_response_fields(path: str) -> None:
     answer = [name for name in documented()[path][1] if name != "{}"]
     assert not answer or sorted(answer) == sorted(BY_PATH[path].answer.__struct_encode_fields__)
 

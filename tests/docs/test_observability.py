@@ -84,7 +84,7 @@ def test_every_family_is_named_with_its_labels() -> None:
     )
 
 
-def test_every_name_in_a_line_of_a_request_is_explained() -> None:
+def test_every_field_of_the_request_log_is_explained() -> None:
     folder = pages.ROOT / "src/mqlite/broker"
     source = "".join(file.read_text() for file in folder.rglob("*.py"))
     told = {
@@ -105,7 +105,7 @@ def test_every_log_event_is_named() -> None:
     assert set(named("Failure log")) == told
 
 
-def test_help_text_is_there_for_every_family() -> None:
+def test_every_family_has_help_text() -> None:
     with mqlite.open(":memory:", clock=ManualClock()) as mq:
         text = exposition(mq.observe()).decode()
     assert text.count("# HELP") == text.count("# TYPE")

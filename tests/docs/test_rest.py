@@ -27,7 +27,7 @@ def test_the_reference_is_up_to_date() -> None:
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="the commands are for a Unix shell")
-def test_the_commands_of_the_page_answer_what_it_says() -> None:
+def test_the_commands_print_what_the_page_shows() -> None:
     lines = [line for block in pages.shell("docs/rest.md") for line in block]
     expected = [line.removeprefix("# ") for line in lines if line.startswith("# ")]
     with mqlite.open(":memory:") as mq, serving(mq, tokens=["mqk_docs"]) as url:

@@ -1,4 +1,4 @@
-"""The wheel alone, in an environment of its own, runs the first program of the README."""
+"""The wheel alone, in an environment of its own, runs the programs of the README."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from . import pages
 from .installing import build_wheel, install
 
 
-def test_the_first_program_runs_where_only_the_wheel_is_installed(tmp_path: Path) -> None:
+def test_the_programs_run_where_only_the_wheel_is_installed(tmp_path: Path) -> None:
     python = install(f"mqlite @ {build_wheel(tmp_path)}", tmp_path / "clean")
-    program = next(pages.programs("README.md"))
+    program = "".join(pages.programs("README.md"))
     ran = subprocess.run(
         [python, "-I", "-c", program], cwd=tmp_path, check=True, capture_output=True, text=True
     )
