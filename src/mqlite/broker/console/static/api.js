@@ -1,38 +1,42 @@
-// The broker: who we are to it, and what is asked of it. The token is in the storage of this tab's
-// session and nowhere else.
+// Requests to the broker, and signing in. The token is stored only in this tab's sessionStorage.
 
 import { setClock } from "./format.js";
 
-const KEPT = "mqlite";
+const STORAGE_KEY = "mqlite";
 
-/** Where the broker is (empty: it serves this page), and what it lets us do: `access` is anonymous,
- * manage or monitor, and empty where nobody is signed in. `card` is what it says of itself. */
+/**
+ * The current connection.
+ *
+ * - `url`: the broker's URL; empty for the broker that serves this page.
+ * - `access`: "anonymous", "manage" or "monitor"; empty while signed out.
+ * - `card`: the broker's description of itself, from `GET /`.
+ */
 export const session = { url: "", token: "", access: "", card: null };
-Object.assign(session, JSON.parse(sessionStorage.getItem(KEPT) ?? "{}"));
+Object.assign(session, JSON.parse(sessionStorage.getItem(STORAGE_KEY) ?? "{}"));
 
-/** What the broker did not do. `status` is 0 where it could not be reached. */
-export class Refused extends Error {
+/** A failed request. `status` is 0 if the broker could not be reached. */
+export class RequestError extends Error {
   constructor({ code = "", message }, status) {
     super(message);
     Object.assign(this, { code, status });
   }
 }
 
-/** An operation with what it needs, to be asked of the broker or shown as a command:
- * request("AdminService/PauseQueue", {name}). */
+/** Describes a request, which can be sent or shown as a command: request("AdminService/PauseQueue", {name}). */
 export const request = (method, body = {}) => ({ method, body });
 
-/** The answer to a request, as `parse` reads it. Throws Refused, and an AbortError for what `signal` has ended. */
-export function ask({ method, body }, signal, parse) {
-  return reach(`mqlite.v1.${method}`, { method: "POST", body: JSON.stringify(body), signal }, parse);
+/** Sends a request and returns the response, decoded by `parse`. Throws RequestError, or AbortError if
+ * `signal` aborts it. */
+export function call({ method, body }, signal, parse) {
+  return fetchJson(`mqlite.v1.${method}`, { method: "POST", body: JSON.stringify(body), signal }, parse);
 }
 
-async function reach(path, options = {}, parse = JSON.parse) {
+async function fetchJson(path, options = {}, parse = JSON.parse) {
   const headers = session.token ? { Authorization: `Bearer ${session.token}` } : {};
   const sentAt = Date.now();
   let response, content;
   try {
-    // The cookie of an application's login goes to the server of this page, and to no other.
+    // An application's login cookie is sent only to this page's own server.
     const redirect = session.url ? "follow" : "manual";
     response = await fetch(address(path), { cache: "no-store", credentials: "same-origin", redirect, headers, ...options });
     content = parse(await response.text());
@@ -43,39 +47,39 @@ async function reach(path, options = {}, parse = JSON.parse) {
     const message = response
       ? `${address()} responds, but it is not a broker`
       : `${address()} cannot be reached${foreign ? ", or its MQLITE_CORS does not allow this page" : ""}`;
-    throw new Refused({ message }, response?.status ?? 0);
+    throw new RequestError({ message }, response?.status ?? 0);
   }
-  // Another origin does not let us see it.
+  // The Date header is not readable across origins.
   if (response.headers.has("date")) setClock(Date.parse(response.headers.get("date")), sentAt);
   if (response.ok) return content;
   if (!content?.code && wantsLogin(response)) throw loginNeeded(response);
   if (response.status === 401 && session.access) signOut(`You are signed out: ${content.message}`);
-  throw new Refused(content, response.status);
+  throw new RequestError(content, response.status);
 }
 
-// For a response that is not the broker's, but that of an application or proxy in front of it.
+// Whether an application or proxy in front of the broker demands a login.
 const wantsLogin = ({ type, status }) => !session.url && (type === "opaqueredirect" || status === 401 || status === 403);
-const loginNeeded = ({ status }) => new Refused({ message: "The site refused the request. Reload the page to log in again." }, status);
+const loginNeeded = ({ status }) => new RequestError({ message: "The site refused the request. Reload the page to log in again." }, status);
 
-/** The URL of a path of the broker. One that serves this page does so one step below its own root,
- * which may be anywhere. */
+/** Returns the URL of a broker path. By default the broker's root is this page's parent directory, because
+ * the broker may be mounted under any prefix. */
 export function address(path = "") {
   const root = session.url || new URL("..", location.origin + location.pathname).href;
   return new URL(path, root.endsWith("/") ? root : `${root}/`).href;
 }
 
-/** Find out what the broker is, and what it lets a token do. Throws Refused, and then nobody is
- * signed in; one whose `needsToken` is true only wants a token. */
+/** Signs in: reads the broker's description and determines the token's role. On failure it throws
+ * RequestError and stays signed out; `needsToken` on the error means that only a token is missing. */
 export async function signIn(url, token) {
   Object.assign(session, { url, token, access: "", card: null });
   if (url && !isBroker(url)) {
-    throw new Refused({ message: "The URL of a broker begins with http:// or https://, and has no user name or password" }, 0);
+    throw new RequestError({ message: "The URL of a broker begins with http:// or https://, and has no user name or password" }, 0);
   }
-  session.card = await reach("");
+  session.card = await fetchJson("");
   if (session.card.auth === "none") Object.assign(session, { token: "", access: "anonymous" });
-  else if (!token) throw Object.assign(new Refused({ message: "" }, 401), { needsToken: true });
+  else if (!token) throw Object.assign(new RequestError({ message: "" }, 401), { needsToken: true });
   else session.access = await role();
-  sessionStorage.setItem(KEPT, JSON.stringify({ url, token: session.token }));
+  sessionStorage.setItem(STORAGE_KEY, JSON.stringify({ url, token: session.token }));
 }
 
 function isBroker(url) {
@@ -84,28 +88,28 @@ function isBroker(url) {
   return ["http:", "https:"].includes(protocol) && !username && !password;
 }
 
-/** What our token lets us be, by what it lets us ask. */
+/** Determines the token's role by trying requests that need different permissions. */
 async function role() {
   try {
-    await ask(request("AdminService/Status"));
+    await call(request("AdminService/Status"));
   } catch (problem) {
     if (problem.status === 403) {
-      await ask(request("AdminService/History", { since_ms: Date.now() }));
+      await call(request("AdminService/History", { since_ms: Date.now() }));
       return "monitor";
     }
-    if (problem.status < 500) throw problem; // else it is the database that fails
+    if (problem.status < 500) throw problem; // a 5xx is a database error, so the token was accepted
   }
   return "manage";
 }
 
-/** `why` is for whoever did not ask for it. */
+/** Signs out. `why` is shown to the user if they did not sign out themselves. */
 export function signOut(why = "") {
   Object.assign(session, { token: "", access: "" });
-  sessionStorage.removeItem(KEPT);
+  sessionStorage.removeItem(STORAGE_KEY);
   dispatchEvent(new CustomEvent("signedout", { detail: why }));
 }
 
-/** Whether our credential allows what needs this right: observe, manage or keys. */
+/** Whether the current credential has this permission: "observe", "manage" or "keys". */
 export function can(right) {
   if (right === "observe") return session.access !== "";
   return session.access === "manage" || (session.access === "anonymous" && right !== "keys");

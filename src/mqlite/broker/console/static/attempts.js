@@ -9,22 +9,23 @@ const TONES = { running: "locked", completed: "completed", failed: "dead_lettere
 const UNCOUNTED = ["interrupted", "released", "snoozed", "deferred"];
 for (const outcome of UNCOUNTED) TONES[outcome] = "scheduled";
 
-/** The attempts of `which`: {id}, or {queue, seq_number}. None if it is gone. */
+/** Loads the attempts of a job, {id}, or of a message, {queue, seq_number}. Returns [] if it no longer
+ * exists. */
 export async function loadAttempts(page, which) {
   try {
-    return (await page.ask("QueueService/ListAttempts", { ...which, uncounted: true })).attempts;
+    return (await page.call("QueueService/ListAttempts", { ...which, uncounted: true })).attempts;
   } catch (problem) {
     if (problem.status !== 404) throw problem;
     return [];
   }
 }
 
-/** "2 of 5" */
-export const numbered = ({ number, max_attempts: most }) => (most ? `${count(number)} of ${count(most)}` : count(number));
+/** Formats an attempt's number, such as "2 of 5". */
+export const numbered = ({ number, max_attempts: maximum }) => (maximum ? `${count(number)} of ${count(maximum)}` : count(number));
 
 export const workerLink = (id) => h("a", { href: href("workers", { find: id }) }, id);
 
-/** The latest attempt comes first, and only the latest traceback is open. */
+/** Renders attempts, newest first. Only the newest traceback is expanded. */
 export function timeline(attempts, title = "Attempts") {
   if (!attempts.length) return null;
   const open = attempts.findLastIndex(({ traceback }) => traceback);

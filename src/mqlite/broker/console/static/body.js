@@ -1,8 +1,8 @@
-// Bodies of messages: base64 on the wire, bytes or text here.
+// Converts message bodies, which are base64 in JSON, to and from bytes and text.
 
 export const bytesOf = (body) => Uint8Array.from(atob(body ?? ""), (letter) => letter.charCodeAt(0));
 
-/** The body as text; null where it is none. */
+/** Returns the body as text, or null if it is not valid UTF-8. */
 export function textOf(body) {
   try {
     return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytesOf(body));
@@ -14,10 +14,10 @@ export function textOf(body) {
 export const bodyOf = (text) =>
   btoa(Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join(""));
 
-const DEEPEST = 100;
+const MAX_DEPTH = 100;
 
-/** JSON on several lines; null for what is none. Numbers stay as they are written, which they would
- * not if they were read. */
+/** Pretty-prints JSON, or returns null if it is invalid or nested too deeply. It works on tokens, because
+ * parsing would round large numbers. */
 export function indented(text) {
   try {
     JSON.parse(text);
@@ -34,13 +34,13 @@ export function indented(text) {
     if (closes !== opened || before === ",") words.push(begin());
     words.push(token === ":" ? ": " : token);
     if (token === "{" || token === "[") depth += 1;
-    if (depth > DEEPEST) return null;
+    if (depth > MAX_DEPTH) return null;
     before = token;
   }
   return words.join("");
 }
 
-/** Sixteen bytes a line, with what they are as letters. */
+/** Returns a hex dump with sixteen bytes per line, followed by their ASCII characters. */
 export function hex(bytes) {
   const lines = [];
   for (let at = 0; at < bytes.length; at += 16) {

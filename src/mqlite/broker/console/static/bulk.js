@@ -1,12 +1,12 @@
 // Retrying, canceling or deleting everything that a view's filter matches.
 
-import { ask, request } from "./api.js";
+import { call, request } from "./api.js";
 import { dialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { count, counted } from "./format.js";
 import { outcomeOfRetry } from "./jobs.js";
-import { redraw, renew } from "./page.js";
-import { copies, notice, tell } from "./parts.js";
+import { redraw, refresh } from "./page.js";
+import { copies, notice, notify } from "./parts.js";
 
 const ACTIONS = {
   retry: { verb: "Retry", done: "retried", effect: "will run again now" },
@@ -14,55 +14,58 @@ const ACTIONS = {
   delete: { verb: "Delete", done: "deleted", effect: "will be deleted permanently" },
 };
 
-/** The actions that can apply in a state of jobs or messages; all of them without a state. */
+/** Returns the actions that apply to jobs or messages in a state, or all actions if no state is given. */
 export function actionsFor(state) {
   if (["failed", "dead_lettered"].includes(state)) return ["retry", "delete"];
   if (["completed", "canceled"].includes(state)) return ["delete"];
   return !state || state === "scheduled" ? ["retry", "cancel", "delete"] : ["cancel", "delete"];
 }
 
-/** A button for each action. `filter` has fields of BulkStep; `noun` is "job" or "message". */
+/** Renders a button for each action. `filter` has fields of a BulkStep request, and `noun` is "job" or
+ * "message". */
 export const bulkButtons = (actions, filter, noun, suffix = " matching") =>
   actions.map((action) =>
     h("button", { type: "button", key: action, onclick: () => confirm(action, filter, noun) }, ACTIONS[action].verb + suffix),
   );
 
-/** Run steps while `goesOn`, and report the total after each, with the numbers of workflow steps that
- * were restored and that stay canceled. Returns whether the end was reached. */
-async function run({ method, body }, goesOn, report) {
+/** Repeats a BulkStep request until it is finished or `shouldContinue` returns false, and returns whether it
+ * finished. After each response it calls `report` with the totals of changed items, restored workflow steps,
+ * and steps that stay canceled. */
+async function run({ method, body }, shouldContinue, report) {
   let cursor, total = 0, restored = 0;
   const canceled = new Set();
   do {
-    const step = await ask({ method, body: { ...body, cursor } });
+    const step = await call({ method, body: { ...body, cursor } });
     cursor = step.cursor;
     for (const id of step.still_canceled ?? []) canceled.add(id);
     for (const id of step.restored ?? []) canceled.delete(id);
     report((total += step.count), (restored += step.restored?.length ?? 0), canceled.size);
-  } while (cursor && goesOn());
+  } while (cursor && shouldContinue());
   return !cursor;
 }
 
-/** Counts what matches, asks, and then acts. A long count need not be waited for. */
+/** Counts the matches, shows a confirmation dialog, and runs the action. The user can confirm before the
+ * count has finished. */
 async function confirm(action, filter, noun) {
   const { verb, done, effect } = ACTIONS[action];
   const state = { open: true, found: 0, counted: false, busy: false, changed: 0, problem: "", stopped: 0, restore: false, outcome: "" };
-  const asked = (more) => request("AdminService/BulkStep", { action, ...filter, ...(state.restore && { restore: true }), ...more });
+  const buildRequest = (more) => request("AdminService/BulkStep", { action, ...filter, ...(state.restore && { restore: true }), ...more });
   const update = (changes) => (Object.assign(state, changes), redraw());
   const fail = (problem) => update({ busy: false, problem: problem.message });
-  run(asked({ dry_run: true }), () => state.open && !state.busy, (found, _, stopped) => update({ found, stopped })).then((ended) => update({ counted: ended }), fail);
+  run(buildRequest({ dry_run: true }), () => state.open && !state.busy, (found, _, stopped) => update({ found, stopped })).then((ended) => update({ counted: ended }), fail);
 
   const submit = (close) => async (event) => {
     event.preventDefault();
     if (action === "delete" && event.target.elements.typed.value !== "delete") return update({ problem: "Type delete to confirm." });
     update({ busy: true, problem: "", changed: 0 });
     try {
-      const ended = await run(asked(), () => state.open, (changed, ...steps) => update({ changed, outcome: outcomeOfRetry(...steps) }));
-      tell(`${count(state.changed)} ${done}${state.outcome}${ended ? "" : ", then stopped"}`);
+      const ended = await run(buildRequest(), () => state.open, (changed, ...steps) => update({ changed, outcome: outcomeOfRetry(...steps) }));
+      notify(`${count(state.changed)} ${done}${state.outcome}${ended ? "" : ", then stopped"}`);
       close();
     } catch (problem) {
       fail(problem);
     }
-    renew();
+    refresh();
   };
   const summary = () => {
     if (!state.counted) return `Counting: ${count(state.found)} so far. All that match ${effect}.`;
@@ -86,7 +89,7 @@ async function confirm(action, filter, noun) {
       state.busy && h("progress", { "aria-label": "Progress", ...(state.counted && { max: state.found, value: state.changed }) }),
       h(
         "footer",
-        state.busy ? h("span.quiet", `${count(state.changed)} so far`) : copies(asked),
+        state.busy ? h("span.quiet", `${count(state.changed)} so far`) : copies(buildRequest),
         h("button", { type: "button", onclick: () => close() }, state.busy ? "Stop" : "Close"),
         h("button", { class: action === "retry" ? "primary" : "danger", disabled: state.busy || !state.found }, `${verb} ${state.counted ? count(state.found) : "all"}`),
       ),

@@ -1,4 +1,4 @@
-// Lines over time.
+// Line charts of values over time.
 
 import { h } from "./dom.js";
 import { clock, duration } from "./format.js";
@@ -7,17 +7,19 @@ import { redraw } from "./page.js";
 const WIDTH = 1000, HEIGHT = 100;
 
 /**
- * Lines over time, with the latest values, or those under the pointer.
+ * Renders a line chart. Its legend shows the latest values, or those under the pointer.
  *
- * at: the times, ascending, in epoch ms. series: {name, tone, values}, with null where a value is not
- * known, which leaves a gap; `tone` is a state of messages, or good, warn, bad. say(value) writes one.
+ * - at: the times, ascending, in epoch ms.
+ * - series: a list of {name, tone, values}. A null value leaves a gap. `tone` selects the colour: a message
+ *   state, or good, warn or bad.
+ * - format(value): formats a value.
  */
-export function chart(page, { name, at, series, say, from = at[0], to = at.at(-1) }) {
+export function chart(page, { name, at, series, format, from = at[0], to = at.at(-1) }) {
   const part = page.part(`chart ${name}`);
   const length = Math.max(to - from, 1);
-  const most = ceiling(Math.max(0, ...series.flatMap(({ values }) => values)), say === duration);
+  const maximum = ceiling(Math.max(0, ...series.flatMap(({ values }) => values)), format === duration);
   const x = (time) => (((time - from) / length) * WIDTH).toFixed(1);
-  const y = (value) => (HEIGHT - (value / most) * HEIGHT).toFixed(1);
+  const y = (value) => (HEIGHT - (value / maximum) * HEIGHT).toFixed(1);
   const chosen = nearest(at, part.time);
   const index = chosen ?? at.length - 1;
 
@@ -29,7 +31,7 @@ export function chart(page, { name, at, series, say, from = at[0], to = at.at(-1
   const leave = () => ((part.time = undefined), redraw());
 
   const legend = series.map(({ name, tone, values }) =>
-    h("span", { key: name }, h(`i.${tone}`), name, " ", h("b", known(values[index]) ? say(values[index]) : "–")),
+    h("span", { key: name }, h(`i.${tone}`), name, " ", h("b", known(values[index]) ? format(values[index]) : "–")),
   );
   const lines = series.map(({ tone, values }) => {
     const pieces = split(at, values);
@@ -37,14 +39,14 @@ export function chart(page, { name, at, series, say, from = at[0], to = at.at(-1
     const areas = pieces.map((piece, nth) => `M${x(piece[0][0])} ${HEIGHT}L${line[nth]}V${HEIGHT}Z`);
     return h(`g.${tone}`, series.length === 1 && h("path.area", { d: areas.join("") }), h("path.line", { d: line.map((d) => `M${d}h.1`).join("") }));
   });
-  const latest = series.map(({ name, values }) => `${name} ${known(values.at(-1)) ? say(values.at(-1)) : "unknown"}`);
+  const latest = series.map(({ name, values }) => `${name} ${known(values.at(-1)) ? format(values.at(-1)) : "unknown"}`);
   return h(
     "figure.chart",
     h("figcaption", h("strong", name), h("span.legend", legend)),
     h(
       "div.plot",
       { role: "img", "aria-label": `${name}: ${latest.join(", ") || "no data yet"}`, onpointermove: point, onpointerleave: leave },
-      h("span.top", at.length > 0 && say(most)),
+      h("span.top", at.length > 0 && format(maximum)),
       h(
         "svg",
         { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" },
@@ -59,16 +61,16 @@ export function chart(page, { name, at, series, say, from = at[0], to = at.at(-1
 
 const known = (value) => value !== null && value !== undefined;
 
-// In ms: from a second on, what is round is not a power of ten.
+// Round durations in ms. Above one second they are not powers of ten.
 const ROUND = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 21600, 43200, 86400].map((s) => s * 1000);
 
-/** A round number that is no smaller. */
-function ceiling(most, lasting) {
-  if (most <= 0) return 1;
-  const round = lasting && most > 500 && ROUND.find((step) => step >= most);
+/** Rounds a value up to a convenient maximum for the axis. */
+function ceiling(maximum, isDuration) {
+  if (maximum <= 0) return 1;
+  const round = isDuration && maximum > 500 && ROUND.find((step) => step >= maximum);
   if (round) return round;
-  const unit = 10 ** Math.floor(Math.log10(most));
-  return [1, 1.2, 1.5, 2, 2.5, 3, 4, 5, 6, 8, 10].find((step) => step * unit >= most) * unit;
+  const unit = 10 ** Math.floor(Math.log10(maximum));
+  return [1, 1.2, 1.5, 2, 2.5, 3, 4, 5, 6, 8, 10].find((step) => step * unit >= maximum) * unit;
 }
 
 function nearest(at, time) {
@@ -80,7 +82,7 @@ function nearest(at, time) {
   return best;
 }
 
-/** The points in rows without a gap. */
+/** Splits a series at its gaps into runs of [time, value] points. */
 function split(at, values) {
   const pieces = [];
   let piece = null;

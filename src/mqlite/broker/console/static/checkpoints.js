@@ -1,15 +1,15 @@
-// What a job has stored, its children, and what it waits for.
+// The saved steps of a resumable job, its child jobs, and what it waits for.
 
 import { h } from "./dom.js";
 import { count, counted, time } from "./format.js";
-import { jobBadge, jobName, standing } from "./jobs.js";
+import { jobBadge, jobName, statusText } from "./jobs.js";
 import { badge, card } from "./parts.js";
 import { table } from "./table.js";
 
-const STEPS = 100, CHILDREN = 20, MOST_CHARACTERS = 2000;
+const STEPS = 100, CHILDREN = 20, MAX_CHARACTERS = 2000;
 const TONES = { completed: "good", waiting: "deferred", timed_out: "bad", failed: "bad", abandoned: "canceled" };
 
-/** Numbers stay as they are written, where the browser can do that: an id of 64 bits is not rounded. */
+/** Parses JSON without rounding numbers such as 64-bit ids, if the browser supports JSON.rawJSON. */
 export const parseExactly = (text) => JSON.parse(text, (_, value, read) => (typeof value === "number" && read ? JSON.rawJSON(read.source) : value));
 
 function withValuesAsText(text) {
@@ -19,16 +19,17 @@ function withValuesAsText(text) {
   return found;
 }
 
-/** A page of steps, and of the children of one gather: that in the address, or else the latest. */
+/** Loads a page of a job's steps, and a page of the children of one gather step: the one in the URL, or else
+ * the latest. */
 export async function loadSteps(page, id) {
   const { after, gather, offset } = page.query;
-  const found = await page.ask("QueueService/ListSteps", { id, after: Number(after) || 0, limit: STEPS }, withValuesAsText).catch((problem) => {
+  const found = await page.call("QueueService/ListSteps", { id, after: Number(after) || 0, limit: STEPS }, withValuesAsText).catch((problem) => {
     if (problem.status !== 404) throw problem;
     return {}; // an older broker has no steps
   });
   const name = gather ?? [...(found.steps ?? []), found.waiting].findLast((step) => step?.kind === "gather")?.name;
   if (!name) return found;
-  const children = await page.ask("QueueService/ListChildren", { id, name, offset: Number(offset) || 0, limit: CHILDREN }, withValuesAsText);
+  const children = await page.call("QueueService/ListChildren", { id, name, offset: Number(offset) || 0, limit: CHILDREN }, withValuesAsText);
   return { ...found, children: { name, ...children } };
 }
 
@@ -60,7 +61,7 @@ export function childrenCard(page, { children: { name, jobs = [], next_offset } 
   if (!name) return null;
   const columns = plain([
     { label: "Job", width: "28%", cell: jobName },
-    { label: "State", cell: (job) => h("p.clip", jobBadge(job), " ", h("small", standing(job, jobs))) },
+    { label: "State", cell: (job) => h("p.clip", jobBadge(job), " ", h("small", statusText(job, jobs))) },
     { label: "Result", width: "35%", cell: ({ result }) => shortened(result) },
   ]);
   const list = table(page, { id: "children", rows: jobs, key: ({ id }) => id, columns, label: "Children" });
@@ -68,7 +69,7 @@ export function childrenCard(page, { children: { name, jobs = [], next_offset } 
 }
 
 function shortened(text = "") {
-  const shown = text.length > MOST_CHARACTERS ? `${text.slice(0, MOST_CHARACTERS)}…` : text;
+  const shown = text.length > MAX_CHARACTERS ? `${text.slice(0, MAX_CHARACTERS)}…` : text;
   return h("code.arguments.quiet", { title: shown }, shown);
 }
 

@@ -1,10 +1,10 @@
-// A request as something to paste into a terminal.
+// Converts a request to a shell command that the user can copy.
 
 import { address, session } from "./api.js";
 import { textOf } from "./body.js";
 import { writeDuration } from "./format.js";
 
-// A terminal acts on these when they are pasted, even between quotes.
+// A terminal interprets these characters when they are pasted, even inside quotes.
 const CONTROLS = /[\p{Cc}\u2028-\u202e\u2066-\u2069]+/gu;
 
 const escaped = (text) =>
@@ -19,7 +19,8 @@ function quote(word) {
 // Linux refuses to start a program with an argument of 128 KiB.
 const isTooLong = (word) => new TextEncoder().encode(word).length >= 128 * 1024 - 1;
 
-/** As curl. The token is taken from the environment, and stays out of the list of processes. */
+/** Returns the request as a curl command. It reads the token from the environment, and keeps it out of the
+ * process list. */
 export function curl({ method, body }) {
   const json = JSON.stringify(body);
   const data = isTooLong(json) ? `@<(printf %s ${quote(json)})` : quote(json);
@@ -27,13 +28,13 @@ export function curl({ method, body }) {
   return session.token ? `${call} -H @- <<< "Authorization: Bearer $MQLITE_TOKEN"` : call;
 }
 
-/** The value of a flag that no command line can express. */
+/** Marks a flag value that cannot be expressed on a command line. */
 const IMPOSSIBLE = Symbol();
 
 // No argument can hold NUL or a lone surrogate.
 const isPossible = (word) => word !== IMPOSSIBLE && !/[\0\p{Cs}]/u.test(word) && !isTooLong(word);
 
-/** As a command of `mqlite`; null where there is none that does the same. */
+/** Returns the request as an `mqlite` command, or null if there is no equivalent. */
 export function mqlite({ method, body }) {
   const command = COMMANDS[method.split("/")[1]]?.(body);
   if (!command) return null;
@@ -46,7 +47,7 @@ export function mqlite({ method, body }) {
   return ["mqlite", name, ...flags, ...dash, ...words.map(quote)].join(" ");
 }
 
-const lasting = (ms) => (ms > 0 ? writeDuration(ms) : ms);
+const durationFlag = (ms) => (ms > 0 ? writeDuration(ms) : ms);
 const moment = (ms) => ms && new Date(ms).toISOString();
 
 // The command splits at commas and at the first "=", and trims keys.
@@ -59,7 +60,7 @@ function pairs(properties = {}) {
   return entries.every(isPlain) ? entries.map((pair) => pair.join("=")).join(",") : IMPOSSIBLE;
 }
 
-/** Whether an object says nothing beyond these fields. */
+/** Whether all fields of an object are empty, except for these. */
 const hasOnly = (object, ...names) => Object.entries(object).every(([name, value]) => !value || names.includes(name));
 
 const CONTENT = ["body", "group_id", "subject", "correlation_id", "reply_to", "content_type", "priority", "properties"];
@@ -74,8 +75,9 @@ const content = (message) => ({
   prop: pairs(message.properties),
 });
 
-// One message that a command line can hold, given flags for these further fields.
-function told(messages, ...more) {
+// Returns [text, message] if there is exactly one message and a command line can express it, and otherwise
+// null. `more` names further fields that the command has flags for.
+function singleMessage(messages, ...more) {
   const [message] = messages;
   if (messages.length !== 1 || !hasOnly(message, ...CONTENT, ...more)) return null;
   const text = textOf(message.body);
@@ -85,14 +87,14 @@ function told(messages, ...more) {
 }
 
 function send({ queue, messages, scheduled_enqueue_time_ms: due, ttl_ms }) {
-  const [text, message] = told(messages, "message_id") ?? [null];
+  const [text, message] = singleMessage(messages, "message_id") ?? [null];
   if (text === null) return null;
   const more = { ...content(message), "message-id": message.message_id };
-  return [due ? "schedule" : "send", [queue, text], { at: moment(due), ...more, ttl: lasting(ttl_ms) }];
+  return [due ? "schedule" : "send", [queue, text], { at: moment(due), ...more, ttl: durationFlag(ttl_ms) }];
 }
 
 function publish({ topic, messages }) {
-  const [text, message] = told(messages, "idempotency_key", "delay_ms", "scheduled_at_ms") ?? [null];
+  const [text, message] = singleMessage(messages, "idempotency_key", "delay_ms", "scheduled_at_ms") ?? [null];
   if (text === null) return null;
   const due = message.delay_ms ? writeDuration(message.delay_ms) : moment(message.scheduled_at_ms);
   return ["publish", [topic, text], { key: message.idempotency_key, at: due, ...content(message) }];
@@ -100,12 +102,12 @@ function publish({ topic, messages }) {
 
 const moved = (body) => ({
   max: body.max || undefined,
-  "older-than": lasting(body.older_than_ms),
+  "older-than": durationFlag(body.older_than_ms),
   seq: body.seq_numbers?.join(","),
   "dry-run": body.dry_run,
 });
 
-// Flags that are not called as their setting.
+// The settings whose flag is not derived from their name.
 const SHORT = {
   lock_duration: "lock",
   max_delivery_count: "max-delivery",
@@ -118,20 +120,20 @@ function settings(config) {
   const flags = Object.entries(config).map(([name, value]) => {
     const setting = name.replace(/_ms$/, "");
     const flag = SHORT[setting] ?? setting.replaceAll("_", "-");
-    // What the command does not name stays as it is.
+    // The command keeps the settings that it is not given, so false must be explicit.
     if (value === false) return [`${flag}=false`, true];
-    return [flag, name.endsWith("_ms") ? lasting(value) : value];
+    return [flag, name.endsWith("_ms") ? durationFlag(value) : value];
   });
   return Object.fromEntries(flags);
 }
 
 function scheduled({ queue, schedule, version }) {
   const { name, cron, timezone, message = {} } = schedule;
-  const [text] = told([message]) ?? [null];
+  const [text] = singleMessage([message]) ?? [null];
   const known = ["name", "cron", "timezone", "message", "misfire_policy", "misfire_grace_ms", "overlap_policy"];
   if (text === null || !hasOnly(schedule, ...known)) return null;
   const times = { queue, version, cron, timezone, misfire: schedule.misfire_policy };
-  const policy = { "misfire-grace": lasting(schedule.misfire_grace_ms), overlap: schedule.overlap_policy };
+  const policy = { "misfire-grace": durationFlag(schedule.misfire_grace_ms), overlap: schedule.overlap_policy };
   return [[name, ...(text ? [text] : [])], { ...times, ...policy, ...content(message) }];
 }
 
@@ -148,13 +150,13 @@ const COMMANDS = {
   Peek: ({ queue, state, from_seq, max, newest_first, message_id, group_id, subject, properties, expr, error, failure_group }) =>
     ["peek", [queue], { state, from: from_seq, max, newest: newest_first, "message-id": message_id, group: group_id, subject, prop: pairs(properties), expr, error, "failure-group": failure_group }],
   Receive: ({ queue, max_messages, wait_time_ms }) =>
-    ["receive", [queue], { "no-ack": true, max: max_messages, wait: lasting(wait_time_ms) }],
+    ["receive", [queue], { "no-ack": true, max: max_messages, wait: durationFlag(wait_time_ms) }],
   ReceiveDeferred: ({ queue, seq_numbers }) => ["receive-deferred", [queue], { seq: seq_numbers.join(",") }],
   Complete: settled("complete"),
   Release: settled("release"),
   Defer: settled("defer"),
   Renew: settled("renew"),
-  Abandon: settled("abandon", ({ delay_ms, snooze, error }) => ({ delay: lasting(delay_ms), snooze, error })),
+  Abandon: settled("abandon", ({ delay_ms, snooze, error }) => ({ delay: durationFlag(delay_ms), snooze, error })),
   Reject: settled("reject", (body) => ({ reason: body.dead_letter_reason, detail: body.dead_letter_description })),
   CreateQueue: ({ name, config = {} }) => ["create-queue", [name], settings(config)],
   DeleteQueue: ({ name, generation, discard_messages }) =>
@@ -162,7 +164,7 @@ const COMMANDS = {
   PauseQueue: ({ name }) => ["pause", [name]],
   ResumeQueue: ({ name }) => ["resume", [name]],
   DeliverNow: ({ queue, seq_numbers }) => ["deliver-now", [queue], { seq: seq_numbers.join(",") }],
-  // The command goes as fast as it can.
+  // The command has no flag for a rate limit.
   Redrive: (body) => !body.rate_per_sec && ["redrive", [body.queue], { to: body.target, ...moved(body) }],
   Purge: (body) =>
     ["purge-dlq", [body.queue], Object.values(moved(body)).some(Boolean) ? moved(body) : { all: true }],
@@ -188,13 +190,13 @@ const COMMANDS = {
   DeleteSchedule: schedule("delete"),
   RunSchedule: schedule("run", ({ force }) => ({ force })),
   CreateSchedule(body) {
-    const said = scheduled(body);
-    return said && ["schedules create", ...said];
+    const parts = scheduled(body);
+    return parts && ["schedules create", ...parts];
   },
-  // The command keeps the name.
+  // The command cannot rename a schedule.
   UpdateSchedule(body) {
-    const said = body.name === body.schedule.name && scheduled(body);
-    return said ? ["schedules update", ...said] : null;
+    const parts = body.name === body.schedule.name && scheduled(body);
+    return parts ? ["schedules update", ...parts] : null;
   },
   CreateKey: ({ id, name, permissions, expires_at_ms }) =>
     ["key create", [], { id, name, permissions: permissions.join(","), expires: moment(expires_at_ms) }],

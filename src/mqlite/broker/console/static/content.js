@@ -1,4 +1,4 @@
-// What a message carries, as every page on a message shows it.
+// Renders a message's body and metadata, for all pages that show a message.
 
 import { bytesOf, hex, indented, textOf } from "./body.js";
 import { h } from "./dom.js";
@@ -6,9 +6,9 @@ import { bytes } from "./format.js";
 import { redraw } from "./page.js";
 import { card, copyable, facts, switcher } from "./parts.js";
 
-const SHOWN = 50000; // characters of a body, until all of it is asked for
+const SHOWN = 50000; // characters of a body, until the user clicks "Show all"
 
-/** What a sender says of a message, for `facts`. */
+/** Returns the metadata that the sender has set, as input for `facts`. */
 export const labels = (message) => ({
   Subject: message.subject,
   Group: message.group_id,
@@ -19,7 +19,7 @@ export const labels = (message) => ({
   Priority: message.priority,
 });
 
-/** What a message carries: its body in a form that one chooses, and its properties. */
+/** Renders a message's body in the selected format, and its properties. */
 export function body(page, { body: coded, properties }) {
   const part = page.part("body");
   if (!part.forms || part.coded !== coded) Object.assign(part, { coded, all: false, ...read(coded) });
@@ -43,7 +43,7 @@ export function body(page, { body: coded, properties }) {
   ];
 }
 
-/** A body in all the ways that it can be shown. */
+/** Decodes a body into each format in which it can be shown. */
 function read(coded) {
   const text = textOf(coded);
   const json = text && indented(text);

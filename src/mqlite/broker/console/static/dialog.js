@@ -1,14 +1,17 @@
-// What is asked before something is done.
+// Modal dialogs, and actions that the user must confirm.
 
-import { ask } from "./api.js";
+import { call } from "./api.js";
 import { h, patch } from "./dom.js";
 import { count } from "./format.js";
-import { redraw, renew } from "./page.js";
-import { copies, notice, tell } from "./parts.js";
+import { redraw, refresh } from "./page.js";
+import { copies, notice, notify } from "./parts.js";
 
-/** Open a dialog. `view` draws its content, and is given `part(name)`, as pages have it, and `close`;
- * where it sets `stays`, Escape closes nothing.
- * Answers, once it is closed, what `close` was given; undefined where somebody has turned away. */
+/**
+ * Opens a dialog, and resolves to the value passed to `close`, or to undefined if the user dismisses it.
+ *
+ * `view` renders the content. It gets an object with `close`, and with `part(name)` for state that survives
+ * redraws. If it sets `stays` on that object, Escape does not close the dialog.
+ */
 export function dialog(title, view) {
   return new Promise((resolve) => {
     const parts = {};
@@ -33,7 +36,7 @@ export function dialog(title, view) {
       resolve(result);
     });
     addEventListener("redraw", draw, opened);
-    // It asks about the page below it.
+    // The dialog belongs to the current page, so it closes when the user leaves that.
     for (const left of ["hashchange", "signedout"]) addEventListener(left, () => self.close(), opened);
     draw();
     document.body.append(box);
@@ -42,40 +45,40 @@ export function dialog(title, view) {
   });
 }
 
-/** Do something that needs no question, and tell how a terminal does it. */
+/** Sends a request without confirmation, then shows `done` with buttons to copy the request as a command. */
 export async function perform(request, done) {
-  await ask(request);
-  tell([done, copies(() => request)]);
-  renew();
+  await call(request);
+  notify([done, copies(() => request)]);
+  refresh();
 }
 
-const STEP = 1000; // messages
+const STEP = 1000; // messages per request
 
-/** Ask for something, again and again where the broker does it in steps. Up to a `max` these are small,
- * so that one sees how it goes on. */
-async function complete({ method, body }, goesOn, progress) {
+/** Sends a request, and repeats it until the broker reports that it is complete. A request with a `max` is
+ * split into small ones, so that its progress is visible. */
+async function complete({ method, body }, shouldContinue, progress) {
   const { max, rate_per_sec } = body;
-  let rest = max ?? Infinity, answer, moved;
+  let rest = max ?? Infinity, response, moved;
   const canceled = [];
   do {
     const step = max && { max: Math.min(rest, 2 * rate_per_sec || STEP) };
-    answer = await ask({ method, body: { ...body, ...step } });
-    if (canceled.push(...(answer.still_canceled ?? []))) answer.still_canceled = [...new Set(canceled)];
-    moved = answer.moved ?? answer.purged ?? 1;
+    response = await call({ method, body: { ...body, ...step } });
+    if (canceled.push(...(response.still_canceled ?? []))) response.still_canceled = [...new Set(canceled)];
+    moved = response.moved ?? response.purged ?? 1;
     rest -= moved;
     progress(moved);
-  } while (rest > 0 && goesOn() && (answer.complete === false || (max && moved)));
-  return answer;
+  } while (rest > 0 && shouldContinue() && (response.complete === false || (max && moved)));
+  return response;
 }
 
-/** Ask for one thing after the other, also where some are refused. Answers the last answer, with the
- * sum of what was `moved` or `purged`. */
-async function finish(requests, goesOn, progress) {
-  let sum = 0, failed = 0, answer, problem;
+/** Runs requests in sequence. If any fails, it throws after trying all of them. Returns the last response,
+ * with `moved` or `purged` summed over all. */
+async function finish(requests, shouldContinue, progress) {
+  let sum = 0, failed = 0, response, problem;
   for (const each of requests) {
-    if (!goesOn()) break;
+    if (!shouldContinue()) break;
     try {
-      answer = await complete(each, goesOn, (number) => progress((sum += number)));
+      response = await complete(each, shouldContinue, (number) => progress((sum += number)));
     } catch (refusal) {
       problem = refusal;
       failed += 1;
@@ -83,17 +86,18 @@ async function finish(requests, goesOn, progress) {
   }
   if (problem && requests.length > 1) problem.message = `${count(failed)} of ${count(requests.length)} failed. ${problem.message}`;
   if (problem) throw problem;
-  for (const name of ["moved", "purged"]) if (name in answer) answer[name] = sum;
-  return answer;
+  for (const name of ["moved", "purged"]) if (name in response) response[name] = sum;
+  return response;
 }
 
 /**
- * Ask whether something shall be done, do it, and say so. Answers what the broker has answered;
- * undefined where it was not done.
+ * Shows a confirmation dialog, runs the request and reports the result. Resolves to the broker's response, or
+ * to undefined if the user canceled. A long action shows its progress and can be stopped between requests.
  *
- * text: what will happen, in numbers. type: a name that has to be typed first. request: one, or a
- * list. done: what to say afterwards, or a function of the answer that says it. What takes several
- * steps shows how far it is, and can be stopped between two of them.
+ * - text: describes what will happen.
+ * - type: a name that the user must type to confirm.
+ * - request: one request, or a list.
+ * - done: the success message, or a function that builds it from the response.
  */
 export function act({ title, text, button, danger = false, type, request, done }) {
   return dialog(title, (self) => {
@@ -108,15 +112,15 @@ export function act({ title, text, button, danger = false, type, request, done }
       Object.assign(part, { busy: true, problem: "", progress: 0 });
       redraw();
       try {
-        const goesOn = () => document.contains(target);
-        const answer = await finish([request].flat(), goesOn, (number) => ((part.progress = number), redraw()));
-        tell(typeof done === "function" ? done(answer) : done);
-        self.close(answer);
+        const shouldContinue = () => document.contains(target);
+        const response = await finish([request].flat(), shouldContinue, (number) => ((part.progress = number), redraw()));
+        notify(typeof done === "function" ? done(response) : done);
+        self.close(response);
       } catch (problem) {
         Object.assign(part, { busy: false, problem: problem.message });
         redraw();
       }
-      renew();
+      refresh();
     };
     return h(
       "form",

@@ -1,14 +1,15 @@
-// Elements, and how those on the screen become those that a page wants now.
+// Builds DOM elements, and updates the displayed ones to match a newly built tree.
 
 const SVG = new Set(["svg", "g", "path", "line", "rect", "circle", "text", "polyline"]);
 
-// What people change by themselves. It is set again only when the page wants something else than
-// it wanted before.
-const THEIRS = new Set(["value", "checked", "open", "selected"]);
+// Properties that the user can change. A redraw overwrites one only if the page's own value for it has
+// changed.
+const USER_PROPERTIES = new Set(["value", "checked", "open", "selected"]);
 
 const plain = (thing) => thing?.constructor === Object;
 
-/** h("button.primary", {onclick: save, disabled: !ready}, "Save"): texts are only ever texts. */
+/** Creates an element: h("button.primary", {onclick: save, disabled: !ready}, "Save"). Strings always become
+ * text nodes, never HTML. */
 export function h(tag, attributes, ...children) {
   if (attributes !== undefined && !plain(attributes)) children.unshift(attributes);
   const [name, ...classes] = tag.split(".");
@@ -23,7 +24,7 @@ export function h(tag, attributes, ...children) {
     if (key === "key") node.key = value;
     else if (key.startsWith("on")) listen(node, key.slice(2), value);
     else if (key === "style") for (const name in value) node.style.setProperty(name, value[name]);
-    else if (THEIRS.has(key)) node[key] = node.wanted[key] = value ?? "";
+    else if (USER_PROPERTIES.has(key)) node[key] = node.wanted[key] = value ?? "";
     else if (value === true) node.setAttribute(key, "");
     else if (key === "class") node.setAttribute(key, [...classes, value || []].flat().join(" "));
     else if (value !== false && value !== null && value !== undefined) node.setAttribute(key, value);
@@ -34,14 +35,14 @@ export function h(tag, attributes, ...children) {
 function add(node, children) {
   for (const child of children.flat(Infinity)) {
     if (child === null || child === undefined || child === false || child === "") continue;
-    node.append(typeof child === "string" ? seen(child) : child);
+    node.append(typeof child === "string" ? visible(child) : child);
   }
 }
 
-// Characters that hide in a text, or turn around what stands beside it: controls, marks of direction,
-// spaces without width.
+// Characters that are invisible or reverse the surrounding text: control characters, direction marks and
+// zero-width spaces.
 const HIDDEN = /[\0-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u202a-\u202e\u2060-\u206f\ufeff]/g;
-const seen = (text) => text.replace(HIDDEN, (letter) => `‹${letter.charCodeAt(0).toString(16)}›`);
+const visible = (text) => text.replace(HIDDEN, (letter) => `‹${letter.charCodeAt(0).toString(16)}›`);
 
 function listen(node, type, handler) {
   if (!(type in node.handlers)) {
@@ -50,20 +51,21 @@ function listen(node, type, handler) {
   node.handlers[type] = handler;
 }
 
-/** What a click has begun ends before the next one counts: a double click receives one message. */
+/** Ignores clicks while the previous click's handler is running, so that a double click does not receive two
+ * messages. */
 async function clicked(event) {
   const node = event.currentTarget;
-  if (node.underWay) return;
-  node.underWay = true;
+  if (node.busy) return;
+  node.busy = true;
   try {
     await node.handlers.click?.(event);
   } finally {
-    node.underWay = false;
+    node.busy = false;
   }
 }
 
-/** Make the children of `live` those that are given, keeping the nodes that stay: with them stay
- * focus, scrolling, selections and what is being typed. A `key` tells nodes of a list apart. */
+/** Updates the children of `live` to match the given ones. Existing nodes are reused, which preserves focus,
+ * scroll position, selection and typed input. A `key` identifies a node in a list. */
 export function patch(live, ...children) {
   const next = document.createElement("div");
   add(next, children);
@@ -90,7 +92,7 @@ function merge(live, next) {
     if (node.key === undefined) while (at !== found) at = drop(at);
     if (found === at) at = at.nextSibling;
     else live.insertBefore(found, at);
-    become(found, node);
+    update(found, node);
   }
   while (at) at = drop(at);
 }
@@ -103,18 +105,18 @@ function drop(node) {
 
 const alike = (one, other) => one.nodeName === other.nodeName && one.key === other.key;
 
-function become(live, next) {
+function update(live, next) {
   if (live.nodeType !== Node.ELEMENT_NODE) {
     if (live.data !== next.data) live.data = next.data;
     return;
   }
   for (const { name, value } of [...next.attributes]) {
-    if (THEIRS.has(name) || live.getAttribute(name) === value) continue;
+    if (USER_PROPERTIES.has(name) || live.getAttribute(name) === value) continue;
     if (name === "style") live.style.cssText = value;
     else live.setAttribute(name, value);
   }
   for (const { name } of [...live.attributes]) {
-    if (!THEIRS.has(name) && !next.hasAttribute(name)) live.removeAttribute(name);
+    if (!USER_PROPERTIES.has(name) && !next.hasAttribute(name)) live.removeAttribute(name);
   }
   for (const type in live.handlers) if (!(type in next.handlers)) live.handlers[type] = null;
   for (const type in next.handlers) listen(live, type, next.handlers[type]);

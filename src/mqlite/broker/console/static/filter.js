@@ -1,10 +1,10 @@
-// The filter of a subscription, tried while it is typed.
+// The dialog for a subscription's filter, which is tested while the user types.
 
-import { ask, request } from "./api.js";
+import { call, request } from "./api.js";
 import { bodyOf, textOf } from "./body.js";
 import { dialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { form, readJson, whenStill } from "./form.js";
+import { form, readJson, debounced } from "./form.js";
 import { redraw } from "./page.js";
 import { badge } from "./parts.js";
 import { checkUnused } from "./settings.js";
@@ -15,9 +15,9 @@ export const editFilter = (subscription) => edit(`Filter of ${subscription.name}
 function edit(title, { topic, name, expr }) {
   const trial = {};
   let samples = [];
-  tryOut(trial, { expr });
-  recent(topic).then((found) => ((samples = found), redraw()), () => {}); // then one is typed
-  const oninput = whenStill(trial, (values) => tryOut(trial, values));
+  runTrial(trial, { expr });
+  recent(topic).then((found) => ((samples = found), redraw()), () => {}); // without samples, the user can type one
+  const oninput = debounced(trial, (values) => runTrial(trial, values));
   return dialog(title, ({ part, close }) =>
     form(part("form"), {
       fields: [
@@ -28,7 +28,7 @@ function edit(title, { topic, name, expr }) {
           kind: "area",
           value: expr,
           attributes: { oninput, rows: 3, placeholder: "Empty: every message" },
-          hint: verdict(trial.answer),
+          hint: verdict(trial.response),
           extra: reference(),
         },
         { name: "sample", label: "Try it on", kind: "choice", value: "", options: choices(samples), attributes: { onchange: take(trial, samples) } },
@@ -49,13 +49,13 @@ function edit(title, { topic, name, expr }) {
   );
 }
 
-// What a filter may look at, beside what the form shows.
+// Fields of a sample message that a filter can read but the form does not show.
 const CARRIED = ["content_type", "group_id", "message_id", "correlation_id", "reply_to", "enqueued_at_ms", "visible_at_ms"];
 
-async function tryOut(trial, { expr, subject, properties, body = "" }) {
+async function runTrial(trial, { expr, subject, properties, body = "" }) {
   const { taken } = trial;
-  const mine = (trial.asked = {});
-  let answer;
+  const attempt = (trial.latest = {});
+  let response;
   try {
     const message = {
       ...(taken && Object.fromEntries(CARRIED.map((name) => [name, taken[name]]))),
@@ -64,12 +64,12 @@ async function tryOut(trial, { expr, subject, properties, body = "" }) {
       body: taken && textOf(taken.body) === null ? taken.body : bodyOf(body),
     };
     const sampled = taken || subject || properties || body;
-    answer = await ask(request("AdminService/TestFilter", { expr, ...(sampled && { message }) }));
+    response = await call(request("AdminService/TestFilter", { expr, ...(sampled && { message }) }));
   } catch (problem) {
-    answer = { valid: true, error: problem.message };
+    response = { valid: true, error: problem.message };
   }
-  if (trial.asked !== mine) return; // something newer is being tried
-  trial.answer = answer;
+  if (trial.latest !== attempt) return; // a newer test has started
+  trial.response = response;
   redraw();
 }
 
@@ -80,11 +80,11 @@ function verdict({ valid, ran, matched, error } = { valid: true }) {
   return matched ? badge("good", "matches the sample") : badge("warn", "does not match the sample");
 }
 
-/** Messages that the first subscriptions of a topic hold. */
+/** Returns recent messages from the topic's first subscriptions, as samples. */
 async function recent(topic) {
-  const { subscriptions } = await ask(request("AdminService/ListSubscriptions"));
+  const { subscriptions } = await call(request("AdminService/ListSubscriptions"));
   const names = subscriptions.filter((each) => each.topic === topic).slice(0, 5).map(({ name }) => name);
-  const peeked = await Promise.all(names.map((queue) => ask(request("QueueService/Peek", { queue, max: 10, newest_first: true }))));
+  const peeked = await Promise.all(names.map((queue) => call(request("QueueService/Peek", { queue, max: 10, newest_first: true }))));
   return peeked.flatMap(({ messages }, at) => messages.map((message) => ({ ...message, queue: names[at] })));
 }
 
@@ -112,7 +112,7 @@ const REFERENCE = {
   Join: ["&&", "||", "not (", ")", "?? 0"],
 };
 
-/** What filters are made of; a click puts it where the cursor is. */
+/** Renders a syntax reference. Clicking an item inserts it at the cursor. */
 function reference() {
   const insert = ({ target }) => {
     const { expr } = target.form.elements;

@@ -1,12 +1,13 @@
-// Forms, from a description of their fields.
+// Builds forms from a description of their fields.
 
-import { ask } from "./api.js";
+import { call } from "./api.js";
 import { h } from "./dom.js";
 import { readDuration, writeDuration } from "./format.js";
-import { redraw, renew } from "./page.js";
-import { copies, notice, tell } from "./parts.js";
+import { redraw, refresh } from "./page.js";
+import { copies, notice, notify } from "./parts.js";
 
-// How a value gets into an element and out of it again; what cannot be read throws.
+// For each kind of field, how to write a value into its element and read it back. `read` throws on invalid
+// input.
 const KINDS = {
   text: { read: ({ value }) => value },
   number: {
@@ -35,7 +36,7 @@ const KINDS = {
   area: { read: ({ value }) => value },
 };
 
-/** What a text says in JSON. Throws, and then the form tells it at that `field`, with some `advice`. */
+/** Parses JSON. On invalid input it throws an error, which the form shows at `field` with `advice` appended. */
 export function readJson(text, field, advice = "") {
   try {
     return JSON.parse(text);
@@ -72,8 +73,8 @@ function read(element, fields) {
   return values;
 }
 
-/** A handler of input that calls `then` with what is in the form, as texts, once typing has stopped. */
-export const whenStill = (part, then) => ({ target }) => {
+/** Returns an input handler that calls `then` with the form's raw values once the user stops typing. */
+export const debounced = (part, then) => ({ target }) => {
   clearTimeout(part.timer);
   part.timer = setTimeout(() => then(Object.fromEntries(new FormData(target.form))), 350);
 };
@@ -81,20 +82,25 @@ export const whenStill = (part, then) => ({ target }) => {
 let forms = 0;
 
 /**
- * A form that asks the broker for something. `part` keeps what it has to remember: page.part("send").
+ * Renders a form that sends a request to the broker. `part` holds its state between redraws, as in
+ * page.part("send").
  *
- * fields: {name, label, kind, value, hint, options, half, attributes}; kind is text, number, duration
- * (in ms), time (in epoch ms), check, choice (of `options`) or area. A `half` shares its line, and `more` stand below, folded away.
- * Fields that are null or false are left out. request(values) makes the request; submit is the word on the
- * button; done(answer, values) says what has happened, and may do more. cancel() makes another button.
- * check(values) throws where the request must not be made. explain(problem) answers one that says more.
+ * - fields: a list of {name, label, kind, value, hint, options, half, more, attributes}; null and false are
+ *   skipped. `kind` is text, number, duration (ms), time (epoch ms), check, choice (from `options`) or area.
+ *   A `half` field takes half a row, and `more` fields are collapsed at the bottom.
+ * - check(values): throws to prevent the request.
+ * - request(values): builds the request.
+ * - submit: the label of the button.
+ * - done(response, values): runs on success, and returns the message to show.
+ * - explain(error): returns a more helpful error.
+ * - cancel(): if given, the handler of a Cancel button.
  */
 export function form(part, { fields, check, request, submit, done, explain, cancel, danger }) {
   part.id ??= `form${++forms}`;
   const shown = fields.filter(Boolean);
 
   const blame = (problem) => {
-    // The broker names the field of the request that it does not like.
+    // The broker's error message names the invalid field.
     const named = shown.find(({ name }) => new RegExp(`(^|[^\\w])${name}([^\\w]|$)`).test(problem.message));
     part.problem = { text: problem.message, field: problem.field ?? named?.name };
     part.busy = false;
@@ -111,11 +117,11 @@ export function form(part, { fields, check, request, submit, done, explain, canc
       Object.assign(part, { busy: true, problem: null });
       redraw();
       await check?.(values);
-      const answer = await ask(request(values));
+      const response = await call(request(values));
       part.busy = false;
-      const said = done(answer, values);
-      if (said) tell(said);
-      renew();
+      const confirmation = done(response, values);
+      if (confirmation) notify(confirmation);
+      refresh();
     } catch (problem) {
       blame(explain ? await explain(problem) : problem);
     }

@@ -1,19 +1,23 @@
-// Times, durations, numbers and sizes as people read them.
+// Formats and parses times, durations, numbers and sizes.
 
 import { h } from "./dom.js";
 
 const SECOND = 1000, MINUTE = 60 * SECOND, HOUR = 60 * MINUTE, DAY = 24 * HOUR;
 const UNITS = { ms: 1, s: SECOND, m: MINUTE, h: HOUR, d: DAY, w: 7 * DAY };
 
-const LAST = Date.UTC(9999, 11, 31); // stands for all later times, some of which no Date can hold
+const LAST = Date.UTC(9999, 11, 31); // later times are clamped to this, because Date cannot hold all of them
 
 let ahead = 0;
 
-/** The broker has said what time it is, in whole seconds, in answer to what was asked at `askedMs`: all
- * ages are by its clock, not by the browser's. It said so at some moment since then, so that an answer
- * that took long moves nothing that a quick one has settled. */
-export function setClock(brokerMs, askedMs) {
-  ahead = Math.min(Math.max(ahead, brokerMs - Date.now()), brokerMs + SECOND - askedMs);
+/**
+ * Adjusts the offset to the broker's clock, by which all ages are computed.
+ *
+ * `brokerMs` is a response's Date header, in whole seconds, and the request was sent at `sentMs`. That gives
+ * a range for the offset. The offset is only clamped to that range, so a slow response does not spoil a
+ * better estimate.
+ */
+export function setClock(brokerMs, sentMs) {
+  ahead = Math.min(Math.max(ahead, brokerMs - Date.now()), brokerMs + SECOND - sentMs);
 }
 
 export const now = () => Date.now() + ahead;
@@ -28,12 +32,12 @@ export const times = {
   },
 };
 
-/** A point in time, in epoch milliseconds, in the way that was chosen; the others are its title. */
+/** Renders a time in epoch milliseconds in the selected mode. Its tooltip shows local time and UTC. */
 export function time(ms) {
   if (!ms) return h("span.quiet", "never");
   const at = new Date(Math.min(ms, LAST));
-  const said = { relative: relative(ms), local: local(at), utc: utc(at) };
-  return h("time", { datetime: at.toISOString(), title: `${local(at)} · ${utc(at)}` }, said[times.mode]);
+  const texts = { relative: relative(ms), local: local(at), utc: utc(at) };
+  return h("time", { datetime: at.toISOString(), title: `${local(at)} · ${utc(at)}` }, texts[times.mode]);
 }
 
 function relative(ms) {
@@ -52,25 +56,25 @@ function local(at) {
 
 const utc = (at) => `${at.toISOString().slice(0, 19).replace("T", " ")} UTC`;
 
-/** A time as the clocks of a zone show it; without a zone, as those here do. */
+/** Formats a time in a time zone, by default the browser's. */
 export function inZone(ms, timeZone) {
   const year = ms - now() > 300 * DAY ? "numeric" : undefined;
   const shape = { weekday: "short", day: "numeric", month: "short", year, hour: "2-digit", minute: "2-digit" };
   try {
     return new Intl.DateTimeFormat("en-GB", { ...shape, timeZone }).format(ms);
   } catch {
-    return "unknown"; // to this browser
+    return "unknown"; // this browser does not know the zone
   }
 }
 
-/** Hours and minutes, as the axes of charts show them. */
+/** Formats hours and minutes, for the axes of charts. */
 export function clock(ms) {
   const at = new Date(ms);
   if (times.mode === "utc") return utc(at).slice(11, 16);
   return `${two(at.getHours())}:${two(at.getMinutes())}`;
 }
 
-/** "340 ms", "12 s", "4 min", "2 h 5 min", "3 d 4 h": at most two units. */
+/** Formats a duration with at most two units: "340 ms", "12 s", "4 min", "2 h 5 min", "3 d 4 h". */
 export function duration(ms) {
   if (ms === null || ms === undefined) return "unknown";
   if (ms < 10) return `${Math.round(ms * 100) / 100} ms`;
@@ -82,17 +86,17 @@ export function duration(ms) {
   return `${Math.floor(ms / large[0])} ${large[1]}${rest ? ` ${rest} ${small[1]}` : ""}`;
 }
 
-/** What is typed for a duration, as the command line takes it: 500ms, 1h30m, 7d. NaN for what is
- * none. A lone 0 needs no unit. */
+/** Parses a duration in the command line's syntax, such as 500ms, 1h30m or 7d. Returns NaN if it is invalid.
+ * A plain 0 needs no unit. */
 export function readDuration(text) {
-  const said = text.trim();
-  if (said === "0") return 0;
-  if (!/^(\d+(\.\d+)?(ms|[smhdw]))+$/.test(said)) return NaN;
-  const parts = said.matchAll(/(\d+(?:\.\d+)?)(ms|[smhdw])/g);
+  const trimmed = text.trim();
+  if (trimmed === "0") return 0;
+  if (!/^(\d+(\.\d+)?(ms|[smhdw]))+$/.test(trimmed)) return NaN;
+  const parts = trimmed.matchAll(/(\d+(?:\.\d+)?)(ms|[smhdw])/g);
   return Math.round([...parts].reduce((sum, [, number, unit]) => sum + number * UNITS[unit], 0));
 }
 
-/** The same the other way round. */
+/** The inverse of `readDuration`. */
 export function writeDuration(ms) {
   let text = "";
   for (const unit of ["d", "h", "m", "s", "ms"]) {
@@ -106,13 +110,13 @@ export function writeDuration(ms) {
 const whole = new Intl.NumberFormat("en");
 const short = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
 
-/** 12,345 */
+/** Formats a number as 12,345. */
 export const count = (number) => number === null || number === undefined ? "unknown" : whole.format(number);
 
-/** "1 queue", "1,200 queues" */
+/** Formats a number with a noun: "1 queue", "1,200 queues". */
 export const counted = (number, word) => `${count(number)} ${word}${number === 1 ? "" : "s"}`;
 
-/** 12.3K */
+/** Formats a number as 12.3K. */
 export const brief = (number) => number === null || number === undefined ? "unknown" : short.format(number);
 
 export function bytes(number) {

@@ -1,11 +1,11 @@
-// Jobs as every page speaks of them, and the picture of a workflow.
+// Renders jobs and workflow diagrams, for all pages that show them.
 
 import { h } from "./dom.js";
 import { count, counted, time } from "./format.js";
 import { href } from "./page.js";
 import { badge, clipStart } from "./parts.js";
 
-/** The states of jobs, in the order of their life, with the state of messages whose colour they have. */
+/** The job states in life-cycle order, each mapped to the message state whose colour it uses. */
 export const TONES = {
   scheduled: "scheduled",
   blocked: "deferred",
@@ -24,10 +24,11 @@ export const jobLink = (id, text = id) => h("a", { href: href("jobs", id) }, tex
 
 export const jobName = ({ id, subject }) => clipStart(subject ?? id, jobLink(id, subject));
 
-/** A task's arguments without their wrapper. The rest stays as stored, so a search finds what is shown. */
+/** Returns a task's arguments without the args or kwargs wrapper. The rest is shown as stored, so that
+ * searching for it works. */
 export function argumentsOf({ arguments: text = "", arguments_cut: cut }) {
-  const shown = text.slice(0, MOST_CHARACTERS + 1);
-  if (cut || shown.length > MOST_CHARACTERS) return `${shown.replace(/^\{"kwargs":/, "")}…`;
+  const shown = text.slice(0, MAX_CHARACTERS + 1);
+  if (cut || shown.length > MAX_CHARACTERS) return `${shown.replace(/^\{"kwargs":/, "")}…`;
   try {
     const names = Object.keys(JSON.parse(text)).join();
     if (names === "kwargs" || names === "args") return text.replace(/^\{"\w+":(.*)\}$/s, "$1");
@@ -37,19 +38,20 @@ export function argumentsOf({ arguments: text = "", arguments_cut: cut }) {
   return text;
 }
 
-const MOST_CHARACTERS = 300;
+const MAX_CHARACTERS = 300;
 
-/** A link to a job, by its subject if it is among the `known`. */
+/** Renders a link to a job, labelled with its subject if the job is in `known`. */
 export const linkAmong = (known, id) => jobLink(id, known.find((job) => job.id === id)?.subject);
 
-/** How far a running job is, if it has said so. */
+/** Renders a running job's progress bar, if it has reported progress. */
 export const progress = ({ state, progress }) =>
   state === "running" && progress > 0 && h("div.spread", { role: "progressbar", "aria-label": "Progress", "aria-valuenow": percent(progress) }, h("i.locked", { style: { width: `${percent(progress)}%` } }));
 
 const percent = (share) => Math.round(100 * share);
 
-/** What a job waits for, does, or has ended with. The job that has stopped it may be among the `known`. */
-export function standing(job, known) {
+/** Describes what a job waits for, what it is doing, or how it ended. `known` is used to name a job that
+ * caused its cancellation. */
+export function statusText(job, known) {
   switch (job.state) {
     case "scheduled":
       return [job.attempts ? "will be retried " : "due ", time(job.due_at_ms)];
@@ -69,17 +71,19 @@ export function standing(job, known) {
   return job.error?.split("\n")[0] || time(job.finished_at_ms);
 }
 
-/** What a retry or redrive did to the steps that the failures had canceled; the end of a sentence. */
+/** Returns the end of a sentence that says how many canceled workflow steps a retry has restored, and how
+ * many stay canceled. */
 export const outcomeOfRetry = (restored, canceled) =>
   (restored ? `, ${counted(restored, "step")} restored` : "") + (canceled ? `, ${counted(canceled, "step")} still canceled` : "");
 
-const SHOWN = 6; // jobs of a step
+const SHOWN = 6; // jobs per step
 
-// The lowest give a step its colour, and are those shown of a large one. Jobs that wait have 0.
+// The job with the lowest rank gives a step its colour, and a large step shows its lowest-ranked jobs. Other
+// states rank 0.
 const RANKS = { failed: -3, running: -2, canceled: -1, completed: 1 };
 const byRank = (one, other) => (RANKS[one.state] ?? 0) - (RANKS[other.state] ?? 0);
 
-/** The jobs of a workflow, step by step; `chosen` is the one that is looked at. */
+/** Renders a workflow's jobs by step. `chosen` is the job to highlight. */
 export function steps(jobs, chosen) {
   const inOrder = jobs.toSorted((one, other) => (one.step ?? 0) - (other.step ?? 0) || one.seq_number - other.seq_number);
   const box = (job) =>
@@ -88,7 +92,7 @@ export function steps(jobs, chosen) {
       { key: job.id, "aria-current": job === chosen && "true" },
       jobName(job),
       jobBadge(job),
-      h("p.quiet", h("span", job.queue), " · ", standing(job, jobs)),
+      h("p.quiet", h("span", job.queue), " · ", statusText(job, jobs)),
       progress(job),
     );
   const step = ([number, all]) => {

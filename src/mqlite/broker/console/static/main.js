@@ -1,29 +1,30 @@
-// The frame around all pages: who is signed in, where one can go, and how times and colours are shown.
+// The console's entry point, and the frame around all pages: sign-in, navigation, and the settings for times
+// and colours.
 
-import { can, Refused, session, signIn, signOut } from "./api.js";
+import { can, RequestError, session, signIn, signOut } from "./api.js";
 import { h, patch } from "./dom.js";
 import { time, times } from "./format.js";
-import { above, forget, href, open, redraw, titleOf } from "./page.js";
-import { empty, heading, notice, tell } from "./parts.js";
+import { ancestors, forget, href, open, redraw, titleOf } from "./page.js";
+import { empty, heading, notice, notify } from "./parts.js";
 import { pages } from "./pages.js";
 
 let page = null;
 let drawing = 0, fallback = 0;
 
-// Not shown before it is known that a token is needed.
-const door = { shown: false, busy: false, problem: "" };
+// The state of the sign-in form, which is shown only once a token turns out to be needed.
+const login = { shown: false, busy: false, problem: "" };
 
 async function enter(url, token) {
-  Object.assign(door, { busy: true, problem: "" });
+  Object.assign(login, { busy: true, problem: "" });
   redraw();
   try {
     await signIn(url, token);
     go();
   } catch (problem) {
-    door.problem = problem.needsToken ? "" : problem.message;
-    door.shown = true;
+    login.problem = problem.needsToken ? "" : problem.message;
+    login.shown = true;
   }
-  door.busy = false;
+  login.busy = false;
   redraw();
 }
 
@@ -31,7 +32,7 @@ function go() {
   if (!session.access) return;
   const before = page;
   page = open(pages);
-  if (page && allowed(page)) page.renew();
+  if (page && allowed(page)) page.refresh();
   redraw();
   if (before && page !== before) document.querySelector("main")?.focus({ preventScroll: true });
   if (page !== before) requestAnimationFrame(() => scrollTo(0, history.state?.scroll ?? 0));
@@ -54,7 +55,7 @@ function frame() {
     h(
       "aside",
       h("a.brand", { href: href() }, mark(), h("b", "mqlite"), h("span.quiet", session.card.version)),
-      h("nav", { "aria-label": "Pages" }, pages.filter(({ name, needs }) => name && can(needs ?? "observe")).map(place)),
+      h("nav", { "aria-label": "Pages" }, pages.filter(({ name, needs }) => name && can(needs ?? "observe")).map(menuLink)),
       settings(),
     ),
     h("main", { id: "main", tabindex: -1 }, content()),
@@ -69,7 +70,7 @@ function skip(event) {
 const mark = () =>
   h("svg", { viewBox: "0 0 18 16", "aria-hidden": "true" }, [18, 13, 8].map((width, row) => h("rect", { width, height: 4, y: row * 6, rx: 2 })));
 
-function place({ name, path }) {
+function menuLink({ name, path }) {
   const here = page && page.path[0] === (path.split("/")[0] || undefined);
   return h("a", { href: href(...path.split("/").filter(Boolean)), "aria-current": here && "page" }, name);
 }
@@ -78,10 +79,10 @@ function content() {
   if (!page) return empty("There is no such page", "The address may be from another version of the console.", h("a.button", { href: href() }, "Overview"));
   if (!allowed(page)) return forbidden();
   const old = page.failure && page.data;
-  const trail = above(pages, page).map((each) => [h("a", { href: href(...each.path) }, titleOf(each)), " / "]);
+  const trail = ancestors(pages, page).map((each) => [h("a", { href: href(...each.path) }, titleOf(each)), " / "]);
   return [
     trail.length > 0 && h("nav.trail", { "aria-label": "Breadcrumbs" }, trail),
-    old && notice("warn", "Showing data from ", time(page.renewedAt), `. ${page.failure.message}`),
+    old && notice("warn", "Showing data from ", time(page.refreshedAt), `. ${page.failure.message}`),
     page.data ? page.definition.view(page) : waiting(),
   ];
 }
@@ -94,11 +95,11 @@ const forbidden = () =>
 function waiting() {
   const title = titleOf(page);
   if (!page.failure) return [heading(title), h("div.waiting", { "aria-busy": "true" })];
-  const again = h("button", { type: "button", onclick: () => page.renew() }, "Try again");
+  const again = h("button", { type: "button", onclick: () => page.refresh() }, "Try again");
   return [heading(title), notice("bad", page.failure.message), h("div.actions", again)];
 }
 
-/** One of several, chosen by a click: [[value, word], ...]. */
+/** Renders a group of toggle buttons from [[value, label], ...]. */
 const choice = (label, chosen, choices, choose) =>
   h(
     "div.choice",
@@ -132,7 +133,7 @@ function signInPage() {
     const { url, token } = event.target.elements;
     enter(url.value.trim(), token.value.trim());
   };
-  if (!door.shown) return h("main.door");
+  if (!login.shown) return h("main.door");
   return h(
     "main.door",
     h(
@@ -146,8 +147,8 @@ function signInPage() {
         h("summary", "Another broker"),
         h("div.field", h("label", { for: "url" }, "URL"), h("input", { id: "url", name: "url", value: session.url, placeholder: "https://queue.example.com" })),
       ),
-      door.problem && notice("bad", door.problem),
-      h("button.primary", { disabled: door.busy }, "Sign in"),
+      login.problem && notice("bad", login.problem),
+      h("button.primary", { disabled: login.busy }, "Sign in"),
       h("p.quiet", "The token that the broker printed at its start, one of ", h("code", "MQLITE_TOKENS"), ", a monitor's, or an access key that may manage. It is kept until this tab closes."),
     ),
   );
@@ -160,11 +161,11 @@ addEventListener("redraw", () => {
   fallback = setTimeout(draw, 200);
 });
 addEventListener("hashchange", go);
-// What a click asks the broker outside of a form has no other place to fail in.
+// Show the errors of requests that no form or dialog handles.
 addEventListener("unhandledrejection", (event) => {
-  if (!(event.reason instanceof Refused)) return;
+  if (!(event.reason instanceof RequestError)) return;
   event.preventDefault();
-  tell(event.reason.message, "bad");
+  notify(event.reason.message, "bad");
 });
 addEventListener("keydown", (event) => {
   if (event.key !== "/" || event.target.matches("input, textarea, select")) return;
@@ -175,10 +176,10 @@ addEventListener("scrollend", () => history.replaceState({ scroll: scrollY }, ""
 addEventListener("signedout", ({ detail: why }) => {
   forget();
   page = null;
-  Object.assign(door, { shown: true, problem: why });
+  Object.assign(login, { shown: true, problem: why });
   redraw();
 });
-document.addEventListener("visibilitychange", () => (document.hidden ? page?.rest() : page?.renew()));
+document.addEventListener("visibilitychange", () => (document.hidden ? page?.stop() : page?.refresh()));
 
 history.scrollRestoration = "manual";
 setTheme(localStorage.getItem("mqlite.theme") ?? "");

@@ -1,4 +1,4 @@
-// Messages as every page speaks of them, and what can be done with them.
+// Renders messages and the actions on them, for all pages that show them.
 
 import { request } from "./api.js";
 import { loadAttempts } from "./attempts.js";
@@ -9,20 +9,21 @@ import { form } from "./form.js";
 import { count, counted, time } from "./format.js";
 import { jobLink, outcomeOfRetry } from "./jobs.js";
 import { href } from "./page.js";
-import { tell } from "./parts.js";
+import { notify } from "./parts.js";
 import { filled } from "./send.js";
 
-/** A body, or the beginning of one, on one line. */
+/** Returns a body, which may be truncated, as one line of text. */
 export const preview = ({ body }) => new TextDecoder().decode(bytesOf(body)).replace(/\s+/g, " ");
 
-/** A message, if it is there, and its attempts: data for a page, which is sent the body only once. */
+/** Loads a message, if it exists, and its attempts. On later refreshes it reuses the body instead of fetching
+ * it again. */
 export async function lookUp(page, queue, seq_number) {
   const before = page.data?.message;
-  // A body stays as it was sent, except that a debounce replaces that of a job which has not started.
+  // A body never changes, unless a debounce replaces the body of a job that has not started.
   const known = before?.seq_number === seq_number && (!before.job_id || before.delivery_count > 0);
   try {
     const [{ messages }, attempts] = await Promise.all([
-      page.ask("QueueService/Peek", { queue, from_seq: seq_number, max: 1, explain: true, ...(known && { body_bytes: 1 }) }),
+      page.call("QueueService/Peek", { queue, from_seq: seq_number, max: 1, explain: true, ...(known && { body_bytes: 1 }) }),
       loadAttempts(page, { queue, seq_number }),
     ]);
     const message = messages.find((each) => each.seq_number === seq_number);
@@ -34,7 +35,7 @@ export async function lookUp(page, queue, seq_number) {
   }
 }
 
-/** Why a message is not delivered now. */
+/** Explains why a message is not being delivered. */
 export function why(queue, { hold, job_id, failure_count, dead_letter_reason, dead_letter_description }) {
   switch (hold.reason) {
     case "ready":
@@ -62,36 +63,36 @@ export function why(queue, { hold, job_id, failure_count, dead_letter_reason, de
   }
 }
 
-/** Buttons for what can be done with these messages of a queue. */
-export function deeds(queue, messages) {
+/** Renders buttons for the actions that apply to these messages of a queue. */
+export function messageActions(queue, messages) {
   const those = (...states) => messages.filter(({ state }) => states.includes(state)).map((message) => message.seq_number);
   const ofJobs = (text) => (messages.some(({ job_id }) => job_id) ? text : "");
-  const deed = (word, numbers, asked) => {
+  const actionButton = (word, numbers, describe) => {
     const many = messages.length > 1 ? ` ${count(numbers.length)}` : "";
-    const said = numbers.length > 1 ? counted(numbers.length, "message") : `Message ${numbers[0]}`;
-    const open = () => act({ title: `${word}${many}`, button: `${word}${many}`, ...asked(numbers, said) });
+    const subject = numbers.length > 1 ? counted(numbers.length, "message") : `Message ${numbers[0]}`;
+    const open = () => act({ title: `${word}${many}`, button: `${word}${many}`, ...describe(numbers, subject) });
     return numbers.length > 0 && h("button", { type: "button", key: word, onclick: open }, `${word}${many}`);
   };
   return [
-    deed("Deliver now", those("scheduled"), (seq_numbers, said) => ({
-      text: `${said} will not wait until it is due.`,
+    actionButton("Deliver now", those("scheduled"), (seq_numbers, subject) => ({
+      text: `${subject} will not wait until it is due.`,
       request: request("AdminService/DeliverNow", { queue, seq_numbers }),
       done: ({ moved }) => `${count(moved)} due now`,
     })),
-    deed("Cancel", those("scheduled", "active", "locked", "deferred"), (numbers, said) => ({
+    actionButton("Cancel", those("scheduled", "active", "locked", "deferred"), (numbers, subject) => ({
       button: `Cancel ${counted(numbers.length, "message")}`, // "Cancel" alone closes the dialog
-      text: `${said} will be deleted, even if a receiver has locked it.${ofJobs(" A job is canceled with every job that depends on it.")}`,
+      text: `${subject} will be deleted, even if a receiver has locked it.${ofJobs(" A job is canceled with every job that depends on it.")}`,
       danger: true,
       request: numbers.map((seq_number) => request("AdminService/ForceCancel", { queue, seq_number })),
       done: "Canceled",
     })),
-    deed("Redrive", those("dead_lettered"), (seq_numbers, said) => ({
-      text: `${said} will be delivered again.${ofJobs(" Jobs that were canceled by its failure stay canceled; Retry on the job's page restores them.")}`,
+    actionButton("Redrive", those("dead_lettered"), (seq_numbers, subject) => ({
+      text: `${subject} will be delivered again.${ofJobs(" Jobs that were canceled by its failure stay canceled; Retry on the job's page restores them.")}`,
       request: request("AdminService/Redrive", { queue, seq_numbers }),
       done: redriven,
     })),
-    deed("Purge", those("dead_lettered"), (seq_numbers, said) => ({
-      text: `${said} will be deleted permanently.`,
+    actionButton("Purge", those("dead_lettered"), (seq_numbers, subject) => ({
+      text: `${subject} will be deleted permanently.`,
       danger: true,
       request: request("AdminService/Purge", { queue, seq_numbers }),
       done: ({ purged }) => `${count(purged)} purged`,
@@ -99,43 +100,44 @@ export function deeds(queue, messages) {
   ];
 }
 
-/** Redrive the dead letters of a queue, all or some of them. */
+/** Opens the dialogs to redrive some or all of a queue's dead letters. */
 export async function redrive(queue) {
-  const found = await sift("AdminService/Redrive", queue, "Redrive dead letters", [
+  const found = await selectDeadLetters("AdminService/Redrive", queue, "Redrive dead letters", [
     { name: "target", label: "To", hint: "empty: back to this queue" },
     { name: "rate_per_sec", label: "Messages a second", kind: "number", value: 0, hint: "0: unlimited" },
   ]);
   if (!found) return;
-  const { number, asked } = found;
+  const { number, pending } = found;
   await act({
     title: "Redrive dead letters",
-    text: `${counted(number, "dead letter")} will be delivered again, from ${asked.body.target ?? queue}.`,
+    text: `${counted(number, "dead letter")} will be delivered again, from ${pending.body.target ?? queue}.`,
     button: `Redrive ${count(number)}`,
-    request: asked,
+    request: pending,
     done: redriven,
   });
 }
 
 const redriven = ({ moved, still_canceled = [] }) => `${count(moved)} redriven${outcomeOfRetry(0, still_canceled.length)}`;
 
-/** Delete the dead letters of a queue, all or some of them. */
+/** Opens the dialogs to delete some or all of a queue's dead letters. */
 export async function purge(queue) {
-  const found = await sift("AdminService/Purge", queue, "Purge dead letters", []);
+  const found = await selectDeadLetters("AdminService/Purge", queue, "Purge dead letters", []);
   if (!found) return;
-  const { number, asked } = found;
+  const { number, pending } = found;
   await act({
     title: "Purge dead letters",
     text: `${counted(number, "dead letter")} of ${queue} will be deleted permanently.`,
     button: `Purge ${count(number)}`,
     danger: true,
     type: queue,
-    request: asked,
+    request: pending,
     done: ({ purged }) => `${count(purged)} purged`,
   });
 }
 
-/** Ask which dead letters are meant, and the broker how many these are. */
-async function sift(method, queue, title, more) {
+/** Lets the user select dead letters, and counts them with a dry run. Resolves to their number and the real
+ * request, or to undefined if there are none or the user cancels. */
+async function selectDeadLetters(method, queue, title, more) {
   const found = await dialog(title, ({ part, close }) =>
     form(part("which"), {
       fields: [
@@ -147,12 +149,12 @@ async function sift(method, queue, title, more) {
       submit: "Continue",
       done({ moved, purged }, values) {
         const number = moved ?? purged;
-        // Not those, too, that fail again meanwhile.
-        close({ number, asked: request(method, { queue, ...filled(values), max: number }) });
+        // Limit it to the counted number, so that it excludes messages that fail again meanwhile.
+        close({ number, pending: request(method, { queue, ...filled(values), max: number }) });
       },
       cancel: () => close(),
     }),
   );
   if (found?.number !== 0) return found;
-  tell("There are none");
+  notify("There are none");
 }

@@ -1,13 +1,13 @@
-// Where we are, and what is known there. The address says which page it is and how it is filtered;
-// its data is renewed for as long as somebody looks at it.
+// Routing and page state. The URL's hash selects the page and its filters, and the page's data is refreshed
+// while it is visible.
 
-import { ask, request } from "./api.js";
+import { call, request } from "./api.js";
 import { now } from "./format.js";
 
 const EVERY_MS = 5000;
-const MOST_KEPT = 30;
+const MAX_CACHED_PAGES = 30;
 
-/** The address of a page: href("queues", "orders", {state: "active"}). What is empty is left out. */
+/** Returns a page's URL: href("queues", "orders", {state: "active"}). Empty query values are omitted. */
 export function href(...path) {
   const query = typeof path.at(-1) === "object" ? path.pop() : {};
   const given = Object.entries(query).filter(([, value]) => value !== undefined && value !== "");
@@ -15,16 +15,22 @@ export function href(...path) {
   return `#/${path.map(encodeURIComponent).join("/")}${search && `?${search}`}`;
 }
 
-/** Draw the page again, after something has changed that it shows. */
+/** Schedules a redraw. Call it after changing anything that the page shows. */
 export const redraw = () => dispatchEvent(new Event("redraw"));
 
-/** What is known of a page, and handed to it to be drawn: `params` and `query` of its address, `data`
- * as its `load` answered it, `stats` of all queues, and `failure` where what is shown is old. */
+/**
+ * The state of a page, which is passed to its `load` and `view`.
+ *
+ * - `params`, `query`: the path parameters and the query from the URL.
+ * - `data`: the result of `load`.
+ * - `stats`: the statistics of all queues.
+ * - `failure`: the error of the last refresh, in which case `data` is stale.
+ */
 export class Page {
   data = null;
   stats = null;
   failure = null;
-  renewedAt = 0;
+  refreshedAt = 0;
   #parts = {};
   #signal = new AbortController();
   #timer = 0;
@@ -33,58 +39,59 @@ export class Page {
     Object.assign(this, { definition, path, params, query: {} });
   }
 
-  /** An object that a component of this page keeps between two drawings. */
+  /** Returns an object in which a component keeps its state between redraws. */
   part(name) {
     return (this.#parts[name] ??= {});
   }
 
-  /** Ask for data; what is not answered when the page is left is given up. */
-  ask(method, body, parse) {
-    return ask(request(method, body), this.#signal.signal, parse);
+  /** Sends a request, which is aborted if the user leaves the page. */
+  call(method, body, parse) {
+    return call(request(method, body), this.#signal.signal, parse);
   }
 
-  /** Ask for counts that may be a few seconds old where they are large; an older broker only has `exact`. */
-  askRecent(recent, exact) {
-    return this.ask(`AdminService/${recent}`).catch((problem) => {
+  /** Requests counts by the method `recent`, which may return cached ones. Falls back to `exact` for an older
+   * broker. */
+  callRecent(recent, exact) {
+    return this.call(`AdminService/${recent}`).catch((problem) => {
       if (problem.status !== 404) throw problem;
-      return this.ask(`AdminService/${exact}`);
+      return this.call(`AdminService/${exact}`);
     });
   }
 
-  /** The page's address with another query. */
+  /** Returns this page's URL with changes to the query. */
   href(changes) {
     return href(...this.path, { ...this.query, ...changes });
   }
 
-  /** Change the query where that needs no new data: how a table is sorted, say. */
+  /** Changes the query without reloading the data, for example to sort a table. */
   show(changes) {
     history.replaceState(history.state, "", this.href(changes));
     Object.assign(this.query, changes);
     redraw();
   }
 
-  /** Load everything anew, and again from time to time. */
-  async renew() {
-    this.rest();
+  /** Reloads the data now, and then periodically. */
+  async refresh() {
+    this.stop();
     const { signal } = (this.#signal = new AbortController());
     const began = performance.now();
     try {
-      const counting = this.askRecent("ListRecentStats", "ListStats");
+      const counting = this.callRecent("ListRecentStats", "ListStats");
       const [counted, data] = await Promise.all([counting, this.definition.load?.(this, counting)]);
-      Object.assign(this, { stats: counted, data: data ?? {}, failure: null, renewedAt: now() });
+      Object.assign(this, { stats: counted, data: data ?? {}, failure: null, refreshedAt: now() });
     } catch (problem) {
       if (signal.aborted) return;
       this.failure = problem;
     }
     if (signal.aborted) return;
     redraw();
-    // A broker that takes long is asked less often.
+    // Poll a slow broker less often.
     const pause = Math.max(EVERY_MS, 4 * (performance.now() - began));
-    this.#timer = setTimeout(() => this.renew(), pause);
+    this.#timer = setTimeout(() => this.refresh(), pause);
   }
 
-  /** Nobody looks at it. */
-  rest() {
+  /** Stops refreshing, because the page is no longer visible. */
+  stop() {
     clearTimeout(this.#timer);
     this.#signal.abort();
   }
@@ -93,18 +100,18 @@ export class Page {
 const kept = new Map();
 let current = null;
 
-/** The page of the address in the window, out of these definitions; one that was seen lately still
- * knows what it knew. Null where there is none. */
+/** Returns the page for the current URL, or null if no definition matches. A recently visited page keeps its
+ * state. */
 export function open(definitions) {
   const [path, search] = location.hash.replace(/^#\/?/, "").split("?");
   const words = path.split("/").filter(Boolean).map(decoded);
   const found = kept.get(path) ?? find(definitions, words);
-  if (current !== found) current?.rest();
+  if (current !== found) current?.stop();
   current = found;
   if (!found) return null;
   kept.delete(path);
   kept.set(path, found);
-  if (kept.size > MOST_KEPT) kept.delete(kept.keys().next().value);
+  if (kept.size > MAX_CACHED_PAGES) kept.delete(kept.keys().next().value);
   found.query = Object.fromEntries(new URLSearchParams(search));
   return found;
 }
@@ -113,7 +120,7 @@ function decoded(word) {
   try {
     return decodeURIComponent(word);
   } catch {
-    return word; // typed by somebody
+    return word; // a malformed escape in a hand-typed URL
   }
 }
 
@@ -128,19 +135,19 @@ function find(definitions, words) {
   return null;
 }
 
-/** The pages above one, as its address has them. */
-export const above = (definitions, { path }) =>
+/** Returns a page's ancestors by path, for the breadcrumbs. */
+export const ancestors = (definitions, { path }) =>
   path.map((_, length) => length > 0 && find(definitions, path.slice(0, length))).filter(Boolean);
 
-/** What a page is called. */
+/** Returns a page's title. */
 export const titleOf = (page) => page.definition.title?.(page) ?? page.definition.name;
 
-/** Look again now, since something was done. */
-export const renew = () => current?.renew();
+/** Reloads the current page's data, for example after an action. */
+export const refresh = () => current?.refresh();
 
-/** Know nothing any more: somebody has signed out. */
+/** Discards the state of all pages after a sign-out. */
 export function forget() {
-  current?.rest();
+  current?.stop();
   current = null;
   kept.clear();
 }

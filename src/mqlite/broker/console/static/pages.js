@@ -1,4 +1,4 @@
-// Every page there is, in the order of the menu. One without a `name` is not in it.
+// All pages, in the order of the menu. A page without a `name` has no menu entry.
 
 import { broker } from "./pages/broker.js";
 import { failureGroup, failures } from "./pages/failures.js";

@@ -1,10 +1,10 @@
-// What pages are made of.
+// Small components that the pages share.
 
 import { curl, mqlite } from "./commands.js";
 import { h } from "./dom.js";
 import { brief, count, now, time } from "./format.js";
 
-/** The states of messages, in the order of their life, with the words for them. */
+/** The message states in life-cycle order, with their labels. */
 export const STATES = {
   scheduled: "scheduled",
   active: "ready",
@@ -17,23 +17,23 @@ export const STATES = {
 
 export const badge = (state, text = STATES[state] ?? state) => h(`span.badge.${state}`, text);
 
-/** A dotted name on one line. If it is too long, it loses its beginning, which other names share. */
+/** Renders a dotted name on one line. A long name is clipped at the start, which similar names share. */
 export const clipStart = (name, content = name, tag = "div") => h(`${tag}.clip.start`, { title: name }, h("bdi", content));
 
-/** The head of a page, with what can be done there. */
+/** Renders a page's title and its action buttons. */
 export const heading = (title, ...actions) =>
   h("header.heading", h("h1", title), h("div.actions", actions));
 
 export const card = (title, ...content) => h("section.card", title && h("h2", title), content);
 
-/** One number that matters, with a word below; `tone` is good, warn or bad. A `wide` one is left out on
- * small screens. */
+/** Renders a key figure with a hint below it. `tone` is good, warn or bad. A `wide` figure is hidden on small
+ * screens. */
 export function figure(label, value, { tone = "", hint = "", wide } = {}) {
   const shown = [h("span.label", label), h("strong", value), h("span.hint", hint)];
   return h("div.figure", { class: [tone, wide && "wide"].filter(Boolean).join(" ") }, shown);
 }
 
-/** Names with their values; what is undefined is left out. */
+/** Renders names and values as a definition list. Undefined values are omitted. */
 export const facts = (pairs) =>
   h(
     "dl.facts",
@@ -42,25 +42,25 @@ export const facts = (pairs) =>
       .map(([name, value]) => h("div", { key: name }, h("dt", name), h("dd", value))),
   );
 
-/** Nothing to see: say why, and what can be done about it. */
+/** Renders an empty state, with an explanation and optional actions. */
 export const empty = (title, text, ...actions) =>
   h("div.empty", h("strong", title), h("p", text), actions.length > 0 && h("div.actions", actions));
 
-/** Something that people should know; `tone` is info, good, warn or bad. */
+/** Renders a notice. `tone` is info, good, warn or bad. */
 export const notice = (tone, ...content) => h("div.notice", { class: tone }, content);
 
-/** How the messages of a queue are spread over their states. */
+/** Renders a bar that shows a queue's messages by state. */
 export function spread(stats) {
   const parts = ["scheduled", "active", "locked", "deferred", "dead_lettered"].filter((state) => stats[state]);
-  const said = parts.map((state) => `${count(stats[state])} ${STATES[state]}`).join(", ") || "no messages";
+  const summary = parts.map((state) => `${count(stats[state])} ${STATES[state]}`).join(", ") || "no messages";
   return h(
     "div.spread",
-    { role: "img", "aria-label": said, title: said },
+    { role: "img", "aria-label": summary, title: summary },
     parts.map((state) => h(`i.${state}`, { style: { "flex-grow": stats[state] } })),
   );
 }
 
-/** A small choice between links: [["6h", href], ...]. */
+/** Renders a compact group of links from [["6h", href], ...]. */
 export const switcher = (label, chosen, choices) =>
   h(
     "nav.choice",
@@ -68,7 +68,7 @@ export const switcher = (label, chosen, choices) =>
     choices.map(([word, href]) => h("a", { href, "aria-current": word === chosen && "true" }, word)),
   );
 
-/** Links of which one is chosen: [["active", "Ready", 12, href], ...]. */
+/** Renders tabs from [[value, label, count, href], ...]. */
 export const tabs = (label, chosen, choices) =>
   h(
     "nav.tabs",
@@ -83,14 +83,15 @@ export const tabs = (label, chosen, choices) =>
     ),
   );
 
-/** Says so where a large count is not current. */
+/** Shows when a cached count was made, if that was more than ten seconds ago. */
 export const countedAt = ({ counted_at_ms: at } = {}) => now() - at > 10000 && h("small", "Counted ", time(at));
 
-/** Something short to be copied by a click. */
+/** Renders a button that copies a text. */
 export const copyable = (text, label = text) =>
   h("button.copy", { type: "button", title: "Copy", onclick: (event) => copy(text, event.target) }, label);
 
-/** Buttons that copy what `request` answers, as commands; it is asked at that moment. */
+/** Renders buttons that copy a request as a shell command. `request` is a function that builds it at the time
+ * of the click. */
 export const copies = (request) =>
   h(
     "span.copies",
@@ -101,18 +102,18 @@ export const copies = (request) =>
   );
 
 function copyCommand(command, request, button) {
-  const asked = request();
-  if (!asked) return; // and the form says why
-  const commands = [asked].flat().map(command);
+  const built = request();
+  if (!built) return; // the form shows the validation error
+  const commands = [built].flat().map(command);
   if (commands.every(Boolean)) copy(commands.join("\n"), button);
-  else tell("mqlite has no command that does the same; copy it as curl", "warn");
+  else notify("mqlite has no command that does the same; copy it as curl", "warn");
 }
 
 async function copy(text, button) {
   try {
     await navigator.clipboard.writeText(text);
   } catch {
-    // Without TLS browsers only let a selection be copied.
+    // Without TLS there is no Clipboard API, so copy from a selection.
     const area = h("textarea", { value: text });
     (button.closest("dialog") ?? document.body).append(area);
     area.select();
@@ -120,15 +121,15 @@ async function copy(text, button) {
     area.remove();
     button.focus();
   }
-  tell("Copied");
+  notify("Copied");
 }
 
-/** Say in passing that something is done, or has failed; longer, if there is something to click. */
-export function tell(text, tone = "good") {
+/** Shows a brief notification. Warnings, errors and notifications with buttons stay longer. */
+export function notify(text, tone = "good") {
   const box = document.getElementById("told");
-  const said = h("p", { class: tone }, text);
-  box.append(said);
+  const toast = h("p", { class: tone }, text);
+  box.append(toast);
   box.hidePopover?.();
-  box.showPopover?.(); // above a dialog that is open
-  setTimeout(() => said.remove(), typeof text === "string" && tone === "good" ? 3000 : 8000);
+  box.showPopover?.(); // reopening puts it above any open dialog
+  setTimeout(() => toast.remove(), typeof text === "string" && tone === "good" ? 3000 : 8000);
 }

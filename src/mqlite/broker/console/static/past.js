@@ -1,4 +1,5 @@
-// What was, by the minute: the broker remembers a day, and the page what it has seen.
+// Charts of the per-minute history. The broker keeps one day, and the page accumulates the samples that it
+// has loaded.
 
 import { chart } from "./chart.js";
 import { brief, count, duration, now } from "./format.js";
@@ -7,13 +8,13 @@ import { STATES, switcher } from "./parts.js";
 const HOUR = 3600000, SHORTEST = HOUR / 6;
 const RANGES = { "1h": HOUR, "6h": 6 * HOUR, "24h": 24 * HOUR };
 
-/** Keep what has happened since the page asked last; of all queues, or of one. To be called by `load`. */
-export async function recall(page, queue = "") {
+/** Loads the samples since the last call, for one queue or for all. Call it from a page's `load`. */
+export async function loadHistory(page, queue = "") {
   const kept = page.part("past");
   const since_ms = kept.at_ms?.at(-1) ?? 0;
-  const news = await page.ask("AdminService/History", { queue, since_ms }).catch((problem) => {
+  const news = await page.call("AdminService/History", { queue, since_ms }).catch((problem) => {
     if (problem.status !== 404) throw problem;
-    return {}; // an older broker remembers nothing
+    return {}; // an older broker has no history
   });
   for (const [name, values] of Object.entries(news)) {
     if (!Array.isArray(values)) continue;
@@ -25,14 +26,14 @@ export async function recall(page, queue = "") {
 
 const chosen = (page) => (Object.hasOwn(RANGES, page.query.range) ? page.query.range : "1h");
 
-/** How far back the charts go. */
+/** Renders the selector for the charts' time range. */
 export const ranges = (page) =>
   switcher("Time shown", chosen(page), Object.keys(RANGES).map((range) => [range, page.href({ range })]));
 
 const HISTORY = { active: "active", locked: "locked", scheduled: "scheduled", deferred: "deferred", dead_lettered: "dead_letters" };
 
-/** A broker's start splits a minute into two short samples. Each shares the rate of the sample before
- * it, since a few seconds without traffic say nothing about a minute. */
+/** Converts counts to rates per minute. A broker's start splits a minute into two short samples. Those are
+ * merged with the previous sample, because a few seconds are too short for a meaningful rate. */
 function perMinute(at, counts, interval) {
   const periods = [];
   return counts
@@ -47,15 +48,14 @@ function perMinute(at, counts, interval) {
     .map(({ number, length }) => (number * 60000) / (length < 1.1 * interval ? interval : length));
 }
 
-/** Charts of what `recall` has kept, as far back as the query says. `latest` are the counts of now, of
- * those states that shall be shown. */
+/** Renders the charts for the selected time range. `latest` has the current counts of the states to show. */
 export function charts(page, latest) {
   const kept = page.part("past");
   const from = now() - RANGES[chosen(page)];
   const first = (kept.at_ms ?? []).findIndex((at) => at >= from);
   const of = (name) => (first < 0 ? [] : kept[name].slice(first));
   const at = of("at_ms");
-  // What was counted in a minute was so from its beginning on.
+  // A sample covers the minute before its time, so repeat the first value at the start of that minute.
   const during = (values) => [...values.slice(0, 1), ...values];
   const minute = during(at).map((time, index) => (index ? time : time - kept.interval_ms));
   const rate = (name) => during(perMinute(at, of(name), kept.interval_ms));
@@ -67,14 +67,14 @@ export function charts(page, latest) {
       ...span,
       name: "Throughput",
       at: minute,
-      say: (number) => `${brief(number)}/min`,
+      format: (number) => `${brief(number)}/min`,
       series: [line("sent", "active", rate("enqueued")), line("completed", "good", rate("completed")), line("failed", "bad", rate("failed"))],
     }),
     chart(page, {
       ...span,
       name: "Backlog",
       at: live,
-      say: count,
+      format: count,
       series: Object.keys(HISTORY)
         .filter((state) => state in latest)
         .map((state) => line(STATES[state], state, [...of(HISTORY[state]), latest[state]]))
@@ -84,9 +84,9 @@ export function charts(page, latest) {
       ...span,
       name: "Longest wait",
       at: live,
-      say: duration,
+      format: duration,
       series: [line("oldest", "warn", [...of("oldest_message_age_ms"), latest.oldest_message_age_ms])],
     }),
-    chart(page, { ...span, name: "Write latency", at: minute, say: duration, series: [line("mean", "locked", during(of("write_ms")))] }),
+    chart(page, { ...span, name: "Write latency", at: minute, format: duration, series: [line("mean", "locked", during(of("write_ms")))] }),
   ];
 }

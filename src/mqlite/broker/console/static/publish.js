@@ -1,22 +1,23 @@
-// Publishing: a message for every subscription of a topic.
+// The dialog that publishes a message to a topic.
 
-import { ask, request } from "./api.js";
+import { call, request } from "./api.js";
 import { dialog } from "./dialog.js";
-import { form, whenStill } from "./form.js";
+import { form, debounced } from "./form.js";
 import { counted } from "./format.js";
 import { href, redraw } from "./page.js";
 import { contentFields, filled, readContent } from "./send.js";
 
-const MOST_TRIED = 100;
+const MAX_FILTERS = 100;
 
-/** Ask for a message, publish it, and show what becomes of it. It begins as a copy of one, if that is given. */
+/** Opens the dialog, publishes, and then shows the message's status page. If `message` is given, the form
+ * starts as a copy of it. */
 export function publish(topic, message) {
   const trial = {};
-  const oninput = whenStill(trial, async (values) => {
-    const mine = (trial.asked = {});
-    const takers = await takersOf(topic, { ...values, priority: 0 }, message).catch(() => null);
-    if (trial.asked !== mine) return; // something newer is being tried
-    trial.takers = takers;
+  const oninput = debounced(trial, async (values) => {
+    const attempt = (trial.latest = {});
+    const matches = await countMatches(topic, { ...values, priority: 0 }, message).catch(() => null);
+    if (trial.latest !== attempt) return; // a newer test has started
+    trial.matches = matches;
     redraw();
   });
   const tried = (field) => field && { ...field, attributes: { ...field.attributes, oninput } };
@@ -32,7 +33,7 @@ export function publish(topic, message) {
           topic,
           messages: [{ ...readContent(content, message), ...filled({ scheduled_at_ms, idempotency_key }) }],
         }),
-      submit: said(trial.takers),
+      submit: submitLabel(trial.matches),
       done({ published: [{ message_id, duplicate }] }) {
         close();
         location.hash = href("topics", topic, "messages", message_id);
@@ -43,15 +44,16 @@ export function publish(topic, message) {
   );
 }
 
-const said = (takers) => (typeof takers === "number" ? `Publish to ${counted(takers, "subscription")}` : "Publish");
+const submitLabel = (matches) => (typeof matches === "number" ? `Publish to ${counted(matches, "subscription")}` : "Publish");
 
-/** How many subscriptions would get a message; null where these are too many to be tried. */
-async function takersOf(topic, values, original) {
+/** Returns how many subscriptions would get a message, or null if there are too many distinct filters to
+ * test. */
+async function countMatches(topic, values, original) {
   const message = readContent(values, original);
-  const { subscriptions } = await ask(request("AdminService/ListSubscriptions"));
+  const { subscriptions } = await call(request("AdminService/ListSubscriptions"));
   const filters = subscriptions.filter((each) => each.topic === topic).map(({ expr = "" }) => expr);
   const different = [...new Set(filters)];
-  if (different.length > MOST_TRIED) return null;
-  const answers = await Promise.all(different.map((expr) => ask(request("AdminService/TestFilter", { expr, message }))));
-  return filters.filter((expr) => answers[different.indexOf(expr)].matched).length;
+  if (different.length > MAX_FILTERS) return null;
+  const responses = await Promise.all(different.map((expr) => call(request("AdminService/TestFilter", { expr, message }))));
+  return filters.filter((expr) => responses[different.indexOf(expr)].matched).length;
 }

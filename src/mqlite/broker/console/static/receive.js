@@ -1,30 +1,31 @@
-// Messages that somebody has received by hand. Their lock tokens are in the memory of this tab.
+// Receiving and settling messages by hand. Their lock tokens are kept only in this tab's memory.
 
-import { ask, request } from "./api.js";
+import { call, request } from "./api.js";
 import { dialog, perform } from "./dialog.js";
 import { h } from "./dom.js";
 import { form } from "./form.js";
 import { time } from "./format.js";
-import { href, renew } from "./page.js";
-import { badge, card, copies, tell } from "./parts.js";
+import { href, refresh } from "./page.js";
+import { badge, card, copies, notify } from "./parts.js";
 
 const held = new Map();
 addEventListener("signedout", () => held.clear());
 
 const keyOf = (queue, { seq_number, delivery_count }) => `${seq_number} ${delivery_count} ${queue}`;
 
-/** Receive what is asked for, and show the first of it. */
-export async function receive(asked) {
-  const { queue } = asked.body;
-  const { messages } = await ask(asked);
+/** Sends a receive request, and opens the page of the first received message. */
+export async function receive(receiveRequest) {
+  const { queue } = receiveRequest.body;
+  const { messages } = await call(receiveRequest);
   for (const message of messages) held.set(keyOf(queue, message), message.lock_token);
-  if (!messages.length) return tell("There is nothing to receive now", "warn");
-  tell(["Received", copies(() => asked)]);
+  if (!messages.length) return notify("There is nothing to receive now", "warn");
+  notify(["Received", copies(() => receiveRequest)]);
   location.hash = href("queues", queue, messages[0].seq_number);
-  renew();
+  refresh();
 }
 
-/** What can be done with a message that was received here; null for any other. */
+/** Renders the settlement buttons for a message that was received in this tab. Returns null for any other
+ * message. */
 export function settling(queue, message) {
   const lock_token = message.state === "locked" && held.get(keyOf(queue, message));
   if (!lock_token) return null;

@@ -1,9 +1,9 @@
-// The form of a schedule, which shows when it will run while its expression is typed.
+// The dialog for a schedule, which previews the next runs while the user types the cron expression.
 
-import { ask, request } from "./api.js";
+import { call, request } from "./api.js";
 import { dialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { form, whenStill } from "./form.js";
+import { form, debounced } from "./form.js";
 import { inZone } from "./format.js";
 import { href, redraw } from "./page.js";
 import { contentFields, readContent } from "./send.js";
@@ -12,15 +12,15 @@ const MISFIRES = [["fire_once", "One run for all of them"], ["within", "One run,
 const OVERLAPS = [["skip", "Skip this run"], ["queue", "Wait for it"], ["allow", "Run anyway"]];
 const ZONES = Intl.supportedValuesOf("timeZone");
 
-/** `queue` is where it shall send to, if that is known. */
+/** Opens the dialog for a new schedule. `queue` optionally presets its target. */
 export const createSchedule = (queue) => edit("New schedule", { queue, cron: "0 * * * *", message: {} });
 export const editSchedule = (schedule) => edit(`Edit ${schedule.name}`, schedule);
 
 function edit(title, present) {
-  const known = { schedule: present }; // of which what is saved must be a change
+  const known = { schedule: present }; // the version that a save will replace
   const trial = {};
-  tryOut(trial, present);
-  const oninput = whenStill(trial, (values) => tryOut(trial, values));
+  runTrial(trial, present);
+  const oninput = debounced(trial, (values) => runTrial(trial, values));
   return dialog(title, ({ part, close }) => {
     const { id, name, queue, version, message, clock_change, job } = known.schedule;
     return form(part("form"), {
@@ -60,34 +60,36 @@ function edit(title, present) {
   });
 }
 
-async function tryOut(trial, { cron, timezone }) {
-  const mine = (trial.asked = {});
-  const answer = await ask(request("AdminService/NextRuns", { cron, timezone, limit: 3 })).catch(({ message }) => ({ message }));
-  if (trial.asked !== mine) return; // something newer is being tried
-  Object.assign(trial, { answer, timezone });
+async function runTrial(trial, { cron, timezone }) {
+  const attempt = (trial.latest = {});
+  const response = await call(request("AdminService/NextRuns", { cron, timezone, limit: 3 })).catch(({ message }) => ({ message }));
+  if (trial.latest !== attempt) return; // a newer test has started
+  Object.assign(trial, { response, timezone });
   redraw();
 }
 
-function upcoming({ answer, timezone }) {
-  if (!answer) return "";
-  if (answer.message) return h("span.bad", answer.message);
-  return answer.at_ms.map((at) => h("div", inZone(at, timezone)));
+function upcoming({ response, timezone }) {
+  if (!response) return "";
+  if (response.message) return h("span.bad", response.message);
+  return response.at_ms.map((at) => h("div", inZone(at, timezone)));
 }
 
-/** Somebody was quicker. What he has changed is told, and the next try is one after his. */
+/** Handles a concurrent edit: returns an error that lists the changes, and makes the next save replace the
+ * new version. */
 async function conflict(known) {
   const before = known.schedule;
-  const { schedules } = await ask(request("AdminService/ListSchedules"));
+  const { schedules } = await call(request("AdminService/ListSchedules"));
   const latest = schedules.find(({ id }) => id === before.id);
   if (!latest) return problemOf("This schedule was deleted meanwhile.");
   const own = ["version", "updated_at_ms", "next_run_at_ms"];
   const differs = (field) => !own.includes(field) && JSON.stringify(latest[field]) !== JSON.stringify(before[field]);
-  const told = (field) => (field === "message" ? "its message has changed" : `${field} is now ${JSON.stringify(latest[field])}`);
-  const changes = Object.keys({ ...before, ...latest }).filter(differs).map(told);
+  const describe = (field) => (field === "message" ? "its message has changed" : `${field} is now ${JSON.stringify(latest[field])}`);
+  const changes = Object.keys({ ...before, ...latest }).filter(differs).map(describe);
   known.schedule = latest;
   const what = changes.length ? `: ${changes.join(", ")}` : "";
   return problemOf(`This schedule has changed since you opened it${what}. Save again to replace that.`);
 }
 
-// Of the schedule as a whole, whatever field its text names.
+// An error for the whole form. The empty `field` keeps the form from attaching it to a field that its text
+// mentions.
 const problemOf = (text) => Object.assign(new Error(text), { field: "" });

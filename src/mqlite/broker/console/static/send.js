@@ -1,4 +1,4 @@
-// What is sent: a message as somebody types it.
+// The dialog that sends a message, and the form fields for a message's content.
 
 import { request } from "./api.js";
 import { bodyOf, indented, textOf } from "./body.js";
@@ -14,7 +14,7 @@ const format = ({ target }) => {
   area.value = indented(area.value) ?? area.value;
 };
 
-/** The fields of a form for what a message carries, filled from one that there is. */
+/** Returns the form fields for a message's content, prefilled from `message`. */
 export function contentFields(message = { content_type: JSON_TYPE }) {
   const text = textOf(message.body);
   const properties = message.properties && JSON.stringify(message.properties);
@@ -30,7 +30,8 @@ export function contentFields(message = { content_type: JSON_TYPE }) {
   ];
 }
 
-/** The message that such a form describes. What is no text was not in it, and stays as it is. */
+/** Builds a message from the values of `contentFields`. A binary body has no field, and is copied from
+ * `message`. */
 export function readContent(values, message = {}) {
   const { body, content_type, subject, group_id, priority, properties, correlation_id, reply_to } = values;
   if (body !== undefined && /\bjson\b/.test(content_type)) readJson(body, "body", ". With another content type it may be any text.");
@@ -48,10 +49,10 @@ export function readContent(values, message = {}) {
   });
 }
 
-/** Without what is not given. */
+/** Returns a copy of an object without its empty values. */
 export const filled = (values) => Object.fromEntries(Object.entries(values).filter(([, value]) => value));
 
-/** Ask for a message and send it; it begins as a copy of one, if that is given. */
+/** Opens the dialog that sends a message. If `message` is given, the form starts as a copy of it. */
 export const sendTo = (queue, message) =>
   dialog(`Send to ${queue}`, ({ part, close }) => [
     textOf(message?.body) === null && notice("info", "The body is binary, and is sent unchanged."),

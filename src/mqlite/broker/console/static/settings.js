@@ -1,6 +1,6 @@
-// How queues are: their settings, for one that is made and one that there is, and whether they rest.
+// The dialogs to create a queue, edit its settings, and pause or resume it.
 
-import { ask, Refused, request } from "./api.js";
+import { call, RequestError, request } from "./api.js";
 import { act, dialog } from "./dialog.js";
 import { form } from "./form.js";
 import { count } from "./format.js";
@@ -52,18 +52,18 @@ const FIELDS = [
 const fields = (config) => FIELDS.map((field) => ({ ...field, value: config[field.name] }));
 
 async function find(name) {
-  const { queues } = await ask(request("AdminService/ListQueues"));
+  const { queues } = await call(request("AdminService/ListQueues"));
   return queues.find((queue) => queue.name === name);
 }
 
-/** The settings and the generation that a queue has now. Throws Refused. */
+/** Returns a queue's current settings and generation. Throws RequestError. */
 export async function queueInfo(name) {
   const found = await find(name);
-  if (!found) throw new Refused({ message: `${name} was deleted meanwhile` }, 404);
+  if (!found) throw new RequestError({ message: `${name} was deleted meanwhile` }, 404);
   return found;
 }
 
-/** For forms that make something new: the broker would replace the settings or the filter of what has the name. */
+/** Throws if the name is in use. Creating it again would silently replace the existing settings or filter. */
 export async function checkUnused({ name }) {
   if (await find(name)) throw Object.assign(new Error(`${name} exists already.`), { field: "name" });
 }
@@ -85,12 +85,13 @@ export const createQueue = () =>
     }),
   );
 
-/** Change the settings of a queue, as `queueInfo` tells them. */
+/** Opens the settings dialog for a queue, given the result of `queueInfo`. */
 export const editQueue = ({ name, generation, paused, ...config }) =>
   dialog(`Settings of ${name}`, ({ part, close }) =>
     form(part("edit"), {
       fields: fields(config),
-      // What is left out would be reset, also what this console does not know.
+      // Send all settings, including those that this console does not know, because omitted ones would be
+      // reset.
       request: (values) => request("AdminService/CreateQueue", { name, config: { ...config, ...values } }),
       submit: "Save",
       done: () => (close(), "Saved"),
@@ -98,7 +99,7 @@ export const editQueue = ({ name, generation, paused, ...config }) =>
     }),
   );
 
-/** Pause queues, or let them deliver again. Answers whether that was done. */
+/** Pauses or resumes queues after confirmation. Resolves to a truthy value if that was done. */
 export function pause(names, resume = false) {
   const which = names.length > 1 ? `Each of ${count(names.length)} queues` : names[0];
   return act({

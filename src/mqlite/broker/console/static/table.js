@@ -1,4 +1,4 @@
-// Tables that are sorted and filtered here, and stay quick with ten thousand rows.
+// Tables that are sorted and filtered in the browser, and stay fast with ten thousand rows.
 
 import { h } from "./dom.js";
 import { count } from "./format.js";
@@ -7,27 +7,31 @@ import { redraw } from "./page.js";
 const STEP = 100;
 
 /**
- * A table whose order and filter stand in the address of the page.
+ * Renders a table. Its sort order and search text are kept in the page's URL.
  *
- * columns: {name, label, value(row), cell(row), number, wide, plain, width}: `value` is what is sorted and
- * searched, `cell` what is shown if that is something else. A `number` stands on the right, a `wide`
- * column is left out on small screens, and a `plain` one cannot be sorted by.
- * key(row) tells rows apart. sort is the first order: "name", or "-name" for the largest first.
- * filter: what the field for it says; none without. chosen: a Set of keys, to choose rows by.
- * tools: what else stands above. id: for a second table on a page. empty: shown where there is no row.
+ * - columns: a list of {name, label, value(row), cell(row), number, wide, plain, width}. `value` is used for
+ *   sorting and searching, and is displayed unless there is a `cell`. A `number` column is right-aligned, a
+ *   `wide` one is hidden on small screens, and a `plain` one is not sortable.
+ * - key(row): identifies a row.
+ * - sort: the initial order, such as "name", or "-name" for descending.
+ * - filter: the placeholder of the search field; without it there is no field.
+ * - chosen: a Set of selected keys; if given, rows get checkboxes.
+ * - tools: further elements above the table.
+ * - id: distinguishes several tables on one page.
+ * - empty: shown if there are no rows.
  */
 export function table(page, { rows, columns, key, sort = "", filter, chosen, tools, id = "", empty, label }) {
   const part = page.part(`table${id}`);
   const order = page.query[`sort${id}`] ?? sort;
   const sought = page.query[`find${id}`] ?? "";
   const found = arrange(part, { rows, columns, order, sought });
-  const shown = found.slice(0, (part.most ??= STEP));
+  const shown = found.slice(0, (part.limit ??= STEP));
   const keys = chosen && found.map(key);
 
   const head = (column) => {
     const by = order.replace("-", "") === column.name;
     const down = by && order.startsWith("-");
-    // Numbers begin with the largest.
+    // A numeric column sorts in descending order first.
     const next = by ? (down ? column.name : `-${column.name}`) : column.number ? `-${column.name}` : column.name;
     const sorting = by ? (down ? "descending" : "ascending") : undefined;
     const show = () => page.show({ [`sort${id}`]: next });
@@ -73,7 +77,7 @@ export function table(page, { rows, columns, key, sort = "", filter, chosen, too
     found.length > shown.length &&
       h(
         "button.more",
-        { type: "button", onclick: () => ((part.most += 5 * STEP), redraw()) },
+        { type: "button", onclick: () => ((part.limit += 5 * STEP), redraw()) },
         `Show more: these are ${count(shown.length)} of ${count(found.length)}`,
       ),
   );
@@ -97,13 +101,13 @@ function compare(one, other) {
   return text.compare(one ?? "", other ?? "");
 }
 
-/** The rows that fit, in order; worked out again only if something has changed. */
+/** Returns the matching rows in order. The result is cached until the rows, the order or the search change. */
 function arrange(part, { rows, columns, order, sought }) {
   if (part.rows === rows && part.order === order && part.sought === sought) return part.found;
   const words = sought.toLowerCase().split(/\s+/).filter(Boolean);
   const fits = (row) => {
-    const said = columns.map((column) => column.value?.(row) ?? "").join("\n").toLowerCase();
-    return words.every((word) => said.includes(word));
+    const rowText = columns.map((column) => column.value?.(row) ?? "").join("\n").toLowerCase();
+    return words.every((word) => rowText.includes(word));
   };
   const found = words.length ? rows.filter(fits) : [...rows];
   const by = columns.find((column) => column.name === order.replace("-", ""));

@@ -1,4 +1,4 @@
-// The broker itself: its database, its maintenance, and what it answers.
+// The page for the broker: its database, maintenance and request statistics.
 
 import { can, session } from "../api.js";
 import { h } from "../dom.js";
@@ -10,7 +10,7 @@ export const broker = {
   name: "Broker",
   path: "broker",
   async load(page) {
-    const [seen, status] = await Promise.all([page.askRecent("ObserveRecent", "Observe"), can("manage") && page.ask("AdminService/Status")]);
+    const [seen, status] = await Promise.all([page.callRecent("ObserveRecent", "Observe"), can("manage") && page.call("AdminService/Status")]);
     return { seen, status };
   },
   view(page) {
@@ -26,7 +26,7 @@ export const broker = {
   },
 };
 
-/** A notice for each thing that is wrong. */
+/** Renders a notice for each current problem. */
 export function warnings({ collection, runtime, maintenance }, status) {
   const failing = maintenance.filter(({ diagnostics }) => diagnostics?.consecutive_failures);
   return [
@@ -49,11 +49,11 @@ const REFUSALS = {
   backend_error: "Keys could not be read",
 };
 
-/** Who was turned away, and messages that a subscription did not get since its filter failed. */
+/** Renders the counts of failed authentications and of filter failures. */
 function refusals({ http, filters }) {
-  const told = http.authentication.filter((each) => each.outcome in REFUSALS && each.count);
+  const refused = http.authentication.filter((each) => each.outcome in REFUSALS && each.count);
   const failed = filters.reduce((sum, each) => sum + each.count, 0);
-  const pairs = told.map((each) => [REFUSALS[each.outcome], count(each.count)]);
+  const pairs = refused.map((each) => [REFUSALS[each.outcome], count(each.count)]);
   if (failed) pairs.push(["Filters that failed", count(failed)]);
   return pairs.length > 0 && facts(Object.fromEntries(pairs));
 }
@@ -97,8 +97,8 @@ const taskName = ({ task }) => TASKS[task] ?? task;
 const mean = ({ count, sum }) => (count ? (sum / count) * 1000 : null);
 const shown = (ms) => (ms === null ? "–" : duration(ms));
 
-/** The time within which so many of a histogram's durations were, as far as its buckets tell. */
-function within({ buckets, count }, share) {
+/** Estimates a percentile in ms, as the upper bound of the histogram bucket that contains it. */
+function percentile({ buckets, count }, share) {
   const bucket = buckets.find((each) => each.count >= count * share);
   return count ? (bucket ? bucket.le * 1000 : Infinity) : null;
 }
@@ -142,7 +142,7 @@ function storage(page, { storage }) {
       { name: "outcome", label: "Ended", plain: true, cell: ({ outcome, error_code, last_error }) => [badge(OUTCOMES[outcome] ?? "bad", error_code || "ok"), problem(last_error)] },
       { name: "count", label: "Times", number: true, value: ({ count }) => count, cell: (each) => count(each.count) },
       { name: "mean", label: "Mean", number: true, value: (each) => mean(each.duration_seconds), cell: (each) => shown(mean(each.duration_seconds)) },
-      { name: "most", label: "p99", number: true, wide: true, value: (each) => within(each.duration_seconds, 0.99), cell: (each) => atMost(within(each.duration_seconds, 0.99), each.duration_seconds) },
+      { name: "most", label: "p99", number: true, wide: true, value: (each) => percentile(each.duration_seconds, 0.99), cell: (each) => atMost(percentile(each.duration_seconds, 0.99), each.duration_seconds) },
     ],
   });
 }
@@ -166,7 +166,7 @@ function requests(page, { http, started_at_ms }) {
       { name: "total", label: "Requests", number: true, value: ({ total }) => total, cell: ({ total }) => count(total) },
       { name: "rate", label: "A minute", number: true, wide: true, value: ({ total }) => total, cell: ({ total }) => brief(total / minutes) },
       { name: "mean", label: "Mean", number: true, value: (each) => mean(each.duration_seconds) ?? 0, cell: (each) => shown(mean(each.duration_seconds)) },
-      { name: "most", label: "p99", number: true, wide: true, value: (each) => within(each.duration_seconds, 0.99) ?? 0, cell: (each) => atMost(within(each.duration_seconds, 0.99), each.duration_seconds) },
+      { name: "most", label: "p99", number: true, wide: true, value: (each) => percentile(each.duration_seconds, 0.99) ?? 0, cell: (each) => atMost(percentile(each.duration_seconds, 0.99), each.duration_seconds) },
       { name: "failed", label: "Refused", plain: true, cell: ({ failed }) => failed.map(({ code, count }) => [h("span.quiet", `${code} ${brief(count)}`), " "]) },
     ],
   });

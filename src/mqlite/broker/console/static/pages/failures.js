@@ -1,4 +1,5 @@
-// Dead letters and retrying messages, grouped by task, exception type and location.
+// The pages for failures: failed and retrying jobs and messages, grouped by task, exception type and
+// location.
 
 import { loadAttempts, trace } from "../attempts.js";
 import { bulkButtons } from "../bulk.js";
@@ -10,10 +11,10 @@ import { card, clipStart, countedAt, empty, facts, heading } from "../parts.js";
 import { filled } from "../send.js";
 import { table } from "../table.js";
 
-/** The groups of all queues, or of the `queue` and `task` given. */
+/** Loads the failure groups, optionally only those of a `queue` or `task`. */
 export async function loadGroups(page, { queue, task } = {}) {
   try {
-    return (await page.ask("QueueService/ListFailureGroups", filled({ queue, task }))).groups;
+    return (await page.call("QueueService/ListFailureGroups", filled({ queue, task }))).groups;
   } catch (problem) {
     if (problem.status !== 404) throw problem;
     return [];

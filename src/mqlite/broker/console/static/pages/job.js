@@ -1,4 +1,4 @@
-// One job: how far it is, what has come of it, and the workflow that it is a step of.
+// The page for one job: its state, its result and its workflow.
 
 import { request } from "../api.js";
 import { loadAttempts, numbered, timeline, workerLink } from "../attempts.js";
@@ -8,14 +8,14 @@ import { act, dialog } from "../dialog.js";
 import { h } from "../dom.js";
 import { form } from "../form.js";
 import { count, time } from "../format.js";
-import { jobBadge, linkAmong, outcomeOfRetry, progress, standing, steps } from "../jobs.js";
-import { deeds, lookUp, why } from "../messages.js";
+import { jobBadge, linkAmong, outcomeOfRetry, progress, statusText, steps } from "../jobs.js";
+import { messageActions, lookUp, why } from "../messages.js";
 import { href } from "../page.js";
-import { card, copyable, empty, facts, heading, notice, tell } from "../parts.js";
+import { card, copyable, empty, facts, heading, notice, notify } from "../parts.js";
 import { filled } from "../send.js";
 
-const MOST_DRAWN = 1000;
-const MOST_NAMED = 3;
+const MAX_DRAWN = 1000;
+const MAX_NAMED = 3;
 
 export const job = {
   path: "jobs/:id",
@@ -25,13 +25,13 @@ export const job = {
     const { id } = page.params;
     try {
       const [job, { jobs }, saved] = await Promise.all([
-        page.ask("QueueService/GetJob", { id }, withResultAsText),
-        page.ask("QueueService/ListJobs", { workflow: id, limit: MOST_DRAWN }),
+        page.call("QueueService/GetJob", { id }, withResultAsText),
+        page.call("QueueService/ListJobs", { workflow: id, limit: MAX_DRAWN }),
         loadSteps(page, id),
       ]);
       const workflow = [job, ...jobs.filter((each) => each.id !== id)];
       const found = ["completed", "canceled"].includes(job.state) ? {} : await lookUp(page, job.queue, job.seq_number);
-      // Its attempts outlive its message, and its queue.
+      // A job's attempts are kept after its message or queue is deleted.
       return { job, workflow, saved, ...found, ...(!found.message && { attempts: await loadAttempts(page, { id }) }) };
     } catch (problem) {
       if (problem.status !== 404) throw problem;
@@ -40,21 +40,21 @@ export const job = {
   view(page) {
     const { job, workflow, message, attempts, saved } = page.data;
     if (!job) return [heading(page.params.id), empty("There is no such job", "It is no longer retained, or was never enqueued.", h("a.button", { href: href("jobs") }, "Jobs"))];
-    // Only its message knows of a paused queue, or of another that goes first.
+    // Only the job's message shows that its queue is paused, or that an earlier message blocks it.
     const held = job.state === "queued" && message?.state === "active" && message.hold.reason !== "ready";
     const waiting = ["scheduled", "blocked"].includes(job.state) && saved.waiting;
     return [
       heading(
         job.subject ?? job.id,
-        message && !waiting && deeds(job.queue, [message]).filter(({ key }) => key === "Deliver now"),
+        message && !waiting && messageActions(job.queue, [message]).filter(({ key }) => key === "Deliver now"),
         canRetry(page.data) && h("button.primary", { type: "button", onclick: () => retry(job, workflow) }, "Retry"),
         !job.finished_at_ms && h("button", { type: "button", onclick: () => cancel(job, workflow) }, "Cancel job"),
       ),
-      h("p", jobBadge(job), " ", waiting ? waitsFor(waiting, job) : held ? why(job.queue, message) : standing(job, workflow)),
+      h("p", jobBadge(job), " ", waiting ? waitsFor(waiting, job) : held ? why(job.queue, message) : statusText(job, workflow)),
       progress(job),
       card(null, details(page.data)),
       job.result && card(null, h("div.tools", h("h2", "Result"), copyable(job.result, "Copy")), h("pre.short", { tabindex: 0 }, job.result)),
-      // Its first line stands above, and the error of an attempt below.
+      // The error's first line is already shown above, and the last attempt's error below.
       job.error?.includes("\n") && job.error !== attempts.at(-1)?.error && card("Error", h("pre", job.error)),
       stepsCard(page, saved),
       childrenCard(page, saved),
@@ -65,9 +65,9 @@ export const job = {
   },
 };
 
-function withResultAsText(answer) {
-  const { result } = parseExactly(answer);
-  return { ...JSON.parse(answer), result: JSON.stringify(result, null, 2) };
+function withResultAsText(response) {
+  const { result } = parseExactly(response);
+  return { ...JSON.parse(response), result: JSON.stringify(result, null, 2) };
 }
 
 const details = ({ job, workflow, message, attempts }) =>
@@ -83,20 +83,21 @@ const details = ({ job, workflow, message, attempts }) =>
     "Limit key": job.limit_key,
     "Last note": job.state === "running" ? undefined : job.note,
     After: job.after && [
-      job.after.slice(0, MOST_NAMED).map((id) => h("div.named", linkAmong(workflow, id))),
-      job.after.length > MOST_NAMED && `and ${count(job.after.length - MOST_NAMED)} more`,
+      job.after.slice(0, MAX_NAMED).map((id) => h("div.named", linkAmong(workflow, id))),
+      job.after.length > MAX_NAMED && `and ${count(job.after.length - MAX_NAMED)} more`,
     ],
   });
 
 const drawn = ({ job, workflow }) =>
   card(
     "Workflow",
-    workflow.length >= MOST_DRAWN && notice("info", `Only its newest ${count(MOST_DRAWN)} jobs are drawn and counted. The list has all of them.`),
+    workflow.length >= MAX_DRAWN && notice("info", `Only its newest ${count(MAX_DRAWN)} jobs are drawn and counted. The list has all of them.`),
     steps(workflow, job),
     h("div.actions", h("a.button", { href: href("jobs", { workflow: job.id }) }, "List its jobs")),
   );
 
-/** A step that a failure canceled can be retried by itself once the job before it runs again. */
+/** Whether the job can be retried. That includes a step that another job's failure has canceled, once that
+ * job was retried. */
 function canRetry({ job, workflow, message }) {
   if (job.state === "failed") return Boolean(message);
   const before = workflow.filter(({ id }) => job.after?.includes(id));
@@ -128,7 +129,7 @@ function cancel({ id, step = 0 }, workflow) {
       done({ state }) {
         close();
         if (state === "canceled") return "Canceled";
-        tell(`Too late: it has already ${state}`, "warn");
+        notify(`Too late: it has already ${state}`, "warn");
       },
     }),
   );

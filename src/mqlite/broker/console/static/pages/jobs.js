@@ -1,10 +1,10 @@
-// All jobs, or those of a queue, state, task, error, argument or workflow; the newest first.
+// The list of jobs, newest first. It can be filtered by queue, state, task, error, arguments or workflow.
 
 import { request } from "../api.js";
 import { actionsFor, bulkButtons } from "../bulk.js";
 import { h } from "../dom.js";
 import { count, time } from "../format.js";
-import { argumentsOf, jobBadge, jobLink, jobName, standing, TONES } from "../jobs.js";
+import { argumentsOf, jobBadge, jobLink, jobName, statusText, TONES } from "../jobs.js";
 import { href } from "../page.js";
 import { card, copies, countedAt, empty, heading, notice, tabs } from "../parts.js";
 import { filled } from "../send.js";
@@ -23,8 +23,8 @@ export const jobs = {
   async load(page) {
     const { method, body } = wanted(page);
     try {
-      const counting = page.ask("AdminService/ListTaskStats", { window_ms: 1 });
-      const [{ jobs, next_before_seq }, { tasks }] = await Promise.all([page.ask(method, body), counting]);
+      const counting = page.call("AdminService/ListTaskStats", { window_ms: 1 });
+      const [{ jobs, next_before_seq }, { tasks }] = await Promise.all([page.call(method, body), counting]);
       return { found: jobs, next: next_before_seq > 0 && next_before_seq, tasks };
     } catch (problem) {
       if (problem.status !== 400) throw problem;
@@ -69,11 +69,12 @@ export const jobs = {
   },
 };
 
-/** The jobs in each state, and under "" in all. Null for a filter that only a search can apply. */
+/** Returns the number of jobs by state, with the total under "". Returns null if the task statistics cannot
+ * give the counts for this filter. */
 function countsOf(tasks, { queue, task, workflow, error, arguments: text }) {
   if (!tasks || workflow || error || text || tasks.some(({ job_counts }) => !job_counts)) return null;
   const matching = tasks.filter((each) => (!queue || each.queue === queue) && (!task || each.task === task));
-  // Beyond a limit, tasks and then queues are counted together.
+  // With very many tasks or queues, the broker groups the rest as "(other)", so their counts are unknown.
   if (tasks.some((each) => (queue && each.queue === OTHER) || (task && !matching.length && each.task === OTHER))) return null;
   const counts = { "": 0 };
   for (const [state, number] of matching.flatMap(({ job_counts }) => Object.entries(job_counts))) {
@@ -106,7 +107,7 @@ const columns = (found, other) =>
     { label: "Job", width: "26%", cell: (job) => [jobName(job), job.subject && h("div.clip.wide", h("small", job.id))] },
     found.some(argumentsOf) && { label: "Arguments", width: "22%", cell: (job) => h("code.arguments.quiet", { title: argumentsOf(job) }, argumentsOf(job)) },
     { label: "Queue", wide: true, width: "10%", cell: ({ queue }) => h("div.clip", h("a.quiet", { href: other({ queue }) }, queue)) },
-    { label: "State", width: "26%", cell: (job) => [jobBadge(job), h("p.clip", h("small", standing(job, found)))] },
+    { label: "State", width: "26%", cell: (job) => [jobBadge(job), h("p.clip", h("small", statusText(job, found)))] },
     { label: "Enqueued", wide: true, cell: ({ enqueued_at_ms }) => time(enqueued_at_ms) },
     { label: "Attempts", wide: true, number: true, cell: ({ attempts }) => count(attempts ?? 0) },
   ].filter(Boolean).map((column) => ({ ...column, name: column.label, plain: true }));

@@ -1,4 +1,4 @@
-// Who may use the broker: access keys, the newest first.
+// The page for access keys, newest first.
 
 import { request } from "../api.js";
 import { act, dialog } from "../dialog.js";
@@ -13,7 +13,7 @@ export const keys = {
   name: "Access keys",
   needs: "keys",
   load: (page) =>
-    page.ask("AuthService/ListKeys", { sort: "created_desc", limit: 1000, after_id: page.query.after ?? "" }),
+    page.call("AuthService/ListKeys", { sort: "created_desc", limit: 1000, after_id: page.query.after ?? "" }),
   view(page) {
     const { keys: found, next_after_id: older } = page.data;
     return [
@@ -41,7 +41,7 @@ function state({ revoked_at_ms, expires_at_ms }) {
   return expires_at_ms && expires_at_ms <= now() ? "expired" : "valid";
 }
 
-const standing = (key) => [
+const statusText = (key) => [
   badge(TONES[state(key)], state(key)),
   " ",
   state(key) === "valid" && h("button.link", { type: "button", onclick: () => revoke(key) }, "Revoke"),
@@ -49,7 +49,7 @@ const standing = (key) => [
 
 const COLUMNS = [
   { name: "name", label: "Name", value: ({ name }) => name },
-  { name: "state", label: "State", value: state, cell: standing },
+  { name: "state", label: "State", value: state, cell: statusText },
   { name: "permissions", label: "May", value: ({ permissions }) => permissions.join(", ") },
   { name: "created", label: "Created", number: true, value: (key) => key.created_at_ms, cell: (key) => time(key.created_at_ms) },
   { name: "expires", label: "Expires", number: true, wide: true, value: (key) => key.expires_at_ms || Infinity, cell: (key) => time(key.expires_at_ms) },
@@ -75,11 +75,11 @@ const PERMISSIONS = [
 
 const newId = () => Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
 
-/** The token is known to this dialog alone, and gone with it. */
+/** Opens the dialog that creates a key. Its token is kept only until the dialog closes. */
 const create = () =>
   dialog("New access key", (self) => {
     const made = self.part("made");
-    self.stays = Boolean(made.token); // which nobody can see again
+    self.stays = Boolean(made.token); // the token cannot be shown again, so ignore Escape
     if (made.token) return tokenOf(made, self.close);
     return form(self.part("form"), {
       fields: [

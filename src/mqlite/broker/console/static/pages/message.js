@@ -1,4 +1,4 @@
-// One message: what it is, why it is not delivered now, and what has failed.
+// The page for one message: its content, why it is not being delivered, and its attempts.
 
 import { request } from "../api.js";
 import { timeline } from "../attempts.js";
@@ -6,7 +6,7 @@ import { body, labels } from "../content.js";
 import { h } from "../dom.js";
 import { count, time } from "../format.js";
 import { jobLink } from "../jobs.js";
-import { deeds, lookUp, why } from "../messages.js";
+import { messageActions, lookUp, why } from "../messages.js";
 import { href } from "../page.js";
 import { badge, card, empty, facts, heading } from "../parts.js";
 import { receive, settling } from "../receive.js";
@@ -29,7 +29,7 @@ export const message = {
       heading(
         `Message ${number}`,
         message.state === "deferred" && !["blocked", "limited"].includes(message.hold.reason) && h("button", { type: "button", onclick: undefer }, "Receive"),
-        deeds(queue, [message]),
+        messageActions(queue, [message]),
         h("button", { type: "button", onclick: () => sendTo(queue, message) }, "Send a copy"),
       ),
       settling(queue, message) ?? h("p", badge(message.state), " ", why(queue, message)),

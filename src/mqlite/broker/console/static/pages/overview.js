@@ -1,25 +1,25 @@
-// Is it healthy, and what is stuck, why?
+// The start page: overall health, totals, and the queues that need attention.
 
 import { can } from "../api.js";
 import { h } from "../dom.js";
 import { brief, count, counted, duration, now, time } from "../format.js";
 import { href } from "../page.js";
 import { badge, card, empty, figure, heading, spread } from "../parts.js";
-import { charts, ranges, recall } from "../past.js";
+import { charts, ranges, loadHistory } from "../past.js";
 import { createQueue } from "../settings.js";
 import { warnings } from "./broker.js";
 import { loadGroups } from "./failures.js";
 
 const SLOW_MS = 300000;
-const MOST_QUEUES = 10;
-const MOST_CAUSES = 3;
+const MAX_QUEUES = 10;
+const MAX_CAUSES = 3;
 const OBSERVED_EVERY_MS = 30000;
 
 export const overview = {
   name: "Overview",
   path: "",
   async load(page, counting) {
-    await Promise.all([recall(page), observe(page), explain(page, counting)]);
+    await Promise.all([loadHistory(page), observe(page), explain(page, counting)]);
   },
   view(page) {
     const { queues } = page.stats;
@@ -50,14 +50,14 @@ export const overview = {
   },
 };
 
-/** When the first lease runs out, if its receiver does not renew it. */
+/** Describes when the next lease expires, unless its receiver renews it. */
 function leases(queues) {
   const ends = Math.min(...queues.map((queue) => queue.next_lease_end_ms || Infinity));
   if (ends === Infinity) return "with a receiver";
   return ends > now() ? ["next lease ends ", time(ends)] : "a lease has expired";
 }
 
-/** The queues where people are wanted, and why; null where there are none. */
+/** Renders the queues that need attention, with the reasons. Returns null if there are none. */
 function attention(page) {
   const { groups = [] } = page.part("errors");
   const found = page.stats.queues.flatMap((queue) => problems(queue, causes(queue.queue, groups)));
@@ -65,10 +65,10 @@ function attention(page) {
   found.sort((one, other) => other.weight - one.weight);
   const line = ({ queue, state, tone, what, why }) =>
     h("li", { key: `${queue} ${what}` }, h("a", { href: href("queues", queue, { state }) }, queue), badge(tone, what), h("span.quiet", why));
-  const more = found.length - MOST_QUEUES;
+  const more = found.length - MAX_QUEUES;
   return card(
     "Needs attention",
-    h("ul.lines", found.slice(0, MOST_QUEUES).map(line)),
+    h("ul.lines", found.slice(0, MAX_QUEUES).map(line)),
     more > 0 && h("p.quiet", `and ${count(more)} more`),
   );
 }
@@ -90,22 +90,22 @@ async function explain(page, counting) {
   page.part("errors").groups = queues.some((queue) => queue.dead_lettered) ? await loadGroups(page) : [];
 }
 
-/** Why a queue has dead letters: each cause with its own count, the most frequent first. */
+/** Renders the causes of a queue's dead letters with their counts, most frequent first. */
 function causes(queue, groups) {
   const dead = groups.filter((group) => group.queue === queue && group.dead);
   const types = [...Map.groupBy(dead, ({ error_type }) => error_type)]
     .map(([type, all]) => ({ type, all, number: all.reduce((sum, group) => sum + group.dead, 0) }))
     .sort((one, other) => other.number - one.number);
-  const named = types.slice(0, MOST_CAUSES).map(({ type, all: [first], number }, index) => [
+  const named = types.slice(0, MAX_CAUSES).map(({ type, all: [first], number }, index) => [
     index > 0 && ", ",
     `${count(number)} × `,
     h("a", { href: href("failures", { queue, find: type }) }, number === 1 ? first.error.split("\n")[0].slice(0, 200) : type),
   ]);
-  return [named, types.length > MOST_CAUSES && ` and ${counted(types.length - MOST_CAUSES, "other cause")}`];
+  return [named, types.length > MAX_CAUSES && ` and ${counted(types.length - MAX_CAUSES, "other cause")}`];
 }
 
 function busiest(queues) {
-  const busy = [...queues].sort((one, other) => other.active + other.locked - one.active - one.locked).slice(0, MOST_QUEUES);
+  const busy = [...queues].sort((one, other) => other.active + other.locked - one.active - one.locked).slice(0, MAX_QUEUES);
   const line = (queue) =>
     h(
       "tr",
@@ -124,11 +124,11 @@ function busiest(queues) {
   );
 }
 
-/** What the whole observation tells, which is long, is asked for now and then. */
+/** Loads the full metrics snapshot, but only occasionally, because it is large. */
 async function observe(page) {
   const part = page.part("observed");
   const began = Date.now();
   if (began < part.next) return;
-  part.seen = await page.askRecent("ObserveRecent", "Observe");
+  part.seen = await page.callRecent("ObserveRecent", "Observe");
   part.next = Date.now() + Math.max(OBSERVED_EVERY_MS, 50 * (Date.now() - began));
 }

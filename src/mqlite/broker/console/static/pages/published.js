@@ -1,4 +1,4 @@
-// What has become of a published message, for each subscription that got it.
+// The page for a published message, with its status in each subscription.
 
 import { request } from "../api.js";
 import { loadAttempts, timeline } from "../attempts.js";
@@ -6,13 +6,13 @@ import { body, labels } from "../content.js";
 import { act } from "../dialog.js";
 import { h } from "../dom.js";
 import { count, time } from "../format.js";
-import { deeds } from "../messages.js";
+import { messageActions } from "../messages.js";
 import { href } from "../page.js";
 import { badge, card, copyable, empty, facts, heading, notice } from "../parts.js";
 import { publish } from "../publish.js";
 import { table } from "../table.js";
 
-const MOST_EXPLAINED = 20;
+const MAX_EXPLAINED = 20;
 
 export const published = {
   path: "topics/:topic/messages/:id",
@@ -21,17 +21,17 @@ export const published = {
   async load(page) {
     const { topic, id } = page.params;
     const [status, { subscriptions }] = await Promise.all([
-      page.ask("QueueService/GetMessage", { topic, message_id: id }).catch(unlessUnknown),
-      page.ask("AdminService/ListSubscriptions"),
+      page.call("QueueService/GetMessage", { topic, message_id: id }).catch(unlessUnknown),
+      page.call("AdminService/ListSubscriptions"),
     ]);
     if (!status) return {};
-    // Subscriptions that were made over /v1 have a queue with the topic in its name.
+    // The queue of a subscription that was created over /v1 is named topic/name.
     const queues = new Set(subscriptions.filter((each) => each.topic === topic).map(({ name }) => name));
     const queueOf = (name) => (queues.has(name) ? name : `${topic}/${name}`);
     const deliveries = status.deliveries.map((each) => ({ ...each, queue: queueOf(each.subscription) }));
-    const troubled = deliveries.filter((each) => each.failure_count).slice(0, MOST_EXPLAINED);
-    const answers = await Promise.all(troubled.map(({ queue, seq_number }) => loadAttempts(page, { queue, seq_number })));
-    return { ...status, deliveries, explained: troubled.map((each, at) => ({ ...each, attempts: answers[at] })) };
+    const troubled = deliveries.filter((each) => each.failure_count).slice(0, MAX_EXPLAINED);
+    const responses = await Promise.all(troubled.map(({ queue, seq_number }) => loadAttempts(page, { queue, seq_number })));
+    return { ...status, deliveries, explained: troubled.map((each, at) => ({ ...each, attempts: responses[at] })) };
   },
   view(page) {
     const { topic, id } = page.params;
@@ -80,7 +80,7 @@ const COLUMNS = [
   { name: "state", label: "State", value: ({ state }) => state, cell: ({ state, reason }) => [badge(state), " ", reason && h("small", reason)] },
   { name: "failures", label: "Failures", number: true, value: ({ failure_count: number = 0 }) => number },
   { name: "since", label: "Done", number: true, wide: true, value: (each) => each.finished_at_ms ?? 0, cell: (each) => (each.finished_at_ms ? time(each.finished_at_ms) : "–") },
-  { name: "deeds", label: "Change", plain: true, cell: (each) => h("div.actions", deeds(each.queue, [each])) },
+  { name: "deeds", label: "Change", plain: true, cell: (each) => h("div.actions", messageActions(each.queue, [each])) },
 ];
 
 const cancelAll = (topic, id, open) =>

@@ -1,5 +1,4 @@
-// A queue: how it was, its messages, and everything that can be done with it. Also for the queue behind a
-// subscription.
+// The page for a queue or subscription: its history, its messages and its actions.
 
 import { can, request } from "../api.js";
 import { actionsFor, bulkButtons } from "../bulk.js";
@@ -8,8 +7,8 @@ import { h } from "../dom.js";
 import { count, counted, time } from "../format.js";
 import { href } from "../page.js";
 import { badge, card, clipStart, copies, empty, heading, notice, STATES, switcher, tabs } from "../parts.js";
-import { charts, ranges, recall } from "../past.js";
-import { deeds, preview, purge, redrive, why } from "../messages.js";
+import { charts, ranges, loadHistory } from "../past.js";
+import { messageActions, preview, purge, redrive, why } from "../messages.js";
 import { receive } from "../receive.js";
 import { filled, sendTo } from "../send.js";
 import { editQueue, pause, queueInfo } from "../settings.js";
@@ -21,7 +20,7 @@ export const queue = {
   path: "queues/:queue",
   title: ({ params }) => params.queue,
   async load(page) {
-    const [found] = await Promise.all([can("manage") ? browse(page) : {}, recall(page, page.params.queue)]);
+    const [found] = await Promise.all([can("manage") ? browse(page) : {}, loadHistory(page, page.params.queue)]);
     return found;
   },
   view(page) {
@@ -66,11 +65,11 @@ async function remove({ name, generation }, topic, total) {
   if (gone) location.hash = href("queues");
 }
 
-/** What a monitor may know of its messages. */
+/** Renders only the counts, because a monitor may not read messages. */
 const counts = (stats) =>
   card("Messages", h("ul.lines", Object.keys(STATES).filter((state) => state in stats).map((state) => h("li", badge(state), count(stats[state])))));
 
-// What messages are searched by, and how Peek is asked for it.
+// The search criteria: each has a label, and a function that returns the fields for a Peek request.
 const SEARCHES = {
   subject: ["Subject", (subject) => ({ subject })],
   group: ["Group", (group_id) => ({ group_id })],
@@ -96,7 +95,7 @@ function wanted({ params, query }) {
 async function browse(page) {
   const { method, body } = wanted(page);
   try {
-    return await page.ask(method, body);
+    return await page.call(method, body);
   } catch (problem) {
     if (problem.status === 400) return { messages: [], problem: problem.message };
     if (problem.status === 404) return { messages: [] };
@@ -129,7 +128,7 @@ function messages(page, stats) {
           rows: found,
           key: ({ seq_number }) => seq_number,
           chosen,
-          tools: those.length ? deeds(stats.queue, those) : (found.length > 0 || next > 0) && all(wanted(page).body),
+          tools: those.length ? messageActions(stats.queue, those) : (found.length > 0 || next > 0) && all(wanted(page).body),
           columns: columns(stats.queue, found, state),
           empty: nothing(sought, next),
           label: "Messages",
@@ -144,7 +143,7 @@ function messages(page, stats) {
   );
 }
 
-/** Actions on all that this search finds, and on nothing else. */
+/** Renders the bulk actions for exactly the messages that this search matches. */
 function all({ queue, state, subject, failure_group, group_id, message_id, properties, expr, error }) {
   const search = filled({ task: subject, group: failure_group, group_id, message_id, properties, expr, error });
   const searched = Object.keys(search).length > 0;
@@ -178,7 +177,7 @@ function search(page) {
   );
 }
 
-// What would say the same in every line is left out.
+// The table's columns. The group and the state badge are omitted if they would be the same in every row.
 const columns = (queue, found, state) => [
   { name: "number", label: "Message", plain: true, number: true, cell: ({ seq_number: number }) => h("a", { href: href("queues", queue, number) }, number) },
   {

@@ -1,4 +1,4 @@
-// All queues, also those behind subscriptions.
+// The list of all queues, including those of subscriptions.
 
 import { can } from "../api.js";
 import { h } from "../dom.js";

@@ -1,4 +1,4 @@
-// Schedules: when they run next, and what came of it.
+// The pages for schedules: their next runs, and the outcomes of past runs.
 
 import { can, request } from "../api.js";
 import { act, perform } from "../dialog.js";
@@ -13,7 +13,7 @@ export const schedules = {
   path: "schedules",
   name: "Schedules",
   needs: "manage",
-  load: (page) => page.ask("AdminService/ListSchedules"),
+  load: (page) => page.call("AdminService/ListSchedules"),
   view: (page) => [
     heading("Schedules", h("button.primary", { type: "button", onclick: () => createSchedule() }, "New schedule")),
     card(
@@ -31,7 +31,7 @@ export const schedules = {
   ],
 };
 
-/** What a schedule sends to is a topic if it is no queue. */
+/** Whether a schedule's target is a topic, which is the case if no queue has its name. */
 const isTopic = ({ stats }, name) => !stats.queues.some(({ queue }) => queue === name);
 const target = (page, name) => h("a", { href: href(isTopic(page, name) ? "topics" : "queues", name) }, name);
 
@@ -57,7 +57,8 @@ const OUTCOMES = { running: "info", queued: "info", completed: "good", skipped: 
 
 const READ_EVERY_MS = 4000, MS_FOR_EACH = 300;
 
-/** Only the schedules that are drawn are requested, and less often when there are many. */
+/** Renders a schedule's last run. It is loaded only for displayed schedules, and less often if there are
+ * many. */
 function lastRun(page, schedule) {
   const known = page.part("last runs");
   const entry = (known[schedule.id] ??= { at: -Infinity });
@@ -65,7 +66,7 @@ function lastRun(page, schedule) {
   if (!entry.busy && entry.data !== page.data && (old || entry.next !== schedule.next_run_at_ms)) {
     Object.assign(entry, { busy: true, data: page.data });
     loadLastRun(page, schedule)
-      .then((run) => Object.assign(entry, { run, at: performance.now(), next: schedule.next_run_at_ms }), () => {}) // the next renewal retries
+      .then((run) => Object.assign(entry, { run, at: performance.now(), next: schedule.next_run_at_ms }), () => {}) // the next refresh retries
       .finally(() => ((entry.busy = false), redraw()));
   }
   if (!entry.run) return h("span.quiet", entry.run === null ? "never" : "…");
@@ -73,11 +74,12 @@ function lastRun(page, schedule) {
   return [time(scheduled_for_ms), " ", h("span", { title: error }, badge(OUTCOMES[status], status))];
 }
 
-/** A run counts as completed however its message ended, so a job's own state is shown. */
+/** Loads a schedule's last run. A run counts as completed even if its job failed or was canceled, so in that
+ * case the job's state is shown. */
 async function loadLastRun(page, { queue, name, job }) {
-  const { runs: [run = null] } = await page.ask("AdminService/ScheduleRuns", { queue, name, limit: 1 });
+  const { runs: [run = null] } = await page.call("AdminService/ScheduleRuns", { queue, name, limit: 1 });
   if (!job || run?.status !== "completed") return run;
-  const { state, error } = await page.ask("QueueService/GetJob", { id: run.message_id }).catch((problem) => {
+  const { state, error } = await page.call("QueueService/GetJob", { id: run.message_id }).catch((problem) => {
     if (problem.status !== 404) throw problem;
     return {};
   });
@@ -90,12 +92,12 @@ export const schedule = {
   needs: "manage",
   async load(page) {
     const { queue, name } = page.params;
-    const { schedules: all } = await page.ask("AdminService/ListSchedules");
+    const { schedules: all } = await page.call("AdminService/ListSchedules");
     const found = all.find((each) => each.queue === queue && each.name === name);
     if (!found) return {};
     const [{ runs }, { at_ms: next }] = await Promise.all([
-      page.ask("AdminService/ScheduleRuns", { queue, name, before_ms: Number(page.query.before ?? 0), limit: RUNS }),
-      page.ask("AdminService/NextRuns", { cron: found.cron, timezone: found.timezone, limit: 5 }),
+      page.call("AdminService/ScheduleRuns", { queue, name, before_ms: Number(page.query.before ?? 0), limit: RUNS }),
+      page.call("AdminService/NextRuns", { cron: found.cron, timezone: found.timezone, limit: 5 }),
     ]);
     return { found, runs, next };
   },
@@ -120,7 +122,7 @@ export const schedule = {
 
 const RUNS = 50;
 
-/** By the clocks here, and by those of the schedule where they differ. */
+/** Renders the next runs in local time, and also in the schedule's time zone if that differs. */
 function upcoming({ timezone = "UTC" }, next) {
   const elsewhere = next.some((at) => inZone(at) !== inZone(at, timezone));
   const line = (at) => [time(at), inZone(at), elsewhere && inZone(at, timezone)];
@@ -182,14 +184,14 @@ function actions(found) {
   ];
 }
 
-/** A run that is left out for the one before can be had all the same. */
+/** Runs a schedule now. If the run is skipped because the previous one is unfinished, offers to force it. */
 async function runNow(queue, name) {
-  const asked = { title: `Run ${name} now`, text: "Its message is sent immediately. Its regular times do not change.", button: "Run now" };
+  const options = { title: `Run ${name} now`, text: "Its message is sent immediately. Its regular times do not change.", button: "Run now" };
   const run = (force) => request("AdminService/RunSchedule", { queue, name, ...(force && { force }) });
-  const said = ({ status, error }) => (error ? `${status}: ${error}` : `The run is ${status}`);
-  const made = await act({ ...asked, request: run(false), done: said });
+  const describe = ({ status, error }) => (error ? `${status}: ${error}` : `The run is ${status}`);
+  const made = await act({ ...options, request: run(false), done: describe });
   if (made?.status !== "skipped") return;
-  await act({ ...asked, text: `It was skipped: ${made.error}. Run it anyway?`, request: run(true), done: said });
+  await act({ ...options, text: `It was skipped: ${made.error}. Run it anyway?`, request: run(true), done: describe });
 }
 
 async function remove(queue, name) {

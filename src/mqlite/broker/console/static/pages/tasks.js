@@ -15,7 +15,7 @@ const chosen = ({ query }) => (WINDOWS.includes(query.window) ? query.window : "
 export const tasks = {
   name: "Tasks",
   path: "tasks",
-  load: (page) => page.ask("AdminService/ListTaskStats", { window_ms: readDuration(chosen(page)) }),
+  load: (page) => page.call("AdminService/ListTaskStats", { window_ms: readDuration(chosen(page)) }),
   view(page) {
     const { tasks } = page.data;
     const shared = { rows: tasks, key: ({ queue, task }) => `${queue}\n${task}`, sort: "task" };

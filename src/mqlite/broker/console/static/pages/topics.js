@@ -1,4 +1,4 @@
-// Topics, each as a picture: what is published to it, which filter it passes, and who gets it.
+// The pages for topics, each shown as a diagram of its filters and subscriptions.
 
 import { can, request } from "../api.js";
 import { act, dialog, perform } from "../dialog.js";
@@ -11,23 +11,23 @@ import { badge, card, empty, figure, heading, spread } from "../parts.js";
 import { publish } from "../publish.js";
 import { queueInfo } from "../settings.js";
 
-const MOST_SHOWN = 8;
+const MAX_SHOWN = 8;
 
 export const topics = {
   path: "topics",
   name: "Topics",
-  load: known,
+  load: loadTopics,
   view(page) {
     const all = topicsOf(page);
     const sought = (page.query.find ?? "").toLowerCase();
     const names = (topic) => [topic.name, ...topic.subscriptions.map(({ name }) => name)];
     const found = all.filter((topic) => names(topic).some((name) => name.toLowerCase().includes(sought)));
-    const [shown, more] = beginning(page, found, 20);
+    const [shown, more] = firstItems(page, found, 20);
     return [
       heading("Topics", can("manage") && h("button.primary", { type: "button", onclick: create }, "New topic")),
       all.length > 3 && search(page, "Find a topic or subscription"),
       shown.map((topic) =>
-        h("section.card", { key: topic.name }, flow(topic, topic.subscriptions.slice(0, MOST_SHOWN)), rest(topic)),
+        h("section.card", { key: topic.name }, flow(topic, topic.subscriptions.slice(0, MAX_SHOWN)), rest(topic)),
       ),
       !all.length && card("", empty("No topics yet", "A message published to a topic goes to each of its subscriptions.")),
       all.length > 0 && !found.length && h("p.none", `None of ${count(all.length)} matches.`),
@@ -36,22 +36,22 @@ export const topics = {
   },
 };
 
-/** The first of many, and a button for more of them. */
-function beginning(page, all, most) {
+/** Returns the first items of a list, and a button that shows more. */
+function firstItems(page, all, limit) {
   const part = page.part("beginning");
-  part.most ??= most;
-  const more = () => ((part.most *= 2), redraw());
-  const said = `Show more: these are ${count(part.most)} of ${count(all.length)}`;
-  return [all.slice(0, part.most), all.length > part.most && h("button.more", { type: "button", onclick: more }, said)];
+  part.limit ??= limit;
+  const more = () => ((part.limit *= 2), redraw());
+  const caption = `Show more: these are ${count(part.limit)} of ${count(all.length)}`;
+  return [all.slice(0, part.limit), all.length > part.limit && h("button.more", { type: "button", onclick: more }, caption)];
 }
 
 const rest = ({ name, subscriptions }) =>
-  subscriptions.length > MOST_SHOWN && h("a", { href: href("topics", name) }, `All ${count(subscriptions.length)} subscriptions`);
+  subscriptions.length > MAX_SHOWN && h("a", { href: href("topics", name) }, `All ${count(subscriptions.length)} subscriptions`);
 
 export const topic = {
   path: "topics/:topic",
   title: ({ params }) => params.topic,
-  load: known,
+  load: loadTopics,
   view(page) {
     const { topic: name } = page.params;
     const found = topicsOf(page).find((each) => each.name === name);
@@ -62,7 +62,7 @@ export const topic = {
     const { subscriptions } = found;
     const sought = (page.query.find ?? "").toLowerCase();
     const fitting = subscriptions.filter((each) => `${each.name}\n${each.expr}`.toLowerCase().includes(sought));
-    const [shown, more] = beginning(page, fitting, 100);
+    const [shown, more] = firstItems(page, fitting, 100);
     const sum = (state) => subscriptions.reduce((total, { stats }) => total + (stats?.[state] ?? 0), 0);
     const dead = sum("dead_lettered");
     return [
@@ -76,7 +76,7 @@ export const topic = {
       ),
       card(
         "",
-        subscriptions.length > MOST_SHOWN && search(page, "Find a subscription or filter"),
+        subscriptions.length > MAX_SHOWN && search(page, "Find a subscription or filter"),
         subscriptions.length
           ? flow(found, shown, can("manage"))
           : empty("No subscriptions", "Publishing is refused until the topic has a subscription."),
@@ -88,17 +88,18 @@ export const topic = {
   },
 };
 
-/** Who may only look is not told of filters, nor of topics without subscriptions. */
-async function known(page) {
+/** Loads the topics and subscriptions. A monitor may not list them, and so sees neither filters nor topics
+ * without subscriptions. */
+async function loadTopics(page) {
   if (!can("manage")) return {};
   const [{ topics }, { subscriptions }] = await Promise.all([
-    page.ask("AdminService/ListTopics"),
-    page.ask("AdminService/ListSubscriptions"),
+    page.call("AdminService/ListTopics"),
+    page.call("AdminService/ListSubscriptions"),
   ]);
   return { topics, subscriptions };
 }
 
-/** Topics with their subscriptions, and what these hold. */
+/** Returns the topics, each with its subscriptions and their statistics. */
 function topicsOf({ data, stats }) {
   const statsOf = new Map(stats.queues.map((queue) => [queue.queue, queue]));
   const fromStats = () => stats.queues.filter(({ topic }) => topic).map(({ topic, queue }) => ({ topic, name: queue, expr: null }));
@@ -116,7 +117,7 @@ const search = (page, label) =>
     h("input", { type: "search", placeholder: label, "aria-label": label, value: page.query.find ?? "", oninput: ({ target }) => page.show({ find: target.value }) }),
   );
 
-/** The picture. */
+/** Renders the diagram of a topic and its subscriptions. */
 function flow({ name, paused, subscriptions }, shown, changeable) {
   return h(
     "div.flow",

@@ -11,13 +11,13 @@ import { badge, card, empty, figure, heading } from "../parts.js";
 import { table } from "../table.js";
 
 const TONES = { running: "good", draining: "warn", dead: "bad" };
-const MOST_NAMED = 3;
+const MAX_NAMED = 3;
 
 export const workers = {
   name: "Workers",
   path: "workers",
   async load(page) {
-    const { workers } = await page.ask("AdminService/ListWorkers");
+    const { workers } = await page.call("AdminService/ListWorkers");
     const alive = workers.filter(({ state }) => state !== "dead");
     return { workers, alive, running: alive.flatMap(({ id, running = [] }) => running.map((job) => ({ ...job, worker: id }))) };
   },
@@ -76,8 +76,8 @@ const workerColumns = () =>
   ].filter(Boolean);
 
 function queueLinks({ queues = [] }) {
-  const links = queues.slice(0, MOST_NAMED).map((name, index) => [index > 0 && ", ", h("a", { href: href("queues", name) }, name)]);
-  return h("p", links, queues.length > MOST_NAMED && ` and ${count(queues.length - MOST_NAMED)} more`);
+  const links = queues.slice(0, MAX_NAMED).map((name, index) => [index > 0 && ", ", h("a", { href: href("queues", name) }, name)]);
+  return h("p", links, queues.length > MAX_NAMED && ` and ${count(queues.length - MAX_NAMED)} more`);
 }
 
 function jobCell({ job_id, task, queue, seq_number }) {
