@@ -128,7 +128,12 @@ def test_the_shop_at_work(start: Start) -> None:
     until_said(jobs, f"order {number}: 1999 cents for a book")
     until_said(jobs, "nothing to pay")
     fetched(f"{orders}/1?cents=150", b"", method="PUT")
-    assert python("mqlite", "redrive", "default", MQLITE_DB="shop.db").wait(PATIENCE_S) == 0
+    assert (
+        python(
+            "mqlite", "bulk", "retry", "--state", "failed", "--restore", MQLITE_DB="shop.db"
+        ).wait(PATIENCE_S)
+        == 0
+    )
     until_said(jobs, "order 1: 150 cents for a pen")
     jobs.send_signal(signal.SIGTERM)
     assert jobs.wait(PATIENCE_S) == 0

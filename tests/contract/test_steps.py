@@ -132,6 +132,16 @@ def test_the_first_signal_of_its_name_wakes_a_job(mq: MQ, after_ms: int, state: 
         mq.signal_job("unknown", "go")
 
 
+def test_only_a_signal_that_failed_its_job_is_replaced(mq: MQ) -> None:
+    waiter = mq.enqueue("q")
+    mq.signal_job(waiter, "go", "wrong")
+    message = one(mq, "q")
+    ask(mq, SaveCheckpoint, message, kind="signal", name="go", fatal=True)
+    assert [mq.signal_job(waiter, "go", value).duplicate for value in (1, 2)] == [False, True]
+    ask(mq, SaveCheckpoint, message, kind="signal", name="go", fatal=False)
+    assert steps(mq, waiter) == [("signal", "go", "completed", 1)]
+
+
 def test_a_signal_before_the_parking_is_not_lost_and_skips_no_backoff(mq: MQ) -> None:
     waiter = mq.enqueue("q")
     message = one(mq, "q")

@@ -85,6 +85,7 @@ HOT: Final[dict[str, list[str]]] = {
     "checkpoints.CHECK_HELD": [ROWID],
     "checkpoints.SAVE": [],
     "checkpoints.INSERT_SIGNAL": [],
+    "checkpoints.REPLACE_SIGNAL": [_STEP],
     "checkpoints.SELECT_SIGNAL": [_STEP],
     "checkpoints.COUNT_SIGNALS": [_STEPS],
     "checkpoints.SAVE_IF_HELD": [ROWID],

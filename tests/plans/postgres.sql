@@ -375,11 +375,15 @@ SELECT job_id, expires_at, 0 FROM mqlite_messages WHERE
     seq = $1 AND queue_id = $2 AND state || '' = 'locked' AND lock_token = $3 AND (locked_until > $4 OR substr(lock_token, 24, 1) = 'w')
  FOR KEY SHARE;
 
+-- checkpoints.REPLACE_SIGNAL (write, waits)
+    UPDATE mqlite_checkpoints SET saved_at = $3, call_id = $4, value = $5, fatal = 0
+     WHERE job_id = $1 AND name = $2 AND kind = 'signal' AND fatal = 1 RETURNING id;
+
 -- checkpoints.SAVE (write, waits)
     INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id) VALUES ($1, $2, $3, $4, $5, $6, $7)
     ON CONFLICT (job_id, name, kind) DO UPDATE
        SET state = excluded.state, saved_at = excluded.saved_at, fatal = excluded.fatal,
-           value = excluded.value
+           value = CASE excluded.kind WHEN 'signal' THEN mqlite_checkpoints.value ELSE excluded.value END
      WHERE excluded.kind <> 'step'
     RETURNING id;
 
@@ -392,7 +396,7 @@ SELECT job_id, expires_at, 0 FROM mqlite_messages WHERE
  AND set_config('lock_timeout', '50', true) = '50ms' FOR KEY SHARE SKIP LOCKED
     ON CONFLICT (job_id, name, kind) DO UPDATE
        SET state = excluded.state, saved_at = excluded.saved_at, fatal = excluded.fatal,
-           value = excluded.value
+           value = CASE excluded.kind WHEN 'signal' THEN mqlite_checkpoints.value ELSE excluded.value END
      WHERE excluded.kind <> 'step'
     RETURNING id;
 

@@ -1,4 +1,4 @@
-"""Signals in a SQLAlchemy transaction that the test's queue cannot join."""
+"""Signals and steps in a SQLAlchemy transaction that the test's queue cannot join."""
 
 import asyncio
 
@@ -46,3 +46,38 @@ def test_an_async_session_sends_it_too(waiter):
     job = waiter.enqueue()
     asyncio.run(approve())
     assert job.result() == 1
+
+
+def test_steps_and_checkpoints_are_stored_when_their_session_commits(app):
+    engine, calls = create_engine("sqlite://"), []
+
+    @app.task(name="flow")
+    def flow():
+        task = mqlite.current_task()
+        with Session(engine) as session, session.begin():
+            task.using(on=session).step("book", calls.append, task.attempt)
+            task.checkpoint("attempt", task.attempt, on=session)
+            assert task.attempt > 1
+        task.sleep("pause", "1m")
+        return task.restore("attempt")
+
+    assert (flow.enqueue().result(), calls) == (2, [1, 2])
+    engine.dispose()
+
+
+def test_an_async_session_stores_steps_too(app):
+    calls = []
+
+    @app.task(name="flow", retries=1)
+    async def flow():
+        task, engine = mqlite.current_task(), create_async_engine("sqlite+aiosqlite://")
+        try:
+            async with AsyncSession(engine) as session, session.begin():
+                await task.using(on=session).astep("book", calls.append, task.attempt)
+                assert task.attempt > 1
+        finally:
+            await engine.dispose()
+        await task.asleep("pause", "1m")
+
+    flow.enqueue().result()
+    assert calls == [1, 2]

@@ -168,6 +168,41 @@ def test_a_loop_continues_at_its_checkpoint_also_after_its_ttl(app):
     assert rows == [0, 1, 2, 3, 4]
 
 
+def test_a_signal_of_the_wrong_type_is_replaced_by_the_next_one(app):
+    flow = app.task(name="flow", retries=1)(lambda: current_task().wait_signal("amount", type=int))
+    job = flow.enqueue()
+    job.signal("amount", "many")
+    assert job.signal("amount", 1).duplicate  # The task has not refused the first one yet.
+    assert "signal 'amount' is not of the expected type" in failure(job)
+    assert not job.signal("amount", 2).duplicate
+    assert job.signal("amount", 3).duplicate
+    job.retry()
+    assert job.result() == 2
+
+
+@pytest.mark.parametrize("fix", ["accepted by new code", "handled by the task"])
+def test_a_signal_that_the_task_has_used_is_not_replaced(app, fix):
+    deployed = False
+
+    @app.task(name="flow", retries=0)
+    def flow():
+        task = current_task()
+        with suppress(mqlite.InvalidArgument if deployed else ()):
+            task.wait_signal("amount", type=str if deployed and "accepted" in fix else int)
+        task.wait_signal("next")
+        return task.wait_signal("amount")
+
+    job = flow.enqueue()
+    job.signal("amount", "many")
+    failure(job)
+    deployed = True
+    job.retry()
+    testing.work(app)
+    assert job.signal("amount", 2).duplicate
+    job.signal("next")
+    assert job.result() == "many"
+
+
 def test_only_a_manual_retry_clears_the_timeout_that_failed_the_job(app):
     @app.task(name="flow", retries=2)
     def flow():
@@ -297,7 +332,7 @@ MISUSES = {
     "has 10001 children": lambda task: task.gather("a", [mqlite.job("default")] * 10_001),
     "made by mqlite.job or task.job": lambda task: task.gather("a", [5]),
     "'nowhere' does not exist": lambda task: task.gather("a", [mqlite.job("nowhere")]),
-    "cannot be joined": lambda task: task.using(on=object()).step("a", pytest.fail),
+    "takes only SQLAlchemy's sessions": lambda task: task.using(on=object()).step("a", pytest.fail),
 }
 
 

@@ -242,7 +242,7 @@ class TaskContext:
     def _receiving(self, name: str, timeout: Duration | None, kind: Any) -> Asking[Any]:
         decoded_as = step_calls.checked_type(kind)
         signal = yield from self._waits("wait_signal").wait_signal(name, timeout)
-        return decoded(signal.value, decoded_as, f"signal {name!r}")
+        return (yield from self._steps.decode_signal(signal, decoded_as))
 
     def _save(self, request: SaveCheckpoint, on: Any) -> None:
         message: Any = self.message
@@ -250,8 +250,7 @@ class TaskContext:
         if on is None:
             self._run(saved(request))
         else:
-            joined = transactions.joined(message.mq, on, awaited=False)
-            transactions.check_stored(request.name, run(joined, request))
+            transactions.save_step(message.mq, on, request)
             self._steps.note_transaction(on)
 
     async def _save_async(self, request: SaveCheckpoint, on: Any) -> None:
@@ -260,8 +259,7 @@ class TaskContext:
         if on is None:
             await self._run_async(saved(request))
         elif transactions.is_awaited(on):
-            joined = transactions.joined(message.mq, on, awaited=True)
-            transactions.check_stored(request.name, await run_async(joined, request))
+            await transactions.save_step_async(message.mq, on, request)
             self._steps.note_transaction(on)
         else:
             self._save(request, on)  # the connection belongs to this thread

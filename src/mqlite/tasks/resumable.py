@@ -30,6 +30,7 @@ from mqlite.requests import checks, jobs, resumable
 from mqlite.requests.base import Asking
 from mqlite.requests.resumable import Gather, ListSteps, Park, SaveCheckpoint
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.tasks.step_calls import decoded
 from mqlite.tasks.transactions import StepTransaction
 from mqlite.types.job_steps import MAX_STEPS, JobStep, StepKind, StepPage
 from mqlite.types.jobs import MAX_ENQUEUE, NOT_NEEDED, Job, OutJob
@@ -157,6 +158,19 @@ class JobRun:
             wait = yield from self._store_failure("wait", name, self._timeouts[name] + 1)
         self._timeouts[name] += 1
         self._raise(TimeoutError(f"signal {name!r} did not arrive in time"), wait)
+
+    def decode_signal(self, signal: JobStep, kind: Any) -> Asking[Any]:
+        """Returns the signal's value as this type. If a mismatch fails the attempt, `blame` marks the
+        signal as fatal, so that a corrected one can replace it."""
+        if signal.fatal:
+            # This run may act on the value, so no sender may replace it from now on.
+            yield self._saving("signal", signal.name, None)
+            yield from self._refresh(signal.name)
+            signal = (yield from self._find("signal", signal.name)) or signal
+        try:
+            return decoded(signal.value, kind, f"signal {signal.name!r}")
+        except InvalidArgument as error:
+            self._raise(error, signal)
 
     def gather(self, name: str, calls: Iterable[OutJob]) -> Asking[list[Job]]:
         """The children, which have completed or are failure jobs that were not needed."""

@@ -4,11 +4,26 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import suppress
-from typing import Any
+from contextvars import ContextVar
+from typing import Any, Final, Protocol
 
 from mqlite.api.operations import AsyncSending
 from mqlite.errors import InvalidArgument, TransactionConflict
+from mqlite.requests.base import Request, run, run_async
+from mqlite.requests.resumable import SaveCheckpoint
 from mqlite.stores.transactions import orm
+
+
+class RequestHolder(Protocol):
+    """Holds requests until the commit of a transaction that a test's queue cannot join."""
+
+    def takes(self, on: Any) -> bool: ...
+
+    def add_request(self, on: Any, request: Request[bool]) -> bool: ...
+
+
+holder_in_test: Final[ContextVar[RequestHolder | None]] = ContextVar("mqlite_holder", default=None)
+"""Set while `mqlite.testing` runs a task."""
 
 
 def is_awaited(on: Any) -> bool:
@@ -20,13 +35,56 @@ def is_handle(on: Any) -> bool:
     return hasattr(on, "enqueue_batch")
 
 
-def joined(mq: Any, on: Any, *, awaited: bool) -> Any:
-    """Returns a handle to the worker's queue inside the transaction `on`. Raises the errors of
-    `mq.join`."""
-    if not awaited and is_awaited(on):
+def check_transaction(mq: Any, on: Any, *, awaited: bool) -> None:
+    """Raises if the transaction cannot be joined, so that the step fails before it has any
+    effects."""
+    if on is None:
+        return
+    if not awaited:
+        _refuse_async(on)
+    packages = orm.packages_of(on)
+    # Skip the check for SQLAlchemy on a file: joining would begin its transaction, which may lock
+    # the file while the step runs.
+    on_file = not mq.remote and getattr(mq.opened.location, "path", None)
+    if _holder_for(on) or ("sqlalchemy" in packages and on_file):
+        return
+    _joined(mq, on)
+    if library := _in_autocommit(orm.unproxied(on), packages):
+        raise orm.no_transaction(library)
+
+
+def save_step(mq: Any, on: Any, request: SaveCheckpoint) -> None:
+    """Stores a step or checkpoint in the transaction `on`."""
+    _refuse_async(on)
+    holder = _holder_for(on)
+    stored = holder.add_request(on, request) if holder else run(_joined(mq, on), request)
+    _check_stored(request.name, stored)
+
+
+async def save_step_async(mq: Any, on: Any, request: SaveCheckpoint) -> None:
+    """`save_step` for an async connection or transaction."""
+    if holder := _holder_for(on):
+        stored = holder.add_request(on, request)
+    else:
+        stored = await run_async(_joined(mq, on), request)
+    _check_stored(request.name, stored)
+
+
+def _holder_for(on: Any) -> RequestHolder | None:
+    holder = holder_in_test.get()
+    return holder if holder and holder.takes(on) else None
+
+
+def _refuse_async(on: Any) -> None:
+    if is_awaited(on):
         raise InvalidArgument(
             "on= is an async connection or transaction; await astep or acheckpoint"
         )
+
+
+def _joined(mq: Any, on: Any) -> Any:
+    """Returns a handle to the worker's queue inside the transaction `on`. Raises the errors of
+    `mq.join`."""
     if is_handle(on):
         return on
     if not hasattr(mq, "join"):
@@ -34,22 +92,6 @@ def joined(mq: Any, on: Any, *, awaited: bool) -> Any:
             "on= cannot join a transaction, because this worker reaches its queue through a broker"
         )
     return mq.join(on)
-
-
-def check_transaction(mq: Any, on: Any, *, awaited: bool) -> None:
-    """Raises if the transaction cannot be joined, so that the step fails before it has any
-    effects."""
-    if on is None:
-        return
-    packages = orm.packages_of(on)
-    # Skip the check for SQLAlchemy on a file: joining would begin its transaction, which may lock
-    # the file while the step runs.
-    on_file = not mq.remote and getattr(mq.opened.location, "path", None)
-    if "sqlalchemy" in packages and on_file and (awaited or not is_awaited(on)):
-        return
-    joined(mq, on, awaited=awaited)
-    if library := _in_autocommit(orm.unproxied(on), packages):
-        raise orm.no_transaction(library)
 
 
 def _in_autocommit(on: Any, packages: set[str]) -> str:
@@ -102,7 +144,7 @@ class StepTransaction:
         return None
 
 
-def check_stored(name: str, stored: bool) -> None:
+def _check_stored(name: str, stored: bool) -> None:
     """Raises TransactionConflict if an earlier run stored the step first.
 
     That happens when a worker died with a commit in progress, which this run did not see at its

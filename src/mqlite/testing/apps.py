@@ -20,6 +20,7 @@ from mqlite.requests.resumable import ListSteps
 from mqlite.tasks.app import App
 from mqlite.tasks.connection import AppConnection, check_not_awaited, create_queues
 from mqlite.tasks.task import Task
+from mqlite.tasks.transactions import holder_in_test
 from mqlite.testing.inline import Inline
 from mqlite.testing.sessions import HeldJobs
 from mqlite.types.jobs import MAX_LISTED, Job, JobState, OutJob
@@ -119,12 +120,12 @@ class InlineConnection(AppConnection):
     def signal(self, request: Request[Job], on: Any) -> Job:
         if not self.held.takes(on):
             return super().signal(request, on)
-        return self.held.add_signal(on, request)
+        return self.held.add_request(on, request)
 
     async def signal_async(self, request: Request[Job], on: Any) -> Job:
         if not self.held.takes(on):
             return await super().signal_async(request, on)
-        return self.held.add_signal(on, request)
+        return self.held.add_request(on, request)
 
     def _hold(self, wanted: list[OutJob], on: Any) -> list[Job]:
         self.run(create_queues(self._app.queues))
@@ -250,7 +251,9 @@ class InlineConnection(AppConnection):
     @contextmanager
     def _recorded(self, message: Any) -> Iterator[None]:
         self._started[message.seq_number] = message.subject, message.body, {**message.properties}
+        token = holder_in_test.set(self.held)
         try:
             yield
         finally:
+            holder_in_test.reset(token)
             self._last_job = message.job_id

@@ -6,38 +6,40 @@ jobs.
 
 In both cases this module holds the jobs, enqueues them when the session commits, and drops them
 when it rolls back. A test that shares the transaction sees its rows before the commit, so it is
-shown the jobs too. Signals are held in the same way.
+shown the jobs too. Signals and steps are held in the same way.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from mqlite.embedded import Embedded
-from mqlite.errors import InvalidArgument, NotFound
+from mqlite.errors import InvalidArgument, LockLost, NotFound
 from mqlite.requests.base import Request, run
 from mqlite.stores.transactions.orm import on_postgres, packages_of
 from mqlite.types.jobs import Job, OutJob
 
+T = TypeVar("T")
+
 
 class _HeldBatch:
-    """The jobs of one enqueue call, or one signal. `added` is None until the batch is sent, and
-    then has the ids of the new jobs."""
+    """The jobs of one enqueue call, or another request: a signal or a step. `added` is None until
+    the batch is sent, and then has the ids of the new jobs."""
 
-    def __init__(self, jobs: list[OutJob], signal: Request[Job] | None = None) -> None:
+    def __init__(self, jobs: list[OutJob], request: Request[Any] | None = None) -> None:
         self.jobs = jobs
-        self.signal = signal
+        self.request = request
         self.added: list[str] | None = None
 
     def send(self, target: Any) -> list[Job]:
-        """Sends the jobs or the signal, and returns the enqueued jobs."""
-        if self.signal is None:
+        """Sends the jobs or the request, and returns the enqueued jobs."""
+        if self.request is None:
             enqueued: list[Job] = target.enqueue_batch(self.jobs)
             return enqueued
-        with suppress(NotFound):  # the job was deleted before the commit
-            run(target, self.signal)
+        with suppress(NotFound, LockLost):  # the job or its attempt ended before the commit
+            run(target, self.request)
         return []
 
 
@@ -110,17 +112,17 @@ class HeldJobs:
         held.levels[-1].append(_HeldBatch(wanted))
         return enqueued
 
-    def add_signal(self, on: Any, request: Request[Job]) -> Job:
-        """Hold a signal. Returns and raises what sending it would."""
+    def add_request(self, on: Any, request: Request[T]) -> T:
+        """Hold a signal or a step. Returns and raises what sending it would."""
         held = self._held(_sync(on))
         with suppress(_Undo), self._mq.transaction() as trial:
             for batch in held.batches():
                 if batch.added is None:
                     batch.send(trial)
-            job = run(trial, request)
+            result = run(trial, request)
             raise _Undo
         held.levels[-1].append(_HeldBatch([], request))
-        return job
+        return result
 
     def uncommitted(self) -> list[str]:
         """Returns the ids of the jobs that are still held.

@@ -30,8 +30,8 @@ class JobStep(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     At most one record is `waiting`: the job's current wait. A wait is `abandoned` if the job ended
     or continued without it. `fatal` marks the timeout or failed child that made the job's last
-    attempt fail; `retry_job` clears it. `number` gives the order in which the records were first
-    stored.
+    attempt fail; `retry_job` clears it. It also marks a signal of the wrong type, which the next
+    signal of that name replaces. `number` gives the order in which the records were first stored.
     """
 
     number: int

@@ -39,6 +39,7 @@ _PAGE_BYTES: Final = 2 * 1024 * 1024
 _STATES: Final = {
     "step": "completed",
     "checkpoint": "completed",
+    "signal": "completed",
     "wait": "timed_out",
     "gather": "failed",
 }
@@ -58,10 +59,12 @@ _SAVE: Final = """
     INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id) {}
     ON CONFLICT (job_id, name, kind) DO UPDATE
        SET state = excluded.state, saved_at = excluded.saved_at, fatal = excluded.fatal,
-           value = excluded.value
+           value = CASE excluded.kind WHEN 'signal' THEN mqlite_checkpoints.value ELSE excluded.value END
      WHERE excluded.kind <> 'step'
     RETURNING id
 """
+"""A worker saves a signal only to set or clear `fatal`. The value stays, because a sender may just
+have replaced it."""
 SAVE: Final = Sql.write(_SAVE.format("VALUES (?, ?, ?, ?, ?, ?, ?)"))
 _IF_HELD: Final = f"""
     SELECT ?, ?, ?, ?, ?, ?, job_id FROM mqlite_messages
@@ -80,6 +83,12 @@ INSERT_SIGNAL: Final = Sql.write("""
     VALUES (?, 'signal', ?, 'completed', ?, ?, ?)
     ON CONFLICT (job_id, name, kind) DO NOTHING RETURNING id
 """)
+REPLACE_SIGNAL: Final = Sql.write("""
+    UPDATE mqlite_checkpoints SET saved_at = ?3, call_id = ?4, value = ?5, fatal = 0
+     WHERE job_id = ?1 AND name = ?2 AND kind = 'signal' AND fatal = 1 RETURNING id
+""")
+"""Replaces a signal whose value the task could not decode. This is not part of `INSERT_SIGNAL`,
+because PostgreSQL's upsert would lock the row for every duplicate."""
 SELECT_SIGNAL: Final = Sql.no_lock(
     "SELECT call_id FROM mqlite_checkpoints WHERE job_id = ? AND name = ? AND kind = 'signal'"
 )
@@ -163,7 +172,9 @@ def signal(job_id: str, name: str, value: bytes | None, call_id: int) -> Steps[J
         raise job_tracking.no_job(job_id)
     now: int = yield NOW
     row = (job_id, name, now, call_id, value)
-    if job.state == "completed" or not (yield Statement(INSERT_SIGNAL, row)):
+    if job.state == "completed" or not (
+        (yield Statement(INSERT_SIGNAL, row)) or (yield Statement(REPLACE_SIGNAL, row))
+    ):
         earlier = yield Statement(SELECT_SIGNAL, (job_id, name))
         job.duplicate = any(not call_id or other != call_id for (other,) in earlier)
         return job

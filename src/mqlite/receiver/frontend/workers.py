@@ -247,7 +247,7 @@ class Workers:
         return self._run
 
     def prepare(self) -> list[QueueHandler]:
-        """Creates the `QueueHandler`s for a run in this process. Raises InvalidArgument."""
+        """Creates the `QueueHandler` objects for a run in this process. Raises InvalidArgument."""
         queue_handlers = [
             QueueHandler(
                 QueueLane(read_options(worker.queue, worker.options), self.pool),
