@@ -10,6 +10,8 @@ READY := $(VENV)/ready
 SERVING := $(VENV)/serving
 LOWEST := $(VENV)/lowest
 NEWEST_PYTHON := 3.15
+# Many tests wait for the disk or for other processes, so three at a time keep two cores busy.
+PYTEST := $(BIN)/pytest -n 3 --dist worksteal -q
 # A working environment keeps its Python, because a second version would not see its packages.
 MAKE_VENV = $(BIN)/python -m pip --version >/dev/null 2>&1 || \
 	{ python=$$(sh tools/find_python.sh) && "$$python" -m venv $(VENV); }
@@ -44,18 +46,17 @@ serve: $(SERVING)
 		MQLITE_DB=file:$(DATA)/mq.db exec $(BIN)/mqlite serve --addr $(ADDR)
 
 test: $(READY)
-	$(BIN)/pytest -n 2 -q -m 'not slow'
+	$(PYTEST) -m 'not slow'
 
 test-newest:
 	python=$$(sh tools/get_python.sh $(NEWEST_PYTHON)) && \
 		PYTHON=$$python $(MAKE) test VENV=$(VENV)/python$(NEWEST_PYTHON)
 
-# A program that cannot be had skips its tests; with CI=true it fails them. Many of these tests wait
-# for other processes, so three at a time keep two cores busy.
+# A program that cannot be had skips its tests; with CI=true it fails them.
 test-slow: $(READY)
 	-@$(BIN)/python -m pip install --quiet --disable-pip-version-check --group servers
 	-@sh tools/get_programs.sh
-	$(BIN)/pytest -n 3 --dist worksteal -q -m slow
+	$(PYTEST) -m slow
 
 test-libsql: $(READY)
 	-@sh tools/get_programs.sh

@@ -7,6 +7,7 @@ database server, or repeats a case of the `sync` handle on another handle.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -51,17 +52,28 @@ _SERVERS = ("postgres", "libsql", "server")
 _TESTS = Path(__file__).parent
 
 
+@cache
+def _slow_files() -> set[Path]:
+    return {path for pattern in SLOW_PATHS for path in _TESTS.glob(pattern)}
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """The fast tier does not spend seconds on importing files that it would deselect."""
+    return (
+        True if config.option.markexpr == "not slow" and collection_path in _slow_files() else None
+    )
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Of the repeats on other handles, the first case of each file and handle stays fast."""
-    slow_files = {path for pattern in SLOW_PATHS for path in _TESTS.glob(pattern)}
     on_sync = {_function(item) for item in items if _parameters(item).get("way") == "sync"}
     sampled: set[tuple[Path, object]] = set()
     for item in items:
         way = _parameters(item).get("way", "sync")
         if item.get_closest_marker("slow"):
             continue
-        if item.path in slow_files or _on_server(item):
+        if item.path in _slow_files() or _on_server(item):
             item.add_marker("slow")
         elif way != "sync" and _function(item) in on_sync:
             if (item.path, way) in sampled:

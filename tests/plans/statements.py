@@ -8,6 +8,7 @@ import pkgutil
 import re
 import sqlite3
 from collections.abc import Iterator
+from functools import cache
 from importlib import resources
 from typing import Any, Final
 
@@ -39,6 +40,7 @@ def declared() -> dict[str, Sql]:
     return found
 
 
+@cache
 def statements() -> dict[str, str]:
     """The text that SQLite gets for each of them."""
     return {name: sql.text for name, sql in declared().items()}

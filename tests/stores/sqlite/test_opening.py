@@ -396,6 +396,17 @@ def test_a_failed_migration_leaves_nothing(monkeypatch: pytest.MonkeyPatch) -> N
     connection.close()
 
 
+def test_a_new_database_is_what_the_migrations_would_make() -> None:
+    """A new database gets only the final tables, so no migration may add rows or triggers."""
+    scripts = [migration_ledger.BOOKS, *(each.script for each in migration_ledger.migrations())]
+    with closing(sqlite3.connect(":memory:")) as stepwise, closing(foreign(":memory:")) as new:
+        stepwise.executescript("".join(scripts))
+        migration_ledger.migrate(new, 0)
+        new.executescript("DELETE FROM mqlite_ledger; DELETE FROM mqlite_meta")
+        stepwise.executescript("DELETE FROM sqlite_sequence WHERE seq = 0")
+        assert [*new.iterdump()] == [*stepwise.iterdump()]
+
+
 def test_the_schema_is_pinned() -> None:
     """A released migration never changes: add another."""
     assert [migration.version for migration in migration_ledger.migrations()] == list(

@@ -78,8 +78,7 @@ def migrate(connection: sqlite3.Connection, now: int) -> tuple[Migration, ...]:
         return ()
     try:
         # `executescript` commits any open transaction first, so the BEGIN must be in the script.
-        scripts = "\n".join(each.script for each in missing)
-        connection.executescript(f"BEGIN IMMEDIATE; {BOOKS} {scripts}")
+        connection.executescript(f"BEGIN IMMEDIATE; {BOOKS} {_script(missing)}")
         connection.executemany(
             INSERT_APPLIED, [(each.version, each.name, each.checksum, now) for each in missing]
         )
@@ -93,6 +92,20 @@ def migrate(connection: sqlite3.Connection, now: int) -> tuple[Migration, ...]:
     return missing
 
 
+def _script(missing: tuple[Migration, ...]) -> str:
+    """Returns the SQL that applies these migrations.
+
+    A new database gets the final tables directly. That is four times as fast as altering them step
+    by step, which matters to test suites that create a database for each test.
+    """
+    if missing[0].version == 1:
+        existing = _schema_after(())
+        return "".join(
+            f"{sql};" for name, sql in _schema_after(missing).items() if name not in existing
+        )
+    return "\n".join(each.script for each in missing)
+
+
 def schema(connection: sqlite3.Connection) -> dict[str, str]:
     """Returns the SQL definitions of mqlite's tables and indexes, by name."""
     return dict(connection.execute(_SELECT_SCHEMA))
@@ -104,13 +117,17 @@ def digest_of(found: Mapping[str, str], applied: int) -> str:
     return digest(repr((applied, sorted(found.items()))))
 
 
-@cache
 def expected_schema(version: int) -> dict[str, str]:
     """Returns what `schema` should find after the first `version` migrations."""
+    return _schema_after(migrations()[:version])
+
+
+@cache
+def _schema_after(applied: tuple[Migration, ...]) -> dict[str, str]:
     connection = sqlite3.Connection(":memory:", isolation_level=None)
     try:
         connection.executescript(BOOKS)
-        for migration in migrations()[:version]:
+        for migration in applied:
             connection.executescript(migration.script)
         return schema(connection)
     finally:
