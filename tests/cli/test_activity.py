@@ -41,7 +41,7 @@ def test_tracebacks_are_printed_as_harmless_text(ok, failed: mqlite.Job):
 def test_a_group_is_listed_and_retried(ok, cli: Run, failed):
     first = ok("failure-groups").splitlines()[0]
     group = first.split()[0]
-    assert first.startswith(f"{group} dead=2 retrying=0 queue=q task=a type=E first=")
+    assert first.startswith(f"{group} failed=2 retrying=0 queue=q task=a type=E first=")
     assert ok("peek", "q", "--failure-group", group).count("\n") == 2
     assert ok("jobs", "list", "--error", "OF B").count("\n") == 1
     assert ok("bulk", "retry", "--group", group, "--dry-run").endswith(" would_retry=2\n")

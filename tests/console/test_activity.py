@@ -57,7 +57,7 @@ def beat(mq: Embedded) -> bool:
 def test_one_kind_of_failure_is_found_read_and_retried(tab, mq, failed, monkeypatch):
     monkeypatch.setattr(bulk_actions, "CHUNK", 30)
     tab.renew()
-    row = tab.page.get_by_role("listitem").filter(has_text="149 dead")
+    row = tab.page.get_by_role("listitem").filter(has_text="149 failed")
     expect(row).to_contain_text("100 × KeyError, 49 × OSError")  # noqa: RUF001
     tab.click("Failures")
     tab.see("shop.py:3 in address_of")
@@ -79,7 +79,7 @@ def test_an_action_under_a_search_takes_only_what_it_shows(tab: Tab, mq: Embedde
     tab.click("Search")
     expect(tab.page.get_by_role("button", name="Redrive all")).to_have_count(0)
     tab.click("Retry matching")
-    tab.see("2 messages will run again")
+    tab.see("2 messages will be retried")
     tab.check_looks()
     tab.answer("Retry 2")
     tab.see("2 retried")

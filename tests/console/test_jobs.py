@@ -116,6 +116,18 @@ def test_a_job_fails_and_is_retried_with_its_canceled_steps(tab: Tab, mq: Embedd
     assert mq.get_job("bind").state == "blocked"
 
 
+def test_the_message_of_a_failed_job_is_called_failed_and_retried(tab: Tab, mq: Embedded) -> None:
+    book(mq)
+    [message] = mq.receive("books")
+    message.reject("Broken")
+    tab.go(f"#/queues/books/{message.seq_number}")
+    expect(tab.page.locator("main .badge").first).to_have_text("failed")
+    offers(tab, "Retry", "Purge", "Send a copy")
+    tab.click("Retry")
+    tab.answer("Retry")
+    tab.see("1 retried")
+
+
 def test_a_bulk_retry_says_what_stays_canceled_or_restores_it(tab: Tab, mq: Embedded) -> None:
     book(mq)
     mq.receive("books")[0].reject("Gone")

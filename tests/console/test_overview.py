@@ -25,7 +25,7 @@ def test_it_tells_what_is_stuck_and_why(tab: Tab, mq: Embedded) -> None:
     mq.pause_queue("emails")
     tab.renew()
     tab.see("1,234")
-    row = tab.page.get_by_role("listitem").filter(has_text="1 dead")
+    row = tab.page.get_by_role("listitem").filter(has_text="1 failed")
     expect(row).to_contain_text("ValueError: <img src=x onerror=alert(1)>")
     tab.check_looks()
     row.get_by_role("link", name="orders").click()

@@ -85,7 +85,7 @@ def test_what_is_received_is_settled(tab: Tab, mq: Embedded) -> None:
     tab.click("Receive next")
     tab.click("Abandon")
     tab.fill("What went wrong", "no <b>stock</b>")
-    tab.fill("Try again after", "1h")
+    tab.fill("Retry after", "1h")
     tab.page.get_by_role("dialog").get_by_role("button", name="Abandon").click()
     tab.see("will be retried")
     tab.see("no <b>stock</b>")

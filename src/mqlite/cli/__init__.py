@@ -90,7 +90,7 @@ GROUPS: Final[dict[str, tuple[Entry, ...]]] = {
         Entry("jobs show", "jobs.show", "show a job, its steps and its workflow"),
         Entry("jobs wait", "jobs.wait", "wait for a job, and print its result"),
         Entry("jobs signal", "jobs.signal", "send a job the signal that it waits for"),
-        Entry("jobs retry", "jobs.retry", "rerun a failed job and its canceled dependents"),
+        Entry("jobs retry", "jobs.retry", "retry a failed job and its canceled dependents"),
         Entry("jobs cancel", "jobs.cancel", "cancel a job and its dependents"),
     ),
     "Workers and failures": (

@@ -104,7 +104,7 @@ def _done(session: Session, action: str, job: Job) -> None:
 @option("--queue", default="", help="only jobs in this queue")
 @option("--state", type=OneOf(*JOB_STATES), help=f"only this state: {', '.join(JOB_STATES)}")
 @option("--workflow", default="", metavar="id", help="only the workflow of this job")
-@option("--task", default="", help="only of this task (the subject)")
+@option("--task", default="", help="only this task (the subject)")
 @option("--error", default="", metavar="text", help="only if the error contains this")
 @option("--arguments", default="", metavar="text", help="only if the arguments contain this")
 @option("--before", type=SEQ, metavar="seq", help="continue below this sequence number")
@@ -272,7 +272,7 @@ def signal(session: Session, job_id: str, name: str, value: str | None) -> None:
 
 @store_command(
     "jobs retry",
-    help="Run a failed job again, and restore the dependents that its failure has canceled.",
+    help="Retry a failed job, and restore the dependents that its failure has canceled.",
 )
 @_ID
 def retry(session: Session, job_id: str) -> None:

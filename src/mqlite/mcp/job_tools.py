@@ -87,7 +87,7 @@ JOB_TOOLS: Final = (
         " again with that as before_seq.",
         optional={
             "arguments": "Only if the arguments contain this text, in any case.",
-            "task": "Only of this task (the subject).",
+            "task": "Only this task (the subject).",
             "error": "Only if the error contains this text, in any case.",
             **_JOB_FILTERS,
         },
@@ -96,7 +96,7 @@ JOB_TOOLS: Final = (
     ),
     tool(
         jobs.RetryJob,
-        "Run a failed job again, and restore the dependent jobs that its failure has canceled. Use it"
+        "Retry a failed job, and restore the dependent jobs that its failure has canceled. Use it"
         " after the cause is fixed. The response lists the ids that are restored, and those that are"
         " still_canceled, usually because of another failed job. Needs a manage credential.",
         JOB_ID,

@@ -239,8 +239,8 @@ TOOLS: Final = (
         deadletters.Redrive,
         "Make dead letters of a queue active again, oldest first. Use it after the cause "
         "of their failure is fixed. If the response has complete: false, call again to "
-        "continue. Jobs that come after a redriven job are listed as still_canceled; retry_job "
-        "restores them.",
+        "continue. For a failed job prefer retry_job, which also restores its dependents; "
+        "this tool only lists them as still_canceled.",
         QUEUE,
         {
             "max": "At most this many; by default all of them.",
@@ -287,10 +287,11 @@ TOOLS: Final = (
     ),
     tool(
         activity.ListFailureGroups,
-        "Group dead letters and retrying messages by task, exception type and location, the largest"
-        " group first. Start here to find out what is failing: list_attempts shows the traceback of a"
+        "Group failed and retrying jobs and messages by task, exception type and location, the largest"
+        " group first; the field dead counts the failed ones."
+        " Start here to find out what is failing: list_attempts shows the traceback of a"
         " group's seq_number, and bulk_step acts on its id.",
-        optional={"queue": "Only of this queue.", "task": "Only of this task."},
+        optional={"queue": "Only in this queue.", "task": "Only this task."},
         shown=PAGED,
     ),
     tool(
@@ -298,7 +299,7 @@ TOOLS: Final = (
         "For each task: counts by state, and throughput, failure rate and percentiles of waiting and"
         " running time in a recent window.",
         optional={
-            "queue": "Only of this queue.",
+            "queue": "Only in this queue.",
             "window_ms": "The window in milliseconds: an hour by default, up to 7 days.",
         },
         shown=PAGED,
@@ -310,13 +311,13 @@ TOOLS: Final = (
         " cursor, call it again with the same arguments and that cursor. Count with dry_run first."
         " Needs a manage credential.",
         {
-            "action": "retry: dead letters and those that wait for a retry. cancel: unfinished ones."
+            "action": "retry: failed ones and those that wait for a retry. cancel: unfinished ones."
             " delete: all, permanently."
         },
         {
             "group": "The id of a group of list_failure_groups.",
-            "queue": "Only of this queue.",
-            "task": "Only of this task (the subject).",
+            "queue": "Only in this queue.",
+            "task": "Only this task (the subject).",
             "error": "Only if the latest error contains this text.",
             "states": "Only in these states.",
             "dry_run": "true: only count.",

@@ -49,10 +49,10 @@ def _attempt_line(attempt: JobAttempt) -> str:
 
 @store_command(
     "failure-groups",
-    help="List dead letters and retrying messages by task, exception type and location.",
+    help="Group failed and retrying jobs and messages by task, exception type and location.",
 )
-@option("--queue", default="", help="only of this queue")
-@option("--task", default="", help="only of this task")
+@option("--queue", default="", help="only in this queue")
+@option("--task", default="", help="only this task")
 def failure_groups(session: Session, queue: str, task: str) -> None:
     with session.visit() as mq:
         found = mq.failure_groups(queue, task=task, fresh=True)
@@ -69,13 +69,13 @@ def _group_line(group: FailureGroup) -> str:
         "last": moment(group.last_at_ms),
         "error": group.error.partition("\n")[0][:_ERROR_CHARS],
     }
-    return f"{shown(group.id or '-')} dead={group.dead} retrying={group.retrying}{named(facts)}"
+    return f"{shown(group.id or '-')} failed={group.dead} retrying={group.retrying}{named(facts)}"
 
 
 _FILTERS: Final = several(
     option("--group", default="", metavar="id", help="only this group of 'mqlite failure-groups'"),
-    option("--queue", default="", help="only of this queue"),
-    option("--task", default="", help="only of this task (the subject)"),
+    option("--queue", default="", help="only in this queue"),
+    option("--task", default="", help="only this task (the subject)"),
     option("--error", default="", metavar="text", help="only if the latest error contains this"),
     option(
         "--state",
@@ -88,7 +88,7 @@ _FILTERS: Final = several(
     option("--message-id", default="", metavar="id", help="only with this message id"),
     option("--group-id", default="", metavar="key", help="only with this ordering key"),
     option("--prop", multiple=True, metavar="k=v", help="only with these properties"),
-    option("--expr", default="", metavar="filter", help="only what this filter accepts"),
+    option("--expr", default="", metavar="filter", help="only those that match this filter"),
     flag("--dry-run", help="only count them"),
 )
 
@@ -119,7 +119,7 @@ def _bulk(action: str, done: str, help: str, *more: Any) -> Command:
 retry: Final = _bulk(
     "retry",
     "retried",
-    "Retry dead letters, and messages that wait for a retry.",
+    "Retry failed jobs and messages now, including those that wait for a retry.",
     flag("--restore", help="also restore the dependents that their failures have canceled"),
 )
 cancel: Final = _bulk("cancel", "canceled", "Cancel unfinished jobs and messages.")

@@ -13,8 +13,10 @@ from mqlite.types.activity import Percentiles, TaskStats
     help="For each task: counts by state, throughput, failure rate, and the 50th, 95th and 99th"
     " percentile of waiting and running time.",
 )
-@option("--queue", default="", help="only of this queue")
-@option("--window", type=DURATION, default="1h", help="of the attempts in this time (default: 1h)")
+@option("--queue", default="", help="only in this queue")
+@option(
+    "--window", type=DURATION, default="1h", help="how far back to count attempts (default: 1h)"
+)
 def task_stats(session: Session, queue: str, window: str) -> None:
     with session.visit() as mq:
         found = mq.task_stats(queue, window=window, fresh=True)

@@ -9,7 +9,7 @@ import { redraw, refresh } from "./page.js";
 import { copies, notice, notify } from "./parts.js";
 
 const ACTIONS = {
-  retry: { verb: "Retry", done: "retried", effect: "will run again now" },
+  retry: { verb: "Retry", done: "retried", effect: "will be retried now" },
   cancel: { verb: "Cancel", done: "canceled", effect: "will be canceled, with every job that depends on them" },
   delete: { verb: "Delete", done: "deleted", effect: "will be deleted permanently" },
 };

@@ -9,7 +9,7 @@ import { form } from "./form.js";
 import { count, counted, time } from "./format.js";
 import { jobLink, outcomeOfRetry } from "./jobs.js";
 import { href } from "./page.js";
-import { notify } from "./parts.js";
+import { badge, notify } from "./parts.js";
 import { filled } from "./send.js";
 
 /** Returns a body, which may be truncated, as one line of text. */
@@ -34,6 +34,9 @@ export async function lookUp(page, queue, seq_number) {
     return { attempts: [] };
   }
 }
+
+/** Renders a message's state. A dead letter that belongs to a job is shown as a failed job. */
+export const messageBadge = ({ state, job_id }) => badge(state, job_id && state === "dead_lettered" ? "failed" : undefined);
 
 /** Explains why a message is not being delivered. */
 export function why(queue, { hold, job_id, failure_count, dead_letter_reason, dead_letter_description }) {
@@ -67,6 +70,7 @@ export function why(queue, { hold, job_id, failure_count, dead_letter_reason, de
 export function messageActions(queue, messages) {
   const those = (...states) => messages.filter(({ state }) => states.includes(state)).map((message) => message.seq_number);
   const ofJobs = (text) => (messages.some(({ job_id }) => job_id) ? text : "");
+  const onlyFailedJobs = messages.every(({ state, job_id }) => state !== "dead_lettered" || job_id);
   const actionButton = (word, numbers, describe) => {
     const many = messages.length > 1 ? ` ${count(numbers.length)}` : "";
     const subject = numbers.length > 1 ? counted(numbers.length, "message") : `Message ${numbers[0]}`;
@@ -86,10 +90,10 @@ export function messageActions(queue, messages) {
       request: numbers.map((seq_number) => request("AdminService/ForceCancel", { queue, seq_number })),
       done: "Canceled",
     })),
-    actionButton("Redrive", those("dead_lettered"), (seq_numbers, subject) => ({
+    actionButton(onlyFailedJobs ? "Retry" : "Redrive", those("dead_lettered"), (seq_numbers, subject) => ({
       text: `${subject} will be delivered again.${ofJobs(" Jobs that were canceled by its failure stay canceled; Retry on the job's page restores them.")}`,
       request: request("AdminService/Redrive", { queue, seq_numbers }),
-      done: redriven,
+      done: (response) => redriven(response, onlyFailedJobs ? "retried" : "redriven"),
     })),
     actionButton("Purge", those("dead_lettered"), (seq_numbers, subject) => ({
       text: `${subject} will be deleted permanently.`,
@@ -117,7 +121,7 @@ export async function redrive(queue) {
   });
 }
 
-const redriven = ({ moved, still_canceled = [] }) => `${count(moved)} redriven${outcomeOfRetry(0, still_canceled.length)}`;
+const redriven = ({ moved, still_canceled = [] }, verb = "redriven") => `${count(moved)} ${verb}${outcomeOfRetry(0, still_canceled.length)}`;
 
 /** Opens the dialogs to delete some or all of a queue's dead letters. */
 export async function purge(queue) {

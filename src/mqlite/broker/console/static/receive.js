@@ -39,7 +39,7 @@ export function settling(queue, message) {
       "div.actions",
       button("Complete", "Complete", "Completed"),
       h("button", { type: "button", onclick: () => abandon(lease) }, "Abandon"),
-      h("button", { type: "button", onclick: () => reject(lease) }, "Reject"),
+      h("button", { type: "button", onclick: () => reject(lease, Boolean(message.job_id)) }, "Reject"),
       button("Defer", "Defer", "Deferred"),
       button("Release", "Release", "Released without counting the delivery"),
       button("Renew", "Renew", "Lock renewed"),
@@ -61,12 +61,12 @@ const settle = (title, method, lease, fields, done) =>
 const abandon = (lease) =>
   settle("Abandon", "Abandon", lease, [
     { name: "error", label: "What went wrong" },
-    { name: "delay_ms", label: "Try again after", kind: "duration", value: 0, half: true, hint: "0: the queue's setting" },
+    { name: "delay_ms", label: "Retry after", kind: "duration", value: 0, half: true, hint: "0: the queue's setting" },
     { name: "snooze", label: "Do not count it as a failure", kind: "check" },
   ], "Given back");
 
-const reject = (lease) =>
+const reject = (lease, isJob) =>
   settle("Reject", "Reject", lease, [
     { name: "dead_letter_reason", label: "Reason" },
     { name: "dead_letter_description", label: "Description", kind: "area", attributes: { rows: 3 } },
-  ], "Now a dead letter");
+  ], isJob ? "The job has failed" : "Now a dead letter");

@@ -110,7 +110,7 @@ function retry({ id, step = 0 }, workflow) {
   const followed = workflow.some((each) => each.step > step && isCanceledStep(each));
   return act({
     title: "Retry this job",
-    text: `It runs again now.${followed ? " The steps that its failure canceled are restored, and run after it." : ""}`,
+    text: `It is retried now.${followed ? " The steps that its failure canceled are restored, and run after it." : ""}`,
     button: "Retry",
     request: request("AdminService/RetryJob", { id }),
     done: ({ restored = [], still_canceled = [] }) => `Retried${outcomeOfRetry(restored.length, still_canceled.length)}`,

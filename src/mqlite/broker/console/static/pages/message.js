@@ -6,9 +6,9 @@ import { body, labels } from "../content.js";
 import { h } from "../dom.js";
 import { count, time } from "../format.js";
 import { jobLink } from "../jobs.js";
-import { messageActions, lookUp, why } from "../messages.js";
+import { lookUp, messageActions, messageBadge, why } from "../messages.js";
 import { href } from "../page.js";
-import { badge, card, empty, facts, heading } from "../parts.js";
+import { card, empty, facts, heading } from "../parts.js";
 import { receive, settling } from "../receive.js";
 import { sendTo } from "../send.js";
 
@@ -32,7 +32,7 @@ export const message = {
         messageActions(queue, [message]),
         h("button", { type: "button", onclick: () => sendTo(queue, message) }, "Send a copy"),
       ),
-      settling(queue, message) ?? h("p", badge(message.state), " ", why(queue, message)),
+      settling(queue, message) ?? h("p", messageBadge(message), " ", why(queue, message)),
       card(null, details(page, message)),
       body(page, message),
       timeline(attempts),

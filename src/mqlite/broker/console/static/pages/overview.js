@@ -35,14 +35,14 @@ export const overview = {
     return [
       heading("Overview", ranges(page)),
       wrong,
-      attention(page) ?? (!wrong.length && h("p.quiet", badge("good", "healthy"), " Nothing is stuck, and there are no dead letters.")),
+      attention(page) ?? (!wrong.length && h("p.quiet", badge("good", "healthy"), " Nothing is stuck, and there are no failed jobs or dead letters.")),
       h(
         "div.figures",
         figure("Ready", brief(latest.active), { hint: oldest ? `the oldest for ${duration(oldest)}` : "nothing waits" }),
         figure("In progress", brief(latest.locked), { hint: leases(queues) }),
         figure("Scheduled", brief(sum("scheduled")), { hint: "due later" }),
         figure("Deferred", brief(sum("deferred")), { hint: "set aside", wide: true }),
-        figure("Dead letters", brief(dead), { tone: dead ? "bad" : "", hint: `in ${counted(queues.filter((queue) => queue.dead_lettered).length, "queue")}` }),
+        figure("Failed", brief(dead), { tone: dead ? "bad" : "", hint: `in ${counted(queues.filter((queue) => queue.dead_lettered).length, "queue")}` }),
       ),
       h("div.grid", charts(page, latest).map((each) => card(null, each))),
       busiest(queues),
@@ -80,7 +80,7 @@ function problems({ queue, active, locked, dead_lettered, paused, topic_paused, 
   if (paused || topic_paused) add("warn", paused ? "paused" : "topic paused", active ? waits : "nothing waits", active);
   else if (active && !locked && age > SLOW_MS) add("bad", "nobody receives", waits, active);
   else if (active && age > 3 * SLOW_MS) add("warn", "falls behind", waits, active);
-  if (dead_lettered) add("bad", `${count(dead_lettered)} dead`, error, dead_lettered, "dead_lettered");
+  if (dead_lettered) add("bad", `${count(dead_lettered)} failed`, error, dead_lettered, "dead_lettered");
   return found;
 }
 
@@ -90,7 +90,7 @@ async function explain(page, counting) {
   page.part("errors").groups = queues.some((queue) => queue.dead_lettered) ? await loadGroups(page) : [];
 }
 
-/** Renders the causes of a queue's dead letters with their counts, most frequent first. */
+/** Renders the causes of a queue's failures with their counts, most frequent first. */
 function causes(queue, groups) {
   const dead = groups.filter((group) => group.queue === queue && group.dead);
   const types = [...Map.groupBy(dead, ({ error_type }) => error_type)]

@@ -8,7 +8,7 @@ import { count, counted, time } from "../format.js";
 import { href } from "../page.js";
 import { badge, card, clipStart, copies, empty, heading, notice, STATES, switcher, tabs } from "../parts.js";
 import { charts, ranges, loadHistory } from "../past.js";
-import { messageActions, preview, purge, redrive, why } from "../messages.js";
+import { messageActions, messageBadge, preview, purge, redrive, why } from "../messages.js";
 import { receive } from "../receive.js";
 import { filled, sendTo } from "../send.js";
 import { editQueue, pause, queueInfo } from "../settings.js";
@@ -188,7 +188,7 @@ const columns = (queue, found, state) => [
     cell: (message) => h("div.clip", message.subject && [clipStart(message.subject, message.subject, "span"), " "], h("span.quiet.mono", preview(message))),
   },
   found.some(({ group_id }) => group_id) && { name: "group", label: "Group", plain: true, wide: true, width: "12%", cell: ({ group_id }) => h("div.clip", group_id) },
-  { name: "state", label: state ? "Why" : "State", plain: true, width: "30%", cell: (message) => h("div.clip", !state && [badge(message.state), " "], h("small", why(queue, message))) },
+  { name: "state", label: state ? "Why" : "State", plain: true, width: "30%", cell: (message) => h("div.clip", !state && [messageBadge(message), " "], h("small", why(queue, message))) },
   { name: "sent", label: "Sent", plain: true, wide: true, cell: ({ enqueued_at_ms }) => time(enqueued_at_ms) },
   { name: "deliveries", label: "Deliveries", plain: true, wide: true, number: true, cell: ({ delivery_count }) => count(delivery_count ?? 0) },
 ].filter(Boolean);

@@ -65,7 +65,7 @@ const COLUMNS = [
   number("locked", "In progress", { wide: true }),
   number("scheduled", "Scheduled", { wide: true }),
   number("deferred", "Deferred", { wide: true }),
-  number("dead_lettered", "Dead", {
+  number("dead_lettered", "Dead letters", {
     cell: (queue) => (queue.dead_lettered ? badge("dead_lettered", count(queue.dead_lettered)) : NONE),
   }),
   number("oldest_message_age_ms", "Oldest", {
