@@ -41,7 +41,7 @@ _GRANTED: Final[dict[Permission, Rights]] = {
     "manage": ADMINISTRATOR,
 }
 
-EXEMPT: Final = frozenset({"/", "/healthz", "/livez", "/readyz", "/openapi.json"})
+PUBLIC_PATHS: Final = frozenset({"/", "/healthz", "/livez", "/readyz", "/openapi.json"})
 _DEFAULT_ORIGIN_CHECK: Final = CrossOriginProtection(Cors(None))
 _SCHEME: Final = b"Bearer "
 _ACCESS_KEY_TOKEN: Final = re.compile(rb"mqk_[0-9a-f]{64}")
@@ -107,7 +107,7 @@ class Authenticator:
         if not self._administrators:
             self._origin_check.check(headers)
             return ANONYMOUS
-        if path in EXEMPT:
+        if path in PUBLIC_PATHS:
             return ANONYMOUS
         given = b""
         for name, value in headers:

@@ -12,9 +12,8 @@ from mqlite.errors import Canceled, MqliteError, Unavailable
 
 T = TypeVar("T")
 
-_RESERVE_DIVISOR: Final = (
-    8  # One eighth of the budget is reserved for settlements and small responses.
-)
+# One eighth of the budget is reserved for settlements and small responses.
+_RESERVE_DIVISOR: Final = 8
 _RETRY_AFTER_SECONDS: Final = 1
 _SMALL_RESPONSE_BYTES: Final = 64 * 1024
 _PATIENCE_SECONDS: Final = 5.0
@@ -41,18 +40,6 @@ class RequestBudget:
 
     Use it from one event loop only. The exception is `answers`, which other threads change too.
     """
-
-    __slots__ = (
-        "_common",
-        "_release_event",
-        "_released",
-        "_waiting",
-        "_whole",
-        "answers",
-        "bytes",
-        "lock",
-        "requests",
-    )
 
     def __init__(self, limits: Limits) -> None:
         self.requests = 0

@@ -11,7 +11,7 @@ from typing import Final
 from mqlite import __version__
 from mqlite.broker import console
 from mqlite.broker.asgi import TEXT, Header, prefix_of
-from mqlite.broker.auth import EXEMPT, denial_message
+from mqlite.broker.auth import PUBLIC_PATHS, denial_message
 from mqlite.broker.monitoring import METRICS_PATH, METRICS_TYPE
 from mqlite.broker.rest import openapi
 from mqlite.broker.routes import HttpResponse, ServerCall
@@ -42,7 +42,7 @@ async def handle(call: ServerCall, *, auth: bool, ui: bool, stopping: bool) -> H
         return HttpResponse(200, await monitoring.exposition(call.rights), METRICS_TYPE)
     if call.path == HEALTH_PATH:
         return HttpResponse(200, HEALTHY, TEXT)
-    if call.path in EXEMPT and call.scope["method"] not in ("GET", "HEAD"):
+    if call.path in PUBLIC_PATHS and call.scope["method"] not in ("GET", "HEAD"):
         raise Unsupported("this path accepts only GET")
     if call.path == LIVE_PATH:
         return HttpResponse(200, b"", None)

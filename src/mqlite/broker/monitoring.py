@@ -13,7 +13,7 @@ import msgspec
 from mqlite import __version__, errors
 from mqlite.broker import metrics as prometheus, publish_metrics, task_metrics
 from mqlite.broker.asgi import Header
-from mqlite.broker.auth import EXEMPT, MONITOR, CredentialRefused, Rights
+from mqlite.broker.auth import MONITOR, PUBLIC_PATHS, CredentialRefused, Rights
 from mqlite.broker.exposition import CONTENT_TYPE
 from mqlite.embedded.dispatch import dispatch_async
 from mqlite.errors import InvalidArgument, MqliteError, PermissionDenied
@@ -72,7 +72,7 @@ class Monitoring:
         """Counts a finished request. `seconds` is its total duration, and `handler_seconds` the
         part after authentication, or None if authentication failed."""
         self._meter.count_request(label, code, seconds, handler_seconds)
-        if self._auth and handler_seconds is not None and label not in EXEMPT:
+        if self._auth and handler_seconds is not None and label not in PUBLIC_PATHS:
             denied = code == PermissionDenied.code
             self._meter.authenticated("permission_denied" if denied else "success")
 

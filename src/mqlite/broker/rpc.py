@@ -187,6 +187,7 @@ def notes(request: Any) -> Notes:
 
 
 def _begin(call: ServerCall, request: Request[Any], waiter: Waiter) -> bool:
+    """Submits a request on the fast path; see `DirectRoute`."""
     call.notes = notes(request)
     celery_access.check(request, call.rights)
     return submit(call.core, request, call, waiter, call.alone)
@@ -197,6 +198,7 @@ def _to_response(rpc: Rpc, call: ServerCall, request: Request[Any], result: Any)
 
 
 def _received(call: ServerCall, request: Receive, claimed: ClaimedMessages) -> HttpResponse | None:
+    """Builds a receive's response on the fast path. Returns None if it must wait for messages."""
     if request.wait_time_ms > 0 and not (claimed or claimed.replayed):
         return None
     call.claimed(claimed)

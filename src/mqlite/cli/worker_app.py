@@ -116,11 +116,11 @@ def load(arguments: WorkerArguments) -> Application:
         max_running or workers.pool.max_running or None,
         arguments.strict_order or workers.pool.strict_order,
     )
-    _weigh(workers, arguments)
+    _apply_weights(workers, arguments)
     return application
 
 
-def _weigh(workers: Workers, arguments: WorkerArguments) -> None:
+def _apply_weights(workers: Workers, arguments: WorkerArguments) -> None:
     by_queue = {worker.queue: worker for worker in workers}
     for queue, weight in arguments.weights.items():
         if queue not in by_queue:
@@ -296,7 +296,7 @@ class StoreAddress(msgspec.Struct):
             location, token = target.base_url, target.token
         else:
             location, token = os.fspath(source.database), None
-        place = str(source.location) if _takes_login(mq) else location
+        place = str(source.location) if _can_change_credentials(mq) else location
         variables = _driver_variables()
         return cls(location, token, options, place=place, variables=variables, ambient=ambient)
 
@@ -325,13 +325,13 @@ class StoreAddress(msgspec.Struct):
         later = msgspec.convert(store, StoreAddress)
         if later.place != self.place:
             return False
-        if later.location and _takes_login(mq):
+        if later.location and _can_change_credentials(mq):
             _set_driver_variables(later.variables)
             mq.core.store.location.use_login(later.location)
         return True
 
 
-def _takes_login(mq: Any) -> bool:
+def _can_change_credentials(mq: Any) -> bool:
     """Whether the queue can change its credentials while it is open, as on PostgreSQL."""
     return hasattr(mq, "opened") and hasattr(mq.opened.location, "use_login")
 

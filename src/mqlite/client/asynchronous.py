@@ -139,6 +139,7 @@ _MAX_CONCURRENT: Final = 64
 """The limit on concurrent requests. Long polls are exempt because they would block other requests,
 and renewals because they must not wait."""
 _IDLE_CHECK_SECONDS: Final = 0.05
+"""After this long without a request, check for closed connections before reusing one."""
 _LEFT_BEHIND_SECONDS: Final = 5.0
 
 

@@ -70,7 +70,7 @@ from mqlite.types.schedules import DEFAULT_NEXT_RUNS, DEFAULT_RUNS, MAX_NEXT_RUN
 
 T = TypeVar("T")
 
-_PRODUCING: Final = frozenset(
+_SKIP_MAINTENANCE: Final = frozenset(
     (
         sending.Send,
         publishing.Publish,
@@ -146,7 +146,7 @@ def dispatch(
         return deliver(renew_or_postpone(store, renewal.queue, settlements.leases_of(renewal)))
     if kind in _NEED_THREADS:
         store.start()
-    elif kind not in _PRODUCING:
+    elif kind not in _SKIP_MAINTENANCE:
         store.catch_up()
     if (operation := _operations(store.merges, core.sender.max_result_bytes).get(kind)) is not None:
         undo = core.receiving.give_back if kind is receiving.ReceiveDeferred else None

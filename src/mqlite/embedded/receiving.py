@@ -120,7 +120,7 @@ class Receiving:
         claim = _ReceiveCleanup(self)
         operation = self._claim(request, taker=claim.note)
         try:
-            end = self._end(min(request.wait_time_ms, MAX_WAIT_MS))
+            end = self._deadline(min(request.wait_time_ms, MAX_WAIT_MS))
             drained = self._drained.pop(request.queue, 0) if end else 0
             # The queue was empty last time, so skip the first claim and register as a waiter right
             # away.
@@ -128,13 +128,15 @@ class Receiving:
                 claimed = receive.ClaimedMessages(queue_id=drained)
             else:
                 claimed = self.store.run(operation, abandoned=claim.give_back)
-            while drained or (end and self._left(claimed, end) > 0 and not waits.ended):
+            while drained or (end and self._remaining_ms(claimed, end) > 0 and not waits.ended):
                 drained = 0
                 claim.place = place = Place(self.store.waiters, self._clock, claimed.queue_id)
                 self.store.waiters.enter(place)
                 waits.add(place.event)
                 claimed = self.store.run(operation, abandoned=claim.give_back)
-                while (left := self._left(claimed, end)) > 0 and claimed.queue_id == place.queue_id:
+                while (
+                    left := self._remaining_ms(claimed, end)
+                ) > 0 and claimed.queue_id == place.queue_id:
                     if waits.ended:
                         break
                     place.wait(self._clock.now() + left)
@@ -181,15 +183,15 @@ class Receiving:
         """Runs a claim operation, and repeats it at each wake-up until it finds messages or
         `wait_ms` have passed."""
         run = partial(self.store.run_async, operation, abandoned=self.give_back)
-        end = self._end(wait_ms)
+        end = self._deadline(wait_ms)
         claimed = await run()
-        while end and self._left(claimed, end) > 0 and not waits.ended:
+        while end and self._remaining_ms(claimed, end) > 0 and not waits.ended:
             with (
                 self.store.waiters.join_async(claimed.queue_id) as place,
                 waits.waiting(place.event),
             ):
                 claimed = await run()
-                while (left := self._left(claimed, end)) > 0:
+                while (left := self._remaining_ms(claimed, end)) > 0:
                     if waits.ended or claimed.queue_id != place.queue_id:
                         break
                     await place.wait(self._clock.now() + left)
@@ -203,11 +205,11 @@ class Receiving:
         if undoing is not None:
             self.store.post(undoing)
 
-    def _end(self, wait_ms: int) -> int:
+    def _deadline(self, wait_ms: int) -> int:
         """Returns the deadline of a wait in milliseconds of `Clock.elapsed`, or 0 for no wait."""
         return self._clock.elapsed() + wait_ms if wait_ms > 0 else 0
 
-    def _left(self, claimed: ClaimedMessages, end: int) -> int:
+    def _remaining_ms(self, claimed: ClaimedMessages, end: int) -> int:
         """Returns how many more milliseconds to wait, or 0 if the claim has a result."""
         return 0 if claimed or claimed.replayed else end - self._clock.elapsed()
 

@@ -22,7 +22,7 @@ LARGE: Final = 20_000
 """Only a count of more than this many rows is cached."""
 _REFRESH_MS: Final = 4_000
 _MAX_AGE_MS: Final = 60_000
-_IDLE_SHARE: Final = 20
+_REFRESH_PAUSE_FACTOR: Final = 20
 """The pause between refreshes is this many times the duration of the last count, within fixed
 bounds."""
 
@@ -51,7 +51,7 @@ class RecentCounts:
         age = self._clock.elapsed() - cached.elapsed if cached else 0
         if cached is None or age > _MAX_AGE_MS:
             cached = yield from self._count(count)
-        elif age >= min(max(_REFRESH_MS, _IDLE_SHARE * cached.took_ms), _MAX_AGE_MS // 2):
+        elif age >= min(max(_REFRESH_MS, _REFRESH_PAUSE_FACTOR * cached.took_ms), _MAX_AGE_MS // 2):
             thread = self._refreshing.get(count)
             if thread is None or not thread.is_alive():
                 thread = daemon(lambda: self._refresh(count), "mqlite-count")

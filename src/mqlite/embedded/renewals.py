@@ -23,11 +23,13 @@ _SHORT_WAIT_S: Final = 0.01
 
 
 def can_postpone(store: Store, request: RenewBatch) -> bool:
+    """Whether the store can postpone expiry, and all the lock tokens belong to a worker."""
     tokens = [item.lock_token for item in request.messages]
     return store.postpones_expiry and bool(tokens) and all(map(is_marked, tokens))
 
 
 def renew_or_postpone(store: Store, queue: str, leases: list[Lease]) -> Renewals:
+    """Renews leases, or postpones their expiry if the write lock is not available in time."""
     try:
         return store.run(renew.renew_batch(queue, leases), _wait_s(store))
     except Unavailable as error:

@@ -30,6 +30,7 @@ T = TypeVar("T")
 
 
 def held(request: settling.Settlement[Any]) -> tuple[str, int, str]:
+    """Returns the queue, sequence number and lock token that identify a request's lease."""
     return request.queue, request.seq_number, request.lock_token
 
 
@@ -39,8 +40,9 @@ def leases_of(
     return [(item.seq_number, item.lock_token) for item in request.messages]
 
 
-def stored(result: Any, most: int = MAX_RESULT_BYTES) -> bytes:
-    return bytes(checks.result(result, most=most) or b"")
+def stored(result: Any, max_bytes: int = MAX_RESULT_BYTES) -> bytes:
+    """Validates a job's result or a step's value, and returns the bytes to store."""
+    return bytes(checks.result(result, most=max_bytes) or b"")
 
 
 def _settlement(operation: Operation[T], leases: Sequence[Any]) -> Operation[T]:
@@ -73,6 +75,8 @@ def complete_batch(request: settling.CompleteBatch, max_result_bytes: int) -> Op
 
 
 def _uncounted(operation: Operation[T], request: Any, outcome: AttemptOutcome) -> Operation[T]:
+    """Also records the request's attempt report, if any, as a start that is not counted as an
+    attempt."""
     if request.attempt is None:
         return operation
     reports = {(request.seq_number, request.lock_token): request.attempt}

@@ -13,6 +13,7 @@ from mqlite.observation.schema import Samples
 
 INTERVAL_MS: Final = 60_000
 KEPT: Final = 24 * 60
+"""How many samples are kept for all queues combined."""
 _KEPT_OF_QUEUE: Final = 6 * 60
 _QUEUES: Final = 100
 """At most this many queues get a history of their own, which takes 4 MB in total."""

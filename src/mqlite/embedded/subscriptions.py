@@ -66,7 +66,7 @@ class StoreSubscription:
         meantime, so the queue also counts as woken."""
         if (place := self._places.get(queue)) is None or place.queue_id != queue_id:
             self._wait_on(queue, queue_id)
-            self._note(queue)
+            self._mark_woken(queue)
 
     def states(self, queues: Collection[str]) -> dict[str, bool]:
         """Returns whether each queue has a claimable message, using one statement. Queues that do
@@ -110,7 +110,7 @@ class StoreSubscription:
             old.woken = False
             waiters.leave(old)
         self._woken.pop(queue, None)
-        place = self._places[queue] = self._place(queue_id, partial(self._note, queue))
+        place = self._places[queue] = self._place(queue_id, partial(self._mark_woken, queue))
         waiters.enter(place)
 
     def _place(self, queue_id: int, call: Callable[[], object]) -> Place:
@@ -118,6 +118,7 @@ class StoreSubscription:
         place.event = cast(Any, _Callback(call))
         return place
 
-    def _note(self, queue: str) -> None:
+    def _mark_woken(self, queue: str) -> None:
+        """Marks a queue as woken, and wakes the worker's loop."""
         self._woken[queue] = None
         self._wake()

@@ -31,7 +31,7 @@ class Throughput:
         self.position: TrafficPosition | None = None
         self._counted_since = counted_since
         self._counted: Counter[_QueueColumn] | None = None
-        self._ahead: _Sources = {}
+        self._unreported: _Sources = {}
         """For each source, the events that the last sample included but that the source had not
         reported yet."""
 
@@ -70,6 +70,7 @@ class Throughput:
         return {at: _by_queue(counts) for at, counts in found.items()}
 
     def _growth(self, events: Mapping[int, Mapping[str, int]]) -> Counter[_QueueColumn]:
+        """Returns how much this process's counters have grown since the last call."""
         before: Counter[_QueueColumn] = Counter()
         for (queue, column), number in (self._counted or {}).items():
             before[queue if queue in events else _DELETED_QUEUE, column] += number
@@ -89,11 +90,13 @@ class Throughput:
         that the workers' reports lacked in one sample are subtracted from them in the next, to
         avoid counting them twice.
         """
-        new = {name: counts - self._ahead.get(name, Counter()) for name, counts in sources.items()}
+        new = {
+            name: counts - self._unreported.get(name, Counter()) for name, counts in sources.items()
+        }
         largest: Counter[_QueueColumn] = Counter()
         for counts in new.values():
             largest |= counts
-        self._ahead = {"workers": largest - new.get("workers", Counter())}
+        self._unreported = {"workers": largest - new.get("workers", Counter())}
         for queue in {queue for queue, _ in largest}:
             if not (self._counted and self._counted[queue, "delivered"]):
                 ended = largest[queue, "completed"] + largest[queue, "failed"]

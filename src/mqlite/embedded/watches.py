@@ -47,10 +47,10 @@ class _QueueWatch(_Watch):
     finds."""
 
     def __init__(self, request: WaitForMessages) -> None:
-        super().__init__(readiness.queue_states(request.queues), (), self._has_news)
+        super().__init__(readiness.queue_states(request.queues), (), self._has_changed)
         self._request = request
 
-    def _has_news(self, states: list[readiness.QueueState]) -> bool:
+    def _has_changed(self, states: list[readiness.QueueState]) -> bool:
         self.channels = [state.id for state in states] or [0]
         found, request = self.response(states), self._request
         known = {} if self.woken else request.known

@@ -9,7 +9,7 @@ from mqlite.mcp.forwarding import Hints
 IDEMPOTENT: Final = Hints(idempotent=True)
 DESTRUCTIVE: Final = Hints(destructive=True, idempotent=True)
 
-WHOLE: Final = ("full",)
+FULL_ONLY: Final = ("full",)
 PAGED: Final = ("offset", "full")
 
 QUEUE: Final = {"queue": "Name of the queue, or of a subscription."}

@@ -7,10 +7,10 @@ from typing import Final
 from mqlite.mcp.common_arguments import (
     BODY,
     DESTRUCTIVE,
+    FULL_ONLY,
     GROUP,
     JOB_ID,
     QUEUE,
-    WHOLE,
 )
 from mqlite.mcp.forwarding import (
     INTEGER,
@@ -70,7 +70,7 @@ JOB_TOOLS: Final = (
             "wait_time_ms": "How long to wait for its end, in milliseconds: 0 (the default) to"
             " 20000."
         },
-        shown=WHOLE,
+        shown=FULL_ONLY,
     ),
     tool(
         jobs.ListJobs,
@@ -78,7 +78,7 @@ JOB_TOOLS: Final = (
         " call it again with the seq_number of the last job as before_seq.",
         optional=_JOB_FILTERS,
         kinds={"state": one_of(JOB_STATES)},
-        shown=WHOLE,
+        shown=FULL_ONLY,
     ),
     tool(
         jobs.FindJobs,
@@ -92,7 +92,7 @@ JOB_TOOLS: Final = (
             **_JOB_FILTERS,
         },
         kinds={"state": one_of(JOB_STATES)},
-        shown=WHOLE,
+        shown=FULL_ONLY,
     ),
     tool(
         jobs.RetryJob,
@@ -118,7 +118,7 @@ JOB_TOOLS: Final = (
         " after.",
         JOB_ID,
         {"after": "Only steps with a higher number.", "limit": "At most this many, up to 1000."},
-        shown=WHOLE,
+        shown=FULL_ONLY,
     ),
     tool(
         resumable.ListChildren,
@@ -128,7 +128,7 @@ JOB_TOOLS: Final = (
         {"start": "Skip this many children.", "limit": "At most this many, up to 1000."},
         request=with_start,
         kinds={"start": INTEGER},
-        shown=WHOLE,
+        shown=FULL_ONLY,
     ),
     tool(
         resumable.SignalJob,

@@ -180,6 +180,7 @@ def _cut_fields(tool: str, result: JsonObject, notes: list[str]) -> JsonObject:
 
 
 def _drop_items(result: JsonObject, listed: str, minimum: int) -> None:
+    """Shortens the list `result[listed]` until the result fits, but not below `minimum` items."""
     items = result[listed]
     too_many = bisect_left(
         range(len(items) + 1), True, key=lambda n: not _fits(result | {listed: items[:n]})
@@ -206,6 +207,7 @@ def _keep_only_leases(result: JsonObject) -> str:
 
 
 def _page(tool: str, result: JsonObject, listed: str, offset: int) -> list[str]:
+    """Drops the items that do not fit, and returns a note on how to get them."""
     items = result[listed]
     _drop_items(result, listed, minimum=1)
     kept = len(result[listed])

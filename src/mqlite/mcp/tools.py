@@ -11,13 +11,13 @@ from typing import Final
 from mqlite.mcp.common_arguments import (
     BODY,
     DESTRUCTIVE,
+    FULL_ONLY,
     GROUP,
     IDEMPOTENT,
     JOB_ID,
     LEASE,
     PAGED,
     QUEUE,
-    WHOLE,
 )
 from mqlite.mcp.forwarding import (
     INTEGER,
@@ -143,7 +143,7 @@ TOOLS: Final = (
             "wait_time_ms": "How long to wait for the first message, in milliseconds: 0 (the"
             " default) to 20000.",
         },
-        shown=WHOLE,
+        shown=FULL_ONLY,
     ),
     tool(
         settling.Complete,
@@ -198,7 +198,7 @@ TOOLS: Final = (
         " like received ones. Numbers that are not deferred are skipped, and so are jobs that are"
         " blocked or limited.",
         {**QUEUE, "seq_numbers": "The seq_numbers."},
-        shown=WHOLE,
+        shown=FULL_ONLY,
     ),
     tool(
         receiving.Peek,
@@ -220,7 +220,7 @@ TOOLS: Final = (
             "failure_group": "Only the messages of this group of list_failure_groups.",
         },
         kinds={"state": one_of(STATES), "newest_first": SWITCH, "explain": SWITCH},
-        shown=WHOLE,
+        shown=FULL_ONLY,
     ),
     tool(
         receiving.Failures,

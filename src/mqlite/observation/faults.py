@@ -129,12 +129,12 @@ def fault_of(error: BaseException) -> ErrorReport:
         return _BY_SQLITE_NAME.get(known, _OTHER)
     if isinstance(error, Unavailable):
         if error.reason == "storage":
-            return _of_server(error) or _IO
+            return _connection_report(error) or _IO
         return _BY_REASON.get(error.reason, _OTHER)
-    return _REJECTED if isinstance(error, MqliteError) else _of_server(error) or _OTHER
+    return _REJECTED if isinstance(error, MqliteError) else _connection_report(error) or _OTHER
 
 
-def _of_server(error: BaseException) -> ErrorReport | None:
+def _connection_report(error: BaseException) -> ErrorReport | None:
     """Returns the report for a failed connection to a database server, or None for any other
     error."""
     for cause in _causes(error):

@@ -120,6 +120,8 @@ def _direct(route: HttpRoute, path: dict[str, str], query: str, target: str) -> 
 def _begin(
     name: str, query: str, call: ServerCall, body: bytes | bytearray, waiter: Waiter
 ) -> bool:
+    """Submits a publish on the fast path. Returns False unless the topic is cached and has no
+    filters."""
     core = call.core
     topic = core.store.names.known(name)
     if not isinstance(topic, Topic) or topic.filtered:

@@ -39,10 +39,13 @@ class HttpConnection(LimitedConnection):
 
     flow: Backpressure
     start_pending = False
+    """Whether the running request has yet to be started by `_start`."""
     direct: DirectHeader | None = None
+    """The header of the direct request whose body is being read."""
     direct_cycle: RequestResponseCycle | None = None
     arrived: tuple[DirectHeader, RequestResponseCycle, bytearray] | None = None
-    at_rest = False
+    """A complete direct request, which starts once the available data is parsed."""
+    can_skip_parser = False
     """Whether the last request's header is in `cached_headers` and no data followed that request.
     The next request can then be matched without the parser."""
     at_boundary = single_request = False
@@ -71,7 +74,7 @@ class HttpConnection(LimitedConnection):
         if self.ignoring_input:
             self.extend_linger()
             return
-        if self.at_rest and self.cycle.response_complete:
+        if self.can_skip_parser and self.cycle.response_complete:
             for cached in self.cached_headers:
                 body = cached.body_of(data)
                 if body is not None:
@@ -81,7 +84,7 @@ class HttpConnection(LimitedConnection):
                     # client, so there is no point in waiting for a shared commit.
                     self._run_direct(cached, cycle, body, cached.broker.last_caller == id(self))
                     return
-        self.at_rest = False
+        self.can_skip_parser = False
         unread = self.cycle is not None and self.cycle.more_body
         self.at_boundary, self.single_request = not (self.reading_header or unread), False
         try:
@@ -224,7 +227,7 @@ class HttpConnection(LimitedConnection):
         self.arrived = None
         if self.single_request and cycle.keep_alive and header.learn(data, body):
             self.cached_headers.appendleft(header)
-            self.at_rest = True
+            self.can_skip_parser = True
         self._run_direct(header, cycle, body)
 
     def _run_direct(
