@@ -81,7 +81,7 @@ class RequestBudget:
         return (self._whole if size <= _SMALL_RESPONSE_BYTES else self._common).bytes
 
     async def retry_when_full(self, make: Callable[[], Awaitable[T]]) -> T:
-        """Returns the result of `make`. If that raises NoRoom, retries it whenever a large response
+        """Returns the result of `make`. If that raises `NoRoom`, retries it whenever a large response
         is released. Raises Unavailable after a timeout, or if too many requests are waiting
         already."""
         deadline = asyncio.get_running_loop().time() + _PATIENCE_SECONDS
@@ -129,7 +129,7 @@ class Reservation:
         self._left = False
 
     def reserve(self, bodies: int) -> None:
-        """Reserves memory for `bodies` more bytes of message bodies. Raises NoRoom, or Canceled
+        """Reserves memory for `bodies` more bytes of message bodies. Raises `NoRoom`, or Canceled
         after `leave`.
 
         While the response is built, each body exists both raw and as base64, which together take

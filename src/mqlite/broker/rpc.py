@@ -52,7 +52,7 @@ from mqlite.wire.contract import PREFIX, TABLE, Rpc
 
 
 async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec.Struct:
-    """Runs a request and returns its response struct. Raises the queue's errors, and NoRoom."""
+    """Runs a request and returns its response struct. Raises the queue's errors, and `NoRoom`."""
     call.notes = notes(request)
     celery_access.check(request, call.rights)
     match request:
