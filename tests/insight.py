@@ -22,13 +22,13 @@ def held_up(store: Any) -> bool:
 
 def gathered(store: Any) -> int:
     """Callers on a server whose operations will be merged."""
-    return len(store._line)
+    return len(store._thread_pool)
 
 
 def merging(store: Any) -> bool:
     """Whether such operations wait, or are under way."""
     caller = getattr(store, "_caller", None)
-    busy: bool = store._line.busy or (caller is not None and caller.locked())
+    busy: bool = store._thread_pool.busy or (caller is not None and caller.locked())
     return busy
 
 
@@ -50,7 +50,7 @@ def reading(store: Any) -> Any:
 
 def housekeeper(store: Any) -> Any:
     """Who moves the log into the file, which a test wants now and not when there is time."""
-    return store._house
+    return store._checkpointer
 
 
 def short_of_memory(budget: Any) -> bool:
@@ -66,7 +66,7 @@ def closing(client: Any) -> bool:
 
 def destinations(client: Any) -> int:
     """For how many of them, each a queue with options, an async client keeps anything."""
-    return len(client._gathering._lanes)
+    return len(client._batcher._lanes)
 
 
 def hanging(receiver: Any) -> int:

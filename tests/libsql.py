@@ -396,4 +396,4 @@ def rows(url: str, sql: str, *parameters: Any) -> list[Row]:
     """What another connection sees."""
     with closing(Server(parse_location(url))) as server:
         asked, deadline = Query(sql, parameters), time.monotonic() + PATIENCE_S
-        return Stream(server).ask([asked], deadline, last=True)[0].rows()
+        return Stream(server).execute([asked], deadline, last=True)[0].rows()

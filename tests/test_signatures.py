@@ -24,7 +24,7 @@ OPERATIONS = {
     for name, ask in vars(import_module(module.name)).items()
     if inspect.isfunction(ask)
     and ask.__module__ == module.name
-    and str(inspect.signature(ask).return_annotation).startswith(("Asking[", "Request["))
+    and str(inspect.signature(ask).return_annotation).startswith(("RequestSteps[", "Request["))
     and not name.startswith("_")
 }
 HANDLES = (mqlite.Embedded, mqlite.AsyncEmbedded, mqlite.Client, mqlite.AsyncClient)
@@ -53,7 +53,7 @@ def test_every_handle_shows_signature_and_words(handle: type, name: str) -> None
     assert shape(method, skip=1) == shape(ask)
     assert method.__name__ == name
     assert method.__doc__ == ask.__doc__ != None  # noqa: E711
-    assert "Asking" not in str(inspect.signature(method))
+    assert "RequestSteps" not in str(inspect.signature(method))
 
 
 @pytest.mark.parametrize("kind", [mqlite.Message, mqlite.AsyncMessage, mqlite.Delivery])

@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     )
     from .observation.schema import Observation as Observation, Samples as Samples
     from .queue import MQ as MQ, AsyncMQ as AsyncMQ
-    from .receiver.claims import AsyncDelivery as AsyncDelivery, Delivery as Delivery
+    from .receiver.deliveries import AsyncDelivery as AsyncDelivery, Delivery as Delivery
     from .receiver.frontend.declared import Worker as Worker
     from .receiver.frontend.receivers import AsyncReceiver as AsyncReceiver, Receiver as Receiver
     from .receiver.frontend.workers import Workers as Workers
@@ -168,7 +168,7 @@ else:
         """,
         "observation.schema": "Observation Samples",
         "queue": "MQ AsyncMQ",
-        "receiver.claims": "AsyncDelivery Delivery",
+        "receiver.deliveries": "AsyncDelivery Delivery",
         "receiver.outcomes": "Abandon Complete Defer Outcome Reject Retry Snooze",
         "receiver.frontend.receivers": "AsyncReceiver Receiver",
         "receiver.reports": "Counts",

@@ -31,7 +31,7 @@ from mqlite.types.messages import Body, SendFields
 from mqlite.types.times import Duration
 
 if TYPE_CHECKING:
-    from mqlite.receiver.claims import AsyncDelivery, Delivery
+    from mqlite.receiver.deliveries import AsyncDelivery, Delivery
     from mqlite.receiver.frontend.declared import Declare, DeclareAny, DeclareBatch
     from mqlite.receiver.frontend.receivers import AsyncReceiver, Receiver
     from mqlite.receiver.frontend.request_reply import Inbox

@@ -12,7 +12,7 @@ import insight
 from broker.support import TOKEN, Api, address, connect, post_bytes
 from mqlite.broker import budget as budgets
 from mqlite.broker.app import Broker
-from mqlite.broker.budget import NoRoom, RequestBudget, Reservation
+from mqlite.broker.budget import BudgetFull, RequestBudget, Reservation
 from mqlite.broker.limits import Limits
 from mqlite.broker.serve import serving
 from mqlite.embedded import Embedded
@@ -55,7 +55,7 @@ def test_answers_that_nobody_reads_count_before_they_are_made(
     mq: Embedded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And hold up nothing small."""
-    monkeypatch.setattr(budgets, "_PATIENCE_SECONDS", 0.01)
+    monkeypatch.setattr(budgets, "_MAX_WAIT_SECONDS", 0.01)
     mq.create_queue("large")
     mq.create_queue("small")
     mq.send_batch("large", [b"a" * 1_000_000] * 6)
@@ -112,7 +112,7 @@ def test_room_for_an_answer() -> None:
     budget = RequestBudget(Limits(pending_bytes=800_000))
     first, second = Reservation(budget), Reservation(budget)
     first.reserve(300_000)
-    with pytest.raises(NoRoom):
+    with pytest.raises(BudgetFull):
         second.reserve(100_000)
     second.reserve(10)
     with pytest.raises(Unavailable, match="responses"):
@@ -123,7 +123,7 @@ def test_room_for_an_answer() -> None:
         room.leave()
         with pytest.raises(Canceled):
             room.reserve(1)
-    assert budget.answers == 0
+    assert budget.response_bytes == 0
 
 
 def test_the_budget_is_given_back() -> None:

@@ -181,7 +181,9 @@ def test_a_lookup_waits_neither_for_the_writer_nor_behind_a_scan(
 
     with serving(file_mq, tokens=TOKENS) as url, file_mq.transaction() as tx:
         tx.execute("CREATE TABLE mine (x)")
-        scanning = threading.Thread(target=reader.look, args=(scan, monotonic() + PATIENCE_S))
+        scanning = threading.Thread(
+            target=reader.with_connection, args=(scan, monotonic() + PATIENCE_S)
+        )
         scanning.start()
         assert blocked.wait(PATIENCE_S)
         try:

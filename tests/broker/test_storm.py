@@ -126,7 +126,7 @@ def test_the_budget_is_whole_again(mq: Embedded, broker: Broker, url: str) -> No
     # What the clients have left in their connections may still be on its way to the broker.
     send = {"queue": "q", "messages": [{"body": "eA=="}]}
     eventually(lambda: Api(url).post("Send", send).status == 200)
-    eventually(lambda: (budget.requests, budget.bytes, budget.answers) == (0, 0, 0))
+    eventually(lambda: (budget.requests, budget.bytes, budget.response_bytes) == (0, 0, 0))
 
 
 def test_every_send_is_in_the_log(url: str, monkeypatch: pytest.MonkeyPatch) -> None:

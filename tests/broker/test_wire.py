@@ -148,7 +148,7 @@ INFO = QueueInfo(
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-def test_a_result_survives_its_answer(kind: type[responses.Answer[Any]], result: Any) -> None:
+def test_a_result_survives_its_answer(kind: type[responses.ResponseBody[Any]], result: Any) -> None:
     again = msgspec.json.decode(encode(kind.of(result)), type=kind)
     assert again.result(NOW) == result
 

@@ -35,10 +35,10 @@ def run(program: str) -> subprocess.CompletedProcess[str]:
 
 def test_it_interrupts_until_the_block_ends() -> None:
     with Sigterm() as sigterm:
-        assert not sigterm.came
+        assert not sigterm.received
         with pytest.raises(KeyboardInterrupt):
             terminate()
-        assert sigterm.came
+        assert sigterm.received
     assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
 
 
@@ -56,7 +56,7 @@ def test_what_somebody_else_has_chosen_holds(chosen: signal.Handlers) -> None:
     signal.signal(signal.SIGTERM, chosen)
     with Sigterm() as sigterm:
         terminate()
-        assert not sigterm.came
+        assert not sigterm.received
     assert signal.getsignal(signal.SIGTERM) == chosen
 
 

@@ -220,7 +220,7 @@ def test_an_async_client_lends_itself_to_threads() -> None:
 
 
 def test_a_cancelled_call_ends_its_request(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("mqlite.client.asynchronous._LEFT_BEHIND_SECONDS", 0.01)
+    monkeypatch.setattr("mqlite.client.asynchronous._CLEANUP_SECONDS", 0.01)
     gone = threading.Event()
 
     def script(peer: Peer) -> None:
@@ -307,7 +307,7 @@ def test_a_cancelled_receive_is_undone_when_the_broker_is_back() -> None:
 
 
 def test_closing_does_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mqlite.client.asynchronous, "_LEFT_BEHIND_SECONDS", 0.01)
+    monkeypatch.setattr(mqlite.client.asynchronous, "_CLEANUP_SECONDS", 0.01)
     behaviour = Cancelled()
 
     async def main(url: str) -> None:

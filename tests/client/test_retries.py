@@ -10,7 +10,7 @@ import pytest
 
 from mqlite.client import retries
 from mqlite.client.call import ClientCall
-from mqlite.client.retries import Attempt, Patience, Sleep, closed, exchange
+from mqlite.client.retries import Attempt, ClientTimeouts, Sleep, closed, exchange
 from mqlite.clock import ManualClock
 from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.requests import deadletters, jobs, receiving, sending, settling
@@ -20,7 +20,7 @@ from mqlite.transport.http import Lost, Response, Unreached
 OK = Response(200, {}, b'{"ok":true}')
 LOST = Lost("cut off")
 UNREACHED = Unreached("refused")
-PATIENCE = Patience(answer_ms=30_000, repeat_ms=10_000, connect_ms=5_000)
+PATIENCE = ClientTimeouts(response_ms=30_000, retry_ms=10_000, connect_ms=5_000)
 
 
 class Exchange:

@@ -199,7 +199,7 @@ def test_a_bad_filter_changes_nothing(mq: MQ, failing, options, problem):
 
 
 def test_a_search_of_jobs_is_bounded_and_continues(mq: MQ, monkeypatch):
-    monkeypatch.setattr(job_search, "MOST_EXAMINED", 5)
+    monkeypatch.setattr(job_search, "MAX_EXAMINED", 5)
     mq.create_queue("q")
     rare = mq.enqueue("q", "x", subject="rare", delay="1h")
     mq.enqueue_batch([mqlite.job("q", "x") for _ in range(30)])

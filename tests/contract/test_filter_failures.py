@@ -321,7 +321,7 @@ def test_filters_apply_in_the_transaction_of_another_connection(
             assert joined.send("t", b"1", properties={"tier": "gold"}) > 0
             assert joined.send("t", b"2") == 0
             end()
-            world.core.store.look()
+            world.core.store.refresh()
             if end == connection.rollback:
                 assert (failed, logged) == ({}, [])
     assert bodies(mq.peek("gold")) == [b"1"]

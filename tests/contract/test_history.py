@@ -59,7 +59,7 @@ def test_what_happened_minute_by_minute(world: World) -> None:
 
 
 def test_the_past_has_an_end(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stats_history, "_KEPT_OF_QUEUE", 2)
+    monkeypatch.setattr(stats_history, "_SAMPLES_PER_QUEUE", 2)
     monkeypatch.setattr(stats_history, "_QUEUES", 1)
     mq = world.mq
     for name in ("a", "b"):

@@ -134,7 +134,7 @@ def test_what_was_stored_under_higher_limits_is_still_delivered(world, monkeypat
     mq.send("q", subject=WIDE)
     mq.create_schedule("s", queue="q", cron="* * * * *", subject=WIDE)
     monkeypatch.setattr(sizes, "MAX_TEXT_BYTES", 100)
-    monkeypatch.setattr(send, "_SURELY_SHORT", 25)
+    monkeypatch.setattr(send, "_SHORT_METADATA_CHARS", 25)
     with pytest.raises(mqlite.MessageTooLarge):
         mq.send("q", subject=WIDE)
     mq.receive("q")[0].reject()

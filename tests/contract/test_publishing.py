@@ -308,7 +308,7 @@ def test_closing_writes_all_that_is_left_however_long_it_takes(
 ) -> None:
     seconds = itertools.count()
     monkeypatch.setattr(publish_buffer, "monotonic", lambda: next(seconds))
-    monkeypatch.setattr(publish_buffer, "_AT_ONCE", 1)
+    monkeypatch.setattr(publish_buffer, "_MAX_BATCH_MESSAGES", 1)
     with busy(world):
         for _ in range(30):
             publish_soon(mq, b"x")
@@ -325,7 +325,7 @@ def test_closing_ends_where_nothing_can_be_written(
     seconds = itertools.count()
     monkeypatch.setattr(publish_buffer, "monotonic", lambda: next(seconds))
     monkeypatch.setattr(publish_buffer, "time", SimpleNamespace(sleep=lambda _: None))
-    monkeypatch.setattr(publish_buffer, "_AT_ONCE", 1)
+    monkeypatch.setattr(publish_buffer, "_MAX_BATCH_MESSAGES", 1)
     mq.publish("t", b"the topic is known now")
     monkeypatch.setattr(world.core.store, "run", full)
     for _ in range(3):

@@ -189,5 +189,5 @@ def test_a_claim_that_is_refused_room_claims_nothing(world: World) -> None:
     mq.send_batch("q", [b"a", b"bc"])
     for mode in ("peek_lock", "receive_and_delete"):
         with pytest.raises(Canceled):
-            world.core.store.run(engine.claim("q", 2, mode=mode, room=full))  # type: ignore[arg-type]
+            world.core.store.run(engine.claim("q", 2, mode=mode, reserve=full))  # type: ignore[arg-type]
     assert counts(mq, "q") == {"active": 2}

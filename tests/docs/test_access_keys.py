@@ -59,7 +59,9 @@ def documented(column: int) -> list[tuple[str, str]]:
 
 
 def test_every_operation_is_listed_once_under_its_permission():
-    operations = [(rpc.name.split("/")[1], rpc.right.replace("keys", "manage")) for rpc in TABLE]
+    operations = [
+        (rpc.name.split("/")[1], rpc.permission.replace("keys", "manage")) for rpc in TABLE
+    ]
     assert documented(1) == sorted([*operations, ("/metrics", "observe")])
 
 

@@ -66,7 +66,9 @@ def test_request_fields(path: str) -> None:
 @pytest.mark.parametrize("path", BY_PATH)
 def test_response_fields(path: str) -> None:
     answer = [name for name in documented()[path][1] if name != "{}"]
-    assert not answer or sorted(answer) == sorted(BY_PATH[path].answer.__struct_encode_fields__)
+    assert not answer or sorted(answer) == sorted(
+        BY_PATH[path].response_type.__struct_encode_fields__
+    )
 
 
 @pytest.mark.parametrize(

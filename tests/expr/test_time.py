@@ -104,14 +104,14 @@ def use_up(seconds: float) -> None:
 
 def test_the_time_of_a_full_collection_is_no_filters_doing() -> None:
     budget = Budget(seconds=ALLOWED_S)
-    budget.look()
+    budget.check_clock()
     gc.collect()
     use_up(ALLOWED_S)
-    budget.look()
+    budget.check_clock()
     gc.collect()
     use_up(ALLOWED_S)
     with pytest.raises(OverBudget):
-        budget.look()
+        budget.check_clock()
 
 
 @pytest.mark.parametrize("name", BUILTINS)
@@ -166,8 +166,8 @@ def test_what_a_text_does_not_make_expensive_is_found_out(pattern: str, found: b
 @pytest.mark.skipif(not vectors.FOLDER.is_dir(), reason=f"no vectors at {vectors.FOLDER}")
 def test_a_search_in_steps_finds_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(vectors, "Budget", partial(Budget, seconds=3600))
-    monkeypatch.setattr(regex, "_UNNOTICED_S", 0.0)
-    monkeypatch.setattr(regex, "_LONGEST_SEARCH", 0.0)
-    monkeypatch.setattr(regex, "_STEP", 0.0)
+    monkeypatch.setattr(regex, "_UNCHECKED_S", 0.0)
+    monkeypatch.setattr(regex, "_MAX_SEARCH_FRACTION", 0.0)
+    monkeypatch.setattr(regex, "_STEP_FRACTION", 0.0)
     recorded = [vector for vector in vectors.read("expr_golden.jsonl") if vector["cat"] == "regex"]
     assert list(vectors.failures(recorded)) == []

@@ -12,7 +12,7 @@ from typing import Any
 from mqlite.expr import Budget, Env, arithmetic as a, regex
 from mqlite.expr.access import call_method, call_value, contains_value, fetch, slice_of
 from mqlite.expr.builtins import BUILTINS
-from mqlite.expr.builtins.loops import begin, opened, readable
+from mqlite.expr.builtins.loops import initial_locals, loop_items, readable
 from mqlite.expr.checker import check
 from mqlite.expr.errors import EvaluationError
 from mqlite.expr.nodes import (
@@ -220,8 +220,8 @@ class Walker:
             if not BUILTINS[node.name].takes(len(arguments)):
                 raise EvaluationError("runtime error: index out of range")
             return BUILTINS[node.name].call(self.budget, *arguments)
-        items = opened(self.budget, self.walk(node.arguments[0], scope))
-        early = {**scope, "#": begin(items)[0], "#index": 0, "#acc": None}
+        items = loop_items(self.budget, self.walk(node.arguments[0], scope))
+        early = {**scope, "#": initial_locals(items)[0], "#index": 0, "#acc": None}
         extra = [self.walk(argument, early) for argument in node.arguments[2:]]
         return loop(node, items, scope, *extra)
 

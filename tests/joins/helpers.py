@@ -43,7 +43,7 @@ def patient_receiver(mq: mqlite.Embedded, queue: str) -> Running[list[Message]]:
 def noticed(mq: mqlite.Embedded) -> None:
     """What others have committed so far is told."""
     if isinstance(mq.core.store, SqliteStore):
-        mq.core.store.look()
+        mq.core.store.refresh()
 
 
 def enqueued(mq: mqlite.Embedded, counted: Counter[str]) -> int:

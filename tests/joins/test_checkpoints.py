@@ -27,9 +27,9 @@ INSERT = "INSERT INTO rows VALUES (zeroblob(20000))"
 
 @pytest.fixture
 def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(outbox, "_attended", {})
+    monkeypatch.setattr(outbox, "_watched_logs", {})
     monkeypatch.setattr(outbox, "_UNATTENDED_BYTES", LIMIT)
-    monkeypatch.setattr(outbox, "_OUTRUN_BYTES", 2 * LIMIT)
+    monkeypatch.setattr(outbox, "_FORCE_RESET_BYTES", 2 * LIMIT)
     monkeypatch.setattr(outbox, "_OWN_CHECKPOINT_PAGES", LIMIT // 4096)
     monkeypatch.setattr(outbox, "_SHARED_S", float("inf"))
     monkeypatch.setattr(outbox, "_EVERY_S", 0)
@@ -101,7 +101,7 @@ def test_an_idle_queue_takes_the_lock_for_a_checkpoint_only_if_writers_outrun_it
 ) -> None:
     monkeypatch.setattr(checkpoints, "CHECKPOINT_BYTES", LIMIT)
     if outrun:
-        monkeypatch.setattr(checkpoints, "_OUTRUN_BYTES", LIMIT)
+        monkeypatch.setattr(checkpoints, "_FORCE_RESET_BYTES", LIMIT)
     mq = resources.enter_context(mqlite.open(file, clock=ManualClock(), synchronous="OFF"))
     mq.maintain()
     mq.maintain()

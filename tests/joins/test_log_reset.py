@@ -27,7 +27,7 @@ def affected(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def prepared_before(monkeypatch: pytest.MonkeyPatch) -> None:
     """Connections that another test has left behind are none of this test's."""
-    left = caller_connections._known.copy()
+    left = caller_connections._states.copy()
     for known in left.values():
         monkeypatch.setattr(known, "prepared", False)
 
@@ -132,10 +132,10 @@ def test_a_sqlite_without_the_bug_says_nothing(
 
 def test_what_was_known_of_a_connection_goes_with_it(path: Path, mq: mqlite.Embedded) -> None:
     gc.collect()
-    before = len(caller_connections._known)
+    before = len(caller_connections._states)
     for _ in range(3):
         with closing(sqlite3.connect(path)) as connection:
             mqlite.configure(connection)
-            assert len(caller_connections._known) == before + 1
+            assert len(caller_connections._states) == before + 1
             assert caller_connections.any_prepared()
-        assert len(caller_connections._known) == before
+        assert len(caller_connections._states) == before

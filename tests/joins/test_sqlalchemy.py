@@ -132,15 +132,15 @@ def test_a_longer_timeout_is_kept(path: Path, resources: ExitStack) -> None:
 
 
 def test_an_engine_for_another_database_is_refused() -> None:
-    class Elsewhere:
+    class ThreadCall:
         name = "mysql"
 
     class Engine:
         __module__ = "sqlalchemy.engine.base"
-        dialect = Elsewhere
+        dialect = ThreadCall
 
     Engine.engine = Engine()  # type: ignore[attr-defined]
-    with pytest.raises(mqlite.InvalidArgument, match=Elsewhere.name):
+    with pytest.raises(mqlite.InvalidArgument, match=ThreadCall.name):
         mqlite.configure(Engine())
 
 

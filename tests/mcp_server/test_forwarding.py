@@ -288,7 +288,7 @@ def test_a_broker_that_does_not_answer() -> None:
 
 def test_the_default_patience_covers_the_longest_poll(stub: StubBroker) -> None:
     longest_poll_ms = 20_000
-    assert Agent(stub.url).broker.target.patience.answer_ms == 30_000 > longest_poll_ms
+    assert Agent(stub.url).broker.target.timeouts.response_ms == 30_000 > longest_poll_ms
 
 
 def test_under_the_prefix_of_another_application() -> None:

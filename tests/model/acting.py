@@ -7,7 +7,7 @@ from typing import Any
 from hypothesis.stateful import RuleBasedStateMachine
 
 import mqlite
-from mqlite.engine.messages.receive import ClaimedMessages
+from mqlite.engine.messages.claimed import ClaimedMessages
 from mqlite.types.messages import Lease
 
 from .beside import Beside

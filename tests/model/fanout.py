@@ -65,7 +65,7 @@ class Fanout(Acting):
             wakes_exactly=wakes_exactly,
         )
 
-    def publish(self, topic: str, drafts: list[dict[str, Any]], together: bool) -> None:
+    def publish(self, topic: str, drafts: list[dict[str, Any]], all_or_none: bool) -> None:
         assert self.beside is not None
         self.beside.check_topics()  # of their ids those of the messages are made
         drafts = [self._timed(draft) for draft in drafts]
@@ -73,8 +73,8 @@ class Fanout(Acting):
             topic,
             [_message(draft) for draft in drafts],
             max_bytes=MAX_BYTES,
-            together=together,
-            heard=together,
+            all_or_none=all_or_none,
+            caller_waits=all_or_none,
         )
 
         def real() -> Any:
@@ -84,7 +84,7 @@ class Fanout(Acting):
 
         def model(answer: Any) -> Any:
             ids = [each[0] for each in answer[0]] if isinstance(answer, tuple) else []
-            return publishing.publish(self.world, topic, drafts, ids, together)
+            return publishing.publish(self.world, topic, drafts, ids, all_or_none)
 
         self.both(real, model)
 

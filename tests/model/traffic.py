@@ -6,7 +6,7 @@ from typing import Any
 
 import mqlite
 from mqlite.engine.messages import receive as engine_receive, undo_claims
-from mqlite.engine.messages.receive import ClaimedMessages
+from mqlite.engine.messages.claimed import ClaimedMessages
 
 from . import claiming, sending
 from .acting import Acting

@@ -17,7 +17,7 @@ from contract.ways import World
 from mqlite import OutMessage
 from mqlite.clock import ManualClock
 from mqlite.engine.steps import Event
-from mqlite.observation.effects import MAX_GONE, EffectMeter
+from mqlite.observation.effects import MAX_DELETED_QUEUES, EffectMeter
 from observation.looks import ended, events
 
 
@@ -75,7 +75,7 @@ def test_effects_of_a_joined_transaction_are_counted_with_its_commit(
         mq.join(connection).send("q", b"b")
         assert events(mq.observe()) == {}
         connection.commit()
-        mq.core.store.look()
+        mq.core.store.refresh()
         assert events(mq.observe()) == {"enqueued": 1}
 
 
@@ -106,7 +106,7 @@ def test_a_queue_that_only_others_have_written_to_keeps_its_counts_too(
         connection.execute("BEGIN IMMEDIATE")
         mq.join(connection).send("q", b"a")
         connection.commit()
-    mq.core.store.look()
+    mq.core.store.refresh()
     one(mq, "q", mode="receive_and_delete")
     mq.delete_queue("q")
     assert events(mq.observe()) == {"enqueued": 1, "delivered": 1, "receive_deleted": 1}
@@ -122,7 +122,7 @@ def test_a_commit_that_is_noticed_after_the_deletion_is_counted(
         connection.commit()
     one(mq, "q", mode="receive_and_delete")
     mq.delete_queue("q")
-    mq.core.store.look()
+    mq.core.store.refresh()
     assert events(mq.observe()) == {"enqueued": 1, "delivered": 1, "receive_deleted": 1}
 
 
@@ -136,7 +136,7 @@ def test_a_queue_that_was_made_again_never_loses_the_counts_of_its_name(
     if used:
         mq.send("q", b"")
     before = events(mq.observe())
-    for number in range(MAX_GONE + 1):
+    for number in range(MAX_DELETED_QUEUES + 1):
         mq.create_queue(f"q{number}")
         _used_and_deleted(mq, f"q{number}")
     assert events(mq.observe()) == before
@@ -144,19 +144,23 @@ def test_a_queue_that_was_made_again_never_loses_the_counts_of_its_name(
 
 @pytest.mark.slow
 def test_deleted_queues_are_remembered_up_to_a_bound(mq: mqlite.Embedded) -> None:
-    for number in range(MAX_GONE + 1):
+    for number in range(MAX_DELETED_QUEUES + 1):
         mq.create_queue(f"q{number}")
         _used_and_deleted(mq, f"q{number}")
     found = mq.observe()
     assert events(found, "q0") == {}
-    assert events(found, f"q{MAX_GONE}") == {"enqueued": 1, "delivered": 1, "receive_deleted": 1}
+    assert events(found, f"q{MAX_DELETED_QUEUES}") == {
+        "enqueued": 1,
+        "delivered": 1,
+        "receive_deleted": 1,
+    }
 
 
 @pytest.mark.slow
 def test_queues_that_another_process_deletes_are_forgotten_too(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("mqlite.observation.effects.MAX_GONE", 2)
+    monkeypatch.setattr("mqlite.observation.effects.MAX_DELETED_QUEUES", 2)
     url = postgres.fresh_schema()
     with mqlite.open(url) as mq, mqlite.open(url) as other:
         shown = []
@@ -172,7 +176,7 @@ def test_queues_that_another_process_deletes_are_forgotten_too(
 def test_the_history_misses_nothing_when_deleted_queues_are_forgotten(
     reopen: Callable[..., mqlite.Embedded], clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mqlite.observation.effects.MAX_GONE", 2)
+    monkeypatch.setattr("mqlite.observation.effects.MAX_DELETED_QUEUES", 2)
     mq = reopen()
     for name in "abc":
         mq.create_queue(name)
@@ -192,12 +196,12 @@ def test_a_look_during_a_deletion_finds_each_count_once() -> None:
     looks: list[int] = []
     deleting = threading.Event()
 
-    def look() -> None:
+    def refresh() -> None:
         deleting.set()
         while deleting.is_set():
             looks.append(sum(each.count for each in meter.snapshot({}) if each.queue == "q"))
 
-    looker = threading.Thread(target=look)
+    looker = threading.Thread(target=refresh)
     looker.start()
     deleting.wait()
     for number in range(3_000):
@@ -229,7 +233,7 @@ class Watched(dict[int, str]):
 def test_deletions_seldom_go_through_the_names_of_all_queues(made_again: bool) -> None:
     """The writer waits for it, and there may be ten thousand."""
     meter = EffectMeter(lambda queue_id: f"q{queue_id}")
-    deleted = MAX_GONE + 500
+    deleted = MAX_DELETED_QUEUES + 500
     live = Watched({-number: f"q{number}" for number in range(deleted if made_again else 1)})
     meter.snapshot(live)
     live.passes = 0

@@ -14,7 +14,7 @@ from mqlite.engine.admin import queues, topics
 from mqlite.engine.messages import receive, send
 from mqlite.engine.steps import Operation
 from mqlite.stores.name_cache import NameCache
-from mqlite.stores.sqlite.file.migration_ledger import BOOKS
+from mqlite.stores.sqlite.file.migration_ledger import LEDGER_TABLES
 from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.types.messages import OutMessage
 from mqlite.types.queues import QueueConfig
@@ -151,7 +151,7 @@ def build(rows: int) -> Database:
     what is done with.
     """
     connection = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
-    connection.executescript(BOOKS + schema())
+    connection.executescript(LEDGER_TABLES + schema())
     database = Database(connection)
     for name, settings in {
         "q": {},

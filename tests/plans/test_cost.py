@@ -133,7 +133,7 @@ def _send(queue: str, number: int, group: str) -> Operation[list[int]]:
     return send.send(queue, messages, max_bytes=MAX_BYTES)
 
 
-def _publish(key: str = "") -> Operation[publishing.Answers]:
+def _publish(key: str = "") -> Operation[publishing.PublishResults]:
     message = Publication(body=b"x", idempotency_key=key)
     return publishing.publish("t", [message], max_bytes=MAX_BYTES)
 

@@ -24,7 +24,7 @@ from mqlite.engine.messages import (
 from mqlite.engine.state import lease_expiry
 from mqlite.engine.steps import Insert, Last, Many, Operation, Recorded, Statement, Steps
 from mqlite.stores.name_cache import NameCache
-from mqlite.stores.sqlite.file.migration_ledger import BOOKS
+from mqlite.stores.sqlite.file.migration_ledger import LEDGER_TABLES
 from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.types.messages import OutMessage
 
@@ -39,7 +39,7 @@ Held = list[tuple[int, str]]
 @pytest.fixture
 def database() -> Database:
     connection = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
-    connection.executescript(BOOKS + schema())
+    connection.executescript(LEDGER_TABLES + schema())
     database = Database(connection)
     database.runner = SqliteRunner(connection.cursor(), database.clock, NameCache(), lambda _: FAR)
     database.run(queues.create_queue("q", "queue", {}))

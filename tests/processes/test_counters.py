@@ -50,7 +50,7 @@ def test_counters_begin_at_zero_when_nobody_had_the_file_open(path, other):
 
 
 def test_short_lived_queues_do_not_fill_the_disk(mq, path, monkeypatch):
-    monkeypatch.setattr(counters, "_MOST_RECORDS", 64)
+    monkeypatch.setattr(counters, "_MAX_RECORDS", 64)
     with mqlite.open(path) as observer:
         for number in range(200):
             mq.create_queue(f"q{number}")

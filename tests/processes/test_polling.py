@@ -66,14 +66,14 @@ def test_a_quiet_receiver_keeps_polling_for_an_announced_commit(path, monkeypatc
     """The transaction outlasts the quick polls, and a receiver that rested would never look again."""
     monkeypatch.setattr(process_watcher, "EXPECTED_S", 0)
     monkeypatch.setattr(process_watcher, "_QUIET_S", 0)
-    monkeypatch.setattr(process_watcher, "_RESTING", 10_000)
+    monkeypatch.setattr(process_watcher, "_IDLE_FACTOR", 10_000)
     with mqlite.open(path) as mq, closing(sqlite3.connect(path)) as connection:
         mq.create_queue("q")
         watch = mq.core.store._watch
         receiving = start(mq.receive, "q", wait="20s")
-        eventually(lambda: watch._resting)
+        eventually(lambda: watch._idle)
         mqlite.outbox(connection).send("q", "x")
-        eventually(lambda: watch._pause() == process_watcher.FAR_S)
+        eventually(lambda: watch._pause() == process_watcher.POLL_S)
         connection.commit()
         assert [message.text for message in receiving.result()] == ["x"]
-        eventually(lambda: watch._pause() > process_watcher.FAR_S)
+        eventually(lambda: watch._pause() > process_watcher.POLL_S)

@@ -74,7 +74,7 @@ def test_a_receiver_is_told_of_a_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, send: Callable[[Path, mqlite.Embedded], None]
 ) -> None:
     """It does not wait until it looks by itself."""
-    monkeypatch.setattr(process_watcher, "FAR_S", 1_000)
+    monkeypatch.setattr(process_watcher, "POLL_S", 1_000)
     path = tmp_path / "mq.db"
     with mqlite.open(path) as first:
         first.create_queue("q")

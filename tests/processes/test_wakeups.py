@@ -18,7 +18,7 @@ def path(request, tmp_path):
 
 @pytest.fixture
 def no_polling(monkeypatch):
-    monkeypatch.setattr(process_watcher, "FAR_S", 1_000)
+    monkeypatch.setattr(process_watcher, "POLL_S", 1_000)
     monkeypatch.setattr(process_watcher, "FALLBACK_S", 1_000)
 
 
@@ -80,7 +80,7 @@ def test_a_suspended_receiver_holds_up_neither_senders_nor_receivers(no_polling,
 
 def test_a_lost_wake_up_is_made_up_for(mq, other):
     sender = other().open()
-    sender.run("mq.core.store.waiters.elsewhere = None")
+    sender.run("mq.core.store.waiters.notify_others = None")
     receiving = waiting(mq, mq.receive, "q", wait="20s")
     sender.run("mq.send('q', 'x')")
     assert len(receiving.result(15)) == 1

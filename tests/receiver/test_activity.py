@@ -26,7 +26,7 @@ from patience import PATIENCE_S, eventually, start
 
 @pytest.fixture(autouse=True)
 def quick_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(heartbeats, "_NEWS_S", 0.01)
+    monkeypatch.setattr(heartbeats, "_CHECK_INTERVAL_S", 0.01)
     monkeypatch.setattr(heartbeats, "HEARTBEAT_MS", 50)
 
 

@@ -23,7 +23,7 @@ from mqlite import (
 from mqlite.api.messages import Message
 from mqlite.clock import ManualClock
 from mqlite.queue import MQ
-from mqlite.receiver.claims import give
+from mqlite.receiver.deliveries import give
 from mqlite.receiver.dispatcher.lease_renewal import Renewer
 from mqlite.requests.base import Request
 from mqlite.requests.settling import Renew, RenewBatch

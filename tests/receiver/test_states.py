@@ -7,11 +7,10 @@ import pytest
 
 import mqlite
 from mqlite.api.messages import BaseMessage
-from mqlite.receiver.claims import Claim, ClaimState
 from mqlite.receiver.dispatcher.run_loop import Run
-from mqlite.receiver.lanes import LaneGroup, QueueLane
 from mqlite.receiver.options import PoolSettings, read_options
 from mqlite.receiver.outcomes import COMPLETE, RELEASE, Abandon
+from mqlite.receiver.state import Claim, ClaimState, LaneGroup, QueueLane
 
 FINAL = (ClaimState.SETTLED, ClaimState.LOST)
 
@@ -22,7 +21,7 @@ def test_a_claim_is_settled_once_and_never_after_its_lease(seed):
     for _ in range(200):
         clock, told, waited = mqlite.ManualClock(), [], []
         claim = Claim(BaseMessage(queue="q", lease_deadline=1.0, lease_ms=1000), clock)
-        claim.tell_lost, waiting = told.append, 0
+        claim.on_lost, waiting = told.append, 0
         for _ in range(12):
             before, expired = claim.state, clock.elapsed() >= claim.deadline
             could_hold = before is ClaimState.HELD and not expired and not claim.forfeited
@@ -94,7 +93,7 @@ class Executor:
     def begin_what_fits(self):
         for batch in [*self.waiting]:
             lane = batch.lane
-            if len(self.running) < lane.group.most and (
+            if len(self.running) < lane.group.max_running and (
                 sum(each.lane is lane for each in self.running) < lane.concurrency
             ):
                 self.waiting.remove(batch)
@@ -166,14 +165,15 @@ class Simulation:
         for group in self.run.groups:
             for lane in group.lanes.values():
                 idle = (
-                    not (lane.taken or lane.unsettled or group.paused) and group.taken < group.most
+                    not (lane.taken or lane.unsettled or group.paused)
+                    and group.taken < group.max_running
                 )
                 assert not (idle and self.mq.stats(lane.queue).active)
 
 
 @pytest.mark.parametrize("seed", range(8))
 def test_a_dispatcher_misses_no_message_and_loses_no_lease(seed, monkeypatch):
-    monkeypatch.setattr("mqlite.receiver.dispatcher.settling._GATHER_S", 0)
+    monkeypatch.setattr("mqlite.receiver.dispatcher.settling._BATCH_WINDOW_S", 0)
     with mqlite.open(":memory:", clock=mqlite.ManualClock()) as mq:
         world = Simulation(mq, random.Random(seed))
         for _ in range(150):

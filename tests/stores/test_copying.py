@@ -244,7 +244,7 @@ def test_a_queue_is_not_copied_over_another(file: Path, target: str, clock: Manu
 def test_what_is_in_use_is_neither_source_nor_target(
     file: Path, target: str, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(servers, "_PATIENCE_S", 0.1)
+    monkeypatch.setattr(servers, "_TIMEOUT_S", 0.1)
     mqlite.open(file, clock=clock).close()
     with mqlite.open(target, clock=clock) as mq:
         mq.create_queue("q")

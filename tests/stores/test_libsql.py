@@ -29,7 +29,7 @@ from mqlite.stores.futures import Ticket
 from mqlite.stores.libsql.failures import LOST
 from mqlite.stores.libsql.hrana import Query, Server, Stream
 from mqlite.stores.libsql.location import TOKEN, parse_location
-from mqlite.stores.thread_pool import Line
+from mqlite.stores.thread_pool import OperationPool
 from patience import PATIENCE_S, start
 
 from .test_copying import contents, copy, fill
@@ -116,7 +116,7 @@ def test_who_comes_back_a_moment_later_travels_along() -> None:
         join(2)
         return 0.001
 
-    line = Line(run, 1, 0, pause)
+    line = OperationPool(run, 1, 0, pause)
     join(1)
     assert over.wait(PATIENCE_S)
     assert line.finish(PATIENCE_S)
@@ -345,12 +345,12 @@ def test_a_server_may_send_on_to_itself_only(
         listening = start(listen)
         server.base_url = f"{onward}:{other.getsockname()[1]}"
         stream = Stream(ours)
-        stream.ask([Query("BEGIN")], monotonic())
+        stream.execute([Query("BEGIN")], monotonic())
         if heard:
             with pytest.raises(LOST):
-                stream.ask([Query("COMMIT")], monotonic())
+                stream.execute([Query("COMMIT")], monotonic())
         else:
-            stream.ask([Query("COMMIT")], monotonic())
+            stream.execute([Query("COMMIT")], monotonic())
             socket.create_connection(other.getsockname()).close()
         assert listening.result() == heard
 

@@ -11,7 +11,7 @@ from mqlite.clock import ManualClock, SystemClock
 from mqlite.engine.steps import Gone, Operation, Steps
 from mqlite.errors import Closed
 from mqlite.stores.sqlite import SqliteStore
-from mqlite.stores.waiters import Place, Waiters
+from mqlite.stores.waiters import ThreadWaiter, Waiters
 from patience import eventually, start
 
 from .toys import put
@@ -24,7 +24,7 @@ def waiters(clock: ManualClock) -> Waiters:
     return Waiters(clock)
 
 
-def woken(places: list[Place]) -> list[bool]:
+def woken(places: list[ThreadWaiter]) -> list[bool]:
     return [place.woken for place in places]
 
 
@@ -64,14 +64,14 @@ def test_one_that_leaves_passes_its_wake_up_on(waiters: Waiters) -> None:
 
 def test_others_are_told_of_what_nobody_here_waits_for(waiters: Waiters) -> None:
     told: list[int] = []
-    waiters.elsewhere = told.append
+    waiters.notify_others = told.append
     with waiters.join(1) as place:
         waiters.ready(1, 1)
         assert (place.woken, told) == (True, [])
         waiters.ready(1, 1)
         assert told == [1]
     assert told == [1, 1], "a wake-up that was not used is lost"
-    waiters.look(1)
+    waiters.wake_one(1)
     assert told == [1, 1], "what others have told comes back to them"
 
 

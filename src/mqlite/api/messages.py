@@ -8,7 +8,15 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 import msgspec
 
 from mqlite.requests import jobs, settling
-from mqlite.requests.base import Asked, Asking, AsyncDoer, Doer, described, run, run_async
+from mqlite.requests.base import (
+    AsyncRequestRunner,
+    RequestOrSteps,
+    RequestRunner,
+    RequestSteps,
+    described,
+    run,
+    run_async,
+)
 from mqlite.types.messages import Lease, MessageData, Received
 
 P = ParamSpec("P")
@@ -43,21 +51,21 @@ class BaseMessage(MessageData):
 
 
 def _blocking(
-    function: Callable[Concatenate[str, int, str, P], Asked[T]],
+    function: Callable[Concatenate[str, int, str, P], RequestOrSteps[T]],
 ) -> Callable[Concatenate[Message, P], T]:
     def method(message: Message, /, *args: P.args, **kwargs: P.kwargs) -> T:
         requests = function(message.queue, message.seq_number, message.lock_token, *args, **kwargs)
-        return run(message._doer, requests)
+        return run(message._runner, requests)
 
     return described(method, function, _LEASE_ARGUMENTS)
 
 
 def _awaited(
-    function: Callable[Concatenate[str, int, str, P], Asked[T]],
+    function: Callable[Concatenate[str, int, str, P], RequestOrSteps[T]],
 ) -> Callable[Concatenate[AsyncMessage, P], Awaitable[T]]:
     async def method(message: AsyncMessage, /, *args: P.args, **kwargs: P.kwargs) -> T:
         requests = function(message.queue, message.seq_number, message.lock_token, *args, **kwargs)
-        return await run_async(message._doer, requests)
+        return await run_async(message._runner, requests)
 
     return described(method, function, _LEASE_ARGUMENTS)
 
@@ -65,7 +73,7 @@ def _awaited(
 class Message(BaseMessage):
     """A received message, with methods that settle it on the queue it came from."""
 
-    mq: Doer | None = None
+    mq: RequestRunner | None = None
 
     complete = _blocking(settling.complete)
     abandon = _blocking(settling.abandon)
@@ -78,10 +86,10 @@ class Message(BaseMessage):
     def inputs(self, type: Any = None) -> list[Any]:
         """Return the results of the jobs that this message's job comes `after`, in that order. Each
         is decoded to `type` if that is given."""
-        return run(self._doer, _inputs(self.job_id, type))
+        return run(self._runner, _inputs(self.job_id, type))
 
     @property
-    def _doer(self) -> Doer:
+    def _runner(self) -> RequestRunner:
         if self.mq is None:
             raise _not_received()
         return self.mq
@@ -90,7 +98,7 @@ class Message(BaseMessage):
 class AsyncMessage(BaseMessage):
     """A received message, with methods that settle it on the queue it came from."""
 
-    mq: AsyncDoer | None = None
+    mq: AsyncRequestRunner | None = None
 
     complete = _awaited(settling.complete)
     abandon = _awaited(settling.abandon)
@@ -102,16 +110,16 @@ class AsyncMessage(BaseMessage):
 
     async def inputs(self, type: Any = None) -> list[Any]:
         """The async version of `Message.inputs`."""
-        return await run_async(self._doer, _inputs(self.job_id, type))
+        return await run_async(self._runner, _inputs(self.job_id, type))
 
     @property
-    def _doer(self) -> AsyncDoer:
+    def _runner(self) -> AsyncRequestRunner:
         if self.mq is None:
             raise _not_received()
         return self.mq
 
 
-def _inputs(job_id: str, type: Any) -> Asking[list[Any]]:
+def _inputs(job_id: str, type: Any) -> RequestSteps[list[Any]]:
     results = []
     for before in (yield from jobs.get_job(job_id)).after if job_id else ():
         results.append((yield from jobs.wait_job(before, timeout=0, type=type)))

@@ -66,7 +66,7 @@ def _claiming_async(
             return wrap_messages(AsyncMessage, request.queue, await mq.do(request), mq)
         with hooks.requesting(request) as call:
             received = await mq.do(call.request)
-            call.answer = messages = wrap_messages(AsyncMessage, request.queue, received, mq)
+            call.result = messages = wrap_messages(AsyncMessage, request.queue, received, mq)
         return messages
 
     return described(method, function)
@@ -265,7 +265,7 @@ class BaseMQ(Settling, BaseHandle):
         if not hooks.installed:
             return self._claim(request, deliver)
         with hooks.requesting(request) as call:
-            call.answer = messages = self._claim(call.request, deliver)
+            call.result = messages = self._claim(call.request, deliver)
         return messages
 
     def _claim(self, request: Request[T], deliver: Callable[[T], R]) -> R:

@@ -1,6 +1,6 @@
 """Authentication and permissions: configured bearer tokens, and access keys from the database.
 
-Each operation requires one `Right`, such as "send or listen". A credential grants a set of them.
+Each operation requires one `RequiredPermission`, such as "send or listen". A credential grants a set of them.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple, get_args
 from mqlite.broker.asgi import Header
 from mqlite.broker.crossorigin import Cors, CrossOriginProtection
 from mqlite.engine.admin import keys
-from mqlite.engine.admin.keys import Presented
+from mqlite.engine.admin.keys import TokenLookup
 from mqlite.errors import InvalidArgument, Unauthenticated
 from mqlite.observation.vocabulary import AuthenticationOutcome
 from mqlite.requests.checks import bearer_token
 from mqlite.types.keys import Permission
-from mqlite.wire.contract import Right
+from mqlite.wire.contract import RequiredPermission
 
 if TYPE_CHECKING:
     from mqlite.embedded.core import Core
 
 Tokens = Sequence[str] | Literal["off"]
-Rights = frozenset[Right]
+Rights = frozenset[RequiredPermission]
 
-ADMINISTRATOR: Final[Rights] = frozenset(get_args(Right))
+ADMINISTRATOR: Final[Rights] = frozenset(get_args(RequiredPermission))
 MONITOR: Final[Rights] = frozenset({"observe", "listen or observe"})
 ANONYMOUS: Final[Rights] = ADMINISTRATOR - {"keys"}
 """The rights of every caller while authentication is off. They exclude managing access keys,
@@ -152,7 +152,7 @@ def _digests(tokens: Sequence[str], field: str) -> tuple[bytes, ...]:
 
 class KeyLookup(NamedTuple):
     digest: bytes
-    future: asyncio.Future[Presented]
+    future: asyncio.Future[TokenLookup]
 
 
 class ManagedKeys:
@@ -177,7 +177,7 @@ class ManagedKeys:
         """
         return verify_key(await self.submit(digest))
 
-    def submit(self, digest: bytes) -> asyncio.Future[Presented]:
+    def submit(self, digest: bytes) -> asyncio.Future[TokenLookup]:
         """Adds the digest to the next lookup. Pass the future's result to `verify_key`."""
         loop = asyncio.get_running_loop()
         lookup = KeyLookup(digest, loop.create_future())
@@ -213,7 +213,7 @@ class ManagedKeys:
                 one.future.set_result(presented)
 
 
-def verify_key(presented: Presented) -> tuple[Rights, str]:
+def verify_key(presented: TokenLookup) -> tuple[Rights, str]:
     """Returns the rights and the id of a key that was looked up. Raises CredentialRefused if the
     key is not valid."""
     key_id, found = presented
@@ -224,10 +224,12 @@ def verify_key(presented: Presented) -> tuple[Rights, str]:
 
 def rights_of(permissions: Iterable[Permission]) -> Rights:
     """Returns the rights of an access key with these permissions."""
-    return frozenset[Right]().union(*(_GRANTED[permission] for permission in permissions))
+    return frozenset[RequiredPermission]().union(
+        *(_GRANTED[permission] for permission in permissions)
+    )
 
 
-def denial_message(right: Right, held: Rights) -> str:
+def denial_message(right: RequiredPermission, held: Rights) -> str:
     """Returns the error message for a caller that has the rights `held` but needs `right`."""
     if held == ANONYMOUS:
         return "access keys cannot be managed while authentication is off"

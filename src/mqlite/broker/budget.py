@@ -16,11 +16,11 @@ T = TypeVar("T")
 _RESERVE_DIVISOR: Final = 8
 _RETRY_AFTER_SECONDS: Final = 1
 _SMALL_RESPONSE_BYTES: Final = 64 * 1024
-_PATIENCE_SECONDS: Final = 5.0
+_MAX_WAIT_SECONDS: Final = 5.0
 _MAX_WAITING: Final = 256
 
 
-class NoRoom(MqliteError):
+class BudgetFull(MqliteError):
     """The budget has no capacity for this response at the moment. This is not a database error:
     nothing was read or claimed, so the request can be retried."""
 
@@ -38,13 +38,13 @@ class RequestBudget:
     Sends and receives cannot use the whole budget. The reserve lets workers settle (complete or
     abandon) the messages that they hold during an overload, which is what ends the overload.
 
-    Use it from one event loop only. The exception is `answers`, which other threads change too.
+    Use it from one event loop only. The exception is `response_bytes`, which other threads change too.
     """
 
     def __init__(self, limits: Limits) -> None:
         self.requests = 0
         self.bytes = 0
-        self.answers = 0
+        self.response_bytes = 0
         """The bytes of all responses that are being built or that clients have not read yet. Hold
         `lock` to change it."""
         self.lock = threading.Lock()
@@ -81,15 +81,15 @@ class RequestBudget:
         return (self._whole if size <= _SMALL_RESPONSE_BYTES else self._common).bytes
 
     async def retry_when_full(self, make: Callable[[], Awaitable[T]]) -> T:
-        """Returns the result of `make`. If that raises `NoRoom`, retries it whenever a large response
+        """Returns the result of `make`. If that raises `BudgetFull`, retries it whenever a large response
         is released. Raises Unavailable after a timeout, or if too many requests are waiting
         already."""
-        deadline = asyncio.get_running_loop().time() + _PATIENCE_SECONDS
+        deadline = asyncio.get_running_loop().time() + _MAX_WAIT_SECONDS
         while True:
             released = self._released
             try:
                 return await make()
-            except NoRoom:
+            except BudgetFull:
                 if self._waiting >= _MAX_WAITING or not await self._wait_for_release(
                     released, deadline
                 ):
@@ -129,7 +129,7 @@ class Reservation:
         self._left = False
 
     def reserve(self, bodies: int) -> None:
-        """Reserves memory for `bodies` more bytes of message bodies. Raises `NoRoom`, or Canceled
+        """Reserves memory for `bodies` more bytes of message bodies. Raises `BudgetFull`, or Canceled
         after `leave`.
 
         While the response is built, each body exists both raw and as base64, which together take
@@ -138,7 +138,7 @@ class Reservation:
         try:
             self.hold(self._held + bodies * 7 // 3)
         except Unavailable:
-            raise NoRoom from None
+            raise BudgetFull from None
 
     def hold(self, size: int) -> None:
         """Changes the reservation to `size` bytes.
@@ -150,18 +150,18 @@ class Reservation:
         with budget.lock:
             if self._left:
                 raise Canceled("the client disconnected")
-            others = budget.answers - self._held
+            others = budget.response_bytes - self._held
             if size > self._held and others and others + size > budget.response_limit(size):
-                budget.answers, self._held = others, 0
+                budget.response_bytes, self._held = others, 0
                 raise _too_many_responses()
-            budget.answers = others + size
+            budget.response_bytes = others + size
             self._held = size
 
     def leave(self) -> None:
         """Releases the reservation once the response is delivered or lost. Must be called on the
         event loop."""
         with self._budget.lock:
-            self._budget.answers -= self._held
+            self._budget.response_bytes -= self._held
             held, self._held = self._held, 0
             self._left = True
         if held > _SMALL_RESPONSE_BYTES:

@@ -19,12 +19,12 @@ from mqlite.broker.monitoring import Monitoring
 from mqlite.broker.polls import Polls
 from mqlite.broker.requestlog import Notes
 from mqlite.embedded.receiving import Waits
-from mqlite.engine.content import Room
+from mqlite.engine.content import ReserveMemory
 from mqlite.engine.messages import receive as claims, undo_claims
 from mqlite.engine.steps import Operation
 from mqlite.errors import Canceled, MessageTooLarge, MqliteError, Unavailable
 from mqlite.stores.futures import Waiter
-from mqlite.wire.contract import Right
+from mqlite.wire.contract import RequiredPermission
 
 if TYPE_CHECKING:
     from mqlite.embedded.core import Core
@@ -47,7 +47,7 @@ class HttpRoute(msgspec.Struct, frozen=True):
     """
 
     label: str
-    right: Right | None
+    right: RequiredPermission | None
     read: Callable[[bytes | bytearray], Any]
     handle: Callable[[ServerCall, Any], Awaitable[HttpResponse]]
     method: str = "POST"
@@ -138,7 +138,7 @@ class ServerCall(msgspec.Struct):
         return self.polls.waits
 
     @property
-    def reserve(self) -> Room:
+    def reserve(self) -> ReserveMemory:
         return self.reservation.reserve
 
     @property

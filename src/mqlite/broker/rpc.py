@@ -28,7 +28,7 @@ from mqlite.embedded.core import Core
 from mqlite.embedded.dispatch import dispatch_async, submit
 from mqlite.embedded.receiving import with_due_times
 from mqlite.engine.activity import workers
-from mqlite.engine.messages.receive import ClaimedMessages
+from mqlite.engine.messages.claimed import ClaimedMessages
 from mqlite.engine.messages.send import SequenceNumbers
 from mqlite.errors import Closed, DedupConflict, MqliteError
 from mqlite.requests.activity import Heartbeat
@@ -52,7 +52,7 @@ from mqlite.wire.contract import PREFIX, TABLE, Rpc
 
 
 async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec.Struct:
-    """Runs a request and returns its response struct. Raises the queue's errors, and `NoRoom`."""
+    """Runs a request and returns its response struct. Raises the queue's errors, and `BudgetFull`."""
     call.notes = notes(request)
     celery_access.check(request, call.rights)
     match request:
@@ -63,13 +63,13 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
             call.quiet = not seen
             if isinstance(seen, Job):
                 _hide_arguments(seen, call)
-            return rpc.told(seen)
+            return rpc.build_response(seen)
         case Send(results=True):
             return await _send_each(call.core, request)
         case Heartbeat():
             return await _heartbeat(call, request)
         case SetValue() if celery_access.is_shared_with_workers(request, call.rights):
-            return rpc.told(await celery_access.set_for_producer(call.core, request))
+            return rpc.build_response(await celery_access.set_for_producer(call.core, request))
         case Status():
             return await call.monitoring.status()
         case ObserveRecent():
@@ -88,7 +88,7 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
         _hide_arguments(result, call)
     if isinstance(result, ClaimedMessages):
         return responses.Undeferred(result, result.truncated)
-    return rpc.told(result)
+    return rpc.build_response(result)
 
 
 def _hide_arguments(job: Job, call: ServerCall) -> None:
@@ -194,7 +194,7 @@ def _begin(call: ServerCall, request: Request[Any], waiter: Waiter) -> bool:
 
 
 def _to_response(rpc: Rpc, call: ServerCall, request: Request[Any], result: Any) -> HttpResponse:
-    return HttpResponse(200, encode(rpc.told(result)))
+    return HttpResponse(200, encode(rpc.build_response(result)))
 
 
 def _received(call: ServerCall, request: Receive, claimed: ClaimedMessages) -> HttpResponse | None:
@@ -225,19 +225,19 @@ def _route(rpc: Rpc) -> HttpRoute:
     read, handle = partial(_read, rpc), partial(_handle, rpc)
     if rpc.request is Receive:
         return DirectRoute(
-            rpc.name, rpc.right, read, handle, **about, begin=_begin, to_response=_received
+            rpc.name, rpc.permission, read, handle, **about, begin=_begin, to_response=_received
         )
     if rpc.settles or rpc.request is Send:
         return DirectRoute(
             rpc.name,
-            rpc.right,
+            rpc.permission,
             read,
             handle,
             **about,
             begin=_begin,
             to_response=partial(_to_response, rpc),
         )
-    return HttpRoute(rpc.name, rpc.right, read, handle, **about)
+    return HttpRoute(rpc.name, rpc.permission, read, handle, **about)
 
 
 _ROUTES: Final = {rpc.path: _route(rpc) for rpc in TABLE}

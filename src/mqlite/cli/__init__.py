@@ -158,7 +158,7 @@ _INTRODUCTION: Final = (
 
 
 class Sigterm:
-    """A context manager in which SIGTERM raises KeyboardInterrupt in the main thread. `came`
+    """A context manager in which SIGTERM raises KeyboardInterrupt in the main thread. `received`
     distinguishes that from Ctrl-C.
 
     It does nothing if SIGTERM already has a handler or is ignored, or outside the main thread,
@@ -171,7 +171,7 @@ class Sigterm:
         self._installed = False
 
     @property
-    def came(self) -> bool:
+    def received(self) -> bool:
         return self._count > 0
 
     def __enter__(self) -> Sigterm:
@@ -211,7 +211,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             code = _dispatch(list(sys.argv[1:] if argv is None else argv))
             streams.flush()
         except KeyboardInterrupt:
-            failure = streams.CommandError("terminated" if sigterm.came else "interrupted")
+            failure = streams.CommandError("terminated" if sigterm.received else "interrupted")
         except streams.CommandError as error:
             failure = error
     # Report the failure outside the block, where SIGTERM no longer raises an exception.
@@ -223,7 +223,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         # Skip the garbage collections at exit, which take a tenth of a short command's time. A
         # worker keeps them, because the application's objects may need finalizing.
         gc.freeze()
-    return TERMINATED if sigterm.came else code
+    return TERMINATED if sigterm.received else code
 
 
 def _dispatch(args: list[str]) -> int:

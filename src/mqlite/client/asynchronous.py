@@ -33,12 +33,12 @@ from mqlite.requests.sending import Send
 from mqlite.transport.http import (
     CUT_OFF,
     IDLE_SECONDS,
-    TOO_LATE,
-    AnswerReader,
+    TIMED_OUT,
     AttemptResult,
     Lost,
     Origin,
     Response,
+    ResponseReader,
     Unreached,
 )
 from mqlite.wire.responses import BrokerStatus
@@ -61,7 +61,7 @@ class AsyncClient(BrokerHandle, AsyncMQ):
     def _attach(self, target: Target) -> None:
         self._target = target
         self._connections = AsyncConnections(target)
-        self._gathering = RequestBatcher(self._exchange)
+        self._batcher = RequestBatcher(self._exchange)
 
     @classmethod
     def like(cls, client: Client) -> AsyncClient:
@@ -89,7 +89,7 @@ class AsyncClient(BrokerHandle, AsyncMQ):
         try:
             if isinstance(request, Send) and len(request.messages) == 1:
                 checks.text(request.queue, "queue")
-                return await self._gathering.send(request)  # type: ignore[return-value]
+                return await self._batcher.send(request)  # type: ignore[return-value]
             if isinstance(request, Receive) and request.receive_attempt_id:
                 # A background task may still be undoing a receive with the same attempt id.
                 await self._connections.wait_for_cleanups()
@@ -108,7 +108,7 @@ class AsyncClient(BrokerHandle, AsyncMQ):
 
     async def _attempts(self, call: ClientCall[T]) -> T:
         target = self._target
-        steps = exchange(call, target.patience, target.clock, target.peer, target.unknown_fields)
+        steps = exchange(call, target.timeouts, target.clock, target.peer, target.unknown_fields)
         step_result: Any = None
         try:
             while True:
@@ -124,7 +124,7 @@ class AsyncClient(BrokerHandle, AsyncMQ):
         await self._end_calls()
         self._end_runs()
         await self._connections.drain()
-        await self._gathering.wait_idle()
+        await self._batcher.wait_idle()
         await self._connections.close()
 
 
@@ -140,7 +140,7 @@ _MAX_CONCURRENT: Final = 64
 and renewals because they must not wait."""
 _IDLE_CHECK_SECONDS: Final = 0.05
 """After this long without a request, check for closed connections before reusing one."""
-_LEFT_BEHIND_SECONDS: Final = 5.0
+_CLEANUP_SECONDS: Final = 5.0
 
 
 class AsyncConnections:
@@ -221,7 +221,7 @@ class AsyncConnections:
 
         async def finish() -> None:
             with suppress(MqliteError, TimeoutError):
-                async with asyncio.timeout(_LEFT_BEHIND_SECONDS):
+                async with asyncio.timeout(_CLEANUP_SECONDS):
                     while True:
                         with suppress(Unavailable, OutcomeUnknown):
                             return await work()
@@ -307,7 +307,7 @@ class HttpAsyncConnection(asyncio.Protocol):
 
     def __init__(self, origin: Origin) -> None:
         self._origin = origin
-        self._reader = AnswerReader()
+        self._reader = ResponseReader()
         self._loop = asyncio.get_running_loop()
         self._used_at = time.monotonic()
 
@@ -351,7 +351,7 @@ class HttpAsyncConnection(asyncio.Protocol):
         if self._loop.time() < until:
             self._timer = self._loop.call_at(until, self._check_timeout, deadline)
         else:
-            self._resolve(Unreached("timed out") if self._writing else TOO_LATE)
+            self._resolve(Unreached("timed out") if self._writing else TIMED_OUT)
 
     def _resolve(self, outcome: AttemptResult) -> None:
         if self._outcome is not None and not self._outcome.done():

@@ -28,7 +28,7 @@ from mqlite.wire import contract
 from mqlite.wire.codec import MAX_REQUEST_BYTES
 from mqlite.wire.contract import Rpc
 from mqlite.wire.lease_deadlines import Arrival
-from mqlite.wire.responses import NO_SUCH_PATH, Answer
+from mqlite.wire.responses import NO_SUCH_PATH, ResponseBody
 
 T = TypeVar("T")
 
@@ -111,10 +111,10 @@ class ClientCall(Generic[T]):
         Raises msgspec.DecodeError or RecursionError for a malformed body, and MqliteError if the
         number of results differs from the number of messages.
         """
-        if self.rpc.answer is Observation:
+        if self.rpc.response_type is Observation:
             return _observation(body)  # type: ignore[return-value]
-        response = self.rpc.answers.decode(body)
-        result: Any = response.result(arrival) if isinstance(response, Answer) else response
+        response = self.rpc.response_decoder.decode(body)
+        result: Any = response.result(arrival) if isinstance(response, ResponseBody) else response
         sent = getattr(self.request, "messages", None)
         if sent is not None and len(result) != len(sent):
             raise MqliteError(f"the broker returned {len(result)} results for {len(sent)} messages")

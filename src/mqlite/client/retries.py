@@ -41,16 +41,16 @@ LONGEST_PAUSE: Final = 2.0
 CLEANUP_TIMEOUT_SECONDS: Final = 2.0
 
 
-class Patience(NamedTuple):
+class ClientTimeouts(NamedTuple):
     """A client's timeouts.
 
-    - `answer_ms`: for a response, in addition to a long poll's own wait.
-    - `repeat_ms`: how long to keep retrying after a response was lost.
+    - `response_ms`: for a response, in addition to a long poll's own wait.
+    - `retry_ms`: how long to keep retrying after a response was lost.
     - `connect_ms`: how long to keep trying to connect.
     """
 
-    answer_ms: int
-    repeat_ms: int
+    response_ms: int
+    retry_ms: int
     connect_ms: int
 
 
@@ -76,7 +76,7 @@ Exchange = Generator[Attempt | Sleep, Any, T]
 
 
 def exchange(
-    call: ClientCall[T], patience: Patience, clock: Clock, peer: str, unknown: set[str]
+    call: ClientCall[T], timeouts: ClientTimeouts, clock: Clock, peer: str, unknown: set[str]
 ) -> Exchange[T]:
     """Yields the attempts and pauses of one call, and returns its result.
 
@@ -87,7 +87,7 @@ def exchange(
     reached or a read got no response.
     """
     began = clock.elapsed()
-    deadline = began + patience.connect_ms
+    deadline = began + timeouts.connect_ms
     lost: Lost | None = None
     failures = 0
     for field in unknown.copy():
@@ -95,7 +95,7 @@ def exchange(
     while True:
         sent = clock.elapsed()
         body = call.encoded(sent - began)
-        timeout = (call.wait_ms + call.rpc.work_ms + patience.answer_ms) / 1000
+        timeout = (call.wait_ms + call.rpc.work_ms + timeouts.response_ms) / 1000
         outcome: AttemptResult = yield Attempt(call.rpc.path, body, timeout, call.breakable)
         if isinstance(outcome, Response):
             refusal = failure(call.method, outcome) if outcome.status == 400 else None
@@ -107,7 +107,7 @@ def exchange(
             outcome = as_lost
         if isinstance(outcome, Lost):
             if lost is None:
-                deadline, failures = clock.elapsed() + patience.repeat_ms, 0
+                deadline, failures = clock.elapsed() + timeouts.retry_ms, 0
             lost = outcome
         failures += 1
         if not _should_retry(call, lost, failures, deadline - clock.elapsed()):

@@ -29,7 +29,7 @@ from mqlite.types.messages import OutMessage, texts_of
 
 MAX_BATCH_MESSAGES: Final = 256
 MAX_BATCH_BYTES: Final = 1024 * 1024
-MOST_REQUESTS: Final = 2
+MAX_REQUESTS: Final = 2
 """The limit on concurrent requests for one destination. With two, the client can build the next
 request while the broker works on the first."""
 
@@ -136,7 +136,7 @@ class RequestBatcher:
     def _schedule(self, loop: asyncio.AbstractEventLoop, destination: LaneKey, lane: Lane) -> None:
         """Schedules a request for the end of the current loop iteration, so that it includes all
         sends of that iteration. Removes the lane if it is idle."""
-        if lane.scheduled or lane.requests >= MOST_REQUESTS:
+        if lane.scheduled or lane.requests >= MAX_REQUESTS:
             return
         if lane.waiting:
             lane.scheduled = True

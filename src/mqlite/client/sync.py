@@ -26,14 +26,14 @@ from mqlite.errors import Closed
 from mqlite.queue import MQ
 from mqlite.requests.base import Request
 from mqlite.runtime import forks
-from mqlite.runtime.interrupts import Elsewhere, InterruptibleEvent, detach
+from mqlite.runtime.interrupts import InterruptibleEvent, ThreadCall, detach
 from mqlite.transport.http import (
     AttemptResult,
     HttpClientConnection,
     IdleConnections,
     Response,
     Unreached,
-    is_the_callers,
+    is_signal_timeout,
     reason,
 )
 from mqlite.wire.responses import BrokerStatus
@@ -93,7 +93,7 @@ class Client(BrokerHandle, MQ):
             if failure is None or is_result_lost(failure):
                 self._connections.send_cleanup(cleanup)
 
-        undoing = Elsewhere(undo)
+        undoing = ThreadCall(undo)
         try:
             return deliver(self._exchange(call))
         except BaseException as error:
@@ -108,7 +108,7 @@ class Client(BrokerHandle, MQ):
 
     def _exchange(self, call: ClientCall[T]) -> T:
         target = self._target
-        steps = exchange(call, target.patience, target.clock, target.peer, target.unknown_fields)
+        steps = exchange(call, target.timeouts, target.clock, target.peer, target.unknown_fields)
         step_result: Any = None
         try:
             while True:
@@ -174,7 +174,7 @@ class Connections:
         outcome: AttemptResult | None = None
         try:
             connection = self._take(running)
-            outcome = self._send(connection, attempt) or connection.read_answer()
+            outcome = self._send(connection, attempt) or connection.read_response()
         finally:
             # `close` waits for this lock, so release it first, in a single call that an interrupt
             # cannot split.
@@ -193,7 +193,7 @@ class Connections:
         try:
             connection.connect()
             self._request(connection, attempt)
-            connection.read_answer()
+            connection.read_response()
         except OSError:
             return
         finally:
@@ -252,7 +252,7 @@ class Connections:
         try:
             self._request(connection, attempt)
         except OSError as error:
-            if is_the_callers(error):
+            if is_signal_timeout(error):
                 raise
             return self._early_response(connection, error) or Unreached(reason(error))
         return None
@@ -267,7 +267,7 @@ class Connections:
         # Setting the timeout costs a system call.
         if connection.sock.gettimeout() != attempt.timeout:
             connection.sock.settimeout(attempt.timeout)
-        connection.hand_over(attempt.path, attempt.body)
+        connection.send_request(attempt.path, attempt.body)
 
     def _early_response(
         self, connection: HttpClientConnection, error: Exception
@@ -276,7 +276,7 @@ class Connections:
         proxy may reject a large request that way."""
         if not isinstance(error, BrokenPipeError | ConnectionResetError) or connection.sock is None:
             return None
-        response = connection.read_answer()
+        response = connection.read_response()
         return (
             response if isinstance(response, Response) and response.status == _TOO_LARGE else None
         )

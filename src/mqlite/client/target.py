@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final, TypedDict
 from urllib.parse import urlsplit
 
 from mqlite import __version__
-from mqlite.client.retries import Patience
+from mqlite.client.retries import ClientTimeouts
 from mqlite.clock import Clock, SystemClock
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument, Unauthenticated
@@ -51,9 +51,9 @@ class Target:
         self.unknown_fields: set[str] = set()
         self.clock = options.get("clock") or SystemClock()
         every = _DEFAULTS | options
-        self.patience = Patience(
-            answer_ms=_positive(every["timeout"], "timeout"),
-            repeat_ms=to_ms(every["retry_for"], "retry_for"),
+        self.timeouts = ClientTimeouts(
+            response_ms=_positive(every["timeout"], "timeout"),
+            retry_ms=to_ms(every["retry_for"], "retry_for"),
             connect_ms=_positive(every["connect_timeout"], "connect_timeout"),
         )
 
@@ -64,7 +64,7 @@ class Target:
 
     @property
     def connect_seconds(self) -> float:
-        return self.patience.connect_ms / 1000
+        return self.timeouts.connect_ms / 1000
 
     def origin(self) -> Origin:
         """Returns the host, headers and TLS context for new connections. Without an `ssl_context`

@@ -27,7 +27,7 @@ from mqlite.errors import Closed, InvalidArgument, MqliteError, OutcomeUnknown
 from mqlite.requests import checks
 from mqlite.requests.publishing import Publish
 from mqlite.requests.sending import Send
-from mqlite.runtime.interrupts import InterruptibleEvent, undisturbed
+from mqlite.runtime.interrupts import InterruptibleEvent, run_uninterrupted
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.threads import daemon
 from mqlite.stores.factory import open_store
@@ -271,7 +271,7 @@ class Core:
     def close(self) -> None:
         """Refuses new work, wakes long polls, waits for work in progress and releases the database.
         If the call is interrupted, closing continues in another thread."""
-        undisturbed(self._close)
+        run_uninterrupted(self._close)
 
     def _close(self) -> None:
         for stop in list(self._stops):

@@ -25,7 +25,7 @@ from mqlite.engine.admin import (
     queues as engine_queues,
     topics as engine_topics,
 )
-from mqlite.engine.content import Room
+from mqlite.engine.content import ReserveMemory
 from mqlite.engine.jobs import checkpoints, job_enqueueing, job_retry, job_search, job_tracking
 from mqlite.engine.messages import (
     batching,
@@ -99,7 +99,7 @@ class CallContext(Protocol):
         """The registry through which the call's long poll can be ended early."""
 
     @property
-    def reserve(self) -> Room | None:
+    def reserve(self) -> ReserveMemory | None:
         """Reserves memory for the messages of the response; None without a budget."""
 
     @property
@@ -234,8 +234,8 @@ def _create_queue(request: queues.CreateQueue) -> Operation[Any]:
     return engine_queues.create_queue(request.name, kind, settings.named(request.config))
 
 
-def _which(request: schedules.OfSchedule[Any]) -> engine_schedules.Which:
-    return engine_schedules.Which(request.queue, request.name)
+def _which(request: schedules.OfSchedule[Any]) -> engine_schedules.ScheduleRef:
+    return engine_schedules.ScheduleRef(request.queue, request.name)
 
 
 def _page_schedules(request: schedules.PageSchedules) -> Operation[Any]:
@@ -352,7 +352,7 @@ def _subscribe(core: Core, request: topics.Subscribe) -> Plan[None]:
     yield engine_topics.subscribe(request.topic, request.name, expr)
 
 
-def _peek(request: receiving.Peek, reserve: Room | None) -> Plan[PeekedMessages]:
+def _peek(request: receiving.Peek, reserve: ReserveMemory | None) -> Plan[PeekedMessages]:
     wanted_states = request.states or ([request.state] if request.state else STATES)
     wanted = browse.Wanted(
         states=wanted_states,

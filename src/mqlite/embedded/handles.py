@@ -26,7 +26,7 @@ from mqlite.errors import MqliteError
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.requests import maintenance
 from mqlite.requests.base import Request, awaited, blocking
-from mqlite.runtime.interrupts import Block, Elsewhere, detach, undisturbed
+from mqlite.runtime.interrupts import Block, ThreadCall, detach, run_uninterrupted
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.types.messages import Received, RenewResult
 
@@ -109,7 +109,7 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
 
     def __init__(self, opened: Opened) -> None:
         super().__init__(opened)
-        self._closing = Elsewhere(self._end)
+        self._closing = ThreadCall(self._end)
 
     def do(self, request: Request[T], /) -> T:
         """Run a request and return its result."""
@@ -291,7 +291,7 @@ def open_queue(
     own options. Raises DatabaseLocked if another process does not share it, SchemaMismatch,
     InvalidArgument, Unavailable.
     """
-    return undisturbed(lambda: Embedded(Opened(database, options)), Embedded.close)
+    return run_uninterrupted(lambda: Embedded(Opened(database, options)), Embedded.close)
 
 
 async def open_async(

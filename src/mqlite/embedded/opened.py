@@ -12,7 +12,7 @@ from mqlite.embedded.core import Core, OpenOptions
 from mqlite.embedded.publish_buffer import BackgroundPublisher
 from mqlite.errors import Closed, MqliteError
 from mqlite.runtime import forks
-from mqlite.runtime.interrupts import undisturbed
+from mqlite.runtime.interrupts import run_uninterrupted
 from mqlite.stores.urls import url_text
 
 _all: Final[set[Opened]] = set()
@@ -64,7 +64,7 @@ class Opened:
             raise Closed
         with self._reopening.setdefault(here, threading.Lock()):
             if here != (self._pid, self._locks):
-                undisturbed(self._replace)
+                run_uninterrupted(self._replace)
 
     def _replace(self) -> None:
         assert self.database is not None

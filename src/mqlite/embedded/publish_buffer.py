@@ -24,7 +24,7 @@ from mqlite.engine.steps import Operation, Steps
 from mqlite.errors import Closed, MqliteError, NotFound, OutcomeUnknown, Unavailable
 from mqlite.observation.publishing import BufferMeter, FlushResult
 from mqlite.runtime import forks
-from mqlite.runtime.interrupts import undisturbed
+from mqlite.runtime.interrupts import run_uninterrupted
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.runtime.threads import daemon
@@ -33,7 +33,7 @@ from mqlite.stores.store import Store
 from mqlite.types.messages import Publication, Published
 
 LOGGER: Final = get_logger("mqlite.publishing")
-_AT_ONCE: Final = 1000
+_MAX_BATCH_MESSAGES: Final = 1000
 """A batch stops growing once it has this many messages."""
 _BATCH_PAUSE_S: Final = 0.05
 """The pause between two batches, which lets messages accumulate. One large write costs much less
@@ -169,7 +169,7 @@ class BackgroundPublisher:
                     retry_after=1,
                 )
             if self._thread is None and not inline:
-                undisturbed(self._start)
+                run_uninterrupted(self._start)
             admitted = BufferEntry(topic, messages, routes, size, single)
             # CPython runs no signal handler between this assignment and `put`, so the counts stay
             # consistent with the queue.
@@ -216,12 +216,15 @@ class BackgroundPublisher:
             batch = [following]
             number = len(following.messages)
             with suppress(queue.Empty):
-                while number < _AT_ONCE and (following := self._waiting.get_nowait()) is not None:
+                while (
+                    number < _MAX_BATCH_MESSAGES
+                    and (following := self._waiting.get_nowait()) is not None
+                ):
                     batch.append(following)
                     number += len(following.messages)
             self._write(batch)
             if following is not None:
-                if self.messages < _AT_ONCE and not self._finished:
+                if self.messages < _MAX_BATCH_MESSAGES and not self._finished:
                     time.sleep(_BATCH_PAUSE_S)
                 following = self._waiting.get()
 
@@ -280,9 +283,11 @@ class BackgroundPublisher:
                         return True
         return False
 
-    def _operation(self, batch: Sequence[BufferEntry]) -> Operation[Sequence[publishing.Answers]]:
-        def start() -> Steps[Sequence[publishing.Answers]]:
-            outcomes: list[publishing.Answers] = []
+    def _operation(
+        self, batch: Sequence[BufferEntry]
+    ) -> Operation[Sequence[publishing.PublishResults]]:
+        def start() -> Steps[Sequence[publishing.PublishResults]]:
+            outcomes: list[publishing.PublishResults] = []
             for _, same in groupby(batch, _combine_key):
                 first, *others = same
                 name = first.topic.name
@@ -297,15 +302,17 @@ class BackgroundPublisher:
                     messages,
                     max_bytes=self._max_message_bytes,
                     routes=first.routes,
-                    together=False,
-                    heard=False,
+                    all_or_none=False,
+                    caller_waits=False,
                 )
                 outcomes.append((yield from publish.start()))
             return outcomes
 
         return Operation("publish", start, size=sum(each.size for each in batch))
 
-    def _report(self, batch: Sequence[BufferEntry], outcomes: Sequence[publishing.Answers]) -> None:
+    def _report(
+        self, batch: Sequence[BufferEntry], outcomes: Sequence[publishing.PublishResults]
+    ) -> None:
         failed = sum(len(each.conflicts) for each in outcomes)
         duplicate = sum(
             bool(published.duplicate) and index not in each.conflicts

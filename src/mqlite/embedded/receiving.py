@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from mqlite.engine.content import Room
+from mqlite.engine.content import ReserveMemory
 from mqlite.engine.messages import batching, receive, undo_claims
 from mqlite.engine.sizes import size_of
 from mqlite.engine.steps import Operation
@@ -22,11 +22,12 @@ from mqlite.runtime.interrupts import UNDOING_S, detach, taken
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.stores.futures import Waiter
 from mqlite.stores.store import Store
-from mqlite.stores.waiters import Place
+from mqlite.stores.waiters import ThreadWaiter
 from mqlite.types.limits import MAX_BATCH, MAX_WAIT_MS
 
 if TYPE_CHECKING:
-    from mqlite.engine.messages.receive import ClaimedMessages, Taker
+    from mqlite.engine.messages.claimed import ClaimedMessages
+    from mqlite.engine.messages.receive import ClaimCallback
 
 T = TypeVar("T")
 
@@ -81,25 +82,25 @@ class Receiving:
     def _claim(
         self,
         request: Receive,
-        reserve: Room | None = None,
+        reserve: ReserveMemory | None = None,
         *,
         remote: bool = False,
-        taker: Taker | None = None,
+        on_claimed: ClaimCallback | None = None,
     ) -> Operation[ClaimedMessages]:
         limit = min(max(request.max_messages, 1), MAX_BATCH)
         last = request.max_last_deliveries
         deletes = request.receive_mode == RECEIVE_AND_DELETE
         plain = not (deletes or request.receive_attempt_id or request.worker or last is not None)
         if self.store.merges and limit == 1 and plain:
-            return batching.claim_one(request.queue, remote=remote, taker=taker)
+            return batching.claim_one(request.queue, remote=remote, on_claimed=on_claimed)
         claim = receive.claim(
             request.queue,
             limit,
             mode="receive_and_delete" if deletes else "peek_lock",
             attempt_id=request.receive_attempt_id,
-            room=reserve,
+            reserve=reserve,
             remote=remote,
-            taker=taker,
+            on_claimed=on_claimed,
             worker=request.worker,
             max_last=None if last is None else max(last, 0),
             served_queues=request.served_queues,
@@ -118,7 +119,7 @@ class Receiving:
         """
         self.store.start()
         claim = _ReceiveCleanup(self)
-        operation = self._claim(request, taker=claim.note)
+        operation = self._claim(request, on_claimed=claim.note)
         try:
             end = self._deadline(min(request.wait_time_ms, MAX_WAIT_MS))
             drained = self._drained.pop(request.queue, 0) if end else 0
@@ -130,7 +131,9 @@ class Receiving:
                 claimed = self.store.run(operation, abandoned=claim.give_back)
             while drained or (end and self._remaining_ms(claimed, end) > 0 and not waits.ended):
                 drained = 0
-                claim.place = place = Place(self.store.waiters, self._clock, claimed.queue_id)
+                claim.place = place = ThreadWaiter(
+                    self.store.waiters, self._clock, claimed.queue_id
+                )
                 self.store.waiters.enter(place)
                 waits.add(place.event)
                 claimed = self.store.run(operation, abandoned=claim.give_back)
@@ -155,7 +158,12 @@ class Receiving:
             raise
 
     async def receive_async(
-        self, request: Receive, waits: Waits, reserve: Room | None = None, *, remote: bool = False
+        self,
+        request: Receive,
+        waits: Waits,
+        reserve: ReserveMemory | None = None,
+        *,
+        remote: bool = False,
     ) -> ClaimedMessages:
         """The async version of `receive`. Canceling the task undoes the claim. `reserve` and
         `remote` are described in the dispatcher's `CallContext`."""
@@ -172,7 +180,9 @@ class Receiving:
                 raise
         return with_due_times(request, claimed)
 
-    def submit(self, request: Receive, reserve: Room | None, waiter: Waiter, alone: bool) -> None:
+    def submit(
+        self, request: Receive, reserve: ReserveMemory | None, waiter: Waiter, alone: bool
+    ) -> None:
         """Starts a claim for a remote receiver without an asyncio task. It does not wait for
         messages."""
         self.store.submit(self._claim(request, reserve, remote=True), waiter, alone=alone)
@@ -236,7 +246,7 @@ class _ReceiveCleanup:
 
     def __init__(self, receiving: Receiving) -> None:
         self.claimed: ClaimedMessages | None = None
-        self.place: Place | None = None
+        self.place: ThreadWaiter | None = None
         self.undone = threading.Lock()
         self.undone.acquire()
         self._thread = threading.get_ident()

@@ -187,16 +187,16 @@ class SendBatcher:
     def _with_separate_results(
         self, request: Outgoing, sends: Sequence[tuple[OutMessage, Routes | None]]
     ) -> Operation[list[Any]]:
-        together = self.operation(request, sends)
+        all_or_none = self.operation(request, sends)
 
         def start() -> Steps[list[Any]]:
-            sent = yield from together.start()
+            sent = yield from all_or_none.start()
             return [
                 sent.conflicts.get(index) or SequenceNumbers([each])
                 for index, each in enumerate(sent)
             ]
 
-        return Operation("send", start, size=together.size)
+        return Operation("send", start, size=all_or_none.size)
 
     def operation(
         self, request: Outgoing, sends: Sequence[tuple[OutMessage, Routes | None]]
@@ -206,5 +206,5 @@ class SendBatcher:
         messages = [message for message, _ in sends]
         routes = [each for _, each in sends if each is not None]
         return self._sender.operation(
-            request, messages, merged(routes) if routes else None, together=False
+            request, messages, merged(routes) if routes else None, all_or_none=False
         )

@@ -101,11 +101,11 @@ class Sender:
         messages: Sequence[Any],
         routes: Routes | None,
         *,
-        together: bool = True,
+        all_or_none: bool = True,
     ) -> Operation[Any]:
         """Returns the operation that sends or publishes these messages with the request's options.
 
-        The operation recomputes `routes` if they are out of date. For `together`, see
+        The operation recomputes `routes` if they are out of date. For `all_or_none`, see
         `publishing.publish`.
         """
         if isinstance(request, Publish):
@@ -114,8 +114,8 @@ class Sender:
                 messages,
                 max_bytes=self.max_message_bytes,
                 routes=routes,
-                together=together,
-                heard=request.wait,
+                all_or_none=all_or_none,
+                caller_waits=request.wait,
             )
         return send.send(
             request.queue,

@@ -42,7 +42,7 @@ def leases_of(
 
 def stored(result: Any, max_bytes: int = MAX_RESULT_BYTES) -> bytes:
     """Validates a job's result or a step's value, and returns the bytes to store."""
-    return bytes(checks.result(result, most=max_bytes) or b"")
+    return bytes(checks.result(result, max_bytes=max_bytes) or b"")
 
 
 def _settlement(operation: Operation[T], leases: Sequence[Any]) -> Operation[T]:

@@ -14,7 +14,7 @@ from mqlite.observation.schema import Samples
 INTERVAL_MS: Final = 60_000
 KEPT: Final = 24 * 60
 """How many samples are kept for all queues combined."""
-_KEPT_OF_QUEUE: Final = 6 * 60
+_SAMPLES_PER_QUEUE: Final = 6 * 60
 _QUEUES: Final = 100
 """At most this many queues get a history of their own, which takes 4 MB in total."""
 
@@ -83,8 +83,8 @@ class StatsHistory:
         kept = {id_: series for id_, series in self._queues.items() if id_ in existing}
         self._active = existing.keys() & self._active.union(*counts.values())
         busy = (id_ for id_ in existing if id_ in self._active and id_ not in kept)
-        kept |= {id_: _Series(_KEPT_OF_QUEUE) for id_ in islice(busy, _QUEUES - len(kept))}
-        for at, events in [*counts.items()][-_KEPT_OF_QUEUE:]:
+        kept |= {id_: _Series(_SAMPLES_PER_QUEUE) for id_ in islice(busy, _QUEUES - len(kept))}
+        for at, events in [*counts.items()][-_SAMPLES_PER_QUEUE:]:
             for id_, series in kept.items():
                 series.add(at, [existing[id_]] if at == now else None, [events.get(id_, {})])
         self._queues = kept

@@ -1,6 +1,6 @@
 """Notifies a worker's loop of new messages and canceled jobs, without a thread that waits for them.
 
-The store keeps a list of waiters for each queue, and wakes one for each new message. A `Place` is
+The store keeps a list of waiters for each queue, and wakes one for each new message. A `ThreadWaiter` is
 an entry in that list. This has nothing to do with a topic's subscriptions.
 """
 
@@ -13,11 +13,11 @@ from typing import Any, cast
 from mqlite.engine.messages import readiness
 from mqlite.engine.state import job_state
 from mqlite.stores.store import Store
-from mqlite.stores.waiters import Place
+from mqlite.stores.waiters import ThreadWaiter
 
 
 class _Callback:
-    """Replaces the event of a `Place`, so that a wake-up calls a function."""
+    """Replaces the event of a `ThreadWaiter`, so that a wake-up calls a function."""
 
     def __init__(self, call: Callable[[], object]) -> None:
         self.set = call
@@ -33,10 +33,10 @@ class StoreSubscription:
     def __init__(self, store: Store, wake: Callable[[], object]) -> None:
         self._store = store
         self._wake = wake
-        self._places: dict[str, Place] = {}
+        self._places: dict[str, ThreadWaiter] = {}
         self._woken: dict[str, None] = {}
-        self._unused: dict[str, Place] = {}
-        self._cancellations: Place | None = None
+        self._unused: dict[str, ThreadWaiter] = {}
+        self._cancellations: ThreadWaiter | None = None
 
     def is_notified(self) -> bool:
         """Whether wake-ups from other processes arrive. They do not if the store cannot start a
@@ -89,7 +89,7 @@ class StoreSubscription:
             self._store.waiters.watch(place, [job_state.interruption_in(q).channel for q in queues])
             return True
         if woken := place.woken:
-            self._store.waiters.again(place)
+            self._store.waiters.rearm(place)
         return woken
 
     def leave_queues(self) -> None:
@@ -113,8 +113,8 @@ class StoreSubscription:
         place = self._places[queue] = self._place(queue_id, partial(self._mark_woken, queue))
         waiters.enter(place)
 
-    def _place(self, queue_id: int, call: Callable[[], object]) -> Place:
-        place = Place(self._store.waiters, self._store.clock, queue_id)
+    def _place(self, queue_id: int, call: Callable[[], object]) -> ThreadWaiter:
+        place = ThreadWaiter(self._store.waiters, self._store.clock, queue_id)
         place.event = cast(Any, _Callback(call))
         return place
 

@@ -22,7 +22,7 @@ from mqlite.requests.receiving import Readiness, WaitForMessages
 from mqlite.requests.values import GetValues
 from mqlite.runtime.interrupts import detach
 from mqlite.stores.store import Store
-from mqlite.stores.waiters import AsyncPlace, Place
+from mqlite.stores.waiters import TaskWaiter, ThreadWaiter
 from mqlite.types.limits import MAX_WAIT_MS
 
 
@@ -93,7 +93,7 @@ def watch(store: Store, request: WatchRequest[Any], waits: Waits) -> Any:
         store.start()
     else:
         store.catch_up()
-    place = Place(store.waiters, clock, 0)
+    place = ThreadWaiter(store.waiters, clock, 0)
 
     def leave() -> None:
         store.waiters.leave(place)
@@ -123,7 +123,7 @@ async def watch_async(store: Store, request: WatchRequest[Any], waits: Waits) ->
     """The async version of `watch`."""
     watched = _watch_of(request)
     end = store.clock.elapsed() + min(request.wait_time_ms, MAX_WAIT_MS)
-    with AsyncPlace(store.waiters, store.clock, 0) as place, waits.waiting(place.event):
+    with TaskWaiter(store.waiters, store.clock, 0) as place, waits.waiting(place.event):
         store.waiters.watch(place, watched.channels)
         while not watched.is_satisfied(found := await store.run_async(watched.query)) and (
             until := _until(store, end, waits)

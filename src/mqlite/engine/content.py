@@ -42,7 +42,7 @@ _decoder: Final = msgspec.json.Decoder(dict[str, str])
 Content = tuple[int | None, str, bytes]
 """The columns payload_id, properties and body of a message's row."""
 
-Room = Callable[[int], object]
+ReserveMemory = Callable[[int], object]
 """A callback that reserves memory for this many bytes of messages before they are read. It raises
 Unavailable to refuse the read."""
 

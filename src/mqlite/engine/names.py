@@ -8,20 +8,24 @@ from mqlite.errors import InvalidArgument, NotFound
 from mqlite.runtime.lazy_imports import hashlib
 from mqlite.types.limits import MAX_NAME_BYTES
 
-INDEXED: Final = 255
+MAX_INDEXED_CHARS: Final = 255
 """The longest id, in characters, that is stored in an index unchanged."""
 
 
 def key_of(id_: str) -> str:
     """Returns the index key of a caller's id: the id itself, or its digest if it is long. An entry
     of a PostgreSQL index can hold only about 2,700 bytes."""
-    return id_ if len(id_) <= INDEXED else f"sha256:{hashlib.sha256(id_.encode()).hexdigest()}"
+    return (
+        id_
+        if len(id_) <= MAX_INDEXED_CHARS
+        else f"sha256:{hashlib.sha256(id_.encode()).hexdigest()}"
+    )
 
 
 def stored_keys(id_: str) -> tuple[str, ...]:
     """Returns the keys under which an id may be stored. Up to migration 2, a long id was stored
     unchanged."""
-    return (id_,) if len(id_) <= INDEXED else (key_of(id_), id_)
+    return (id_,) if len(id_) <= MAX_INDEXED_CHARS else (key_of(id_), id_)
 
 
 def check_name(name: str, field: str = "name") -> None:

@@ -60,9 +60,9 @@ class Budget:
         """Charges work. Raises OverBudget when the work or time allowance is used up."""
         self.work -= times
         if self.work < self._check_at:
-            self.look()
+            self.check_clock()
 
-    def look(self) -> None:
+    def check_clock(self) -> None:
         """Checks the clock. Raises OverBudget when the work or time allowance is used up."""
         now = thread_time()
         if self._until is None:

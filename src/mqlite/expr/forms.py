@@ -19,7 +19,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from . import trampoline
 from .budget import Budget
-from .builtins.loops import UNREADABLE, Loop, begin, opened, readable
+from .builtins.loops import UNREADABLE, Loop, initial_locals, loop_items, readable
 from .errors import EvaluationError
 from .trampoline import Walk
 from .values import Value, is_nil, truth
@@ -410,9 +410,9 @@ class LoopOver(Compound):
 
         def loop_over(values: Values, budget: Budget) -> Value:
             iterable = collection(values, budget)
-            items = call_at(pos, opened, budget, iterable)
+            items = call_at(pos, loop_items, budget, iterable)
             local = budget.locals
-            local[slot : slot + 3] = begin(items)
+            local[slot : slot + 3] = initial_locals(items)
             loop = start(budget, items, slot, [code(values, budget) for code in extra])
             body_result = None
             while True:
@@ -430,9 +430,9 @@ class LoopOver(Compound):
     def steps(self, values: Values, budget: Budget) -> Walk[Value]:
         collection, body, *others = self.parts
         iterable: Value = yield evaluate(collection, values, budget)
-        items = call_at(self.pos, opened, budget, iterable)
+        items = call_at(self.pos, loop_items, budget, iterable)
         local = budget.locals
-        local[self.slot : self.slot + 3] = begin(items)
+        local[self.slot : self.slot + 3] = initial_locals(items)
         extra: list[Value] = []
         for part in others:
             extra.append((yield evaluate(part, values, budget)))

@@ -32,12 +32,12 @@ _MESSAGES = {
 _SECONDS_PER_INSTRUCTION = 10e-9
 _MORE_INSTRUCTIONS = 10
 
-# A search cannot be interrupted, so its worst case is estimated first. Above `_UNNOTICED_S`
-# seconds, the clock is checked before the search. Above the fraction `_LONGEST_SEARCH` of the
-# budget's time, the search is split into steps of the fraction `_STEP`.
-_UNNOTICED_S = 0.001
-_LONGEST_SEARCH = 0.5
-_STEP = 0.2
+# A search cannot be interrupted, so its worst case is estimated first. Above `_UNCHECKED_S`
+# seconds, the clock is checked before the search. Above the fraction `_MAX_SEARCH_FRACTION` of the
+# budget's time, the search is split into steps of the fraction `_STEP_FRACTION`.
+_UNCHECKED_S = 0.001
+_MAX_SEARCH_FRACTION = 0.5
+_STEP_FRACTION = 0.2
 
 # The work charged for a search, and the additional work for a search in steps.
 _SEARCH_COST = 4
@@ -66,12 +66,12 @@ class Pattern:
             text = text.decode("utf-8", "surrogateescape")
         data = replace_broken(text).encode()
         longest = len(data) * self._seconds_per_byte
-        if longest < _UNNOTICED_S:
+        if longest < _UNCHECKED_S:
             return self._compiled.search(data) is not None
-        if longest > _LONGEST_SEARCH * budget.seconds:
+        if longest > _MAX_SEARCH_FRACTION * budget.seconds:
             return self._search_in_steps(budget, data)
         budget.read(data)
-        budget.look()
+        budget.check_clock()
         return self._compiled.search(data) is not None
 
     def _search_in_steps(self, budget: Budget, data: bytes) -> bool:
@@ -85,12 +85,12 @@ class Pattern:
         patterns = re2.Set.SearchSet(_options(_SET_MEMORY))
         patterns.Add(self._source)
         patterns.Compile()
-        step = int(_STEP * budget.seconds / self._seconds_per_byte) + 1
+        step = int(_STEP_FRACTION * budget.seconds / self._seconds_per_byte) + 1
         found = None
         for end in range(step, len(data) + step, step):
             beginning = memoryview(data)[:end]
             budget.read(beginning)
-            budget.look()
+            budget.check_clock()
             found = patterns.Match(beginning)
         return found is not None
 

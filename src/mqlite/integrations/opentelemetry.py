@@ -65,7 +65,7 @@ class _Spans:
             propagate.inject(carrier)
             call.request = conventions.carrying(call.request, carrier)
             yield
-            span.set_attributes(conventions.identify_sent(call.request, call.answer))
+            span.set_attributes(conventions.identify_sent(call.request, call.result))
             _mark_error(span, call.error)
 
     @contextmanager
@@ -73,7 +73,7 @@ class _Spans:
         """Creates the span after the receive has returned, so that empty polls create none."""
         began = time.time_ns()
         yield
-        messages = call.answer or ()
+        messages = call.result or ()
         failed = isinstance(call.error, Exception) and not isinstance(call.error, Closed)
         if messages or failed:
             activity = activity._replace(messages=messages)
@@ -105,7 +105,7 @@ class _Spans:
             parent = trace.set_span_in_context(NonRecordingSpan(links[0].context))
         with self._span(activity, links, parent) as span:
             yield
-            lost = isinstance(call.answer, list) and not all(each.ok for each in call.answer)
+            lost = isinstance(call.result, list) and not all(each.ok for each in call.result)
             _mark_error(span, LockLost() if lost else call.error)
 
     @contextmanager

@@ -80,7 +80,7 @@ def _sending(activity: Activity, call: Requesting) -> Generator[None]:
         call.request = conventions.carrying(call.request, headers)
         yield
         if span is not None:
-            span.set_attributes({**conventions.identify_sent(call.request, call.answer)})
+            span.set_attributes({**conventions.identify_sent(call.request, call.result)})
             if call.error is not None:
                 span.status = "error"
 

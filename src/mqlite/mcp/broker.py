@@ -75,7 +75,7 @@ class BrokerClient:
 
     async def _exchange(self, path: str, body: bytes) -> AttemptResult:
         connections = Connections(self.target)
-        timeout = self.target.patience.answer_ms / 1000
+        timeout = self.target.timeouts.response_ms / 1000
         attempt = Attempt(path, body, timeout, breakable=True)
         try:
             return await anyio.to_thread.run_sync(

@@ -11,7 +11,7 @@ from typing import Final, Protocol
 from mqlite.observation.schema import FilterFailures, MessageEvents
 from mqlite.observation.vocabulary import EVENTS, FILTER_EVENTS, FILTER_STAGES, FilterStage
 
-MAX_GONE: Final = 1_000
+MAX_DELETED_QUEUES: Final = 1_000
 """How many deleted queues keep their counts by name. The limit is needed because a program may
 create and delete queues indefinitely."""
 
@@ -52,7 +52,7 @@ class EffectMeter:
         self._deleted_counts: dict[str, _Cell] = {}
         self._deleted_total: Counter[str] = Counter()
         """The total for all deleted queues, including evicted ones."""
-        self._evict_above = MAX_GONE
+        self._evict_above = MAX_DELETED_QUEUES
         """Eviction starts when more deleted queues than this are kept."""
         self._deleted_names: dict[int, str] = {}
         """The names of deleted queues by id, because another process's commit may be noticed only
@@ -72,7 +72,7 @@ class EffectMeter:
             name = self._names.pop(queue_id, name) or self._deleted_names.get(queue_id, "")
             self._unnamed.discard(queue_id)
             self._deleted_names[queue_id] = name
-            if len(self._deleted_names) > MAX_GONE:
+            if len(self._deleted_names) > MAX_DELETED_QUEUES:
                 del self._deleted_names[next(iter(self._deleted_names))]
             cell = self._cells.pop(queue_id, None)
             if cell is not None:
@@ -154,10 +154,10 @@ class EffectMeter:
             used = {*self._names.values(), *self._live.values()}
             unused = (name for name in self._deleted_counts if name not in used)
             for oldest in list(
-                islice(unused, len(self._deleted_counts) - MAX_GONE + _EVICTION_BATCH)
+                islice(unused, len(self._deleted_counts) - MAX_DELETED_QUEUES + _EVICTION_BATCH)
             ):
                 del self._deleted_counts[oldest]
-            self._evict_above = max(MAX_GONE, len(self._deleted_counts) + _EVICTION_BATCH)
+            self._evict_above = max(MAX_DELETED_QUEUES, len(self._deleted_counts) + _EVICTION_BATCH)
 
 
 def _add(found: dict[str, _Cell], name: str, cell: _Cell) -> None:

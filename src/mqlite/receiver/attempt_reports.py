@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from mqlite.api.messages import BaseMessage
-from mqlite.receiver.lanes import Batch
+from mqlite.receiver.state import Batch
 from mqlite.receiver.tracebacks import Raised, raised
 from mqlite.requests import settling
 from mqlite.requests.base import Request

@@ -14,9 +14,8 @@ from mqlite.api.messages import BaseMessage
 from mqlite.durations import to_ms
 from mqlite.errors import LockLost, OutcomeUnknown, Unavailable
 from mqlite.receiver.attempt_reports import with_report
-from mqlite.receiver.claims import AsyncDelivery, Delivery, give
+from mqlite.receiver.deliveries import AsyncDelivery, Delivery, give
 from mqlite.receiver.job_records import note_running
-from mqlite.receiver.lanes import Batch, Claim, QueueLane
 from mqlite.receiver.outcomes import (
     RELEASE,
     Abandon,
@@ -37,8 +36,9 @@ from mqlite.receiver.results import encode_result
 from mqlite.receiver.routes import Route, Router
 from mqlite.receiver.signatures import is_async
 from mqlite.receiver.single_starts import secure_claim
+from mqlite.receiver.state import Batch, Claim, QueueLane
 from mqlite.receiver.tracebacks import raised
-from mqlite.requests.base import Asking, run, run_async
+from mqlite.requests.base import RequestSteps, run, run_async
 from mqlite.types.limits import MAX_ERROR_BYTES
 
 AroundJob = Callable[[Any], AbstractContextManager[object]]
@@ -103,7 +103,7 @@ class QueueHandler:
         are returned, not raised."""
         if batch.once:
             message: Any = batch.claims[0].message
-            if release := run(message._doer, secure_claim(message)):
+            if release := run(message._runner, secure_claim(message)):
                 return [release]
         handler, messages = self._begin(batch)
         args, decide = self._prepare(messages)
@@ -122,7 +122,7 @@ class QueueHandler:
                 for roll_back in result.rollbacks:
                     if iscoroutine(pending := roll_back()):
                         pending.close()  # it cannot be awaited: the task's event loop has ended
-                result = run(message._doer, _park(batch.claims[0], result))
+                result = run(message._runner, _park(batch.claims[0], result))
             return decide(result)
         except BaseException as error:
             return decide(error)
@@ -134,7 +134,7 @@ class QueueHandler:
         if batch.once:
             message: Any = batch.claims[0].message
             try:
-                if release := await run_async(message._doer, secure_claim(message)):
+                if release := await run_async(message._runner, secure_claim(message)):
                     return [release]
             except BaseException as error:  # its task was canceled
                 return [replace(error)]
@@ -155,7 +155,7 @@ class QueueHandler:
                 for roll_back in result.rollbacks:
                     if isawaitable(pending := roll_back()):
                         await pending
-                result = await run_async(message._doer, _park(batch.claims[0], result))
+                result = await run_async(message._runner, _park(batch.claims[0], result))
             return decide(result)
         except BaseException as error:
             return decide(replace(error))
@@ -192,7 +192,7 @@ class QueueHandler:
         return outcomes
 
 
-def _park(claim: Claim, parking: Parking) -> Asking[Outcome]:
+def _park(claim: Claim, parking: Parking) -> RequestSteps[Outcome]:
     """Parks a job that has reached a wait.
 
     If that fails with a transient error or a lost lease, the job is released instead. It then runs

@@ -18,13 +18,13 @@ from mqlite.errors import InvalidArgument
 from mqlite.receiver import stacks
 from mqlite.receiver.attempts import QueueHandler
 from mqlite.receiver.backoff import NEVER
-from mqlite.receiver.claims import AsyncDelivery, Delivery
-from mqlite.receiver.lanes import Batch, Claim, QueueLane
+from mqlite.receiver.deliveries import AsyncDelivery, Delivery
 from mqlite.receiver.options import PoolSettings
 from mqlite.receiver.outcomes import CUT_OFF, RELEASE, Decided, Outcome
+from mqlite.receiver.state import Batch, Claim, QueueLane
 from mqlite.runtime.threads import daemon
 
-MOST_HANGING: Final = 20
+MAX_HANGING: Final = 20
 """The worker stops when this many threads are stuck in handlers that have timed out. Only a restart
 frees them."""
 _MAX_QUEUES_WITH_OWN_THREADS: Final = 16
@@ -219,8 +219,8 @@ class LocalExecutor:
             self._hanging.add(batch)
             hanging, queue = len(self._hanging), batch.lane.queue
         text = "%d of at most %d threads are busy with handlers of %r that have timed out"
-        batch.lane.reporter.log(logging.WARNING, text, hanging, MOST_HANGING, queue)
-        if hanging >= MOST_HANGING:
+        batch.lane.reporter.log(logging.WARNING, text, hanging, MAX_HANGING, queue)
+        if hanging >= MAX_HANGING:
             why = f"{hanging} handlers of {queue!r} are hung; restart the process"
             self.listener.fail(TimeoutError(why))
 
@@ -398,7 +398,7 @@ class _Tasks:
             return
         self._tasks[batch] = task
         for claim in batch.claims:
-            claim.tell_lost = partial(self._lost, batch)
+            claim.on_lost = partial(self._lost, batch)
         task.add_done_callback(partial(self._never_ran, batch))
         if self.shutting_down:
             task.cancel()

@@ -23,7 +23,7 @@ from mqlite.receiver.signatures import (
 )
 from mqlite.requests import hooks
 from mqlite.runtime.text_input import without_bom
-from mqlite.serialization.decoders import decoder, misfit
+from mqlite.serialization.decoders import decoder, describe_mismatch
 from mqlite.types.limits import MAX_SEND_BYTES
 
 Prepared = tuple[tuple[Any, ...], Callable[[Any], list[Decided]]]
@@ -174,4 +174,4 @@ def decoded(decode: Callable[[bytes], Any], message: BaseMessage) -> Any:
     try:
         return decode(without_bom(message.body))
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise InvalidPayload(misfit(error)) from None
+        raise InvalidPayload(describe_mismatch(error)) from None

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from mqlite.errors import NameConflict, NotFound, VersionConflict
-from mqlite.requests.base import Asking
+from mqlite.requests.base import RequestSteps
 from mqlite.requests.schedules import CreateSchedule, DeleteSchedule, UpdateSchedule, list_schedules
 from mqlite.types.schedules import Schedule, ScheduleConfig
 
@@ -35,11 +35,11 @@ class DeclaredSchedules(ABC):
 
     wanted: Schedules
 
-    def prepare(self, present: Mapping[tuple[str, str], Schedule]) -> Asking[None]:
+    def prepare(self, present: Mapping[tuple[str, str], Schedule]) -> RequestSteps[None]:
         """Runs before any schedule changes, and may raise."""
         yield from ()
 
-    def is_outdated(self, known: Schedule) -> Asking[bool]:
+    def is_outdated(self, known: Schedule) -> RequestSteps[bool]:
         yield from ()
         return not same(known, self.wanted[known.queue, known.name])
 
@@ -53,7 +53,7 @@ class DeclaredSchedules(ABC):
         the operator."""
 
 
-def reconcile(declared: DeclaredSchedules) -> Asking[None]:
+def reconcile(declared: DeclaredSchedules) -> RequestSteps[None]:
     """Create, update and delete schedules. Several processes may do so concurrently."""
     if _suspended:
         return

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Final
 
 from mqlite.api.messages import BaseMessage
 from mqlite.errors import MqliteError, NotFound, OutcomeUnknown, Unavailable
-from mqlite.receiver.lanes import Claim
 from mqlite.receiver.outcomes import Complete
 from mqlite.receiver.reports import log
+from mqlite.receiver.state import Claim
 from mqlite.requests.sending import message
 from mqlite.runtime.quoting import in_one_line
 from mqlite.types.messages import OutMessage

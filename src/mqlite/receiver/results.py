@@ -19,7 +19,7 @@ def encode_result(message: Any, value: Any) -> msgspec.Raw | None:
     settlement. Raises InvalidArgument and MessageTooLarge, or Unavailable if the broker cannot
     report its limit.
     """
-    encoded = checks.result(value, most=LARGEST_RESULT_BYTES)
+    encoded = checks.result(value, max_bytes=LARGEST_RESULT_BYTES)
     if encoded is not None and len(encoded) > MAX_RESULT_BYTES:
         checks.result_size(len(encoded), _limit(message))
     return encoded

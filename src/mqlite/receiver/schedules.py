@@ -24,7 +24,7 @@ from mqlite.receiver.signatures import (
     parameters,
     resolved,
 )
-from mqlite.requests.base import READ_CLOCK, Asking
+from mqlite.requests.base import READ_CLOCK, RequestSteps
 from mqlite.requests.queues import ListQueues, create_queue
 from mqlite.types.schedules import Schedule, ScheduleConfig
 
@@ -100,7 +100,7 @@ def _takes_message(function: Handler) -> bool:
     return first.default is None and may_be_message(resolved(function, first.annotation))
 
 
-def establish(declared: Sequence[CronFunction]) -> Asking[None]:
+def establish(declared: Sequence[CronFunction]) -> RequestSteps[None]:
     """Creates or updates these schedules and their queues.
 
     A stored schedule that is not declared here is only logged, because another program on the same
@@ -115,7 +115,7 @@ class _CronFunctions(DeclaredSchedules):
         self._functions = {(PREFIX + f.config.name, f.config.name): f for f in declared}
         self.wanted = {key: function.stored for key, function in self._functions.items()}
 
-    def prepare(self, present: Mapping[tuple[str, str], Schedule]) -> Asking[None]:
+    def prepare(self, present: Mapping[tuple[str, str], Schedule]) -> RequestSteps[None]:
         for key, function in self._functions.items():
             if key in present:
                 _check_owner(present[key], function)
@@ -124,7 +124,7 @@ class _CronFunctions(DeclaredSchedules):
             if queue not in queues:
                 yield create_queue(queue)
 
-    def is_outdated(self, known: Schedule) -> Asking[bool]:
+    def is_outdated(self, known: Schedule) -> RequestSteps[bool]:
         return _outdated(known, self._functions[known.queue, known.name])
 
     def updated(self, known: Schedule) -> None:
@@ -161,7 +161,7 @@ def _check_owner(known: Schedule, function: CronFunction) -> None:
     )
 
 
-def _outdated(known: Schedule, function: CronFunction) -> Asking[bool]:
+def _outdated(known: Schedule, function: CronFunction) -> RequestSteps[bool]:
     if not _same(known, function.config):
         return True
     if _owner(known) == function.module:

@@ -11,11 +11,11 @@ from typing import Any
 
 from mqlite.errors import MqliteError, Unsupported
 from mqlite.receiver.outcomes import Release, released
-from mqlite.requests.base import Asking
+from mqlite.requests.base import RequestSteps
 from mqlite.requests.settling import Renew
 
 
-def secure_claim(message: Any) -> Asking[Release | None]:
+def secure_claim(message: Any) -> RequestSteps[Release | None]:
     """Renews the lease durably. Returns None if the job may start, and a `Release` if it must
     not."""
     mq = message.mq

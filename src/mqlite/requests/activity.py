@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from mqlite.errors import InvalidArgument, Unsupported
 from mqlite.requests import checks
-from mqlite.requests.base import Asking, Request
+from mqlite.requests.base import Request, RequestSteps
 from mqlite.requests.jobs import JobRef, id_of
 from mqlite.types.activity import (
     MAX_WINDOW_MS,
@@ -83,7 +83,9 @@ def drain_worker(worker: WorkerInfo | str) -> Request[None]:
     return DrainWorker(id=id_)
 
 
-def attempts(job: JobRef = "", *, queue: str = "", seq_number: int = 0) -> Asking[list[JobAttempt]]:
+def attempts(
+    job: JobRef = "", *, queue: str = "", seq_number: int = 0
+) -> RequestSteps[list[JobAttempt]]:
     """List the attempts of a job, or of the message `seq_number` in `queue`, oldest first. Each has
     its worker, waiting and running time, error and traceback. For a job, the list includes the
     starts that did not count as attempts. The latest 100 such starts and the latest 100 failures

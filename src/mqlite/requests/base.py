@@ -43,14 +43,14 @@ class ReadClock:
 
 READ_CLOCK: Final = ReadClock()
 
-Asking = Generator[Request[Any] | ReadClock, Any, T]
+RequestSteps = Generator[Request[Any] | ReadClock, Any, T]
 """A generator for an operation that needs several requests, or the time. It yields each request,
 and is sent its result."""
 
-Asked = Request[T] | Asking[T]
+RequestOrSteps = Request[T] | RequestSteps[T]
 
 
-class Doer(Protocol):
+class RequestRunner(Protocol):
     """The part of a sync handle that runs requests."""
 
     @property
@@ -59,8 +59,8 @@ class Doer(Protocol):
     def do(self, request: Request[T], /) -> T: ...
 
 
-class AsyncDoer(Protocol):
-    """`Doer` for async callers."""
+class AsyncRequestRunner(Protocol):
+    """`RequestRunner` for async callers."""
 
     @property
     def clock(self) -> Clock: ...
@@ -71,41 +71,43 @@ class AsyncDoer(Protocol):
 class _Hooked:
     """Wraps a handle, so that its requests pass through the hooks."""
 
-    def __init__(self, mq: Doer) -> None:
+    def __init__(self, mq: RequestRunner) -> None:
         self.clock = mq.clock
         self._mq = mq
 
     def do(self, request: Request[T], /) -> T:
         with hooks.requesting(request) as call:
             result: T = self._mq.do(call.request)
-            call.answer = result
+            call.result = result
         return result
 
 
 class _AsyncHooked:
     """`_Hooked` for async callers."""
 
-    def __init__(self, mq: AsyncDoer) -> None:
+    def __init__(self, mq: AsyncRequestRunner) -> None:
         self.clock = mq.clock
         self._mq = mq
 
     async def do(self, request: Request[T], /) -> T:
         with hooks.requesting(request) as call:
             result: T = await self._mq.do(call.request)
-            call.answer = result
+            call.result = result
         return result
 
 
-def blocking(function: Callable[P, Asked[T]]) -> Callable[Concatenate[Doer, P], T]:
+def blocking(
+    function: Callable[P, RequestOrSteps[T]],
+) -> Callable[Concatenate[RequestRunner, P], T]:
     """Turns a request function into a method of sync handles."""
     if inspect.isgeneratorfunction(function):
 
-        def method(mq: Doer, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        def method(mq: RequestRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:
             result: T = run(mq, function(*args, **kwargs))
             return result
     else:
 
-        def method(mq: Doer, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        def method(mq: RequestRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:
             request: Any = function(*args, **kwargs)
             result: T = run(mq, request) if hooks.installed else mq.do(request)
             return result
@@ -113,16 +115,18 @@ def blocking(function: Callable[P, Asked[T]]) -> Callable[Concatenate[Doer, P], 
     return described(method, function)
 
 
-def awaited(function: Callable[P, Asked[T]]) -> Callable[Concatenate[AsyncDoer, P], Awaitable[T]]:
+def awaited(
+    function: Callable[P, RequestOrSteps[T]],
+) -> Callable[Concatenate[AsyncRequestRunner, P], Awaitable[T]]:
     """Turns a request function into a method of async handles."""
 
-    async def method(mq: AsyncDoer, /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def method(mq: AsyncRequestRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return await run_async(mq, function(*args, **kwargs))
 
     return described(method, function)
 
 
-def run(mq: Doer, requests: Asked[T]) -> T:
+def run(mq: RequestRunner, requests: RequestOrSteps[T]) -> T:
     """Runs a request, or all requests of a generator, and returns the final result. A request's
     exception is raised inside the generator, which may handle it."""
     if hooks.installed:
@@ -143,7 +147,7 @@ def run(mq: Doer, requests: Asked[T]) -> T:
         return result
 
 
-async def run_async(mq: AsyncDoer, requests: Asked[T]) -> T:
+async def run_async(mq: AsyncRequestRunner, requests: RequestOrSteps[T]) -> T:
     """The async version of `run`."""
     if hooks.installed:
         mq = _AsyncHooked(mq)
@@ -189,8 +193,8 @@ def _signature(function: Callable[..., Any], given: int) -> inspect.Signature:
 
 
 def _result_type(annotation: Any) -> Any:
-    """Returns the `T` of an annotation `Request[T]` or `Asking[T]`, and any other annotation
+    """Returns the `T` of an annotation `Request[T]` or `RequestSteps[T]`, and any other annotation
     unchanged."""
     text = str(annotation)
     kind, bracket, rest = text.partition("[")
-    return rest[:-1] if bracket and kind in ("Request", "Asking") else annotation
+    return rest[:-1] if bracket and kind in ("Request", "RequestSteps") else annotation

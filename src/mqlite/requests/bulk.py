@@ -8,7 +8,7 @@ from typing import TypedDict, Unpack
 
 from mqlite.errors import InvalidArgument
 from mqlite.requests import checks
-from mqlite.requests.base import Asking, Request
+from mqlite.requests.base import Request, RequestSteps
 from mqlite.requests.jobs import JobRef, id_of
 from mqlite.types.activity import BulkProgress, FailureGroup
 from mqlite.types.jobs import MAX_LISTED
@@ -54,7 +54,7 @@ class BulkOptions(TypedDict, total=False):
     progress: Callable[[BulkProgress], object]
 
 
-def retry_matching(**options: Unpack[BulkOptions]) -> Asking[int]:
+def retry_matching(**options: Unpack[BulkOptions]) -> RequestSteps[int]:
     """Retry the matching failed jobs, and redrive the matching dead letters; returns how many.
     Matching jobs and messages that are waiting for a retry become due immediately.
 
@@ -78,20 +78,20 @@ def retry_matching(**options: Unpack[BulkOptions]) -> Asking[int]:
     return (yield from _steps("retry", options))
 
 
-def cancel_matching(**options: Unpack[BulkOptions]) -> Asking[int]:
+def cancel_matching(**options: Unpack[BulkOptions]) -> RequestSteps[int]:
     """Cancel the unfinished jobs and messages that match, as `cancel_job` does; returns how many.
     Failed jobs and dead letters are unchanged. Takes the options of `retry_matching`."""
     return (yield from _steps("cancel", options))
 
 
-def delete_matching(**options: Unpack[BulkOptions]) -> Asking[int]:
+def delete_matching(**options: Unpack[BulkOptions]) -> RequestSteps[int]:
     """Delete the messages that match, with their jobs; returns how many. Finished jobs are deleted
     too if `jobs_only` is true, or if `state` includes `completed` or `canceled`. Takes the options
     of `retry_matching`."""
     return (yield from _steps("delete", options))
 
 
-def _steps(action: str, options: BulkOptions) -> Asking[int]:
+def _steps(action: str, options: BulkOptions) -> RequestSteps[int]:
     """Sends the steps of an action until it is finished, and returns the total count."""
     request = _first_step(action, options)
     progress = options.get("progress")

@@ -231,13 +231,15 @@ def _encoded(value: str, field: str) -> bytes:
         raise InvalidArgument(f"{field} must be valid Unicode text") from None
 
 
-def result(value: Any, what: str = "result", most: int = MAX_RESULT_BYTES) -> msgspec.Raw | None:
+def result(
+    value: Any, what: str = "result", max_bytes: int = MAX_RESULT_BYTES
+) -> msgspec.Raw | None:
     """Encodes a job's result as JSON, and checks that it can be decoded again and is not nested too
     deeply. Raises InvalidArgument, MessageTooLarge."""
     if value is None:
         return None
     encoded = to_json(value, what)
-    result_size(len(encoded), most, what)
+    result_size(len(encoded), max_bytes, what)
     try:
         level = [msgspec.json.decode(encoded)]
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
@@ -253,12 +255,12 @@ def result(value: Any, what: str = "result", most: int = MAX_RESULT_BYTES) -> ms
     raise InvalidArgument(f"{what} must be nested less than {MAX_RESULT_DEPTH} deep")
 
 
-def result_size(size: int, most: int, what: str = "result") -> None:
-    """Raises MessageTooLarge if `size` is over `most`."""
-    if size > most:
+def result_size(size: int, max_bytes: int, what: str = "result") -> None:
+    """Raises MessageTooLarge if `size` is over `max_bytes`."""
+    if size > max_bytes:
         adjustable = what == "result" and size <= LARGEST_RESULT_BYTES
         raise MessageTooLarge(
-            f"{what} is {size} bytes of JSON, the limit is {most} bytes; store it elsewhere and return"
+            f"{what} is {size} bytes of JSON, the limit is {max_bytes} bytes; store it elsewhere and return"
             f" its location{', or raise max_result_bytes' if adjustable else ''}"
         )
 

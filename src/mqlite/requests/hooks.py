@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
 
 class Requesting:
-    """A request in progress. A hook may replace `request` before it runs. Afterwards, `answer` or
+    """A request in progress. A hook may replace `request` before it runs. Afterwards, `result` or
     `error` is set."""
 
-    answer: Any = None
+    result: Any = None
     error: BaseException | None = None
 
     def __init__(self, request: Any) -> None:
@@ -102,7 +102,7 @@ def handling(
 @contextmanager
 def requesting(request: Any) -> Generator[Requesting]:
     """Enters the hooks for a request. The `with` block must run the yielded call's `request`, and
-    set its `answer`."""
+    set its `result`."""
     call = Requesting(request)
     blocks = _enter(hook.requesting(call) for hook in installed)
     try:

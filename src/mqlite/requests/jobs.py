@@ -13,9 +13,9 @@ import msgspec
 from mqlite.durations import MAX_MS, to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument, JobFailed, MessageTooLarge
 from mqlite.requests import checks
-from mqlite.requests.base import Asking, Request, WatchRequest
+from mqlite.requests.base import Request, RequestSteps, WatchRequest
 from mqlite.runtime.uuids import new_uuid
-from mqlite.serialization.decoders import decoder, misfit
+from mqlite.serialization.decoders import decoder, describe_mismatch
 from mqlite.types.integers import Int64
 from mqlite.types.jobs import (
     DEFAULT_LISTED,
@@ -121,7 +121,7 @@ class ReportProgress(Request[None]):
     note: str = ""
 
 
-def enqueue(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> Asking[Job]:
+def enqueue(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> RequestSteps[Job]:
     """Send a message as a job, which has a state and a result. Takes the arguments of `send`, and:
 
     - `id`: a UUID by default. If a job with this id exists, it is returned as a `duplicate` and
@@ -247,7 +247,7 @@ def limit(key: str, *, concurrency: int = 0, rate: int = 0, per: Duration = "1m"
     )
 
 
-def get_job(job: JobRef, *, wait: Duration | None = 0) -> Asking[Job]:
+def get_job(job: JobRef, *, wait: Duration | None = 0) -> RequestSteps[Job]:
     """Return a job with its state, progress, attempts, and result or error. Waits up to `wait` for
     the job to finish; None waits indefinitely. Raises NotFound."""
     id_ = id_of(job, "job")
@@ -259,7 +259,9 @@ def get_job(job: JobRef, *, wait: Duration | None = 0) -> Asking[Job]:
             return found
 
 
-def wait_job(job: JobRef, *, timeout: Duration | None = None, type: Any = None) -> Asking[Any]:
+def wait_job(
+    job: JobRef, *, timeout: Duration | None = None, type: Any = None
+) -> RequestSteps[Any]:
     """Wait for a job and return its result, decoded to `type` if given.
 
     Raises JobFailed if it failed or was canceled; TimeoutError, which leaves the job running;
@@ -279,7 +281,7 @@ def wait_job(job: JobRef, *, timeout: Duration | None = None, type: Any = None) 
         return decode(msgspec.json.encode(found.result))
     except (msgspec.DecodeError, ValueError) as error:
         raise InvalidArgument(
-            f"the result of job {found.id} does not match the expected type: {misfit(error)}"
+            f"the result of job {found.id} does not match the expected type: {describe_mismatch(error)}"
         ) from None
 
 

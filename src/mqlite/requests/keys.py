@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from mqlite.durations import read_when, to_epoch_ms
 from mqlite.errors import InvalidArgument
 from mqlite.requests import checks
-from mqlite.requests.base import READ_CLOCK, Asking, Request
+from mqlite.requests.base import READ_CLOCK, Request, RequestSteps
 from mqlite.types.integers import Int64
 from mqlite.types.keys import (
     DEFAULT_KEY_PAGE,
@@ -44,7 +44,7 @@ def create_key(
     name: str,
     permissions: Iterable[Permission],
     expires_at: When | None = None,
-) -> Asking[CreatedKey]:
+) -> RequestSteps[CreatedKey]:
     """Create a key with a public id from `generate_key_id`. Keep the id: if the response is lost,
     you need it to check whether the key was created, and to revoke it.
 

@@ -10,7 +10,7 @@ from typing import Unpack
 from mqlite.durations import to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.requests import checks
-from mqlite.requests.base import Asking, Request
+from mqlite.requests.base import Request, RequestSteps
 from mqlite.types.limits import MAX_SEND
 from mqlite.types.messages import (
     Body,
@@ -58,7 +58,7 @@ def publish(
     delay: Duration | None = None,
     wait: bool = True,
     **fields: Unpack[SendFields],
-) -> Asking[Published]:
+) -> RequestSteps[Published]:
     """Publish a message to every subscription of a topic; it is committed when the call returns.
     `fields` are those of `send`, except that the topic assigns the `message_id`. `at` or `delay`
     schedules the message.

@@ -6,7 +6,7 @@ from typing import Unpack
 
 from mqlite.errors import NotFound
 from mqlite.requests import checks
-from mqlite.requests.base import Asking, Request
+from mqlite.requests.base import Request, RequestSteps
 from mqlite.requests.settings import ConfigFields, stored
 from mqlite.types.queues import QueueInfo, QueueKind, QueueSettings
 
@@ -49,7 +49,7 @@ def create_queue(
 
 def delete_queue(
     name: str, *, generation: str | None = None, discard_messages: bool = False
-) -> Asking[None]:
+) -> RequestSteps[None]:
     """Delete a queue, which must be empty unless `discard_messages` is true. Without `generation`,
     the current one is looked up once. Raises NotFound, QueueNotEmpty, QueueChanged."""
     if generation is None:

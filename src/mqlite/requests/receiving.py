@@ -8,7 +8,7 @@ import msgspec
 
 from mqlite.errors import NotFound, Unsupported
 from mqlite.requests import checks
-from mqlite.requests.base import Asking, Request, WatchRequest
+from mqlite.requests.base import Request, RequestSteps, WatchRequest
 from mqlite.types.integers import Int64
 from mqlite.types.messages import Failure, PeekedMessages, Received, ReceiveMode, State
 from mqlite.types.queues import QueueStats
@@ -136,7 +136,7 @@ def receive(
     )
 
 
-def wait_for_messages(queues: Iterable[str], *, wait: Duration = 0) -> Asking[list[str]]:
+def wait_for_messages(queues: Iterable[str], *, wait: Duration = 0) -> RequestSteps[list[str]]:
     """Return the names of the queues that have a message to receive, waiting up to 20 s for the
     first. It takes up to 10,000 queues. Nothing is claimed, so another receiver may get the message
     first. Raises NotFound."""
@@ -168,7 +168,7 @@ def peek(
     body_bytes: int = 0,
     error: str = "",
     failure_group: str = "",
-) -> Asking[PeekedMessages]:
+) -> RequestSteps[PeekedMessages]:
     """List up to 1000 messages in sequence order, or `newest_first`, without locking them. Each has
     its last error, and the reason why it is not being delivered. The result's `next_from_seq`
     starts the next page. `body_bytes` truncates bodies; `body_size` is then the full size.

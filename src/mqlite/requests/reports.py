@@ -7,7 +7,7 @@ from msgspec.structs import asdict
 from mqlite.errors import Unsupported
 from mqlite.observation.schema import Observation, Samples
 from mqlite.requests import checks
-from mqlite.requests.base import Asking, Request
+from mqlite.requests.base import Request, RequestSteps
 from mqlite.requests.queues import ListQueues
 from mqlite.requests.receiving import Stats
 from mqlite.types.integers import Int64
@@ -67,7 +67,7 @@ def history(queue: str = "", *, since_ms: int = 0) -> Request[Samples]:
     return History(queue=checks.text(queue, "queue"), since_ms=checks.bound(since_ms, "since_ms"))
 
 
-def list_stats() -> Asking[list[QueueOverview]]:
+def list_stats() -> RequestSteps[list[QueueOverview]]:
     """Return the counts of all queues and backing queues, sorted by name, from one read."""
     try:
         found: list[QueueOverview] = yield ListStats()

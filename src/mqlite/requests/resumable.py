@@ -6,7 +6,7 @@ from __future__ import annotations
 from typing import Any
 
 from mqlite.requests import checks
-from mqlite.requests.base import Asking, Request
+from mqlite.requests.base import Request, RequestSteps
 from mqlite.requests.jobs import JobRef, id_of
 from mqlite.requests.settling import Release
 from mqlite.types.integers import Int64
@@ -92,7 +92,7 @@ def signal_job(job: JobRef, name: str, value: Any = None) -> Request[Job]:
     )
 
 
-def list_steps(job: JobRef) -> Asking[list[JobStep]]:
+def list_steps(job: JobRef) -> RequestSteps[list[JobStep]]:
     """List a job's steps, checkpoints, waits and signals, oldest first. If the job is waiting, the
     state of that wait is `waiting`. Raises NotFound."""
     steps: list[JobStep] = []
@@ -104,7 +104,7 @@ def list_steps(job: JobRef) -> Asking[list[JobStep]]:
             return steps
 
 
-def list_children(job: JobRef, name: str) -> Asking[list[Job]]:
+def list_children(job: JobRef, name: str) -> RequestSteps[list[Job]]:
     """List the child jobs of the job's `gather` with this name, in order and with their results.
     The list is empty until the job has created them. Raises NotFound."""
     children: list[Job] = []

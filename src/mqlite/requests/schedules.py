@@ -11,7 +11,7 @@ import msgspec
 from mqlite.durations import to_ms
 from mqlite.errors import Unsupported
 from mqlite.requests import checks
-from mqlite.requests.base import Asking, Request
+from mqlite.requests.base import Request, RequestSteps
 from mqlite.types.integers import MAX_INT64, Int64
 from mqlite.types.messages import SendFields
 from mqlite.types.schedules import (
@@ -159,7 +159,7 @@ def schedule_runs(
 
 def next_runs(
     cron: str, *, timezone: str = "UTC", limit: int = DEFAULT_NEXT_RUNS
-) -> Asking[list[datetime]]:
+) -> RequestSteps[list[datetime]]:
     """Return the next times at which a schedule with this cron expression would be due, in UTC.
     Raises InvalidArgument."""
     found: list[int] = yield NextRuns(
@@ -170,7 +170,9 @@ def next_runs(
     return [from_epoch_ms(at) for at in found]
 
 
-def list_schedules(*, after: Schedule | None = None, limit: int = 0) -> Asking[list[Schedule]]:
+def list_schedules(
+    *, after: Schedule | None = None, limit: int = 0
+) -> RequestSteps[list[Schedule]]:
     """List the schedules, sorted by queue or topic and then by name, optionally starting `after` a
     given one. With a `limit`, it returns one page, which also ends at 32 MiB; continue until a page
     is empty."""

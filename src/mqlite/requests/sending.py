@@ -8,7 +8,7 @@ from typing import Any, Final, Unpack
 from mqlite.durations import to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.requests import checks
-from mqlite.requests.base import READ_CLOCK, Asking, Request
+from mqlite.requests.base import READ_CLOCK, Request, RequestSteps
 from mqlite.types.integers import Int64
 from mqlite.types.messages import Body, OutMessage, SendFields
 from mqlite.types.times import Duration, When
@@ -57,7 +57,7 @@ def send(
     delay: Duration | None = None,
     ttl: Duration | None = None,
     **fields: Unpack[SendFields],
-) -> Asking[int]:
+) -> RequestSteps[int]:
     """Send one message to a queue or topic; it is committed when the call returns. `fields` are
     those of `OutMessage`. Instead of a body, `json` takes a dict, a dataclass, a `msgspec.Struct`,
     a pydantic model, or anything else that msgspec can encode.
@@ -84,7 +84,7 @@ def send_batch(
     at: When | None = None,
     delay: Duration | None = None,
     ttl: Duration | None = None,
-) -> Asking[list[int]]:
+) -> RequestSteps[list[int]]:
     """Send bodies or `message` objects in one transaction; returns a sequence number for each.
 
     In a batch of two or more, a message with a dedup conflict gets 0 and the others are sent; any
@@ -98,7 +98,7 @@ def send_batch(
 
 def _timed(
     request: Send, at: When | None, delay: Duration | None, ttl: Duration | None
-) -> Asking[Any]:
+) -> RequestSteps[Any]:
     request.ttl_ms = checks.positive_ms(ttl, "ttl")
     when = checks.visible(at, delay)
     if when is None or (delay is not None and not to_ms(delay, "delay")):

@@ -10,7 +10,7 @@ import msgspec
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument, LockLost, Unsupported
 from mqlite.requests import checks
-from mqlite.requests.base import Asking, Fields, Request
+from mqlite.requests.base import Fields, Request, RequestSteps
 from mqlite.types.activity import AttemptReport
 from mqlite.types.integers import Int64
 from mqlite.types.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES
@@ -127,7 +127,7 @@ def abandon(
     snooze: bool = False,
     error: str = "",
     attempt: AttemptReport | None = None,
-) -> Asking[bool]:
+) -> RequestSteps[bool]:
     """Return the message for redelivery, after `delay` or the queue's retry delay. At the delivery
     limit it is dead-lettered instead, and the result is true. `error`, up to 16 KiB, appears in
     `failures` and in the dead letter's description. A `snooze` counts no failure, so a queue that
@@ -196,7 +196,7 @@ def complete_batch(
     *,
     results: Iterable[Any] = (),
     attempts: Iterable[AttemptReport | None] = (),
-) -> Asking[list[SettleResult]]:
+) -> RequestSteps[list[SettleResult]]:
     """Complete messages in one transaction; returns a result for each, in order. `results` and
     `attempts` are as in `complete`; give one for each message, or none. A batch is split into
     several transactions if it has a result above 64 KiB and its results total more than 16 MiB."""
@@ -214,7 +214,7 @@ def complete_batch(
 def _result(value: Any) -> msgspec.Raw | None:
     """Encodes a result. This checks only the absolute maximum size; the queue checks its configured
     limit."""
-    return checks.result(value, most=LARGEST_RESULT_BYTES)
+    return checks.result(value, max_bytes=LARGEST_RESULT_BYTES)
 
 
 def _parts(results: Sequence[msgspec.Raw | None]) -> list[slice]:
@@ -236,7 +236,7 @@ def release_batch(queue: str, leases: Iterable[Lease | Leased]) -> Request[list[
     return ReleaseBatch(queue=queue, messages=_items(leases))
 
 
-def renew(queue: str, seq_number: int, lock_token: str) -> Asking[RenewResult]:
+def renew(queue: str, seq_number: int, lock_token: str) -> RequestSteps[RenewResult]:
     """Extend the lease to the queue's lock duration from now, but never shorten it. Raises
     NotFound, LockLost."""
     try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from mqlite.durations import read_when, to_epoch_ms
 from mqlite.requests import checks
-from mqlite.requests.base import READ_CLOCK, Asking, Fields, Request
+from mqlite.requests.base import READ_CLOCK, Fields, Request, RequestSteps
 from mqlite.requests.queues import ListQueues, current_generation
 from mqlite.types.integers import Int64
 from mqlite.types.messages import Body, OutMessage
@@ -106,7 +106,7 @@ def subscribe(topic: str, name: str, *, expr: str = "") -> Request[None]:
 
 def unsubscribe(
     topic: str, name: str, *, generation: str | None = None, discard_messages: bool = False
-) -> Asking[None]:
+) -> RequestSteps[None]:
     """Remove a subscription and its backing queue, which must be empty unless `discard_messages` is
     true. Raises NotFound, QueueNotEmpty, QueueChanged."""
     if generation is None:
@@ -130,7 +130,7 @@ def test_filter(
     *,
     enqueued_at: When | None = None,
     visible_at: When | None = None,
-) -> Asking[FilterTest]:
+) -> RequestSteps[FilterTest]:
     """Check whether a filter is valid and, given a message, whether it matches.
 
     `enqueued_at` and `visible_at` default to now. A filter's errors are returned in the result, not

@@ -7,7 +7,7 @@ from uuid import uuid4
 
 from mqlite.errors import InvalidArgument
 from mqlite.requests import checks
-from mqlite.requests.base import Asking, Request, WatchRequest
+from mqlite.requests.base import Request, RequestSteps, WatchRequest
 from mqlite.types.integers import Int64
 from mqlite.types.messages import Body
 from mqlite.types.times import Duration
@@ -61,7 +61,7 @@ def set_value(
 
 def get_values(
     keys: Iterable[str], *, known: Mapping[str, int] | None = None, wait: Duration = 0
-) -> Asking[dict[str, StoredValue]]:
+) -> RequestSteps[dict[str, StoredValue]]:
     """Return the values of up to 1000 keys, by key. Keys without a value are left out, and so are
     those that still have their `known` version. If that leaves none, it waits for one, for at most
     `wait` (up to 20 s)."""
@@ -95,7 +95,7 @@ def append_item(key: str, data: Body, *, id: str = "", ttl: Duration | None = No
     )
 
 
-def list_items(key: str) -> Asking[list[bytes]]:
+def list_items(key: str) -> RequestSteps[list[bytes]]:
     """Return the key's list, in the order in which it was appended; it is empty for a missing
     key."""
     items: list[bytes] = []

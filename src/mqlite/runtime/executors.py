@@ -6,7 +6,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import ParamSpec, TypeVar
 
-from mqlite.runtime.interrupts import Elsewhere
+from mqlite.runtime.interrupts import ThreadCall
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -34,5 +34,5 @@ class LastingExecutor(ThreadPoolExecutor):
                 except BaseException as error:
                     future.set_exception(error)
 
-        Elsewhere(run).start()
+        ThreadCall(run).start()
         return future

@@ -9,7 +9,7 @@ resource must therefore follow three rules:
   atomic.
 - The result of `lock.acquire()` can be lost although the lock was acquired. Use `taken`.
 - `Condition`, `Event` and the classes built on them are written in Python. An interrupt can leave
-  their inner lock held, and their next user hangs. Use `InterruptibleEvent` or `undisturbed`.
+  their inner lock held, and their next user hangs. Use `InterruptibleEvent` or `run_uninterrupted`.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ def detach(call: Callable[[], object]) -> None:
         call()  # the interpreter is shutting down, and starts no more threads
 
 
-class Elsewhere(Generic[T]):
+class ThreadCall(Generic[T]):
     """A call that runs in another thread, with an interrupt-safe wait for its result."""
 
     _result: T
@@ -141,15 +141,15 @@ class Elsewhere(Generic[T]):
             self._running.release()
 
 
-def undisturbed(work: Callable[[], T], undo: Callable[[T], object] = lambda _: None) -> T:
+def run_uninterrupted(work: Callable[[], T], undo: Callable[[T], object] = lambda _: None) -> T:
     """Runs `work` in a thread that no signal handler interrupts, and returns its result.
 
     If the wait is interrupted, `work` still finishes, and its result is passed to `undo`.
     """
     if forks.in_master():  # a thread that is still ending could hold the GIL at the fork
         return work()
-    call = Elsewhere(work)
-    undoing = Elsewhere(lambda: undo(call.result()))
+    call = ThreadCall(work)
+    undoing = ThreadCall(lambda: undo(call.result()))
     try:
         call.start()
         return call.result()
@@ -176,7 +176,7 @@ class Log(logging.Logger):
 
     def handle(self, record: logging.LogRecord) -> None:
         sanitize(record)
-        writing = Elsewhere(partial(self._inner.handle, record))
+        writing = ThreadCall(partial(self._inner.handle, record))
         writing.start()
         # The wait is limited: this thread may have been interrupted while logging, and still hold
         # the lock that the writing thread needs.

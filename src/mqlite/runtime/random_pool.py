@@ -16,7 +16,7 @@ from mqlite.runtime import forks
 _BATCH_SIZE: Final = 256
 
 
-class Randoms:
+class RandomPool:
     """Each call returns `form` applied to a new random string of `digits` hexadecimal digits. The
     pool is cleared after a fork, so that processes never share values."""
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
-from mqlite.runtime.random_pool import Randoms
+from mqlite.runtime.random_pool import RandomPool
 
 _VARIANTS: Final = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
-_after_time: Final = Randoms(
+_after_time: Final = RandomPool(
     20, lambda part: f"-7{part[:3]}-{_VARIANTS[part[3]]}{part[4:7]}-{part[7:19]}"
 )
 

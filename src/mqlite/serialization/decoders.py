@@ -23,7 +23,7 @@ _QUOTING: Final = re.compile(
 ones."""
 
 
-def misfit(error: Exception) -> str:
+def describe_mismatch(error: Exception) -> str:
     """Describes a decoding error. It names the invalid field but omits its value, which may be
     sensitive."""
     return _problem(error).encode(errors="backslashreplace").decode()[:_MAX_ERROR_CHARS]

@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from mqlite.errors import InvalidArgument, MessageTooLarge
-from mqlite.serialization.decoders import misfit
+from mqlite.serialization.decoders import describe_mismatch
 from mqlite.types.limits import MAX_MESSAGE_BYTES
 
 _MASK: Final = b"**********"
@@ -65,7 +65,7 @@ def checked_json(
         received = decode(data)
     except Exception as error:  # validators are user code and may raise anything
         raise InvalidArgument(
-            f"the value does not fit the handler's type: {misfit(error)}"
+            f"the value does not fit the handler's type: {describe_mismatch(error)}"
         ) from None
     if path := _difference(value, received, "$", exact):
         raise InvalidArgument(

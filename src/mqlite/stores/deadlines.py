@@ -56,7 +56,7 @@ class Deadlines:
             self.note(kind, now)
 
     @contextmanager
-    def looking(self, kind: str) -> Iterator[None]:
+    def refreshing(self, kind: str) -> Iterator[None]:
         """Wraps a pass that queries the earliest work of `kind` and reports it through `note`."""
         with self._lock:
             self._known.pop(kind, None)

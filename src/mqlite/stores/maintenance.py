@@ -103,7 +103,7 @@ class Maintenance:
             if each.due is not None and self._deadlines.earliest(each.due) <= self._clock.now():
                 self._run(each, run=run_in_time)
 
-    def ask(self, name: str) -> None:
+    def request(self, name: str) -> None:
         """Schedules the named pass to run soon. Thread-safe."""
         self._requested.add(name)
         self._stop.event.set()
@@ -158,10 +158,10 @@ class Maintenance:
                         self._run(other, others)
             return (run or self._run_operation)(operation)
 
-        looking = nullcontext() if each.due is None else self._deadlines.looking(each.due)
+        refreshing = nullcontext() if each.due is None else self._deadlines.refreshing(each.due)
         with self._run_lock, self._meter.run(each.name) as measured:
             try:
-                with looking:
+                with refreshing:
                     drive(each.start(), measured.watched(run_operation), self._clock, self._stop)
             finally:
                 self._ran[each.name] = monotonic()

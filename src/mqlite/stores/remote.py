@@ -18,7 +18,7 @@ from mqlite.engine.steps import Effect, Operation, Pass
 from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.observation.storage import Measured, MeasuredWaiter
 from mqlite.runtime import forks
-from mqlite.runtime.interrupts import undisturbed
+from mqlite.runtime.interrupts import run_uninterrupted
 from mqlite.stores.futures import (
     AsyncTicket,
     SyncTicket,
@@ -30,7 +30,7 @@ from mqlite.stores.futures import (
 from mqlite.stores.name_cache import Names
 from mqlite.stores.signal_shield import ShieldedTransaction
 from mqlite.stores.store import WAIT_S, Contended, Location, Probe, Store
-from mqlite.stores.thread_pool import Line
+from mqlite.stores.thread_pool import OperationPool
 from mqlite.stores.transactions.lifecycle import (
     BackendTransaction,
     HeldAsyncTransaction,
@@ -56,7 +56,7 @@ class RemoteStore(Store):
     """A store on a database server: a few threads run the operations, and callers wait for them."""
 
     merges = True
-    _line: Line
+    _thread_pool: OperationPool
 
     def __init__(
         self,
@@ -74,15 +74,15 @@ class RemoteStore(Store):
         self._tasks = TasksByLoop(lambda ticket: self._pool_for(ticket).drop(ticket), timeout_error)
         self._maintenance = self._maintained_by(())
 
-    def _pool_for(self, ticket: Ticket) -> Line:
+    def _pool_for(self, ticket: Ticket) -> OperationPool:
         """Returns the thread pool that runs this ticket."""
-        return self._line
+        return self._thread_pool
 
     def admit(self) -> None:
         super().admit()
         if self._deferred and not forks.in_master():
             # without a master, the process that loaded the app becomes a worker
-            undisturbed(self._start_deferred)
+            run_uninterrupted(self._start_deferred)
 
     def run(
         self,

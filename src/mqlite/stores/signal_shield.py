@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 
 from mqlite.engine.steps import Operation
 from mqlite.errors import TransactionClosed
-from mqlite.runtime.interrupts import UNDOING_S, Elsewhere, InterruptibleEvent, detach
+from mqlite.runtime.interrupts import UNDOING_S, InterruptibleEvent, ThreadCall, detach
 from mqlite.stores.store import WAIT_S
 from mqlite.stores.transactions.lifecycle import (
     ENDED,
@@ -52,7 +52,7 @@ class ShieldedTransaction(HeldTransaction):
         def open_inner() -> None:
             self._inner, self._begun = begin(), True
 
-        serving = Elsewhere(self._serve)
+        serving = ThreadCall(self._serve)
         try:
             serving.start()
             self._call(open_inner)
@@ -85,7 +85,7 @@ class ShieldedTransaction(HeldTransaction):
             self._ended.wait(UNDOING_S if self._interrupted else WAIT_S)
 
     def _call(self, work: Callable[[], T]) -> T:
-        call = Elsewhere(work)
+        call = ThreadCall(work)
         if self._given_back:
             raise TransactionClosed(ENDED)
         try:

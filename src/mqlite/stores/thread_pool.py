@@ -55,7 +55,7 @@ class _Lane:
         """Whether the lane is in the pool's queue of ready lanes."""
 
 
-class Line:
+class OperationPool:
     """Runs the operations of tickets on up to `connections` threads.
 
     Settlements may use `settling` additional threads, so that finished work does not wait behind

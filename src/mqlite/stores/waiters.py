@@ -1,6 +1,6 @@
 """Keeps the receivers that wait for messages, in FIFO order for each queue.
 
-A receiver registers (gets a `Place`) before it claims, so a message that arrives between an empty
+A receiver registers (gets a `ThreadWaiter`) before it claims, so a message that arrives between an empty
 claim and the wait still wakes it. A woken receiver that finds nothing keeps its position. One that
 leaves with an unused wake-up passes it on. If this process has no receiver left to wake, other
 processes are notified.
@@ -29,7 +29,7 @@ class Waiters:
 
     def __init__(self, clock: Clock) -> None:
         self.closed = False
-        self.elsewhere: Callable[[int], None] | None = None
+        self.notify_others: Callable[[int], None] | None = None
         """Called with a queue's id when it has more new messages than this process has
         receivers."""
         self.on_wait: Callable[[int], None] | None = None
@@ -44,15 +44,15 @@ class Waiters:
         self._watching: dict[int, set[_Registration]] = {}
         """Waiters that claim nothing. Every event wakes all of them, without using up a wake-up."""
 
-    def join(self, queue_id: int) -> Place:
+    def join(self, queue_id: int) -> ThreadWaiter:
         """Registers a thread as the queue's last waiter. Raises Closed."""
-        waiter = Place(self, self._clock, queue_id)
+        waiter = ThreadWaiter(self, self._clock, queue_id)
         self.enter(waiter)
         return waiter
 
-    def join_async(self, queue_id: int) -> AsyncPlace:
+    def join_async(self, queue_id: int) -> TaskWaiter:
         """Registers a task of the running event loop as the queue's last waiter. Raises Closed."""
-        waiter = AsyncPlace(self, self._clock, queue_id)
+        waiter = TaskWaiter(self, self._clock, queue_id)
         self.enter(waiter)
         return waiter
 
@@ -70,10 +70,10 @@ class Waiters:
         if queue_id in self._sleeping or queue_id in self._watching:
             with self._lock:
                 woken = self._wake(queue_id, messages)
-        if woken < messages and self.elsewhere is not None:
-            self.elsewhere(queue_id)
+        if woken < messages and self.notify_others is not None:
+            self.notify_others(queue_id)
 
-    def look(self, queue_id: int) -> None:
+    def wake_one(self, queue_id: int) -> None:
         """Wakes one receiver, because another process may have added a message."""
         with self._lock:
             self._wake(queue_id, 1)
@@ -114,7 +114,7 @@ class Waiters:
                 if self.on_wait is not None:
                     self.on_wait(channel)
 
-    def again(self, waiter: _Registration) -> None:
+    def rearm(self, waiter: _Registration) -> None:
         """Returns a woken waiter to its original position."""
         with self._lock:
             if waiter.channels:
@@ -216,12 +216,12 @@ class _Registration:
         """Re-registers the waiter before its next claim, so that a message that arrives during that
         claim wakes it again."""
         self.event.clear()
-        self._waiters.again(self)
+        self._waiters.rearm(self)
         if self._waiters.closed:
             raise Closed
 
 
-class Place(_Registration):
+class ThreadWaiter(_Registration):
     """A thread's registration. Use it as a context manager, which removes it."""
 
     event: threading.Event
@@ -242,7 +242,7 @@ class Place(_Registration):
         self._resume()
 
 
-class AsyncPlace(_Registration):
+class TaskWaiter(_Registration):
     """A task's registration. Use it as a context manager, which removes it."""
 
     event: asyncio.Event

@@ -28,10 +28,10 @@ from mqlite.receiver.attempts import describe
 from mqlite.receiver.frontend.shutdown import SIGNAL_POLL_S, caught
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.handlers import LocalExecutor, current_batch
-from mqlite.receiver.lanes import Batch, Claim, ClaimState
 from mqlite.receiver.logins import is_refusal
 from mqlite.receiver.outcomes import Complete, Decided, Outcome
 from mqlite.receiver.reports import log
+from mqlite.receiver.state import Batch, Claim, ClaimState
 from mqlite.receiver.tracebacks import location_of, raised
 from mqlite.runtime.threads import daemon
 from mqlite.supervisor import processes, protocol

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 
 from mqlite.receiver.backoff import NEVER
-from mqlite.receiver.lanes import Batch, Claim
+from mqlite.receiver.state import Batch, Claim
 from mqlite.supervisor import protocol
 from mqlite.supervisor.child_state import ChildLife
 from mqlite.supervisor.processes import Process

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from mqlite.errors import LockLost, MqliteError, WorkerCrashed
 from mqlite.receiver.attempt_reports import report_of
 from mqlite.receiver.dispatcher.lease_renewal import Renewer
-from mqlite.receiver.lanes import Batch, Claim, ClaimState
+from mqlite.receiver.state import Batch, Claim, ClaimState
 from mqlite.requests.receiving import WaitForMessages
 from mqlite.requests.settling import Renew
 from mqlite.supervisor.children import Assignment, ChildHandle

@@ -24,11 +24,11 @@ from mqlite.receiver.attempts import Judge, describe
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.dispatcher.run_loop import Run
 from mqlite.receiver.job_records import about
-from mqlite.receiver.lanes import Batch, Claim, ClaimState, LaneGroup, QueueLane
 from mqlite.receiver.logins import LoginWatch
 from mqlite.receiver.options import ReceiverSettings
 from mqlite.receiver.outcomes import RELEASE, Outcome, Reject, released
 from mqlite.receiver.reports import log
+from mqlite.receiver.state import Batch, Claim, ClaimState, LaneGroup, QueueLane
 from mqlite.supervisor import crashes, protocol
 from mqlite.supervisor.child_selector import ChildSelector
 from mqlite.supervisor.children import Assignment, ChildControl, ChildHandle
@@ -198,7 +198,7 @@ class ChildPool:
         assignment = self._assigned[batch] = Assignment(batch, child, now)
         child.assignments[assignment.ticket] = assignment
         for claim in batch.claims:
-            claim.batch, claim.tell_lost = batch, self._notify_lost
+            claim.batch, claim.on_lost = batch, self._notify_lost
         return assignment
 
     def _notify_lost(self, claim: Claim) -> None:

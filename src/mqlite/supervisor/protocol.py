@@ -14,9 +14,9 @@ import msgspec
 from mqlite import errors
 from mqlite.api.messages import BaseMessage, Message
 from mqlite.durations import to_ms
-from mqlite.receiver.lanes import WorkerStamp
 from mqlite.receiver.options import PoolSettings, ReceiverSettings
 from mqlite.receiver.outcomes import Abandon, Complete, Defer, Outcome, Reject, Release, Snooze
+from mqlite.receiver.state import WorkerStamp
 from mqlite.receiver.tracebacks import Raised
 from mqlite.types.messages import OutMessage
 

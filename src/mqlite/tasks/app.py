@@ -18,7 +18,7 @@ from mqlite.receiver.reports import log
 from mqlite.receiver.routes import Route
 from mqlite.receiver.signatures import is_async, is_generator, signature_of
 from mqlite.requests import checks, jobs
-from mqlite.requests.base import Asking
+from mqlite.requests.base import RequestSteps
 from mqlite.requests.queues import list_queues
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.tasks import periodic, unattended
@@ -348,7 +348,7 @@ class App:
         arguments come from its flags and environment."""
         return self._workers(), self._connection.opener(endpoint, token)
 
-    def _start(self, mq: MQ | AsyncMQ) -> Asking[None]:
+    def _start(self, mq: MQ | AsyncMQ) -> RequestSteps[None]:
         self._connection.adopt(mq)
         yield from self._establish()
         yield from unattended.check_other_queues(self.queues)
@@ -368,7 +368,7 @@ class App:
         for module in self._include:
             import_module(module)
 
-    def _check_delivery_limits(self) -> Asking[None]:
+    def _check_delivery_limits(self) -> RequestSteps[None]:
         """Warns if a queue, such as one created by hand, allows fewer deliveries than a task has
         attempts."""
         try:
@@ -384,7 +384,7 @@ class App:
                     *(task.name, attempts, task.queue, max_deliveries[task.queue]),
                 )
 
-    def _establish(self) -> Asking[None]:
+    def _establish(self) -> RequestSteps[None]:
         yield from create_queues(self.queues)
         yield from self._check_delivery_limits()
         schedules = {

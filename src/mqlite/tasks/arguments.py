@@ -24,7 +24,7 @@ from mqlite.receiver.signatures import (
     signature_of,
 )
 from mqlite.runtime.text_input import without_bom
-from mqlite.serialization.decoders import annotation_decoder, misfit
+from mqlite.serialization.decoders import annotation_decoder, describe_mismatch
 from mqlite.serialization.encoders import check_size, checked_json, refuse_oversized, to_json
 from mqlite.types.limits import MAX_MESSAGE_BYTES
 
@@ -89,7 +89,7 @@ class Arguments:
         try:
             body = _read_body(without_bom(data) or b"{}")
         except _UNREADABLE as error:
-            raise InvalidPayload(misfit(error)) from None
+            raise InvalidPayload(describe_mismatch(error)) from None
         count = properties.pop(POSITIONAL_COUNT, "")
         if not self._wrapped:
             return self._called.decode(body)
@@ -127,7 +127,7 @@ class Arguments:
             if self._wrapped:
                 return result  # the annotation is the inner function's, not the wrapper's
             raise InvalidArgument(
-                f"the result of {self._task} is not of its return type: {misfit(error)}"
+                f"the result of {self._task} is not of its return type: {describe_mismatch(error)}"
             ) from None
 
 
@@ -258,7 +258,7 @@ class _Parameters:
         try:
             return self._codec(name).decode(data)
         except _UNREADABLE as error:
-            raise InvalidPayload(f"argument {name!r}: {misfit(error)}") from None
+            raise InvalidPayload(f"argument {name!r}: {describe_mismatch(error)}") from None
 
     def _codec(self, name: str) -> _ParameterCodec:
         """Returns a parameter's cached codec. Raises InvalidArgument if its type cannot be

@@ -17,7 +17,7 @@ from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.payloads import body_limit
 from mqlite.receiver.reports import log
 from mqlite.requests import checks, jobs, queues
-from mqlite.requests.base import Asked, Asking, Request, run, run_async
+from mqlite.requests.base import Request, RequestOrSteps, RequestSteps, run, run_async
 from mqlite.runtime import forks
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.text_input import unwrapped
@@ -50,7 +50,7 @@ _PUBLIC: Final = "public"
 _BROKER: Final = re.compile(r"(https?|mqlites?)://", re.IGNORECASE)
 
 
-def create_queues(names: Collection[str]) -> Asking[None]:
+def create_queues(names: Collection[str]) -> RequestSteps[None]:
     """Creates the missing queues, if permitted. Existing queues keep their settings."""
     with suppress(PermissionDenied):
         present = {queue.name for queue in (yield queues.list_queues())}
@@ -58,7 +58,7 @@ def create_queues(names: Collection[str]) -> Asking[None]:
             yield queues.create_queue(name, **QUEUE_SETTINGS)
 
 
-def _create_for(wanted: list[OutJob], names: Collection[str]) -> Asking[None]:
+def _create_for(wanted: list[OutJob], names: Collection[str]) -> RequestSteps[None]:
     yield from create_queues(names)
     yield from unattended.check_new_queues({job.queue for job in wanted})
 
@@ -225,10 +225,10 @@ class AppConnection:
             mq, self._mq = self._mq, None
             mq.close()
 
-    def run(self, request: Asked[T]) -> T:
+    def run(self, request: RequestOrSteps[T]) -> T:
         return run(self.mq, request)
 
-    async def run_async(self, request: Asked[T]) -> T:
+    async def run_async(self, request: RequestOrSteps[T]) -> T:
         return await run_async(await self.async_handle(), request)
 
     def wait(self, job_id: str, timeout: Duration | None) -> Job:

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, overload
 
 from mqlite.api.messages import AsyncMessage
 from mqlite.errors import InvalidArgument
-from mqlite.receiver.claims import AsyncDelivery, Delivery
+from mqlite.receiver.deliveries import AsyncDelivery, Delivery
 from mqlite.receiver.outcomes import Parking, Reject
 from mqlite.requests import jobs
-from mqlite.requests.base import Asked, Asking, run, run_async
+from mqlite.requests.base import RequestOrSteps, RequestSteps, run, run_async
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.tasks import step_calls, transactions
 from mqlite.tasks.resumable import JobRun, saved
@@ -228,18 +228,18 @@ class TaskContext:
             )
         return self._steps
 
-    async def _wait_async(self, asked: Asking[T]) -> T:
+    async def _wait_async(self, asked: RequestSteps[T]) -> T:
         if self.message is None:
             return self._run(asked)
         await asyncio.sleep(0)  # so that steps which were started together with the wait have begun
         async with self._steps.may_park():
             return await self._run_async(asked)
 
-    def _restoring(self, name: str, default: Any, kind: Any) -> Asking[Any]:
+    def _restoring(self, name: str, default: Any, kind: Any) -> RequestSteps[Any]:
         stored = None if self.message is None else (yield from self._steps.restore(name))
         return default if stored is None else decoded(stored.value, kind, f"checkpoint {name!r}")
 
-    def _receiving(self, name: str, timeout: Duration | None, kind: Any) -> Asking[Any]:
+    def _receiving(self, name: str, timeout: Duration | None, kind: Any) -> RequestSteps[Any]:
         decoded_as = step_calls.checked_type(kind)
         signal = yield from self._waits("wait_signal").wait_signal(name, timeout)
         return (yield from self._steps.decode_signal(signal, decoded_as))
@@ -264,11 +264,11 @@ class TaskContext:
         else:
             self._save(request, on)  # the connection belongs to this thread
 
-    def _reporting(self, progress: float, note: str) -> Asking[None]:
+    def _reporting(self, progress: float, note: str) -> RequestSteps[None]:
         if self.message is not None:
             yield jobs.report_progress(self.message.queue, *self.message.lease, progress, note)
 
-    def _inputs(self) -> Asking[list[Any]]:
+    def _inputs(self) -> RequestSteps[list[Any]]:
         results = []
         for id_ in (yield from jobs.get_job(self.id)).after if self.id else ():
             results.append(self._result_of((yield from jobs.get_job(id_))))
@@ -277,7 +277,7 @@ class TaskContext:
     def _result_of(self, job: Job) -> Any:
         return self._decode(job) if job.state == "completed" else None
 
-    def _failed_jobs(self) -> Asking[list[Job]]:
+    def _failed_jobs(self) -> RequestSteps[list[Job]]:
         if not self.id:
             return []
         before = set((yield from jobs.get_job(self.id)).after)
@@ -290,18 +290,18 @@ class TaskContext:
             )
         return [job for job in reversed(failed + page) if job.id in before]
 
-    def _run(self, asked: Asked[T]) -> T:
+    def _run(self, asked: RequestOrSteps[T]) -> T:
         message = self.message
         if message is None:
             return run(None, asked)  # type: ignore[arg-type]  # it makes no request
         if not isinstance(message, AsyncMessage):
-            return run(message._doer, asked)
+            return run(message._runner, asked)
         with message.mq.blocking() as mq:
             return run(mq, asked)
 
-    async def _run_async(self, asked: Asked[T]) -> T:
+    async def _run_async(self, asked: RequestOrSteps[T]) -> T:
         if isinstance(self.message, AsyncMessage):
-            return await run_async(self.message._doer, asked)
+            return await run_async(self.message._runner, asked)
         return await asyncio.to_thread(self._run, asked)
 
     def __repr__(self) -> str:

@@ -12,7 +12,7 @@ from types import CoroutineType
 from typing import Any, TypeVar, cast
 
 from mqlite.receiver.reports import log
-from mqlite.requests.base import Asking
+from mqlite.requests.base import RequestSteps
 from mqlite.tasks.context import _CALLED_DIRECTLY, TaskContext, _running, current_task
 from mqlite.tasks.resumable import JobRun
 
@@ -63,7 +63,7 @@ class _DirectCall(TaskContext):
     async def acheckpoint(self, name: str, value: Any, *, on: Any = None) -> None:
         pass
 
-    def _restoring(self, name: str, default: Any, kind: Any) -> Asking[Any]:
+    def _restoring(self, name: str, default: Any, kind: Any) -> RequestSteps[Any]:
         return _CALLED_DIRECTLY._restoring(name, default, kind)
 
     def _waits(self, what: str) -> JobRun:

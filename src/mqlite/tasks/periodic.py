@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from mqlite.receiver.reconciler import DeclaredSchedules, Schedules, reconcile
 from mqlite.receiver.reports import log
 from mqlite.receiver.schedules import PERIODIC
-from mqlite.requests.base import Asking
+from mqlite.requests.base import RequestSteps
 from mqlite.types.schedules import Schedule
 
 _MARK: Final = {PERIODIC: "1"}
@@ -18,7 +18,7 @@ _MARK: Final = {PERIODIC: "1"}
 
 def establish(
     declared: Schedules, queues: Collection[str], is_known: Callable[[str], bool]
-) -> Asking[None]:
+) -> RequestSteps[None]:
     """Create or update the declared schedules, and delete those of known tasks that have moved or
     are no longer periodic."""
     return reconcile(_PeriodicTasks(declared, queues, is_known))

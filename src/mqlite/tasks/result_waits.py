@@ -13,7 +13,7 @@ from typing import Any, Final
 from mqlite.errors import MqliteError, PermissionDenied, Unavailable, Unsupported
 from mqlite.receiver.reports import log
 from mqlite.requests import activity, jobs, values
-from mqlite.requests.base import Asking
+from mqlite.requests.base import RequestSteps
 from mqlite.runtime.lazy_imports import hashlib
 from mqlite.tasks.context import current_task
 from mqlite.types.activity import WorkerInfo
@@ -23,7 +23,7 @@ _CHECK_S: Final = 1
 _MARK_S: Final = 5
 
 
-def guarded(job_id: str, *, forever: bool) -> Asking[Job] | None:
+def guarded(job_id: str, *, forever: bool) -> RequestSteps[Job] | None:
     """Warns if it is called inside a task. Returns a wait that detects deadlocks if a plain wait
     could hang, and otherwise None."""
     task = current_task()
@@ -43,7 +43,7 @@ def guarded(job_id: str, *, forever: bool) -> Asking[Job] | None:
     return _wait(job_id, message.job_id, batch.lane.worker.id)
 
 
-def _wait(job_id: str, own_id: str, worker_id: str) -> Asking[Job]:
+def _wait(job_id: str, own_id: str, worker_id: str) -> RequestSteps[Job]:
     job = yield from jobs.get_job(job_id, wait=_CHECK_S)
     if job.finished:
         return job
@@ -64,7 +64,7 @@ def _wait(job_id: str, own_id: str, worker_id: str) -> Asking[Job]:
     )
 
 
-def _all_slots_wait(job: Job, own_id: str, worker_id: str) -> Asking[bool]:
+def _all_slots_wait(job: Job, own_id: str, worker_id: str) -> RequestSteps[bool]:
     """Returns whether every slot of the workers that serve the job's queue holds a waiting task."""
     workers: list[WorkerInfo] = yield activity.list_workers()
     draining = [each for each in workers if each.state == "draining"]

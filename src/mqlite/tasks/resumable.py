@@ -27,7 +27,7 @@ from mqlite.errors import (
 )
 from mqlite.receiver.outcomes import Parked, Parking, Reject
 from mqlite.requests import checks, jobs, resumable
-from mqlite.requests.base import Asking
+from mqlite.requests.base import RequestSteps
 from mqlite.requests.resumable import Gather, ListSteps, Park, SaveCheckpoint
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.tasks.step_calls import decoded
@@ -52,7 +52,7 @@ def timeouts_of(wait: JobStep) -> int:
     return int(wait.value or wait.state == "timed_out")
 
 
-def saved(request: SaveCheckpoint) -> Asking[None]:
+def saved(request: SaveCheckpoint) -> RequestSteps[None]:
     """The work is done, so a transient error should not make the job repeat it. Each try waits for the
     database by itself."""
     for _ in range(_SAVE_RETRIES):
@@ -91,7 +91,7 @@ class JobRun:
         """The last of those, until the task begins another step or wait."""
         self._step_errors: list[BaseException] = []
 
-    def begin_step(self, name: str) -> Asking[JobStep | None]:
+    def begin_step(self, name: str) -> RequestSteps[JobStep | None]:
         """The stored step, or None if its function must run now. Raises Parked and LockLost."""
         if (stored := (yield from self._begin("step", name))) is None:
             self._message.claim.check()
@@ -119,27 +119,27 @@ class JobRun:
             self.unstorable = error
             raise
 
-    def checkpoint(self, name: str, value: Any) -> Asking[SaveCheckpoint]:
+    def checkpoint(self, name: str, value: Any) -> RequestSteps[SaveCheckpoint]:
         """The request that stores a checkpoint."""
         yield from self._find("checkpoint", name)
         self._count("checkpoint", name)
         self._rewritten.add(name)
         return self._saving("checkpoint", name, value, f"checkpoint {name!r}")
 
-    def restore(self, name: str) -> Asking[JobStep | None]:
+    def restore(self, name: str) -> RequestSteps[JobStep | None]:
         stored = yield from self._find("checkpoint", name)
         if name in self._rewritten:  # perhaps in a transaction that was rolled back
             yield from self._refresh(name)
             return (yield from self._find("checkpoint", name))
         return stored
 
-    def sleep(self, name: str, duration: Duration) -> Asking[None]:
+    def sleep(self, name: str, duration: Duration) -> RequestSteps[None]:
         ms = to_ms(duration, "duration")
         stored = yield from self._begin("sleep", name)
         if stored is None or stored.state != "completed":
             self._park(Park(**self._lease, kind="sleep", name=name, after_ms=ms), f"sleep {name!r}")
 
-    def wait_signal(self, name: str, timeout: Duration | None) -> Asking[JobStep]:
+    def wait_signal(self, name: str, timeout: Duration | None) -> RequestSteps[JobStep]:
         """Each run first gets the stored timeouts of this name, one for each call, and then waits anew."""
         ms = None if timeout is None else to_ms(timeout, "timeout")
         is_first_call = self._stored is None
@@ -159,7 +159,7 @@ class JobRun:
         self._timeouts[name] += 1
         self._raise(TimeoutError(f"signal {name!r} did not arrive in time"), wait)
 
-    def decode_signal(self, signal: JobStep, kind: Any) -> Asking[Any]:
+    def decode_signal(self, signal: JobStep, kind: Any) -> RequestSteps[Any]:
         """Returns the signal's value as this type. If a mismatch fails the attempt, `blame` marks the
         signal as fatal, so that a corrected one can replace it."""
         if signal.fatal:
@@ -172,7 +172,7 @@ class JobRun:
         except InvalidArgument as error:
             self._raise(error, signal)
 
-    def gather(self, name: str, calls: Iterable[OutJob]) -> Asking[list[Job]]:
+    def gather(self, name: str, calls: Iterable[OutJob]) -> RequestSteps[list[Job]]:
         """The children, which have completed or are failure jobs that were not needed."""
         wanted = cast(jobs.Enqueue, jobs.enqueue_batch(calls)).jobs
         if len(wanted) > MAX_ENQUEUE:
@@ -208,7 +208,7 @@ class JobRun:
         if self._message.claim.draining:
             self._stop(Parking(Park(**self._lease), "the worker is draining"))
 
-    def blame(self, error: BaseException) -> Asking[None]:
+    def blame(self, error: BaseException) -> RequestSteps[None]:
         """Mark the stored timeouts and failed children that have caused this failure of the attempt,
         and only those, for `retry_job` to clear."""
         causes: dict[int, BaseException] = {}
@@ -257,7 +257,7 @@ class JobRun:
         step = _step.get()
         return step[1] if step is not None and step[0] is self else ""
 
-    def _begin(self, kind: StepKind, name: str) -> Asking[JobStep | None]:
+    def _begin(self, kind: StepKind, name: str) -> RequestSteps[JobStep | None]:
         if outer := self.outer_step():
             raise InvalidArgument(
                 f"{kind} {name!r} is nested in step {outer!r}; call it from the task itself"
@@ -277,7 +277,7 @@ class JobRun:
                 self._used.add(name)
         return stored
 
-    def _find(self, kind: StepKind, name: str) -> Asking[JobStep | None]:
+    def _find(self, kind: StepKind, name: str) -> RequestSteps[JobStep | None]:
         """The first call of a run reads all stored steps."""
         check_name(name)
         if self._stored is None:
@@ -292,7 +292,7 @@ class JobRun:
                     self._stored = {(step.kind, step.name): step for step in steps}
         return self._stored.get((kind, name))
 
-    def _refresh(self, name: str) -> Asking[int]:
+    def _refresh(self, name: str) -> RequestSteps[int]:
         """Read the steps of this name again; returns the store's time."""
         assert self._stored is not None
         page: StepPage = yield ListSteps(id=self._message.job_id, name=name)
@@ -310,7 +310,7 @@ class JobRun:
     def _saving(self, kind: str, name: str, value: Any, what: str = "the value") -> SaveCheckpoint:
         return SaveCheckpoint(**self._lease, kind=kind, name=name, value=checks.result(value, what))
 
-    def _store_failure(self, kind: StepKind, name: str, value: Any) -> Asking[JobStep]:
+    def _store_failure(self, kind: StepKind, name: str, value: Any) -> RequestSteps[JobStep]:
         """So that later runs take the same branch, even if the signal comes or the child is retried."""
         yield self._saving(kind, name, value)
         yield from self._refresh(name)

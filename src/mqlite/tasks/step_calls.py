@@ -13,7 +13,7 @@ import msgspec
 
 from mqlite.errors import InvalidArgument
 from mqlite.receiver.signatures import is_wrapped, returned
-from mqlite.serialization.decoders import annotation_decoder, misfit
+from mqlite.serialization.decoders import annotation_decoder, describe_mismatch
 
 T = TypeVar("T")
 
@@ -80,7 +80,9 @@ def decoded(value: Any, kind: Any, what: str) -> Any:
     try:
         return decode(msgspec.json.encode(value))
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise InvalidArgument(f"{what} is not of the expected type: {misfit(error)}") from None
+        raise InvalidArgument(
+            f"{what} is not of the expected type: {describe_mismatch(error)}"
+        ) from None
 
 
 def _decoder(kind: Any) -> Callable[[bytes], Any]:

@@ -9,13 +9,13 @@ from typing import Final
 from mqlite.errors import MqliteError
 from mqlite.receiver.reports import log
 from mqlite.requests import activity, queues, receiving
-from mqlite.requests.base import Asking
+from mqlite.requests.base import RequestSteps
 from mqlite.tasks.retries import MAX_ATTEMPTS
 
 _ADVICE: Final = "no running worker has that queue; is the task's module in App(include=[...])?"
 
 
-def check_other_queues(own: Collection[str]) -> Asking[None]:
+def check_other_queues(own: Collection[str]) -> RequestSteps[None]:
     """Warns, when a worker starts, of other task queues that have jobs but no worker. Task queues
     are recognized by their delivery limit."""
     # The key may lack the permission, or an older broker may not support the request.
@@ -27,7 +27,7 @@ def check_other_queues(own: Collection[str]) -> Asking[None]:
                 log.warning("task %r waits in queue %r, but %s", message.subject, name, _ADVICE)
 
 
-def check_new_queues(names: Collection[str]) -> Asking[None]:
+def check_new_queues(names: Collection[str]) -> RequestSteps[None]:
     """Warns if an enqueue had to create queues that no running worker serves. Workers create their
     own queues when they start."""
     with suppress(MqliteError):
@@ -36,6 +36,6 @@ def check_new_queues(names: Collection[str]) -> Asking[None]:
                 log.warning("queue %r was created for a job, but %s", name, _ADVICE)
 
 
-def _attended() -> Asking[set[str]]:
+def _attended() -> RequestSteps[set[str]]:
     workers = yield activity.list_workers()
     return {queue for worker in workers if worker.state == "running" for queue in worker.queues}

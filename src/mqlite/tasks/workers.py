@@ -7,13 +7,13 @@ from typing import Any
 
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.routes import Router
-from mqlite.requests.base import Asking
+from mqlite.requests.base import RequestSteps
 
 
 class TaskWorkers(Workers):
     """`Workers` that call `on_start` with their handle, to create queues and schedules."""
 
-    def __init__(self, on_start: Callable[[Any], Asking[None]], **pool: Any) -> None:
+    def __init__(self, on_start: Callable[[Any], RequestSteps[None]], **pool: Any) -> None:
         super().__init__(**pool)
         self._on_start = on_start
 
@@ -21,7 +21,7 @@ class TaskWorkers(Workers):
         super().route(queue, router, uses_loop=uses_loop, **options)
         vars(self._workers[queue])["__qualname__"] = "tasks"  # for the log
 
-    def establish(self, mq: Any) -> Asking[None]:
+    def establish(self, mq: Any) -> RequestSteps[None]:
         if self._schedules:
             yield from super().establish(mq)
         yield from self._on_start(mq)

@@ -17,10 +17,10 @@ from mqlite.errors import InvalidArgument
 from mqlite.receiver.attempts import QueueHandler
 from mqlite.receiver.frontend.receivers import check_async, check_sync
 from mqlite.receiver.frontend.workers import Workers
-from mqlite.receiver.lanes import QueueLane
 from mqlite.receiver.options import PoolSettings, ReceiverOptions, read_options
 from mqlite.receiver.outcomes import Handler
 from mqlite.receiver.reports import Counts
+from mqlite.receiver.state import QueueLane
 from mqlite.requests.base import run, run_async
 from mqlite.tasks.app import App
 from mqlite.tasks.task import Task

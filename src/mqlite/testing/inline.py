@@ -9,11 +9,11 @@ from mqlite.errors import InvalidArgument, LockLost
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.attempt_reports import report_of
 from mqlite.receiver.attempts import QueueHandler
-from mqlite.receiver.claims import AsyncDelivery
-from mqlite.receiver.lanes import Batch, Claim
+from mqlite.receiver.deliveries import AsyncDelivery
 from mqlite.receiver.outcomes import Decided, Outcome, settle
 from mqlite.receiver.replies import failure_of, send_replies
 from mqlite.receiver.reports import Counts
+from mqlite.receiver.state import Batch, Claim
 from mqlite.types.activity import AttemptReport
 from mqlite.types.limits import MAX_BATCH
 

@@ -2,7 +2,7 @@
 
 A request ends with a complete response, or with a result that says whether the server may have
 received it. Threads use `HttpClientConnection`; async clients reuse only its parser,
-`AnswerReader`.
+`ResponseReader`.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ AttemptResult = Response | Lost | Unreached
 CUT_OFF: Final = Lost("the response was cut off, or has no length")
 """The connection closed before the response was complete. A response without a length counts as cut
 off too, because brokers always send a length."""
-TOO_LATE: Final = Lost("timed out waiting for the response")
+TIMED_OUT: Final = Lost("timed out waiting for the response")
 
 
 class Origin:
@@ -78,7 +78,7 @@ class Origin:
         return (head + body,) if len(body) <= _MAX_SINGLE_WRITE else (head, body)
 
 
-class AnswerReader:
+class ResponseReader:
     """Parses the responses on one connection. The `on_` methods are the callbacks of
     `httptools`."""
 
@@ -136,7 +136,7 @@ class HttpClientConnection:
 
     def __init__(self, origin: Origin, timeout: float | None = None) -> None:
         self._origin = origin
-        self._reader = AnswerReader()
+        self._reader = ResponseReader()
         self.timeout = timeout
         """The timeout for connecting, in seconds."""
         self.sock: socket.socket | None = None
@@ -144,19 +144,19 @@ class HttpClientConnection:
     def connect(self) -> None:
         """Opens the connection. Raises OSError."""
         origin = self._origin
-        self._reader = AnswerReader()
+        self._reader = ResponseReader()
         self.sock = socket.create_connection((origin.host, origin.port), self.timeout)
         self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if origin.tls is not None:
             self.sock = origin.tls.wrap_socket(self.sock, server_hostname=origin.host)
 
-    def hand_over(self, path: str, body: bytes) -> None:
+    def send_request(self, path: str, body: bytes) -> None:
         """Sends a whole request. Raises OSError."""
         assert self.sock is not None
         for piece in self._origin.request(path, body):
             self.sock.sendall(piece)
 
-    def read_answer(self) -> Response | Lost:
+    def read_response(self) -> Response | Lost:
         """Reads the response to the request that was sent, or returns `Lost`."""
         assert self.sock is not None
         try:
@@ -167,9 +167,9 @@ class HttpClientConnection:
                         self.close()
                     return response
         except TimeoutError as error:
-            if is_the_callers(error):
+            if is_signal_timeout(error):
                 raise
-            return TOO_LATE
+            return TIMED_OUT
         except (OSError, ValueError, MemoryError) as error:
             return Lost(f"the connection broke ({reason(error)})")
         return CUT_OFF
@@ -180,7 +180,7 @@ class HttpClientConnection:
             sock.close()
 
 
-def is_the_callers(error: Exception) -> bool:
+def is_signal_timeout(error: Exception) -> bool:
     """Whether this is a TimeoutError from the caller's own signal handler, such as an alarm, rather
     than from a socket. It must then propagate."""
     return isinstance(error, TimeoutError) and error.errno is None and "timed out" not in str(error)

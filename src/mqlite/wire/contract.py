@@ -48,7 +48,7 @@ from mqlite.wire import responses
 from mqlite.wire.responses import response_with
 
 PREFIX: Final = "/mqlite.v1."
-Right = Literal[
+RequiredPermission = Literal[
     "send", "listen", "send or listen", "manage", "observe", "listen or observe", "keys"
 ]
 """The permission that a caller needs."""
@@ -79,8 +79,8 @@ class Rpc(msgspec.Struct, frozen=True, dict=True):
 
     name: str
     request: type[Request[Any]]
-    answer: type[msgspec.Struct]
-    right: Right
+    response_type: type[msgspec.Struct]
+    permission: RequiredPermission
     safety: Safety
     settles: bool = False
     work_ms: int = 0
@@ -90,12 +90,14 @@ class Rpc(msgspec.Struct, frozen=True, dict=True):
     def path(self) -> str:
         return PREFIX + self.name
 
-    def told(self, result: Any) -> msgspec.Struct:
+    def build_response(self, result: Any) -> msgspec.Struct:
         """Builds the response body from the queue's result."""
-        told: msgspec.Struct = (
-            self.answer.of(result) if issubclass(self.answer, responses.Answer) else result
+        body: msgspec.Struct = (
+            self.response_type.of(result)
+            if issubclass(self.response_type, responses.ResponseBody)
+            else result
         )
-        return told
+        return body
 
     @cached_property
     def takes_fields(self) -> bool:
@@ -107,32 +109,34 @@ class Rpc(msgspec.Struct, frozen=True, dict=True):
         return msgspec.json.Decoder(self.request)
 
     @cached_property
-    def answers(self) -> msgspec.json.Decoder[Any]:
-        return msgspec.json.Decoder(self.answer)
+    def response_decoder(self) -> msgspec.json.Decoder[Any]:
+        return msgspec.json.Decoder(self.response_type)
 
 
 def _rpc(
     service: str,
     request: type[Request[Any]],
-    answer: type[msgspec.Struct],
+    response_type: type[msgspec.Struct],
     safety: Safety,
-    right: Right,
+    permission: RequiredPermission,
     method: str = "",
     **more: Any,
 ) -> Rpc:
     """Builds an operation. Its `method` defaults to the name of the request's class."""
     name = f"{service}/{method or request.__name__}"
-    return Rpc(name, request, answer, right, safety, **more)
+    return Rpc(name, request, response_type, permission, safety, **more)
 
 
-_queue = partial(_rpc, "QueueService", right="listen")
-_values = partial(_rpc, "QueueService", right="send or listen")
-_admin = partial(_rpc, "AdminService", right="manage")
-_keys = partial(_rpc, "AuthService", right="keys")
+_queue = partial(_rpc, "QueueService", permission="listen")
+_values = partial(_rpc, "QueueService", permission="send or listen")
+_admin = partial(_rpc, "AdminService", permission="manage")
+_keys = partial(_rpc, "AuthService", permission="keys")
 
 
-def _settle(request: type[Request[Any]], answer: type[msgspec.Struct] = responses.Settled) -> Rpc:
-    return _queue(request, answer, REPEATABLE, settles=True)
+def _settle(
+    request: type[Request[Any]], response_type: type[msgspec.Struct] = responses.Settled
+) -> Rpc:
+    return _queue(request, response_type, REPEATABLE, settles=True)
 
 
 _GONE: Final = (NotFound, QueueChanged)
@@ -148,7 +152,7 @@ _GONE: Final = (NotFound, QueueChanged)
 # - A broker remembers a settlement for 30 minutes, and gives a retry the same response. A renewal
 #   never shortens a lease.
 TABLE: Final = (
-    _queue(sending.Send, responses.Sent, ONCE, right="send"),
+    _queue(sending.Send, responses.Sent, ONCE, permission="send"),
     _queue(receiving.Receive, responses.Claimed, REPEATABLE),
     _settle(settling.Complete),
     _settle(settling.CompleteBatch, response_with("results", list[SettleResult])),
@@ -158,8 +162,8 @@ TABLE: Final = (
     _settle(settling.Defer),
     _queue(receiving.ReceiveDeferred, responses.Undeferred, ONCE),
     _settle(settling.Renew),
-    _queue(sending.ScheduleMessage, responses.Sent, ONCE, right="send", method="Schedule"),
-    _queue(sending.Cancel, responses.Settled, ONCE, right="send"),
+    _queue(sending.ScheduleMessage, responses.Sent, ONCE, permission="send", method="Schedule"),
+    _queue(sending.Cancel, responses.Settled, ONCE, permission="send"),
     _queue(receiving.Peek, responses.Peeked, READ),
     _queue(receiving.Stats, QueueStats, READ),
     _admin(queues.CreateQueue, responses.Done, REPEATABLE),
@@ -177,10 +181,14 @@ TABLE: Final = (
     _settle(settling.Release),
     _settle(settling.ReleaseBatch, response_with("results", list[SettleResult])),
     _settle(receiving.CancelReceive),
-    _admin(reports.Observe, Observation, READ, right="observe"),
-    _admin(reports.History, Samples, READ, right="observe"),
-    _admin(reports.ListStats, response_with("queues", list[QueueOverview]), READ, right="observe"),
-    _queue(publishing.Publish, response_with("published", list[Published]), ONCE, right="send"),
+    _admin(reports.Observe, Observation, READ, permission="observe"),
+    _admin(reports.History, Samples, READ, permission="observe"),
+    _admin(
+        reports.ListStats, response_with("queues", list[QueueOverview]), READ, permission="observe"
+    ),
+    _queue(
+        publishing.Publish, response_with("published", list[Published]), ONCE, permission="send"
+    ),
     _queue(publishing.GetMessage, MessageStatus, READ),
     _queue(receiving.Failures, response_with("failures", list[Failure]), READ),
     _admin(sending.DeliverNow, response_with("moved", int), REPEATABLE),
@@ -202,10 +210,10 @@ TABLE: Final = (
     _admin(schedules.ListSchedules, response_with("schedules", list[Schedule]), READ),
     _admin(schedules.PageSchedules, response_with("schedules", list[Schedule]), READ),
     # Our clients give every job an id, so a retry cannot enqueue it twice.
-    _queue(jobs.Enqueue, response_with("jobs", list[Job]), REPEATABLE, right="send"),
-    _queue(jobs.GetJob, Job, READ, right="send or listen"),
+    _queue(jobs.Enqueue, response_with("jobs", list[Job]), REPEATABLE, permission="send"),
+    _queue(jobs.GetJob, Job, READ, permission="send or listen"),
     _queue(jobs.ListJobs, response_with("jobs", list[Job]), READ),
-    _queue(jobs.CancelJob, Job, REPEATABLE, right="send"),
+    _queue(jobs.CancelJob, Job, REPEATABLE, permission="send"),
     _queue(jobs.CanceledJobs, response_with("ids", list[str]), READ),
     _settle(jobs.ReportProgress),
     _queue(receiving.WaitForMessages, receiving.Readiness, READ),
@@ -222,28 +230,31 @@ TABLE: Final = (
         activity.ListWorkers,
         response_with("workers", list[WorkerInfo]),
         READ,
-        right="listen or observe",
+        permission="listen or observe",
     ),
     _admin(
         activity.ListTaskStats,
         response_with("tasks", list[TaskStats]),
         READ,
-        right="listen or observe",
+        permission="listen or observe",
     ),
     _admin(activity.DrainWorker, responses.Done, REPEATABLE),
     _admin(jobs.RetryJob, Job, ONCE),
     _admin(bulk.BulkStep, BulkProgress, ONCE),
-    _admin(reports.ObserveRecent, Observation, READ, right="observe"),
+    _admin(reports.ObserveRecent, Observation, READ, permission="observe"),
     _admin(
-        reports.ListRecentStats, response_with("queues", list[QueueOverview]), READ, right="observe"
+        reports.ListRecentStats,
+        response_with("queues", list[QueueOverview]),
+        READ,
+        permission="observe",
     ),
     _queue(reports.GetResultLimit, response_with("max_result_bytes", int), READ),
     _settle(resumable.SaveCheckpoint, response_with("stored", bool)),
     _settle(resumable.Park),
     # Gather enqueues jobs, so it needs "send". Its lock token proves that the caller could listen
     # too.
-    _queue(resumable.Gather, responses.Settled, REPEATABLE, right="send"),
-    _queue(resumable.SignalJob, Job, REPEATABLE, right="send"),
+    _queue(resumable.Gather, responses.Settled, REPEATABLE, permission="send"),
+    _queue(resumable.SignalJob, Job, REPEATABLE, permission="send"),
     _queue(resumable.ListSteps, StepPage, READ),
     _queue(resumable.ListChildren, ChildPage, READ),
     # A retried creation would fail with a conflict, and the token would be lost.

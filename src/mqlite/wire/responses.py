@@ -32,7 +32,7 @@ old for an operation, so it must not change."""
 _MAX_ERROR_TEXT: Final = 1000
 
 
-class Answer(msgspec.Struct, Generic[T], omit_defaults=True):
+class ResponseBody(msgspec.Struct, Generic[T], omit_defaults=True):
     """The response to a request whose result is a `T`. By default, the first field holds the
     result."""
 
@@ -48,10 +48,10 @@ class Answer(msgspec.Struct, Generic[T], omit_defaults=True):
 
 def response_with(field: str, kind: type) -> type[msgspec.Struct]:
     """Creates a response class whose only field holds the result."""
-    return msgspec.defstruct("Holding", [(field, kind)], bases=(Answer,))
+    return msgspec.defstruct("Holding", [(field, kind)], bases=(ResponseBody,))
 
 
-class Done(Answer[None]):
+class Done(ResponseBody[None]):
     """The empty response of a request without a result, such as creating or pausing a queue."""
 
     @classmethod
@@ -78,7 +78,7 @@ class Settled(Done, omit_defaults=False):
             raise LockLost("the message is not locked under this token")
 
 
-class Abandoned(Answer[bool], omit_defaults=False):
+class Abandoned(ResponseBody[bool], omit_defaults=False):
     """Like `Settled`, but also reports whether the message was dead-lettered."""
 
     ok: bool = True
@@ -102,7 +102,7 @@ class SlotResult(msgspec.Struct, omit_defaults=True):
     message: str = ""
 
 
-class Sent(Answer[list[int | MqliteError]]):
+class Sent(ResponseBody[list[int | MqliteError]]):
     """The response of a send. `seq_numbers` has one number per message, or is None if the request
     had no messages.
 
@@ -123,7 +123,7 @@ class Sent(Answer[list[int | MqliteError]]):
         ]
 
 
-class Claimed(Answer[Received]):
+class Claimed(ResponseBody[Received]):
     """The response of Receive. `waited_ms` is how long the broker waited for a message. The client
     adds it to the time at which it sent the request, to find when the leases began."""
 
@@ -135,7 +135,7 @@ class Claimed(Answer[Received]):
         return Received(self.messages, [arrival.deadline(each, waited) for each in self.messages])
 
 
-class Undeferred(Answer[Received]):
+class Undeferred(ResponseBody[Received]):
     """The response of ReceiveDeferred. `truncated` means that it reached the size limit before the
     last requested number."""
 
@@ -146,7 +146,7 @@ class Undeferred(Answer[Received]):
         return Received(self.messages, [arrival.deadline(each) for each in self.messages])
 
 
-class Peeked(Answer[PeekedMessages]):
+class Peeked(ResponseBody[PeekedMessages]):
     """The response of Peek. `next_from_seq` is the `from_seq` of the next page, if there is one.
     `examined` is how many messages a search checked."""
 
@@ -162,7 +162,7 @@ class Peeked(Answer[PeekedMessages]):
         return PeekedMessages(self.messages, self.next_from_seq, self.examined)
 
 
-class Renewed(Answer[list[RenewResult]]):
+class Renewed(ResponseBody[list[RenewResult]]):
     results: list[RenewResult]
 
     def result(self, arrival: Arrival) -> list[RenewResult]:
@@ -172,7 +172,7 @@ class Renewed(Answer[list[RenewResult]]):
         ]
 
 
-class Queues(Answer[list[QueueInfo]]):
+class Queues(ResponseBody[list[QueueInfo]]):
     """The response of ListQueues. Each queue is one flat object with its name and its settings."""
 
     queues: list[dict[str, Any]]
@@ -195,7 +195,7 @@ def listed(queue: QueueInfo) -> dict[str, Any]:
     return {"name": queue.name, "kind": queue.kind} | config | about
 
 
-class Redriven(Answer[MoveResult]):
+class Redriven(ResponseBody[MoveResult]):
     """The response of Redrive. `complete` is false if the call stopped early; another call
     continues the work."""
 
@@ -211,7 +211,7 @@ class Redriven(Answer[MoveResult]):
         return MoveResult(self.moved, self.complete, self.still_canceled or ())
 
 
-class Purged(Answer[MoveResult]):
+class Purged(ResponseBody[MoveResult]):
     """The response of Purge. `complete` is as in `Redriven`."""
 
     purged: int

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs signals")
 
 BROKER = """
 import logging, os, sys, mqlite, mqlite.broker.server.lifecycle
-mqlite.broker.server.lifecycle._PARTING_S = 3600
+mqlite.broker.server.lifecycle._WIND_DOWN_S = 3600
 def ready(url):
     print(url, flush=True)
     logging.basicConfig(stream=sys.stdout, level="INFO")

@@ -239,7 +239,7 @@ def test_a_body_that_never_ends_is_cut_off_after_the_refusal(mq: Embedded) -> No
 def test_a_reader_that_takes_nothing_counts_and_is_dropped(
     mq: Embedded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(budget, "_PATIENCE_SECONDS", 0.01)
+    monkeypatch.setattr(budget, "_MAX_WAIT_SECONDS", 0.01)
     limits = Limits(pending_bytes=16 * MIB)
     with serving(mq, tokens=[TOKEN], timeouts=Timeouts(stall=2.0), limits=limits) as url:
         api = Api(url)

@@ -75,7 +75,7 @@ def test_a_letter_that_dies_during_the_retention_pass_stays(
 
 
 @pytest.mark.parametrize(
-    "after", [delivery_status.SELECT_DELIVERIES, delivery_status.SELECT_SAID[0]], ids="12"
+    "after", [delivery_status.SELECT_DELIVERIES, delivery_status.SELECT_MESSAGE[0]], ids="12"
 )
 def test_a_message_is_completed_while_its_status_is_read(mq: mqlite.Embedded, after: Sql) -> None:
     published = mq.publish("t", bytes(2000))
@@ -104,7 +104,7 @@ def test_of_two_updates_of_one_version_of_a_schedule_one_is_refused(mq: mqlite.E
     with pytest.raises(mqlite.VersionConflict):
         overtaken(
             mq,
-            schedules.update(schedules.Which("q", "s"), config, 1, 100),
+            schedules.update(schedules.ScheduleRef("q", "s"), config, 1, 100),
             schedules.SELECT_NAMED,
             lambda: mq.update_schedule("s", cron="2 0 * * *", version=1),
         )

@@ -18,7 +18,7 @@ from mqlite.clock import ManualClock
 from mqlite.embedded.handles import AsyncEmbedded
 from mqlite.stores.futures import AsyncTicket
 from mqlite.stores.store import Contended
-from mqlite.stores.thread_pool import Line
+from mqlite.stores.thread_pool import OperationPool
 from patience import PATIENCE_S, eventually, start
 from stores.toys import put
 
@@ -176,7 +176,7 @@ def test_who_leaves_while_others_are_in_the_way_has_no_result_to_give_back() -> 
         raise Contended
 
     async def leave() -> None:
-        line = Line(run, 1, 0)
+        line = OperationPool(run, 1, 0)
         ticket = AsyncTicket(put(b""), monotonic() + PATIENCE_S, given_back.append)
         line.join(ticket)
         assert await asyncio.to_thread(began.wait, PATIENCE_S)

@@ -26,7 +26,7 @@ def url():
 def mq(url, monkeypatch):
     """A queue `q` through which many messages of two priorities have passed under a snapshot."""
     monkeypatch.setattr(floors, "SLOW_S", 0)
-    monkeypatch.setattr(floors, "_AFTER_NONE_S", 0)
+    monkeypatch.setattr(floors, "_IDLE_PAUSE_S", 0)
     with mqlite.open(url) as mq, psycopg.connect(postgres.server()) as report:
         mq.create_queue("q", lock_duration="1h")
         report.execute("DECLARE report CURSOR FOR SELECT 1")
@@ -46,10 +46,10 @@ def churn(mq):
 def test_claims_do_not_visit_finished_messages(url, mq, monkeypatch, options):
     churn(mq)
     mq.send_batch("q", ["x"] * 50)
-    monkeypatch.setattr(floors, "_SOONEST_S", 0)
-    monkeypatch.setattr(floors, "_REST", 0)
+    monkeypatch.setattr(floors, "_MIN_PAUSE_S", 0)
+    monkeypatch.setattr(floors, "_PAUSE_FACTOR", 0)
     assert mq.receive("q", **options)
-    monkeypatch.setattr(floors, "_SOONEST_S", 3600)
+    monkeypatch.setattr(floors, "_MIN_PAUSE_S", 3600)
     request = receive.claim(
         "q", options.get("max_messages", 1), mode=options.get("mode", "peek_lock")
     )

@@ -170,6 +170,6 @@ def test_slow_responses_do_not_move_a_correct_clock():
                 return cursor
 
         clock = DatabaseClock()
-        clock.ask(Busy())
+        clock.measure(Busy())
     before, now, after = time.time() * 1000, clock.now(), time.time() * 1000
     assert before - 25 < now < after + 25  # the middle of a response is 50 ms off

@@ -59,11 +59,11 @@ def assert_wakes(receiver, send):
     store = receiver.core.store
     waiting = start(receiver.receive, "q", wait="20s")
     eventually(lambda: store.waiters.queues() and not insight.merging(store))
-    woken, look = [], store.waiters.look
-    store.waiters.look = lambda id_: (woken.append(id_), look(id_))
+    woken, wake_one = [], store.waiters.wake_one
+    store.waiters.wake_one = lambda id_: (woken.append(id_), wake_one(id_))
     send()
     [message] = waiting.result()
-    del store.waiters.look
+    del store.waiters.wake_one
     assert message.text == "x"
     assert 1 in woken  # the queue's id; a receive also claims once more when its wait ends
     message.complete()

@@ -16,7 +16,7 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Insert, Operation, Statement, Steps
 from mqlite.errors import Unavailable
 from mqlite.stores.sqlite import SqliteStore
-from mqlite.stores.sqlite.loop_stalls import Stalls
+from mqlite.stores.sqlite.loop_stalls import StallDetector
 from stores.toys import INTO_PAYLOADS, PAYLOAD, bodies, foreign, put
 
 SLOW_S = 0.05
@@ -112,7 +112,7 @@ def test_a_loop_that_is_held_up_again_and_again_gives_up(store: SqliteStore) -> 
 
 
 def test_a_single_stall_is_no_reason_to_give_up() -> None:
-    stalls = Stalls()
+    stalls = StallDetector()
     for seconds in (1.0, 1.0, 0.0, 1.0, 1.0):
         stalls.took(seconds)
         assert not stalls.expected

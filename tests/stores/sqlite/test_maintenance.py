@@ -120,7 +120,7 @@ def test_deadlines_are_unknown_until_a_pass_has_looked() -> None:
     deadlines.on_sooner = lambda: sooner.append(True)
     deadlines.note("lock", 50)
     assert deadlines.earliest("lock") == UNKNOWN
-    with deadlines.looking("lock"):
+    with deadlines.refreshing("lock"):
         assert deadlines.earliest("lock") == UNKNOWN
         deadlines.note("lock", 90)
     assert deadlines.earliest("lock") == 90
@@ -128,10 +128,10 @@ def test_deadlines_are_unknown_until_a_pass_has_looked() -> None:
     assert (deadlines.earliest("lock"), sooner) == (90, [])
     deadlines.note("lock", 70)
     assert (deadlines.earliest("lock"), sooner) == (70, [True])
-    with deadlines.looking("lock"):
+    with deadlines.refreshing("lock"):
         pass
     assert deadlines.earliest("lock") == NEVER
-    with pytest.raises(ValueError, match="broken"), deadlines.looking("lock"):
+    with pytest.raises(ValueError, match="broken"), deadlines.refreshing("lock"):
         raise ValueError("broken")
     assert deadlines.earliest("lock") == UNKNOWN
 
@@ -211,7 +211,7 @@ def test_a_pass_runs_at_its_cadence_and_when_asked() -> None:
     eventually(lambda: background.runs >= 3)
     background.maintenance.stop()
     background = Background(3_600_000, None)
-    background.maintenance.ask("pass")
+    background.maintenance.request("pass")
     eventually(lambda: background.runs == 1)
     background.maintenance.stop()
 
@@ -246,13 +246,13 @@ def test_foreign_commits_are_noticed_and_told(
     other.execute("BEGIN IMMEDIATE")
     other.execute(INSERT_EFFECTS, (encode([Event("put", 1), Ready(1, 1)]),))
     other.execute("ROLLBACK")
-    store.look()
+    store.refresh()
     assert told == []
     first, last = encode([Event("put", 1), Ready(1, 1)]), encode([Event("put", 2)])
     for text in (first, "nonsense", b"\xff", b"[" * 100_000, last):
         other.execute(INSERT_EFFECTS, (text,))
     with store.waiters.join(1) as place:
-        store.look()
+        store.refresh()
         assert place.woken
     assert told == [Event("put", 1), Event("put", 2)]
     assert "unreadable" in caplog.text
@@ -295,7 +295,7 @@ def test_a_checkpoint_lets_the_log_start_again(store: SqliteStore, path: Path) -
         store.run(put(b"x" * 1_000_000))
     assert store.status().wal_size_bytes == log_frames(path) > 8 * 1024 * 1024
     house = insight.housekeeper(store)
-    assert house.pressing()
+    assert house.is_urgent()
     assert house.checkpoint()
     store.run(put(b"y"))
     assert log_frames(path) <= 8 * 1024 * 1024
@@ -310,9 +310,9 @@ def test_a_checkpoint_is_due_by_what_is_in_the_log_not_by_its_file(
         before = log_frames(path)
         store.run(put(b"x" * 4_500_000))
         assert log_frames(path) >= before
-        assert not house.pressing()
+        assert not house.is_urgent()
         store.run(put(b"x" * 1_000_000))
-        assert house.pressing()
+        assert house.is_urgent()
 
 
 def test_writers_go_on_while_the_log_is_pushed_to_the_disk(
@@ -343,7 +343,7 @@ def test_a_foreign_snapshot_keeps_the_log_but_stops_nothing(
     store.run(put(b"x" * 9_000_000))
     house = insight.housekeeper(store)
     assert not house.checkpoint()
-    assert not house.pressing()
+    assert not house.is_urgent()
     other.execute("COMMIT")
     assert house.checkpoint()
     other.close()

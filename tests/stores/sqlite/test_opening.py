@@ -398,7 +398,10 @@ def test_a_failed_migration_leaves_nothing(monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_a_new_database_is_what_the_migrations_would_make() -> None:
     """A new database gets only the final tables, so no migration may add rows or triggers."""
-    scripts = [migration_ledger.BOOKS, *(each.script for each in migration_ledger.migrations())]
+    scripts = [
+        migration_ledger.LEDGER_TABLES,
+        *(each.script for each in migration_ledger.migrations()),
+    ]
     with closing(sqlite3.connect(":memory:")) as stepwise, closing(foreign(":memory:")) as new:
         stepwise.executescript("".join(scripts))
         migration_ledger.migrate(new, 0)

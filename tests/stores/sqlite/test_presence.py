@@ -168,7 +168,7 @@ def test_an_open_transaction_does_not_commit(mq: mqlite.Embedded, path: Path) ->
     tx = transaction.__enter__()
     tx.send("q", "lost")
     moved = path.rename(beside(path, ".old"))
-    mq.core.store.presence.look()
+    mq.core.store.presence.refresh()
     assert refused(lambda: transaction.__exit__(None, None, None))
     moved.rename(path)
     mq.maintain()
@@ -204,7 +204,7 @@ def test_a_log_with_holes_does_not_get_into_the_file(
     """Also where what is written before it is noticed makes the log long again."""
     let_rest(mq)
     mq.send_batch("q", ["in the log only" * 1000] * 100)
-    mq.core.store.presence.look()
+    mq.core.store.presence.refresh()
     HARMS[harm](path)
     with suppress(mqlite.Unavailable):
         for _ in range(after):
@@ -231,12 +231,12 @@ def test_what_sqlite_does_itself_is_no_harm(mq: mqlite.Embedded, path: Path) -> 
                 with other:
                     other.execute("DELETE FROM mine")
                     other.execute("INSERT INTO mine VALUES (zeroblob(?))", (size,))
-                mq.core.store.look()
+                mq.core.store.refresh()
                 other.execute(f"PRAGMA wal_checkpoint({mode})")
-                mq.core.store.look()
+                mq.core.store.refresh()
                 mq.send("q", "x" * size)
                 mq.core.store.vacuum(full=size > 10)
-                mq.core.store.look()
+                mq.core.store.refresh()
     os.utime(path)
     mq.maintain()
     assert mq.stats("q").total == 10

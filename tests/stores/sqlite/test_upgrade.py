@@ -27,7 +27,7 @@ def earlier(path: Path) -> Path:
     schema = "".join(each.script for each in migrations()[:2])
     with closing(sqlite3.connect(path)) as connection:
         connection.executescript(
-            f"BEGIN; {migration_ledger.BOOKS} {schema} {ROWS.read_text()} COMMIT;"
+            f"BEGIN; {migration_ledger.LEDGER_TABLES} {schema} {ROWS.read_text()} COMMIT;"
         )
     return path
 

@@ -10,8 +10,8 @@ from mqlite.broker.rest.endpoints import PAGE, SUBSCRIBER, Reply, RestRequest, T
 from mqlite.durations import rfc3339
 from mqlite.engine.ids import uuid_of
 from mqlite.engine.messages import deliveries
+from mqlite.engine.messages.claimed import ClaimedMessages
 from mqlite.engine.messages.deliveries import Item, Listed, shown_id
-from mqlite.engine.messages.receive import ClaimedMessages
 from mqlite.engine.messages.undo_claims import undo
 from mqlite.errors import Closed, LockLost, MqliteError
 from mqlite.types.messages import MessageData
@@ -66,10 +66,10 @@ async def claim_deliveries(request: RestRequest) -> Reply:
     """
     call, limit = request.call, request.limit(_DEFAULT_CLAIM_LIMIT)
     timeout = milliseconds(
-        request.parameter("timeout") or _DEFAULT_TIMEOUT, "timeout", above="0", most=LONGEST_POLL
+        request.parameter("timeout") or _DEFAULT_TIMEOUT, "timeout", above="0", at_most=LONGEST_POLL
     )
     given = request.parameter("lease")
-    lease_ms = milliseconds(given, "lease", above="0", most=LONGEST_LEASE) if given else 0
+    lease_ms = milliseconds(given, "lease", above="0", at_most=LONGEST_LEASE) if given else 0
     operation = deliveries.claim(*request.subscriber, limit, lease_ms, call.reservation.reserve)
 
     async def poll() -> ClaimedMessages:
@@ -130,7 +130,7 @@ async def extend_lease(request: RestRequest, given: inputs.Extension) -> Reply:
     token = given.receipt_token
     more = 0
     if given.extension:
-        more = milliseconds(given.extension, "extension", above="0", most=LONGEST_LEASE)
+        more = milliseconds(given.extension, "extension", above="0", at_most=LONGEST_LEASE)
     until = await request.run(deliveries.extend(*request.delivery, token, more))
     return Reply(outputs.Lease(lease_expires_at=rfc3339(until)))
 
@@ -246,7 +246,7 @@ async def _list(request: RestRequest, *, dead: bool) -> Reply:
     )
     found, more = await request.run(
         deliveries.list_deliveries(
-            *request.subscriber, dead=dead, before=before, limit=limit, room=reserve
+            *request.subscriber, dead=dead, before=before, limit=limit, reserve=reserve
         )
     )
     # Only `manage` sees receipt tokens, because they can settle another consumer's work.

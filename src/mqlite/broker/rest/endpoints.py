@@ -23,7 +23,7 @@ from mqlite.engine.steps import Operation
 from mqlite.errors import InvalidArgument, MessageTooLarge, MqliteError, NotFound
 from mqlite.types.integers import MAX_INT64
 from mqlite.wire.blockqueue import fields, inputs, notation, outputs
-from mqlite.wire.contract import Right
+from mqlite.wire.contract import RequiredPermission
 
 T = TypeVar("T")
 H = TypeVar("H", bound=Callable[..., Awaitable["Reply"]])
@@ -147,7 +147,7 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
     name: str
     method: str
     path: str
-    right: Right
+    right: RequiredPermission
     handler: Callable[..., Awaitable[Reply]]
     body: Any = None
     data: Any = None
@@ -230,7 +230,9 @@ class Table:
         self.endpoints: list[RestEndpoint] = []
         self._root: dict[str | None, Any] = {}
 
-    def endpoint(self, method: str, path: str, right: Right, **options: Any) -> Callable[[H], H]:
+    def endpoint(
+        self, method: str, path: str, right: RequiredPermission, **options: Any
+    ) -> Callable[[H], H]:
         """Returns a decorator that registers a handler. `options` are further fields of
         `RestEndpoint`."""
 

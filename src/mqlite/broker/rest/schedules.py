@@ -9,7 +9,7 @@ from mqlite.broker.rest.messages import checked_body
 from mqlite.cron import Cron
 from mqlite.durations import rfc3339
 from mqlite.engine.schedules import runs, schedules
-from mqlite.engine.schedules.schedules import Which
+from mqlite.engine.schedules.schedules import ScheduleRef
 from mqlite.errors import InvalidArgument
 from mqlite.types.messages import OutMessage
 from mqlite.types.schedules import Schedule, ScheduleConfig, ScheduleRun
@@ -69,8 +69,8 @@ def _to_output(request: RestRequest, found: Schedule) -> outputs.Schedule:
     )
 
 
-def _which(request: RestRequest) -> Which:
-    return Which(request.path["topic"], id=request.path["id"])
+def _which(request: RestRequest) -> ScheduleRef:
+    return ScheduleRef(request.path["topic"], id=request.path["id"])
 
 
 @endpoint("GET", _SCHEDULES, "manage", data=outputs.Schedules, query=PAGE)

@@ -77,7 +77,7 @@ def settings(
             options.visibility_duration or "5m",
             f"{field}visibility_duration",
             above="0",
-            most=fields.LONGEST_LEASE,
+            at_most=fields.LONGEST_LEASE,
         ),
         max_delivery_count=min(options.max_attempts, _MAX_ATTEMPTS)
         if options.max_attempts > 0
@@ -93,9 +93,9 @@ def settings(
     )
 
 
-def _whole_ms(text: str, field: str, *, above: str = "", most: str = "") -> int:
+def _whole_ms(text: str, field: str, *, above: str = "", at_most: str = "") -> int:
     """Like `milliseconds`, but rejects a duration below 1 ms instead of rounding it up."""
-    value = milliseconds(text, field, above=above, most=most)
+    value = milliseconds(text, field, above=above, at_most=at_most)
     if value and notation.below_a_millisecond(text):
         raise InvalidArgument(f"{field} must be at least 1ms")
     return value

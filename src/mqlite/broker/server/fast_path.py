@@ -21,9 +21,9 @@ from typing import Any, Final
 from mqlite.broker.app import LOGGER, Broker
 from mqlite.broker.asgi import Receive, Scope, Send
 from mqlite.broker.auth import Rights, verify_key
-from mqlite.broker.budget import NoRoom
+from mqlite.broker.budget import BudgetFull
 from mqlite.broker.routes import DirectRoute, HttpResponse
-from mqlite.engine.admin.keys import Presented
+from mqlite.engine.admin.keys import TokenLookup
 
 Start = Callable[[Callable[[Scope, Receive, Send], Awaitable[None]]], None]
 """Starts a task in which the given ASGI application finishes the request."""
@@ -122,7 +122,7 @@ class DirectCall:
         except Exception as problem:
             self.set_exception(problem)
 
-    def _looked_up(self, body: bytes | bytearray, found: asyncio.Future[Presented]) -> None:
+    def _looked_up(self, body: bytes | bytearray, found: asyncio.Future[TokenLookup]) -> None:
         try:
             rights, self._call.key_id = verify_key(found.result())
             self._submit(body, rights)
@@ -167,7 +167,7 @@ class DirectCall:
                     soon(self._send_response, response)
 
     def set_exception(self, error: BaseException, /) -> None:
-        if isinstance(error, NoRoom):  # A task can wait for capacity and retry.
+        if isinstance(error, BudgetFull):  # A task can wait for capacity and retry.
             self._continue_in_task()
         else:
             self._send_response(self._broker.error_response(error, self._call))

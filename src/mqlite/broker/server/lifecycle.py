@@ -21,7 +21,7 @@ from mqlite.broker.server.connection_limits import BrokerConfig
 from mqlite.errors import InvalidArgument
 
 _BACKLOG: Final = 2048
-_PARTING_S: Final = 0.25
+_WIND_DOWN_S: Final = 0.25
 _CHECK_INTERVAL_S: Final = 0.01
 _TICK_S: Final = 0.1
 _ACCEPT_ITERATIONS: Final = 4
@@ -111,7 +111,7 @@ class BrokerServer(uvicorn.Server):
         for server in self.servers:
             server.close()
         self.config.closing_connections = True
-        for _ in range(round(_PARTING_S / _CHECK_INTERVAL_S)):
+        for _ in range(round(_WIND_DOWN_S / _CHECK_INTERVAL_S)):
             if self.force_exit or not self.server_state.connections:
                 return
             await asyncio.sleep(_CHECK_INTERVAL_S)

@@ -29,7 +29,7 @@ Permissions = tuple[Permission, ...]
 RefusalReason = Literal["invalid", "revoked", "expired"]
 """Why a token is refused."""
 
-Presented = tuple[str, Permissions | RefusalReason]
+TokenLookup = tuple[str, Permissions | RefusalReason]
 """The result of looking up a token: its key's id (empty if there is no such key), and either the
 key's permissions or the reason for refusing it."""
 
@@ -128,7 +128,7 @@ def revoke(id_: str) -> Steps[None]:
 
 
 @operation(reads=True, settles=True)
-def look_up(digests: Sequence[bytes]) -> Steps[list[Presented]]:
+def look_up(digests: Sequence[bytes]) -> Steps[list[TokenLookup]]:
     """Looks up tokens by their digests. A key is already expired at the exact time of its
     expiry."""
     found = yield tuple(Statement(SELECT_PRESENTED, (digest,)) for digest in digests)
@@ -136,7 +136,7 @@ def look_up(digests: Sequence[bytes]) -> Steps[list[Presented]]:
     return [_granted(rows, now) for rows in found]
 
 
-def _granted(rows: list[Row], now: int) -> Presented:
+def _granted(rows: list[Row], now: int) -> TokenLookup:
     if not rows:
         return "", "invalid"
     [(id_, permissions, expires_at, revoked_at)] = rows

@@ -40,7 +40,7 @@ INSERT_TOPIC: Final = Sql.write("""
         ON CONFLICT (name) DO UPDATE SET lasting = max(mqlite_topics.lasting, excluded.lasting)
 """)
 DELETE_TOPIC: Final = Sql.write("DELETE FROM mqlite_topics WHERE name = ?")
-DELETE_FORGOTTEN_TOPIC: Final = Sql.write("""
+DELETE_UNUSED_TOPIC: Final = Sql.write("""
     DELETE FROM mqlite_topics WHERE name = ? AND lasting = 0
        AND NOT EXISTS (SELECT 1 FROM mqlite_subscriptions WHERE topic = mqlite_topics.name)
 """)
@@ -142,7 +142,7 @@ def unsubscribe(topic: str, name: str, expected: str, discard_messages: bool) ->
     queue = yield from _subscribed_queue(topic, name)
     yield from queues.check_and_discard(queue, expected, discard_messages)
     yield Statement(DELETE_SUBSCRIPTION, (queue.id,))
-    yield Statement(DELETE_FORGOTTEN_TOPIC, (topic,))
+    yield Statement(DELETE_UNUSED_TOPIC, (topic,))
     yield Changed(topic)
 
 
@@ -221,7 +221,7 @@ def discard_subscription(topic: str, name: str) -> Steps[None]:
     queue = yield from backing_queue(topic, name)
     yield from queues.discard(queue)
     yield Statement(DELETE_SUBSCRIPTION, (queue.id,))
-    yield Statement(DELETE_FORGOTTEN_TOPIC, (topic,))
+    yield Statement(DELETE_UNUSED_TOPIC, (topic,))
     yield Changed(topic)
 
 

@@ -24,7 +24,7 @@ from mqlite.engine.steps import Statement, Steps, operation
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.jobs import DEFAULT_LISTED, JOB_STATES, MAX_LISTED, Job, JobPage
 
-MOST_EXAMINED: Final = 10_000
+MAX_EXAMINED: Final = 10_000
 _WINDOW: Final = 2_000
 _OPEN: Final = {
     "scheduled": "scheduled",
@@ -77,9 +77,9 @@ def list_jobs(wanted: JobFilter, before: int, limit: int) -> Steps[list[Job]]:
 
 @operation(reads=True)
 def find_jobs(wanted: JobFilter, before: int, limit: int) -> Steps[JobPage]:
-    """Returns the matches among the next `MOST_EXAMINED` jobs. Raises InvalidArgument, and NotFound
+    """Returns the matches among the next `MAX_EXAMINED` jobs. Raises InvalidArgument, and NotFound
     if the queue does not exist and has no retained jobs."""
-    return (yield from _search(wanted, before, limit, MOST_EXAMINED))
+    return (yield from _search(wanted, before, limit, MAX_EXAMINED))
 
 
 def _search(wanted: JobFilter, before: int, limit: int, max_examined: int) -> Steps[JobPage]:

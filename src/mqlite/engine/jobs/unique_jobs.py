@@ -54,7 +54,7 @@ REPLACE_CONTENT: Final = Sql.write("""
        SET content_type = ?, body_size = ?, payload_id = ?, properties = ?, body = ? WHERE seq = ?
 """)
 SET_DEBOUNCE_KEY: Final = Sql.write("UPDATE mqlite_jobs SET debounce_key = ? WHERE seq = ?")
-PUT_OFF: Final = Sql.write("""
+POSTPONE: Final = Sql.write("""
     UPDATE mqlite_messages
        SET state = 'scheduled', visible_at = ?1, sort_at = ?1, standby = 0,
            expires_at = CASE WHEN expires_at > 0 THEN ?1 + ttl_ms ELSE 0 END
@@ -274,7 +274,7 @@ def _update(
     yield Many(REPLACE_CONTENT, rows)
     yield Many(SET_DEBOUNCE_KEY, [(job.unique, holder.seq) for holder, job in updates.items()])
     yield from content.drop(unstarted[holder.seq] for holder in updates)
-    yield Many(PUT_OFF, [(at, seq) for seq, at in due.items()])
+    yield Many(POSTPONE, [(at, seq) for seq, at in due.items()])
     waiting = yield Statement(WAIT_FOR_TIME, (json.dumps([*due]),))
     yield from job_limits.vacate({seq: key for seq, key, _ in waiting})
     yield Due(ACTIVATION_DUE, min(due.values()))

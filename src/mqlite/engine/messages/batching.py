@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from mqlite.engine.messages import receive, settle, settle_batch
 from mqlite.engine.messages.claimed import ClaimedMessages
-from mqlite.engine.messages.receive import Taker
+from mqlite.engine.messages.receive import ClaimCallback
 from mqlite.engine.steps import Merge, Operation, Steps, operation
 from mqlite.errors import LockLost
 from mqlite.types.messages import Lease
@@ -43,18 +43,18 @@ def _complete(queue_name: str, leases: Sequence[Lease]) -> Steps[list[LockLost |
 
 
 def claim_one(
-    queue_name: str, *, remote: bool, taker: Taker | None = None
+    queue_name: str, *, remote: bool, on_claimed: ClaimCallback | None = None
 ) -> Operation[ClaimedMessages]:
     """Like `receive.claim` for one message, but can be batched with concurrent claims."""
-    alone = receive.claim(queue_name, 1, remote=remote, taker=taker)
-    item = (queue_name, remote, taker)
+    alone = receive.claim(queue_name, 1, remote=remote, on_claimed=on_claimed)
+    item = (queue_name, remote, on_claimed)
     alone.merge = Merge(("claim", queue_name, remote), item, _claim_each)
     return alone
 
 
-def _claim_each(items: Sequence[tuple[str, bool, Taker | None]]) -> Operation[Shares]:
+def _claim_each(items: Sequence[tuple[str, bool, ClaimCallback | None]]) -> Operation[Shares]:
     queue_name, remote, _ = items[0]
-    return _claim(queue_name, remote, [taker for _, _, taker in items])
+    return _claim(queue_name, remote, [on_claimed for _, _, on_claimed in items])
 
 
 class Shares(list[ClaimedMessages]):
@@ -66,12 +66,12 @@ class Shares(list[ClaimedMessages]):
 
 
 @operation()
-def _claim(queue_name: str, remote: bool, takers: Sequence[Taker | None]) -> Steps[Shares]:
+def _claim(queue_name: str, remote: bool, takers: Sequence[ClaimCallback | None]) -> Steps[Shares]:
     found = yield from receive.claim(queue_name, len(takers), remote=remote).start()
     shares = Shares(_share(found, at) for at in range(len(takers)))
-    for taker, share in zip(takers, shares, strict=True):
-        if taker is not None:
-            taker(share)
+    for on_claimed, share in zip(takers, shares, strict=True):
+        if on_claimed is not None:
+            on_claimed(share)
     return shares
 
 

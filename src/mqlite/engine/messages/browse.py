@@ -17,7 +17,7 @@ from msgspec.structs import astuple
 
 from mqlite.engine import columns, filters
 from mqlite.engine.catalog import Queue, existing_queue, resolve_queue
-from mqlite.engine.content import Room
+from mqlite.engine.content import ReserveMemory
 from mqlite.engine.names import check_present
 from mqlite.engine.sizes import LISTED_SIZE, listed_size_of, page, portions
 from mqlite.engine.state import failure_causes, job_state, removal
@@ -32,7 +32,7 @@ from mqlite.types.queues import QueueStats
 if TYPE_CHECKING:
     from mqlite.expr.message import Filter
 
-MOST_EXAMINED: Final = 10_000
+MAX_EXAMINED: Final = 10_000
 """A search stops after about this many messages, and returns a cursor."""
 _CHUNK: Final = 1_000
 _CHUNK_BYTES: Final = 8 * 1024 * 1024
@@ -186,17 +186,17 @@ def _error_of(message: PeekedMessage) -> str:
 
 
 def peek(
-    queue_name: str, wanted: Wanted, from_seq: int, limit: int, room: Room | None = None
+    queue_name: str, wanted: Wanted, from_seq: int, limit: int, reserve: ReserveMemory | None = None
 ) -> Plan[PeekedMessages]:
     """Returns up to `limit` messages, starting at `from_seq`, and the cursor for the next page. A
     `from_seq` of 0 starts at the beginning in either order.
 
-    A page ends at 32 MiB, but has at least one message. A search also ends after `MOST_EXAMINED`
+    A page ends at 32 MiB, but has at least one message. A search also ends after `MAX_EXAMINED`
     messages, or when its filter expression has used up its budget. Raises NotFound, InvalidArgument
-    for an invalid expression, and any error from `room`.
+    for an invalid expression, and any error from `reserve`.
     """
     if not wanted.searched:
-        whole: PeekedMessages = yield look(queue_name, wanted, from_seq, limit, room=room)
+        whole: PeekedMessages = yield look(queue_name, wanted, from_seq, limit, reserve=reserve)
         return whole
     compiled_filter: Filter = yield Work(partial(filters.usable, wanted.expr))
     found = PeekedMessages(next_from_seq=from_seq)
@@ -206,10 +206,10 @@ def peek(
             queue_name, wanted, found.next_from_seq, size, max_bytes=_CHUNK_BYTES
         )
         stopped = yield Work(partial(_filter_chunk, chunk, wanted, compiled_filter, found, limit))
-        stopped = stopped or not found.next_from_seq or found.examined >= MOST_EXAMINED
+        stopped = stopped or not found.next_from_seq or found.examined >= MAX_EXAMINED
         size = min(2 * size, _CHUNK)
-    if room is not None:
-        room(sum(map(listed_size_of, found)))
+    if reserve is not None:
+        reserve(sum(map(listed_size_of, found)))
     return found
 
 
@@ -253,7 +253,7 @@ def look(
     limit: int,
     *,
     max_bytes: int = 0,
-    room: Room | None = None,
+    reserve: ReserveMemory | None = None,
 ) -> Steps[PeekedMessages]:
     """Returns a page of the filter's sources. It may include messages that do not match the
     filter."""
@@ -265,7 +265,7 @@ def look(
     newest = wanted.newest_first
     start = from_seq or (MAX_INT64 if newest else 0)
     seqs = yield from find_seqs(queue, wanted.sources(queue), start, limit + 1, newest=newest)
-    rows, number = yield from read_page(SELECT_MESSAGES, seqs[:limit], room, max_bytes)
+    rows, number = yield from read_page(SELECT_MESSAGES, seqs[:limit], reserve, max_bytes)
     now: int = yield NOW
     found = PeekedMessages(_peeked(row, queue, now, wanted.explained) for row in rows)
     if wanted.explained:
@@ -295,15 +295,15 @@ def find_seqs(
 
 
 def read_page(
-    select: Sql, seqs: Sequence[int], room: Room | None, max_bytes: int = 0
+    select: Sql, seqs: Sequence[int], reserve: ReserveMemory | None, max_bytes: int = 0
 ) -> Steps[tuple[list[Row], int]]:
     """Reads as many of these messages as fit into one response. Returns their rows, and how many of
-    `seqs` that covers. Raises any error from `room`."""
+    `seqs` that covers. Raises any error from `reserve`."""
     found = dict((yield Statement(SELECT_SIZES, (json.dumps(seqs),)))) if seqs else {}
     sizes = [(seq, found.get(seq, 0)) for seq in seqs]
     number, total = page(sizes, max_bytes)
-    if room is not None:
-        room(total)
+    if reserve is not None:
+        reserve(total)
     rows: list[Row] = []
     for portion in portions(sizes[:number]):
         rows += yield Statement(select, (json.dumps(portion),))

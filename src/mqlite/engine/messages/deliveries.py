@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from mqlite.engine import columns
 from mqlite.engine.catalog import Queue, backing_queue, existing_queue
-from mqlite.engine.content import Room
+from mqlite.engine.content import ReserveMemory
 from mqlite.engine.ids import is_uuid, number_of, uuid_of
 from mqlite.engine.messages import browse, deadletters, receive, settle
 from mqlite.engine.messages.claimed import ClaimedMessages
@@ -128,15 +128,19 @@ def _finished(rows: Sequence[Row]) -> Found | None:
 
 @operation(optimistic=True)
 def claim(
-    topic: str, subscription: str, limit: int, lease_ms: int = 0, room: Room | None = None
+    topic: str,
+    subscription: str,
+    limit: int,
+    lease_ms: int = 0,
+    reserve: ReserveMemory | None = None,
 ) -> Steps[ClaimedMessages]:
     """Claims deliveries for a subscriber. If the subscription or its topic is paused, it raises
     Paused, so that the subscriber does not wait. Also raises NotFound, and any error from
-    `room`."""
+    `reserve`."""
     queue = yield from backing_queue(topic, subscription)
     if queue.held_back:
         raise Paused(f"{subscription!r} is paused" if queue.paused else f"{topic!r} is paused")
-    claiming = receive.claim(queue.name, limit, lease_ms=lease_ms, room=room, remote=True)
+    claiming = receive.claim(queue.name, limit, lease_ms=lease_ms, reserve=reserve, remote=True)
     return (yield from claiming.start())
 
 
@@ -354,16 +358,22 @@ class Listed(NamedTuple):
 
 @operation(reads=True)
 def list_deliveries(
-    topic: str, subscription: str, *, dead: bool, before: int, limit: int, room: Room | None = None
+    topic: str,
+    subscription: str,
+    *,
+    dead: bool,
+    before: int,
+    limit: int,
+    reserve: ReserveMemory | None = None,
 ) -> Steps[tuple[list[Listed], bool]]:
     """Returns the unfinished deliveries, or the `dead` letters, below the sequence number `before`,
     newest first; and whether there are more. A page ends at 32 MiB. Raises NotFound, and any error
-    from `room`."""
+    from `reserve`."""
     queue = yield from backing_queue(topic, subscription)
     places = fifo.places(("dead_lettered",) if dead else (*WAITING, "locked"))
     sources = [(place, "") for place in places]
     seqs = yield from browse.find_seqs(queue, sources, before - 1, limit + 1, newest=True)
-    rows, number = yield from browse.read_page(SELECT_LISTED, seqs[:limit], room)
+    rows, number = yield from browse.read_page(SELECT_LISTED, seqs[:limit], reserve)
     listed = [Listed(columns.message(row), *row[columns.WIDTH :]) for row in rows]
     return listed, number < len(seqs)
 

@@ -38,7 +38,7 @@ SELECT_DELIVERY: Final = Sql.no_lock(f"""
     SELECT {_LIVE_STATUS} FROM mqlite_messages WHERE seq = ?
     UNION ALL SELECT {_FINISHED_STATUS} FROM mqlite_finished WHERE seq = ?
 """)
-SELECT_SAID: Final = tuple(
+SELECT_MESSAGE: Final = tuple(
     Sql.no_lock(f"SELECT enqueued_at, payload_id, {columns.OUT_MESSAGE} FROM {table} WHERE seq = ?")
     for table in ("mqlite_messages", "mqlite_finished")
 )
@@ -92,7 +92,7 @@ def get_message(topic: str, message_id: str) -> Steps[MessageStatus]:
 def _status(seq: int, deliveries: list[DeliveryStatus]) -> Steps[MessageStatus | None]:
     """Reads the message from one of its deliveries. Returns None if that delivery was just deleted,
     which can happen on a server, where each statement has its own snapshot."""
-    live, finished = SELECT_SAID
+    live, finished = SELECT_MESSAGE
     rows = (yield Statement(live, (seq,))) or (yield Statement(finished, (seq,)))
     if not rows:
         return None

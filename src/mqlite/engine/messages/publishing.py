@@ -70,7 +70,7 @@ _NO_TERMS: Final = _terms(Publication())
 _encoder: Final = msgspec.json.Encoder(order="deterministic")
 
 
-class Answers(list[Published]):
+class PublishResults(list[Published]):
     """The result for each message. `conflicts` maps the index of a message whose key was already
     used with different content to its error."""
 
@@ -83,17 +83,17 @@ def publish(
     *,
     max_bytes: int | None,
     routes: Routes | None = None,
-    together: bool = True,
-    heard: bool = True,
-) -> Operation[Answers]:
+    all_or_none: bool = True,
+    caller_waits: bool = True,
+) -> Operation[PublishResults]:
     """Publishes to a topic in one transaction.
 
-    With `together`, a key conflict fails the whole call; otherwise it fails only its own message.
-    If `heard` is false, no caller waits for the result, so such a conflict is counted on the
+    With `all_or_none`, a key conflict fails the whole call; otherwise it fails only its own message.
+    If `caller_waits` is false, no caller waits for the result, so such a conflict is counted on the
     earlier publication instead. Raises InvalidArgument, MessageTooLarge, NotFound, NoSubscription,
     GroupRequired, DedupConflict.
     """
-    steps = partial(_publish, topic, messages, max_bytes, routes, together, heard)
+    steps = partial(_publish, topic, messages, max_bytes, routes, all_or_none, caller_waits)
     return Operation("publish", steps, size=send.weight(messages))
 
 
@@ -142,12 +142,12 @@ def _publish(
     messages: Sequence[Publication],
     max_bytes: int | None,
     routes: Routes | None,
-    together: bool,
-    heard: bool,
-) -> Steps[Answers]:
+    all_or_none: bool,
+    caller_waits: bool,
+) -> Steps[PublishResults]:
     topic = yield from existing_topic(name)
     now: int = yield NOW
-    results = Answers(accept(topic, messages, max_bytes, now, duplicate=False))
+    results = PublishResults(accept(topic, messages, max_bytes, now, duplicate=False))
     due = [each.scheduled_at_ms for each in results]
     queues = yield from _fast_path_queues(topic, messages)
     if queues:
@@ -155,7 +155,7 @@ def _publish(
         for queue in queues:
             yield from send.insert(queue, messages, contents, send.SendTimes(now, now, 0))
         return results
-    new = yield from _screen(messages, results, together, heard)
+    new = yield from _screen(messages, results, all_or_none, caller_waits)
     if new:
         if routes is None or routes.topic != topic:
             routes = route(topic, messages, now, due)
@@ -180,11 +180,11 @@ def _fast_path_queues(topic: Topic, messages: Sequence[Publication]) -> Steps[li
 
 
 def _screen(
-    messages: Sequence[Publication], results: Answers, together: bool, heard: bool
+    messages: Sequence[Publication], results: PublishResults, all_or_none: bool, caller_waits: bool
 ) -> Steps[list[int]]:
     """Returns the indexes of the new messages, and records duplicates and conflicts in `results`.
 
-    With `together`, it raises DedupConflict for a conflict with a stored message, and
+    With `all_or_none`, it raises DedupConflict for a conflict with a stored message, and
     InvalidArgument for a conflict within the call.
     """
     new: list[int] = []
@@ -197,7 +197,7 @@ def _screen(
         fingerprint = _fingerprint(message)
         if message.message_id in first:
             known, at = first[message.message_id]
-            if fingerprint != known and together:
+            if fingerprint != known and all_or_none:
                 raise InvalidArgument(
                     f"messages[{index}].idempotency_key is also used by another message in this call"
                 )
@@ -209,9 +209,9 @@ def _screen(
                 continue
             payload_id, known, at = found[0]
             if fingerprint != known:
-                if together:
+                if all_or_none:
                     raise _conflict()
-                if not heard:
+                if not caller_waits:
                     yield Statement(COUNT_CONFLICT, (payload_id,))
         if fingerprint == known:
             results[index] = Published(message.message_id, at, True)

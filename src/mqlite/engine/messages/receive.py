@@ -18,7 +18,7 @@ from typing import Final
 
 from mqlite.engine import columns
 from mqlite.engine.catalog import Queue, existing_queue
-from mqlite.engine.content import Room
+from mqlite.engine.content import ReserveMemory
 from mqlite.engine.messages import receive_attempts, restoring
 from mqlite.engine.messages.claimed import ClaimedMessages as ClaimedMessages
 from mqlite.engine.names import key_of
@@ -209,7 +209,7 @@ get no slot."""
 _VISIBLE_AT: Final = columns.WIDTH + 1
 
 
-Taker = Callable[[ClaimedMessages], object]
+ClaimCallback = Callable[[ClaimedMessages], object]
 """A callback that gets the claimed messages before the commit, so that the caller can undo the
 claim if it is interrupted. It is called again if the operation is retried."""
 
@@ -222,9 +222,9 @@ def claim(
     mode: ReceiveMode = "peek_lock",
     attempt_id: str = "",
     lease_ms: int = 0,
-    room: Room | None = None,
+    reserve: ReserveMemory | None = None,
     remote: bool = False,
-    taker: Taker | None = None,
+    on_claimed: ClaimCallback | None = None,
     worker: bool = False,
     max_last: int | None = None,
     served_queues: Sequence[str] = (),
@@ -240,7 +240,7 @@ def claim(
     - `max_last`: the most messages in the batch that may be on their last allowed delivery.
     - `served_queues` and `strict_order`: see `standbys.Claimant`.
 
-    Raises NotFound, InvalidArgument, and any error from `room`; then nothing is claimed.
+    Raises NotFound, InvalidArgument, and any error from `reserve`; then nothing is claimed.
     """
     queue = yield from existing_queue(queue_name)
     now: int = yield NOW
@@ -248,8 +248,8 @@ def claim(
     if mode == "peek_lock" or attempt_id:
         yield REPEATABLE  # the leases of a lost response simply expire
     if attempt_id and (yield from receive_attempts.replay(queue, claimed, attempt_id, mode, now)):
-        if room is not None:
-            room(sum(map(size_of, claimed)))
+        if reserve is not None:
+            reserve(sum(map(size_of, claimed)))
         # This receiver may have been woken for a message that it does not take, so wake another.
         yield Ready(queue.id, 1)
         return claimed
@@ -273,9 +273,9 @@ def claim(
     lock = _lock_one if limit == 1 else partial(_lock_several, limit=limit)
     for round_ in range(_MAX_TRIES):
         if mode == "receive_and_delete":
-            yield from _take(queue, claimed, limit, now, room)
+            yield from _take(queue, claimed, limit, now, reserve)
         else:
-            yield from lock(queue, claimed, now, until, room, token, final)
+            yield from lock(queue, claimed, now, until, reserve, token, final)
         if claimed:
             break
         claimant = standbys.Claimant(worker, served_queues, strict_order)
@@ -289,8 +289,8 @@ def claim(
         yield from receive_attempts.record(queue, claimed, mode, now)
     if claimed.more:
         yield Ready(queue.id, 1)
-    if taker is not None:
-        taker(claimed)
+    if on_claimed is not None:
+        on_claimed(claimed)
     return claimed
 
 
@@ -335,20 +335,20 @@ def _lock_one(
     claimed: ClaimedMessages,
     now: int,
     until: int,
-    room: Room | None,
+    reserve: ReserveMemory | None,
     token: str,
     final: bool,
 ) -> Steps[None]:
-    """Claims one message. It calls `room` only after reading the body, because one body is small
+    """Claims one message. It calls `reserve` only after reading the body, because one body is small
     enough. `final` means that no statement follows."""
     claim = Statement(CLAIM_ONE, (until, token, queue.id, now))
-    found: list[Row] = yield Last(claim) if final and room is None else claim
+    found: list[Row] = yield Last(claim) if final and reserve is None else claim
     if found:
         claimed.more = bool(found[0][-1])
         claimed.append(columns.message(found[0]))
         claimed.visible_at[found[0][0]] = found[0][_VISIBLE_AT]
-        if room is not None:
-            room(size_of(claimed[0]))
+        if reserve is not None:
+            reserve(size_of(claimed[0]))
         yield Due(LOCK_DUE, until)
         yield Event("delivered", queue.id)
         if claimed[0].delivery_count > 1:
@@ -360,15 +360,15 @@ def _lock_several(
     claimed: ClaimedMessages,
     now: int,
     until: int,
-    room: Room | None,
+    reserve: ReserveMemory | None,
     token: str,
     final: bool,
     *,
     limit: int,
 ) -> Steps[None]:
     first = (queue.id, now, limit, RESPONSE_BODY_BYTES)
-    if room is not None:
-        room(int((yield Statement(MEASURE, first))[0][0]))
+    if reserve is not None:
+        reserve(int((yield Statement(MEASURE, first))[0][0]))
     claim = Statement(CLAIM, (until, token[:-8], *first))
     found: list[Row] = yield Last(claim) if final else claim
     if found:
@@ -410,7 +410,7 @@ def _count(queue: Queue, delivered: Sequence[MessageData]) -> Steps[None]:
 
 
 def _take(
-    queue: Queue, taken: ClaimedMessages, limit: int, now: int, room: Room | None
+    queue: Queue, taken: ClaimedMessages, limit: int, now: int, reserve: ReserveMemory | None
 ) -> Steps[None]:
     """Implements receive-and-delete. Deleting a FIFO group's head promotes the next message, so
     this repeats until the batch is full. A batch can thus hold several messages of one group, in
@@ -418,9 +418,9 @@ def _take(
     budget, spare, size = RESPONSE_BODY_BYTES, 0, limit
     while size and budget > 0:
         first = (queue.id, now, size, budget)
-        if room is not None:
+        if reserve is not None:
             wanted = int((yield Statement(MEASURE, first))[0][0])
-            room(max(wanted - spare, 0))
+            reserve(max(wanted - spare, 0))
             spare = max(wanted, spare)
         rows: list[Row] = yield Statement(TAKE, first)
         _sort(rows)
@@ -447,13 +447,17 @@ def _take(
 
 @operation()
 def receive_deferred(
-    queue_name: str, seqs: Sequence[int], room: Room | None = None, *, remote: bool = False
+    queue_name: str,
+    seqs: Sequence[int],
+    reserve: ReserveMemory | None = None,
+    *,
+    remote: bool = False,
 ) -> Steps[ClaimedMessages]:
     """Locks deferred messages in the given order, and skips numbers that are not deferred messages
     of this queue.
 
     The batch ends at 32 MiB, and is then marked `truncated`. For `remote`, see `claim`. Raises
-    NotFound, InvalidArgument for more than 10,000 numbers, and any error from `room`.
+    NotFound, InvalidArgument for more than 10,000 numbers, and any error from `reserve`.
     """
     if len(seqs) > MAX_DEFERRED_BATCH:
         raise InvalidArgument(
@@ -466,8 +470,8 @@ def receive_deferred(
     sizes = {row[0]: row[1] for row in found}
     deferred = [(seq, sizes[seq]) for seq in requested if seq in sizes]
     fitting, total = page(deferred)
-    if room is not None:
-        room(total)
+    if reserve is not None:
+        reserve(total)
     claimed = ClaimedMessages(queue_id=queue.id)
     claimed.deferred = True
     until = now + queue.config.lock_duration_ms

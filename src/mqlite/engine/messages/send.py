@@ -61,7 +61,7 @@ from mqlite.types.messages import OutMessage
 _RETRY_PERIOD_MS: Final = 10_000
 """A store finishes retrying an operation within this time. With a deduplication window at least
 this long, a send is safe to retry."""
-_SURELY_SHORT: Final = MAX_TEXT_BYTES // 4
+_SHORT_METADATA_CHARS: Final = MAX_TEXT_BYTES // 4
 """Metadata of this many characters is within every size limit, even at four bytes per character."""
 ROW_BYTES: Final = 512
 """The estimated bytes of a message's row, without its content."""
@@ -221,7 +221,7 @@ def check_messages(
     total = 0
     for index, message in enumerate(messages):
         size, length = len(message.body), metadata_length(message)
-        if length and (length > _SURELY_SHORT or len(message.properties) > MAX_PROPERTIES):
+        if length and (length > _SHORT_METADATA_CHARS or len(message.properties) > MAX_PROPERTIES):
             check_metadata(message, place.format(index))
         total += size + length
         if total > MAX_SEND_BYTES:

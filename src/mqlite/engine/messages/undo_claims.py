@@ -27,7 +27,7 @@ from mqlite.engine.steps import (
 from mqlite.errors import InvalidArgument
 from mqlite.types.messages import Lease
 
-SELECT_THERE: Final = Sql.no_lock("""
+SELECT_EXISTING: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
 """)
 
@@ -76,7 +76,7 @@ def put_back(queue_id: int, taken: Sequence[Taken], token: str) -> Steps[int]:
     if (yield from receipts.exists(seq, request, now)):
         return 0
     seqs = json.dumps([each.message.seq_number for each in taken])
-    existing = {seq for (seq,) in (yield Statement(SELECT_THERE, (seqs,)))}
+    existing = {seq for (seq,) in (yield Statement(SELECT_EXISTING, (seqs,)))}
     deleted = [each for each in taken if each.message.seq_number not in existing]
     restored = (yield from restoring.restore(queue, deleted)) if deleted else 0
     yield receipts.receipt(seq, request, now)

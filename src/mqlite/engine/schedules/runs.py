@@ -23,7 +23,7 @@ from mqlite.engine.jobs import job_enqueueing
 from mqlite.engine.messages import publishing, send
 from mqlite.engine.messages.routing import Routes, route
 from mqlite.engine.schedules import schedules
-from mqlite.engine.schedules.schedules import Which
+from mqlite.engine.schedules.schedules import ScheduleRef
 from mqlite.engine.state import failure_history
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -94,7 +94,7 @@ SELECT_NEXT: Final = Sql.no_lock("""
     SELECT id, next_run_at FROM mqlite_schedules
      WHERE paused = 0 AND next_run_at > 0 ORDER BY next_run_at LIMIT ?
 """)
-MOVE_ON: Final = Sql.write("UPDATE mqlite_schedules SET next_run_at = ? WHERE id = ?")
+SET_NEXT_RUN: Final = Sql.write("UPDATE mqlite_schedules SET next_run_at = ? WHERE id = ?")
 SELECT_RUN: Final = Sql.no_lock(f"""
     SELECT {_COLUMNS} FROM mqlite_runs WHERE schedule_id = ? AND scheduled_for = ?
 """)
@@ -170,14 +170,14 @@ def run_due() -> Plan[None]:
             held.add(schedules.number(schedule))
 
 
-def run_now(which: Which, *, force: bool = False) -> Plan[ScheduleRun]:
+def run_now(ref: ScheduleRef, *, force: bool = False) -> Plan[ScheduleRun]:
     """Runs a schedule immediately, even a paused one, without changing its regular times. `force`
     ignores the overlap policy.
 
     Raises NotFound. If the send fails permanently, it records a failed run and raises the send's
     error.
     """
-    schedule = yield schedules.get(which)
+    schedule = yield schedules.get(ref)
     routes = yield from _routes(schedule)
     try:
         started: ScheduleRun = yield _with_message_size(
@@ -237,7 +237,7 @@ def next_due(held: Collection[int] = ()) -> Steps[tuple[Schedule, int] | None]:
 
 
 def _schedule(id_: int) -> Steps[Schedule]:
-    return (yield from schedules.find(Which(id=uuid_of("schedule", id_))))
+    return (yield from schedules.find(ScheduleRef(id=uuid_of("schedule", id_))))
 
 
 @operation()
@@ -271,7 +271,9 @@ def fail(schedule_id: str, at: int, error: str) -> Steps[None]:
         try:
             yield from _advance(schedule, now)
         except InvalidArgument:  # a time zone that this machine does not know
-            yield Statement(MOVE_ON, (now + _UNKNOWN_ZONE_RETRY_MS, schedules.number(schedule)))
+            yield Statement(
+                SET_NEXT_RUN, (now + _UNKNOWN_ZONE_RETRY_MS, schedules.number(schedule))
+            )
     yield from _record(schedule, at, now, "failed", error=error)
 
 
@@ -279,7 +281,7 @@ def _still_due(schedule_id: str, at: int) -> Steps[Schedule | None]:
     """Returns the schedule if it is still due or queued for the time `at`; None if it was changed
     or deleted since."""
     try:
-        schedule = yield from schedules.find(Which(id=schedule_id))
+        schedule = yield from schedules.find(ScheduleRef(id=schedule_id))
     except NotFound:
         return None
     if schedule.next_run_at_ms == at and not schedule.paused:
@@ -291,7 +293,7 @@ def _still_due(schedule_id: str, at: int) -> Steps[Schedule | None]:
 @operation()
 def run_extra(schedule_id: str, force: bool, routes: Routes | None = None) -> Steps[ScheduleRun]:
     """Runs a schedule now, outside its regular times. Raises NotFound, and the errors of a send."""
-    schedule = yield from schedules.find(Which(id=schedule_id))
+    schedule = yield from schedules.find(ScheduleRef(id=schedule_id))
     now: int = yield NOW
     at = yield from _free_time(schedule, now)
     return (yield from _start_run(schedule, at, now, routes, forced=force))
@@ -300,7 +302,7 @@ def run_extra(schedule_id: str, force: bool, routes: Routes | None = None) -> St
 @operation()
 def fail_extra(schedule_id: str, error: str) -> Steps[None]:
     """Records that a run started by `run_now` failed. Raises NotFound."""
-    schedule = yield from schedules.find(Which(id=schedule_id))
+    schedule = yield from schedules.find(ScheduleRef(id=schedule_id))
     now: int = yield NOW
     at = yield from _free_time(schedule, now)
     yield from _record(schedule, at, now, "failed", error=error)
@@ -317,7 +319,7 @@ def _free_time(schedule: Schedule, now: int) -> Steps[int]:
 
 def _advance(schedule: Schedule, after: int) -> Steps[None]:
     due = schedules.due_after(schedule, after)
-    yield Statement(MOVE_ON, (due or 0, schedules.number(schedule)))
+    yield Statement(SET_NEXT_RUN, (due or 0, schedules.number(schedule)))
 
 
 def _start_run(
@@ -399,10 +401,10 @@ def _run_from_row(schedule: Schedule, row: Row) -> ScheduleRun:
 
 
 @operation()
-def list_runs(which: Which, before: int, limit: int) -> Steps[list[ScheduleRun]]:
+def list_runs(ref: ScheduleRef, before: int, limit: int) -> Steps[list[ScheduleRun]]:
     """Returns a schedule's runs for times before `before` (epoch milliseconds; 0 for all), newest
     first. Raises NotFound."""
-    schedule = yield from schedules.find(which)
+    schedule = yield from schedules.find(ref)
     page = (schedules.number(schedule), before or MAX_MS, limit)
     rows = yield Statement(SELECT_RUNS, page)
     if running := [row[0] for row in rows if row[2] == "running"]:
@@ -441,7 +443,7 @@ def come_back() -> Steps[None]:
         except InvalidArgument:  # a time zone that this machine does not know
             continue
         if due is not None and due < schedule.next_run_at_ms:
-            yield Statement(MOVE_ON, (due, id_))
+            yield Statement(SET_NEXT_RUN, (due, id_))
             yield Due(RUN_DUE, due)
 
 

@@ -84,7 +84,7 @@ DELETE_SCHEDULES: Final = Sql.write(
 _message_decoder: Final = msgspec.msgpack.Decoder(OutMessage)
 
 
-class Which(NamedTuple):
+class ScheduleRef(NamedTuple):
     """Identifies a schedule by id or by name. `target` is its queue or topic, and is needed only if
     several schedules have that name."""
 
@@ -106,20 +106,20 @@ def create(target: str, config: ScheduleConfig, max_bytes: int) -> Steps[Schedul
     yield Statement(INSERT_SCHEDULE, (target, now, *_row(config, due, now)))
     yield Statement(KEEP_TOPIC, (target,))
     yield Due(RUN_DUE, due)
-    return (yield from find(Which(target, config.name)))
+    return (yield from find(ScheduleRef(target, config.name)))
 
 
 @operation()
 def update(
-    which: Which, config: ScheduleConfig, version: int | None, max_bytes: int
+    ref: ScheduleRef, config: ScheduleConfig, version: int | None, max_bytes: int
 ) -> Steps[Schedule]:
     """Replaces a schedule's whole configuration, and computes its next run from now. If `version`
     is given, it must be the current one. Raises VersionConflict, and the errors of `create`."""
     now: int = yield NOW
     due = _first_run(config, max_bytes, now)
-    found = yield from find(which)
-    if not which.id:  # only a lookup by id locks the row on PostgreSQL
-        found = yield from find(Which(id=found.id))
+    found = yield from find(ref)
+    if not ref.id:  # only a lookup by id locks the row on PostgreSQL
+        found = yield from find(ScheduleRef(id=found.id))
     yield from _check_target(found.queue, config)
     if version is not None and version != found.version:
         raise VersionConflict(f"schedule {found.name!r} has version {found.version}, not {version}")
@@ -127,13 +127,13 @@ def update(
         raise _taken(found.queue, config.name)
     yield Statement(UPDATE_SCHEDULE, (*_row(config, due, now), number(found)))
     yield Due(RUN_DUE, due)
-    return (yield from find(Which(id=found.id)))
+    return (yield from find(ScheduleRef(id=found.id)))
 
 
 @operation()
-def set_paused(which: Which, paused: bool) -> Steps[None]:
+def set_paused(ref: ScheduleRef, paused: bool) -> Steps[None]:
     """Pauses or resumes a schedule. Raises NotFound."""
-    found = yield from find(which)
+    found = yield from find(ref)
     now: int = yield NOW
     yield Statement(SET_PAUSED, (paused, now, number(found)))
     if not paused and found.next_run_at_ms:
@@ -141,9 +141,9 @@ def set_paused(which: Which, paused: bool) -> Steps[None]:
 
 
 @operation()
-def delete(which: Which) -> Steps[None]:
+def delete(ref: ScheduleRef) -> Steps[None]:
     """Deletes a schedule, but not the messages that it has sent. Raises NotFound."""
-    found = yield from find(which)
+    found = yield from find(ref)
     yield from forget(found.queue, found.name)
 
 
@@ -155,9 +155,9 @@ def forget(target: str, name: str | None = None) -> Steps[None]:
 
 
 @operation(reads=True)
-def get(which: Which) -> Steps[Schedule]:
+def get(ref: ScheduleRef) -> Steps[Schedule]:
     """Returns a schedule. Raises NotFound."""
-    return (yield from find(which))
+    return (yield from find(ref))
 
 
 @operation(reads=True)
@@ -192,9 +192,9 @@ def _page(select: Sql, target: str, after: str, limit: int) -> Steps[tuple[list[
     return [], False
 
 
-def find(which: Which) -> Steps[Schedule]:
+def find(ref: ScheduleRef) -> Steps[Schedule]:
     """Returns a schedule. Raises NotFound, and InvalidArgument if the name is ambiguous."""
-    target, name, id_ = which
+    target, name, id_ = ref
     if id_:
         rows = yield Statement(SELECT_SCHEDULE, (number_of("schedule", id_),))
         rows = [row for row in rows if target in ("", row[1])]

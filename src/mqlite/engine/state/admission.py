@@ -96,7 +96,7 @@ SELECT_FRONT: Final = Sql.no_lock(f"""
      ORDER BY sort_at, seq LIMIT {_SEARCH_DEPTH}
 """)
 MOVE_AHEAD: Final = Sql.write(f"UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE {_THESE}")
-LET_IN: Final = Sql.write(f"""
+ACTIVATE: Final = Sql.write(f"""
     UPDATE mqlite_messages SET state = 'active', standby = ?, sort_at = max(sort_at, ?) WHERE {_THESE}
 """)
 SET_STANDBY: Final = Sql.write(f"UPDATE mqlite_messages SET standby = ? WHERE {_THESE}")
@@ -276,7 +276,7 @@ def _activate(
     if staying:
         places[0] += staying
     if places:
-        yield Many(LET_IN, [(int(standby), at, json.dumps(seqs)) for at, seqs in places.items()])
+        yield Many(ACTIVATE, [(int(standby), at, json.dumps(seqs)) for at, seqs in places.items()])
     for queue_id, number in ready.items():
         yield Ready(queue_id, number)
     return {seq: deliveries for seq, _, _, deliveries in rows}

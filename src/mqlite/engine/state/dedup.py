@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from mqlite.engine.catalog import Queue
-from mqlite.engine.names import INDEXED, key_of
+from mqlite.engine.names import MAX_INDEXED_CHARS, key_of
 from mqlite.engine.state.fifo import listed
 from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import Event, Many, Row, Statement, Steps
@@ -64,7 +64,7 @@ def screen(
     identities = {index: _identify(messages[index]) for index in indexes}
     keys = {key for key, _ in identities.values()}
     # Up to migration 2, a long id was stored unchanged instead of as a digest, so look for both.
-    long = {id_ for index in indexes if len(id_ := messages[index].message_id) > INDEXED}
+    long = {id_ for index in indexes if len(id_ := messages[index].message_id) > MAX_INDEXED_CHARS}
     known = yield from _known(queue, keys | long, now - window)
     for id_ in long & known.keys():
         known.setdefault(key_of(id_), known[id_])

@@ -18,7 +18,7 @@ SELECT_OLD: Final = Sql.skip_locked("""
      WHERE forget_at > 0 AND forget_at <= ? ORDER BY forget_at LIMIT ?
 """)
 _NAMED: Final = "job_id IN (SELECT value FROM json_each(?))"
-KEEP_ON: Final = Sql.write(f"""
+EXTEND_IF_NEEDED: Final = Sql.write(f"""
     UPDATE mqlite_jobs SET forget_at = ?
      WHERE {_NAMED} AND ((SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq) IS NOT NULL OR (
         SELECT m.seq FROM mqlite_dependencies AS d
@@ -27,7 +27,7 @@ KEEP_ON: Final = Sql.write(f"""
          WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL)
     RETURNING job_id
 """)
-PUT_OFF: Final = Sql.write(f"UPDATE mqlite_jobs SET forget_at = ? WHERE {_NAMED}")
+POSTPONE: Final = Sql.write(f"UPDATE mqlite_jobs SET forget_at = ? WHERE {_NAMED}")
 # The addition keeps newer versions of SQLite from scanning the index of finished jobs.
 SELECT_SETTLED: Final = Sql.skip_locked(f"""
     SELECT job_id FROM mqlite_jobs WHERE {_NAMED} AND forget_at + 0 > 0 AND lease_until <= ?
@@ -68,11 +68,11 @@ def delete_finished(ids: Sequence[str], *, spare_steps: bool = False) -> Steps[i
 
 def _forget(ids: set[str], now: int, *, spare_steps: bool) -> Steps[int]:
     if spare_steps and (needed := (yield from canceled_steps.needed(ids))):
-        yield Many(PUT_OFF, [(now + _EXTENSION_MS, json.dumps([*needed]))])
+        yield Many(POSTPONE, [(now + _EXTENSION_MS, json.dumps([*needed]))])
         ids = ids - needed
     if not ids:
         return 0
-    kept = yield Statement(KEEP_ON, (now + _EXTENSION_MS, json.dumps([*ids])))
+    kept = yield Statement(EXTEND_IF_NEEDED, (now + _EXTENSION_MS, json.dumps([*ids])))
     gone = json.dumps([*ids - {id_ for (id_,) in kept}])
     deleted, *_ = yield tuple(Statement(sql, (gone,)) for sql in FORGET)
     yield from canceled_steps.drop([seq for seq, step in deleted if step])

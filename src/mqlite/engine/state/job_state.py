@@ -75,7 +75,7 @@ DECIDE: Final = Sql.write(f"""
                         WHEN limit_key <> '' THEN 'limited' ELSE 'open' END
      WHERE {_THESE} RETURNING seq, phase, limit_key
 """)
-LET_IN: Final = Sql.write(f"""
+ACTIVATE: Final = Sql.write(f"""
     UPDATE mqlite_messages SET state = 'active' WHERE {_THESE} AND state = 'deferred'
     RETURNING queue_id, head
 """)
@@ -179,7 +179,7 @@ COUNT_DOWN: Final = Sql.write(f"""
     UPDATE mqlite_jobs SET waiting_for = waiting_for - ? WHERE {_THESE}
     RETURNING seq, waiting_for, phase, if_failed
 """)
-BEGIN_LIFE: Final = Sql.write(f"""
+RESTART_AGE: Final = Sql.write(f"""
     UPDATE mqlite_messages
        SET enqueued_at = ?, sort_at = max(sort_at, ?),
            expires_at = CASE WHEN ttl_ms > 0 THEN max(visible_at, ?) + ttl_ms ELSE 0 END
@@ -508,10 +508,10 @@ def _start_free(counted: Sequence[Row]) -> Steps[RefsByQueue]:
 
 def _start(phases: Mapping[int, str]) -> Steps[None]:
     now: int = yield NOW
-    rows = yield Statement(BEGIN_LIFE, (now, now, now, json.dumps([*phases])))
+    rows = yield Statement(RESTART_AGE, (now, now, now, json.dumps([*phases])))
     if ends := [expires_at for (expires_at,) in rows if expires_at]:
         yield Due(EXPIRY_DUE, min(ends))
     if free := (yield from fall_due([seq for seq in phases if phases[seq] == "blocked"])):
-        rows = yield Statement(LET_IN, (json.dumps(free),))
+        rows = yield Statement(ACTIVATE, (json.dumps(free),))
         for queue_id, number in Counter(queue_id for queue_id, head in rows if head).items():
             yield Ready(queue_id, number)

@@ -37,7 +37,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument
-from mqlite.runtime.random_pool import Randoms
+from mqlite.runtime.random_pool import RandomPool
 from mqlite.types.messages import Lease
 
 CHUNK: Final = 500
@@ -46,7 +46,7 @@ _RECHECK_MS: Final = 100
 _IN_PROCESS: Final = "own-"
 """The prefix of a token whose holder has opened the database directly, not through a broker. The
 holder's process mark follows it."""
-_random: Final = Randoms(32)
+_random: Final = RandomPool(32)
 
 SELECT_EXPIRED: Final = Sql.skip_locked(
     f"""

@@ -65,7 +65,7 @@ def _loop(
     return declare
 
 
-def opened(budget: Budget, value: Value) -> Sequence[Value]:
+def loop_items(budget: Budget, value: Value) -> Sequence[Value]:
     """Returns the elements to loop over. Raises EvaluationError if the value is not iterable."""
     if isinstance(value, bytes):
         budget.visit(len(value))
@@ -83,7 +83,7 @@ def opened(budget: Budget, value: Value) -> Sequence[Value]:
     raise EvaluationError(f"reflect: call of reflect.Value.Len on {kind} Value")
 
 
-def begin(items: Sequence[Value]) -> tuple[Value, int, None]:
+def initial_locals(items: Sequence[Value]) -> tuple[Value, int, None]:
     """Returns the values of `#`, `#index` and `#acc` before the first iteration."""
     return (items[0] if len(items) else UNREADABLE), 0, None
 

@@ -31,7 +31,7 @@ from mqlite.integrations.django.results import TaskCall, TaskRecord
 from mqlite.integrations.django.task_class import DjangoTask
 from mqlite.receiver.options import ReceiverOptions, read_options
 from mqlite.receiver.routes import Route
-from mqlite.requests.base import Asking
+from mqlite.requests.base import RequestSteps
 from mqlite.requests.checks import positive_ms
 from mqlite.requests.queues import create_queue
 from mqlite.requests.settings import stored as stored_settings
@@ -230,7 +230,7 @@ class MqliteBackend(BaseTaskBackend):
             )
         return self._routes[path]
 
-    def _establish(self, _: object) -> Asking[None]:
+    def _establish(self, _: object) -> RequestSteps[None]:
         _import_task_modules()
         tasks = [results.find_task(path) for path in [*options.periodic_paths]]
         schedules = {

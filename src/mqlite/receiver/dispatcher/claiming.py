@@ -19,7 +19,7 @@ from mqlite.receiver.backoff import backoff_ms, is_permanent
 from mqlite.receiver.dispatcher.hints import QueueHints
 from mqlite.receiver.dispatcher.inflight import InFlight, SlotReservation, fill_deadline
 from mqlite.receiver.dispatcher.timers import Scheduler
-from mqlite.receiver.lanes import Batch, Claim
+from mqlite.receiver.state import Batch, Claim
 from mqlite.requests.receiving import Receive
 from mqlite.runtime.threads import daemon
 from mqlite.types.limits import MAX_BATCH

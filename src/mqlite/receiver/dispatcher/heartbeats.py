@@ -20,11 +20,11 @@ from mqlite import __version__
 from mqlite.errors import Closed, MqliteError, PermissionDenied, Unsupported
 from mqlite.receiver.attempt_reports import report_of, waited_ms
 from mqlite.receiver.dispatcher.timers import Scheduler
-from mqlite.receiver.lanes import Batch, Claim, LaneGroup, QueueLane, WorkerStamp
 from mqlite.receiver.logins import LoginWatch
 from mqlite.receiver.process_marks import own_mark
 from mqlite.receiver.replies import PREFIX as REPLIES
 from mqlite.receiver.reports import log
+from mqlite.receiver.state import Batch, Claim, LaneGroup, QueueLane, WorkerStamp
 from mqlite.requests.activity import Heartbeat
 from mqlite.types.activity import (
     BOUNDS_MS,
@@ -42,7 +42,7 @@ from mqlite.types.activity import (
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
-_NEWS_S: Final = 1.0
+_CHECK_INTERVAL_S: Final = 1.0
 """The interval between checks for changes that are worth a heartbeat."""
 _FAILED: Final = {"completed": False, "abandoned": True, "rejected": True}
 """The outcomes that count in the statistics, and whether each is a failure."""
@@ -135,7 +135,7 @@ class Heartbeats:
     def _step(self, now: int) -> None:
         if self._supported:
             self._report(last=False)
-            self._timer.due_in(_NEWS_S)
+            self._timer.due_in(_CHECK_INTERVAL_S)
 
     def _report(self, *, last: bool) -> None:
         """Sends a heartbeat if one is due, the status has changed, or this is the `last` one."""
@@ -147,7 +147,7 @@ class Heartbeats:
             draining,
             self._problem(),
         )
-        now_s, period_s = time.monotonic(), HEARTBEAT_MS / 1000 - _NEWS_S
+        now_s, period_s = time.monotonic(), HEARTBEAT_MS / 1000 - _CHECK_INTERVAL_S
         # Writing samples takes a dozen statements and the rest only one, so samples are sent less
         # often.
         if sampled := bool(self._samples) and (last or now_s >= self._samples_due_s):

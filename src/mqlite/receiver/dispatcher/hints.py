@@ -18,7 +18,7 @@ from mqlite.errors import MqliteError, NotFound, Unsupported
 from mqlite.receiver.backoff import backoff_ms, is_permanent, wait_until
 from mqlite.receiver.dispatcher.inflight import InFlight
 from mqlite.receiver.dispatcher.timers import Scheduler
-from mqlite.receiver.lanes import Claim, QueueLane
+from mqlite.receiver.state import Claim, QueueLane
 from mqlite.requests.jobs import CanceledJobs
 from mqlite.requests.receiving import Readiness, WaitForMessages
 from mqlite.runtime.threads import daemon

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from mqlite.clock import Clock
 from mqlite.receiver.backoff import NEVER
-from mqlite.receiver.lanes import Batch, Claim, LaneGroup, QueueLane
+from mqlite.receiver.state import Batch, Claim, LaneGroup, QueueLane
 from mqlite.types.limits import MAX_BATCH
 
 MAX_UNSETTLED: Final = 2 * MAX_BATCH
@@ -104,7 +104,7 @@ class InFlight:
                 group.rank = lane.rank
                 self._take(lane, slots)
                 return SlotReservation(lane, slots, idle)
-            if lane.taken < lane.concurrency and group.taken >= group.most:
+            if lane.taken < lane.concurrency and group.taken >= group.max_running:
                 # This lane waits for `max_running`, so later lanes must not prefetch and keep the
                 # pool full.
                 break
@@ -112,7 +112,7 @@ class InFlight:
 
     def _idle(self, lane: QueueLane) -> int:
         """Returns how many more handlers the lane could start immediately."""
-        return max(min(lane.concurrency - lane.taken, lane.group.most - lane.group.taken), 0)
+        return max(min(lane.concurrency - lane.taken, lane.group.max_running - lane.group.taken), 0)
 
     def _free(self, lane: QueueLane) -> int:
         """Returns how many slots the lane may reserve now, including those for prefetching. Also
@@ -223,7 +223,7 @@ class InFlight:
                 else:
                     lane.recent_ends.append(now)
                     lane.no_backlog &= lane.queue not in self._ready
-                if lane.taken <= lane.refill_at or group.taken == group.most - 1:
+                if lane.taken <= lane.refill_at or group.taken == group.max_running - 1:
                     changed = True
             if changed or self.stopped:
                 self._changed()
@@ -262,7 +262,7 @@ class InFlight:
         totals = Counter(batch.lane.group for batch in batches)
         for batch in reversed(batches):
             lane = batch.lane
-            over = held[lane] > lane.concurrency or totals[lane.group] > lane.group.most
+            over = held[lane] > lane.concurrency or totals[lane.group] > lane.group.max_running
             if batch.began is None and over:
                 found.append(batch)
                 held[lane] -= 1
@@ -275,8 +275,8 @@ class InFlight:
         Taken slots alone do not prove that, because those reserved by a long poll are still empty.
         """
         group = lane.group
-        return len(group.batches) > min(lane.concurrency, group.most) and (
-            lane.taken > lane.concurrency or group.taken > group.most
+        return len(group.batches) > min(lane.concurrency, group.max_running) and (
+            lane.taken > lane.concurrency or group.taken > group.max_running
         )
 
     @property

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any, Final
 from mqlite.api.messages import AsyncMessage, Message
 from mqlite.errors import InvalidArgument, LockLost, Unsupported
 from mqlite.receiver.backoff import NEVER, is_permanent
-from mqlite.receiver.claims import AsyncDelivery, Delivery, give
+from mqlite.receiver.deliveries import AsyncDelivery, Delivery, give
 from mqlite.receiver.dispatcher.timers import Scheduler
-from mqlite.receiver.lanes import Claim
 from mqlite.receiver.reports import OnError, Reporter
+from mqlite.receiver.state import Claim
 from mqlite.runtime.threads import daemon
 from mqlite.sleep_watch import SleepWatch
 from mqlite.types.limits import MAX_RENEW_BATCH

@@ -31,10 +31,10 @@ from mqlite.receiver.dispatcher.settling import Settler
 from mqlite.receiver.dispatcher.skipped_runs import SkippedRuns
 from mqlite.receiver.dispatcher.timers import Scheduler, ThreadBell
 from mqlite.receiver.dispatcher.watchdog import PREFETCH_WAIT_MS, DeadlineWatch
-from mqlite.receiver.lanes import Batch, Claim, LaneGroup
 from mqlite.receiver.logins import LoginWatch
 from mqlite.receiver.outcomes import COMPLETE, CUT_OFF, Outcome, Reject
 from mqlite.receiver.reports import log
+from mqlite.receiver.state import Batch, Claim, LaneGroup
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ

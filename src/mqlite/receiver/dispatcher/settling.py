@@ -22,9 +22,9 @@ from mqlite.errors import (
 from mqlite.receiver.backoff import NEVER, backoff_ms, is_permanent
 from mqlite.receiver.dispatcher.inflight import InFlight
 from mqlite.receiver.dispatcher.timers import Scheduler
-from mqlite.receiver.lanes import Claim
 from mqlite.receiver.outcomes import Complete, Release, settle
 from mqlite.receiver.replies import failure_of, send_replies
+from mqlite.receiver.state import Claim
 from mqlite.requests.base import run
 from mqlite.requests.settling import ReleaseBatch, release_batch
 from mqlite.types.limits import MAX_BATCH, MAX_TEXT_BYTES
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 
-_GATHER_S: Final = 0.005
+_BATCH_WINDOW_S: Final = 0.005
 """How long a finished message waits to be batched with others, if more are prefetched."""
 _FLUSH_SIZE: Final = 3 * MAX_BATCH // 4
 """This many finished messages are settled without waiting, because unsettled messages hold up
@@ -114,7 +114,7 @@ class Settler:
         """Returns whether to wait for messages that are about to finish, to batch them."""
         until_s, new = self._batch_until_s, self._new
         if not until_s and new and self._inflight.has_prefetched(new[0].lane):
-            until_s = now_s + _GATHER_S
+            until_s = now_s + _BATCH_WINDOW_S
         waits = now_s < until_s and len(new) < _FLUSH_SIZE and not self._stopped
         self._batch_until_s = until_s if waits else 0.0
         return waits

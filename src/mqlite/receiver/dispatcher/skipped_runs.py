@@ -10,9 +10,9 @@ from mqlite.errors import MqliteError
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.dispatcher.lease_renewal import Held
 from mqlite.receiver.dispatcher.timers import Scheduler
-from mqlite.receiver.lanes import Claim
 from mqlite.receiver.reports import log
 from mqlite.receiver.schedules import PERIODIC, PREFIX
+from mqlite.receiver.state import Claim
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ

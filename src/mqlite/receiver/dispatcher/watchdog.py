@@ -12,7 +12,7 @@ from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.dispatcher.inflight import InFlight
 from mqlite.receiver.dispatcher.lease_renewal import ReportLost
 from mqlite.receiver.dispatcher.timers import Scheduler
-from mqlite.receiver.lanes import Batch, ClaimState
+from mqlite.receiver.state import Batch, ClaimState
 
 PREFETCH_WAIT_MS: Final = 100
 """How long a prefetched message may wait for a handler before it is released to other workers."""

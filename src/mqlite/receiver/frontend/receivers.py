@@ -12,11 +12,11 @@ from mqlite.receiver.attempts import QueueHandler
 from mqlite.receiver.dispatcher.run_loop import HARD_STOP_MS, Run
 from mqlite.receiver.frontend.shutdown import run_until_stopped, run_until_stopped_async
 from mqlite.receiver.handlers import LocalExecutor
-from mqlite.receiver.lanes import LaneGroup, QueueLane
 from mqlite.receiver.logins import LoginWatch
 from mqlite.receiver.options import PoolSettings, ReceiverOptions, read_options
 from mqlite.receiver.outcomes import Handler
 from mqlite.receiver.reports import Counts
+from mqlite.receiver.state import LaneGroup, QueueLane
 from mqlite.runtime.threads import daemon
 
 if TYPE_CHECKING:

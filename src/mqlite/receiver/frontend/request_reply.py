@@ -25,7 +25,7 @@ from mqlite.receiver.outcomes import InvalidPayload
 from mqlite.receiver.payloads import decoded
 from mqlite.receiver.replies import ERROR, PREFIX
 from mqlite.runtime import forks
-from mqlite.runtime.interrupts import InterruptibleEvent, undisturbed
+from mqlite.runtime.interrupts import InterruptibleEvent, run_uninterrupted
 from mqlite.serialization.decoders import decoder
 from mqlite.types.messages import Body, SendFields
 from mqlite.types.times import Duration
@@ -105,7 +105,7 @@ def call(
     pending = PendingCall(queue, timeout, kind, mq.clock, replied.set)
     options = pending.fields(fields)
     with inbox.expecting(pending) as replies:
-        mq.send(queue, body, reply_to=replies or undisturbed(inbox.open), **options)
+        mq.send(queue, body, reply_to=replies or run_uninterrupted(inbox.open), **options)
         while pending.reply is None and mq.clock.elapsed() < pending.until:
             wait_until(mq.clock, pending.until, replied)
     if forks.in_master():

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from mqlite.receiver.dispatcher.run_loop import Run
 from mqlite.receiver.reports import log
-from mqlite.runtime.interrupts import undisturbed
+from mqlite.runtime.interrupts import run_uninterrupted
 
 Begin = Callable[[Callable[[], object]], Run]
 """Starts a run. Its argument is a callback that the run calls when it has ended."""
@@ -88,15 +88,15 @@ def run_until_stopped(begin: Begin, *, handle_signals: bool) -> bool:
         while waiter.live:
             with suppress(queue.Empty):
                 wakeups.get(timeout=SIGNAL_POLL_S)
-                undisturbed(waiter.process_signals)
+                run_uninterrupted(waiter.process_signals)
 
     with caught(waiter.signaled) if handle_signals else nullcontext():
         try:
             # An interrupt during the start would leave a run that cannot be stopped.
-            undisturbed(partial(waiter.begin, begin))
+            run_uninterrupted(partial(waiter.begin, begin))
             wait()
         except BaseException:
-            undisturbed(waiter.abandon)
+            run_uninterrupted(waiter.abandon)
             wait()
             raise
     return waiter.result()

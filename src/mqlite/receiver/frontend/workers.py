@@ -21,7 +21,6 @@ from mqlite.receiver.frontend.declared import Declare, DeclareAny, DeclareBatch,
 from mqlite.receiver.frontend.lifecycle_hooks import Hooks
 from mqlite.receiver.frontend.receivers import begin_run, check_async, check_sync
 from mqlite.receiver.frontend.shutdown import Begin, run_until_stopped, run_until_stopped_async
-from mqlite.receiver.lanes import QueueLane
 from mqlite.receiver.options import ReceiverOptions, RunOptions, read_options, read_pool
 from mqlite.receiver.outcomes import H, Handler
 from mqlite.receiver.payloads import annotated_payload, preparing_for
@@ -29,6 +28,7 @@ from mqlite.receiver.reports import Counts, log
 from mqlite.receiver.routes import Router
 from mqlite.receiver.schedules import PREFIX, CronFunction, cron_handler, establish, module_of
 from mqlite.receiver.signatures import is_async
+from mqlite.receiver.state import QueueLane
 from mqlite.requests import base
 from mqlite.requests.schedules import schedule_config
 from mqlite.types.schedules import ScheduleSettings
@@ -225,7 +225,7 @@ class Workers:
         async with self.hooks.started_async():
             return await run_until_stopped_async(begin, handle_signals=handle_signals)
 
-    def establish(self, mq: BaseMQ | AsyncBaseMQ) -> base.Asking[None]:
+    def establish(self, mq: BaseMQ | AsyncBaseMQ) -> base.RequestSteps[None]:
         """Create or update the declared schedules."""
         # On a broker this needs an extra permission, so skip it if no schedule is declared.
         if self._schedules or not mq.remote:

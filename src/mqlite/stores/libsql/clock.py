@@ -37,10 +37,10 @@ class LibsqlClock(SystemClock):
         self, server: Server, deadline: float, queries: Sequence[Query] = ()
     ) -> list[QueryResult]:
         """Reads the server's time, and returns the results of `queries`, which share the round
-        trip. Raises the same errors as `Stream.ask`."""
+        trip. Raises the same errors as `Stream.execute`."""
         origin = time.time() - time.monotonic()
         before = super().now()
-        clock, *results = Stream(server).ask([_SELECT_TIME, *queries], deadline, last=True)
+        clock, *results = Stream(server).execute([_SELECT_TIME, *queries], deadline, last=True)
         [(server_time,)] = clock.rows()
         lowest, highest = server_time - super().now(), server_time - before
         # A slow response must not replace a better estimate that agrees with it.

@@ -49,7 +49,7 @@ class LibsqlSide(SqliteSide):
     def execute(self, sql: str, parameters: Row = ()) -> list[Row]:
         stream = self._open or Stream(self._server)
         deadline = monotonic() + _TIMEOUT_S
-        [result] = stream.ask([Query(sql, parameters)], deadline, last=self._open is None)
+        [result] = stream.execute([Query(sql, parameters)], deadline, last=self._open is None)
         return result.rows()
 
     @contextmanager
@@ -93,7 +93,7 @@ class LibsqlSide(SqliteSide):
         whole = [Query("BEGIN IMMEDIATE", rows=False), *queries, Query("COMMIT", rows=False)]
         deadline = monotonic() + _TIMEOUT_S
         try:
-            Stream(self._server).ask(whole, deadline, undo="ROLLBACK", last=True)
+            Stream(self._server).execute(whole, deadline, undo="ROLLBACK", last=True)
         except sqlite3.Error as error:
             if not (isinstance(error, sqlite3.IntegrityError) or row_too_large(error)):
                 raise

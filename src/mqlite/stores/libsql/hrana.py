@@ -179,11 +179,11 @@ class Server:
                     connection.connect()
                 assert connection.sock is not None
                 connection.sock.settimeout(RESPONSE_TIMEOUT_S)
-                connection.hand_over(PATH, body)
+                connection.send_request(PATH, body)
             except OSError as error:
                 connection.close()
                 return Unreached(reason(error))
-            result = connection.read_answer()
+            result = connection.read_response()
             if not isinstance(result, Response):
                 connection.close()
             return result
@@ -225,7 +225,7 @@ class Stream:
         self.open = False
         """Whether the stream has started and has not been closed."""
 
-    def ask(
+    def execute(
         self, queries: Sequence[Query], deadline: float, *, undo: str = "", last: bool = False
     ) -> list[QueryResult]:
         """Runs the statements as one batch, and returns their results.

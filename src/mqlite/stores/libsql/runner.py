@@ -139,7 +139,7 @@ class LibsqlRunner(Driver):
         """Whether the transaction has ended, since some errors roll back more than their statement.
         The test is a BEGIN, which fails inside a transaction."""
         try:
-            self._stream.ask([_READ], self._deadline)
+            self._stream.execute([_READ], self._deadline)
         except sqlite3.Error:
             return False
         except LOST:
@@ -159,7 +159,7 @@ class LibsqlRunner(Driver):
             # These signals came after the commit. If they are lost, waiters only wake at their
             # timeout.
             with suppress(sqlite3.Error, *LOST):
-                self._stream.ask(late, self._deadline, last=True)
+                self._stream.execute(late, self._deadline, last=True)
         self.names.committed()
 
     def abort(self) -> None:
@@ -170,7 +170,7 @@ class LibsqlRunner(Driver):
         with suppress(*LOST):
             self._stream.close()
 
-    def ask(self, queries: Sequence[Query]) -> list[QueryResult]:
+    def execute(self, queries: Sequence[Query]) -> list[QueryResult]:
         """Runs statements inside the transaction, after the buffered ones."""
         waiting = self._buffered
         try:
@@ -232,7 +232,7 @@ class LibsqlRunner(Driver):
         check = self.names.check(begins=bool(begin), commits=last)
         self._sent = True
         every = [*begin, *check, *queries]
-        results = self._stream.ask(every, self._deadline, undo=undo, last=last)[len(begin) :]
+        results = self._stream.execute(every, self._deadline, undo=undo, last=last)[len(begin) :]
         if check:
             self.names.checked(results.pop(0).rows()[0])
         return results

@@ -48,7 +48,7 @@ def migrate(
     """Applies the missing migrations in one transaction, and returns them.
 
     `unfinished` accepts an unfinished copy, so that it can be resumed. Raises SchemaMismatch,
-    DatabaseLocked, and the errors of `Stream.ask`.
+    DatabaseLocked, and the errors of `Stream.execute`.
     """
 
     def missing() -> tuple[Migration, ...]:
@@ -67,7 +67,7 @@ def migrate(
             )
     while todo:
         try:
-            Stream(server).ask([*_steps(todo, now)], deadline, undo="ROLLBACK", last=True)
+            Stream(server).execute([*_steps(todo, now)], deadline, undo="ROLLBACK", last=True)
             break
         except sqlite3.Error:
             tried, todo = todo, missing()  # another process may have migrated meanwhile
@@ -81,12 +81,14 @@ def check(
 ) -> list[Row]:
     """Returns the rows of the applied migrations, or none if the database has no queue. Raises
     SchemaMismatch if it must not be opened."""
-    [found] = Stream(server).ask([_SELECT_TABLES], deadline, last=True)
+    [found] = Stream(server).execute([_SELECT_TABLES], deadline, last=True)
     tables = {name for (name,) in found.rows()}
     if UNFINISHED in tables and not unfinished:
         raise unfinished_copy(location)
     if "mqlite_ledger" in tables:
-        [found] = Stream(server).ask([Query(migration_ledger.SELECT_APPLIED)], deadline, last=True)
+        [found] = Stream(server).execute(
+            [Query(migration_ledger.SELECT_APPLIED)], deadline, last=True
+        )
         return found.rows()
     if tables >= GO_TABLES:
         raise SchemaMismatch(f"{location} belongs to the Go program mqlite: give another database")
@@ -98,7 +100,9 @@ def heartbeats(server: Server, applied: int, deadline: float) -> set[Row]:
     migrations that the database has."""
     if applied < _WORKERS_MIGRATION:
         return set()
-    [found] = Stream(server).ask([Query(_SELECT_HEARTBEATS, (DEAD_AFTER_MS,))], deadline, last=True)
+    [found] = Stream(server).execute(
+        [Query(_SELECT_HEARTBEATS, (DEAD_AFTER_MS,))], deadline, last=True
+    )
     return {tuple(row) for row in found.rows()}
 
 
@@ -115,7 +119,7 @@ def _worker_is_running(server: Server, applied: int, deadline: float) -> bool:
 
 def _steps(todo: tuple[Migration, ...], now: int) -> Iterator[Query]:
     yield Query("BEGIN IMMEDIATE", rows=False)
-    yield from _statements(migration_ledger.BOOKS)
+    yield from _statements(migration_ledger.LEDGER_TABLES)
     for each in todo:
         # Record the migration first, so that the primary key keeps its script from running twice.
         row = (each.version, each.name, each.checksum, now)

@@ -38,7 +38,7 @@ from mqlite.stores.libsql.write_lock import Gate
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.remote import RemoteStore, with_retries
 from mqlite.stores.store import WAIT_S, Probe, parse_synchronous
-from mqlite.stores.thread_pool import Line
+from mqlite.stores.thread_pool import OperationPool
 
 T = TypeVar("T")
 
@@ -99,10 +99,10 @@ class LibsqlStore(RemoteStore):
         self._watcher = Watcher(
             self.server, self._server_clock, self.names, self.waiters, self.deadlines, self._logger
         )
-        self._line = Line(
+        self._thread_pool = OperationPool(
             self._run, _WRITERS, _SETTLING, lambda: min(_SHARE * self.server.latest_s, _PAUSE_S)
         )
-        self._read_pool = Line(self._run, _READERS, 0)
+        self._read_pool = OperationPool(self._run, _READERS, 0)
 
     def _migrate(self, deadline: float) -> Sequence[Migration]:
         applied = schema.migrate(self.server, self.location, self.clock.now(), deadline)
@@ -121,9 +121,9 @@ class LibsqlStore(RemoteStore):
         super().catch_up()
         self._watcher.attend()
 
-    def _pool_for(self, ticket: Ticket) -> Line:
+    def _pool_for(self, ticket: Ticket) -> OperationPool:
         reads = ticket.operation is not None and ticket.operation.reads
-        return self._read_pool if reads else self._line
+        return self._read_pool if reads else self._thread_pool
 
     def _run(self, operation: Operation[T], deadline: float, waits_for_locks: bool) -> T:
         """Runs the operation in its own transaction, and retries it when that is safe."""
@@ -228,7 +228,7 @@ class LibsqlStore(RemoteStore):
     def probe(self) -> Probe:
         started = perf_counter()
         try:
-            [size] = Stream(self.server).ask([_SELECT_SIZE], monotonic(), last=True)
+            [size] = Stream(self.server).execute([_SELECT_SIZE], monotonic(), last=True)
         except (sqlite3.Error, *LOST) as error:
             self._meter.failed("read", "probe", started, translated(error) or error)
             return Probe(None, None, None, None, False, False)
@@ -247,7 +247,7 @@ class LibsqlStore(RemoteStore):
         )
 
     def _drain(self, timeout: float) -> None:
-        self._line.finish(timeout)
+        self._thread_pool.finish(timeout)
         self._read_pool.finish(timeout)
         if self._has_claimed and not self.leaves_leases:
             self._end_leases()

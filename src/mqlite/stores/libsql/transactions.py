@@ -92,7 +92,7 @@ class LibsqlTransaction(BackendTransaction):
         if "rollback" in sql.lower():
             self._runner.names.undone()
         try:
-            results = self._runner.ask([Query(sql, row) for row in rows])
+            results = self._runner.execute([Query(sql, row) for row in rows])
         except BaseException as error:
             self._refuse(error, callers_sql=True)
         last = results[-1] if results else QueryResult()

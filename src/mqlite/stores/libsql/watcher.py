@@ -160,7 +160,7 @@ class Watcher:
                 self._deadlines.note(due.kind, due.at)
             self._refreshed = monotonic()
         else:
-            results = Stream(self._server).ask(queries, monotonic(), last=True)
+            results = Stream(self._server).execute(queries, monotonic(), last=True)
         self._wake_signaled(results[0].rows())
         self._wake_receivers({id_ for (id_,) in results[1].rows()} if queues else set())
 
@@ -182,4 +182,4 @@ class Watcher:
             self._last_activity = monotonic()
         self._ready = ready
         for queue_id in ready:
-            self._waiters.look(queue_id)
+            self._waiters.wake_one(queue_id)

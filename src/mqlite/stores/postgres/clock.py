@@ -24,7 +24,7 @@ class DatabaseClock(SystemClock):
     def now(self) -> int:
         return (time.monotonic_ns() + self._ahead) // 1_000_000
 
-    def ask(self, connection: Connection) -> None:
+    def measure(self, connection: Connection) -> None:
         """Measures the server's time over an autocommit connection, and adjusts the clock."""
         samples = []
         for _ in range(_SAMPLES):

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 _TYPES: Final = {"INTEGER": "int8", "TEXT": "text", "BLOB": "bytea", "REAL": "float8"}
 _FETCH_ROWS: Final = 2_000
 _FETCH_BYTES: Final = 16 * 1024 * 1024
-_PATIENCE_S: Final = 2.0
+_TIMEOUT_S: Final = 2.0
 """How long to wait for other connections to go. The server lists a closed one for a little
 longer."""
 _POLL_S: Final = 0.05
@@ -141,7 +141,7 @@ def _exclusive_connection(database: str) -> Iterator[tuple[PostgresLocation, Con
     location = replace(parse_location(database), prepares=False)  # the URL may lead to a pooler
     try:
         with connect(location) as connection:
-            until = time.monotonic() + _PATIENCE_S
+            until = time.monotonic() + _TIMEOUT_S
             while others := connection.execute(_SELECT_OTHERS, (location.program,)).fetchall():
                 if time.monotonic() > until:
                     raise DatabaseLocked(

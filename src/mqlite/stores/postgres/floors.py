@@ -38,10 +38,10 @@ SLOW_S: Final = 0.001
 """A claim that takes this long triggers a probe."""
 _MANY: Final = 2000
 """This many dead entries about double the time of a claim."""
-_AFTER_NONE_S: Final = 1.0
+_IDLE_PAUSE_S: Final = 1.0
 """The minimum pause between probes while there are no floors."""
-_SOONEST_S: Final = 0.1
-_REST: Final = 20
+_MIN_PAUSE_S: Final = 0.1
+_PAUSE_FACTOR: Final = 20
 """The pause between probes, in multiples of a probe's duration."""
 _PAUSE_FACTOR_IF_EMPTY: Final = 4
 _PRIORITIES: Final = 32
@@ -107,10 +107,10 @@ class Floors:
         """Whether to probe before a claim, or after one that was `empty`."""
         elapsed = monotonic() - self._probed_at
         if not self.spans:
-            return self._slow and elapsed >= _AFTER_NONE_S
+            return self._slow and elapsed >= _IDLE_PAUSE_S
         if empty:
             return self.expected > 0 or elapsed >= _PAUSE_FACTOR_IF_EMPTY * self._probe_s
-        return elapsed >= max(_REST * self._probe_s, _SOONEST_S)
+        return elapsed >= max(_PAUSE_FACTOR * self._probe_s, _MIN_PAUSE_S)
 
     def probe(self, fetch: Callable[[], list[Row]]) -> None:
         """Set or drop the floors; `fetch` runs `PROBE`."""

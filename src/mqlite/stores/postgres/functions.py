@@ -107,7 +107,7 @@ DECLARE
     digest bytea := sha256(body);
     identity text := CASE
         WHEN coalesce(message_id, '') = '' THEN encode(digest, 'hex')
-        WHEN length(convert_to(message_id, 'UTF8'), 'UTF8') <= {names.INDEXED} THEN message_id
+        WHEN length(convert_to(message_id, 'UTF8'), 'UTF8') <= {names.MAX_INDEXED_CHARS} THEN message_id
         ELSE 'sha256:' || encode(sha256(convert_to(message_id, 'UTF8')), 'hex') END;
     place text;
     first bigint := 1;

@@ -51,7 +51,7 @@ from mqlite.stores.store import (
     Probe,
     parse_synchronous,
 )
-from mqlite.stores.thread_pool import Line
+from mqlite.stores.thread_pool import OperationPool
 
 T = TypeVar("T")
 
@@ -119,7 +119,7 @@ class PostgresStore(RemoteStore):
         self._caller_exposed = False
         """Whether a signal handler or gevent can interrupt that caller."""
         self._follow_ups_until = float("-inf")
-        self._line = Line(self._run, self.location.connections, _SETTLING)
+        self._thread_pool = OperationPool(self._run, self.location.connections, _SETTLING)
         self._wakeups = Wakeups(
             self.location.schema,
             self._connect,
@@ -143,7 +143,7 @@ class PostgresStore(RemoteStore):
     def _connect(self, timeout: float) -> Connection:
         connection = connect(self.location, timeout, flushed=self._synchronous != "OFF")
         if self._background:
-            self._server_clock.ask(connection)
+            self._server_clock.measure(connection)
         self.names.forget()
         return connection
 
@@ -169,7 +169,7 @@ class PostgresStore(RemoteStore):
         because an interrupted send leaves nothing to undo."""
         exposed = threading.current_thread() is threading.main_thread() or forks.patched()
         sends = operation.optimistic and operation.size
-        if (sends or not (exposed or operation.merge)) and not self._line.busy:
+        if (sends or not (exposed or operation.merge)) and not self._thread_pool.busy:
             (free,) = map(self._caller.acquire, (False,))
             if free:
                 self._caller_exposed = exposed
@@ -344,7 +344,7 @@ class PostgresStore(RemoteStore):
         )
 
     def _drain(self, timeout: float) -> None:
-        self._line.finish(timeout)
+        self._thread_pool.finish(timeout)
         if taken(self._caller, min(timeout, _CALLER_S) if self._caller_exposed else timeout):
             self._caller.release()
 

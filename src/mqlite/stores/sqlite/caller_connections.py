@@ -175,31 +175,31 @@ class ConnectionState:
         """Callable only so that it can be registered with a connection: see `remember`."""
 
 
-_known: WeakValueDictionary[int, ConnectionState] = WeakValueDictionary()
+_states: WeakValueDictionary[int, ConnectionState] = WeakValueDictionary()
 _states_lock: Final = threading.Lock()
 
 
 def remember(connection: sqlite3.Connection) -> ConnectionState:
     """Returns our state for this connection, creating it on first use."""
     with _states_lock:
-        known = _known.get(id(connection))
+        known = _states.get(id(connection))
         if known is None:
             # Connections do not support weak references, and their ids are reused. A registered SQL
             # function lives exactly as long as the connection is open, so the state poses as one.
             known = ConnectionState()
             sqlite3.Connection.create_function(connection, "mqlite_known", 0, known)
-            _known[id(connection)] = known
+            _states[id(connection)] = known
         return known
 
 
 def remember_engine(engine: Any) -> None:
     """Records that an engine is configured, even if it has no connection yet."""
     with _states_lock:
-        engine.mqlite_known = _known[id(engine)] = ConnectionState()
+        engine.mqlite_known = _states[id(engine)] = ConnectionState()
         engine.mqlite_known.prepared = True
 
 
 def any_prepared() -> bool:
     """Whether this process has a configured engine or an open, configured connection."""
     with _states_lock:
-        return any(known.prepared for known in _known.values())
+        return any(known.prepared for known in _states.values())

@@ -11,7 +11,7 @@ _BACKOFF_FACTOR: Final = 200
 """After a stall, event loops avoid the database for this multiple of the stall's duration."""
 
 
-class Stalls:
+class StallDetector:
     """Decides whether event loops should leave database work to other threads.
 
     An operation can be slow for unpredictable reasons, such as a slow disk or a thread that holds

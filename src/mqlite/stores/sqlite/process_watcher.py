@@ -29,9 +29,9 @@ from mqlite.stores.waiters import Waiters
 
 FASTEST_POLL_S: Final = 0.0005
 FAST_POLL_S: Final = 0.005
-FAR_S: Final = 0.05
+POLL_S: Final = 0.05
 """The normal pause between polls, while no commit has been announced."""
-_RESTING: Final = 8
+_IDLE_FACTOR: Final = 8
 """The pause grows by this factor once only heartbeats have been written for `_QUIET_S`."""
 _QUIET_S: Final = 1.0
 EXPECTED_S: Final = 1.0
@@ -75,7 +75,7 @@ class ProcessWatcher:
         self._expected_at = self._fallback_at = self._holders_at = float("-inf")
         self._awaited_until = float("-inf")
         self._written, self._written_at = 0, monotonic()
-        self._resting = False
+        self._idle = False
         self._stopped = False
         self._thread: threading.Thread | None = None
 
@@ -141,7 +141,7 @@ class ProcessWatcher:
         if channel >= Signal.FIRST:
             self._waiters.wake_all(channel)
         else:
-            self._waiters.look(channel)  # a receiver that finds more messages wakes the next
+            self._waiters.wake_one(channel)  # a receiver that finds more messages wakes the next
 
     def start(self) -> None:
         """Starts the thread that listens for wake-ups and polls."""
@@ -179,11 +179,11 @@ class ProcessWatcher:
     def _slow_down_if_quiet(self, now: float) -> None:
         """Slows the polling while the file is quiet. Operations then check the files themselves."""
         before, self._written = self._written, self._committer.written
-        if self._written - before > self._resting or not self._listener.is_listening:
+        if self._written - before > self._idle or not self._listener.is_listening:
             self._written_at = now
-        self._resting = now - self._written_at >= _QUIET_S
-        if self._resting:
-            self._committer.check_files_at = now + FAR_S
+        self._idle = now - self._written_at >= _QUIET_S
+        if self._idle:
+            self._committer.check_files_at = now + POLL_S
 
     def _relay(self) -> None:
         """Passes wake-ups from other processes on to this process's waiters and deadlines."""
@@ -210,5 +210,5 @@ class ProcessWatcher:
         since = monotonic() - self._expected_at
         if since < EXPECTED_S:
             return max(FASTEST_POLL_S, min(since / 8, FAST_POLL_S))
-        slow = self._resting and monotonic() >= self._awaited_until
-        return FAR_S * _RESTING if slow else FAR_S
+        slow = self._idle and monotonic() >= self._awaited_until
+        return POLL_S * _IDLE_FACTOR if slow else POLL_S

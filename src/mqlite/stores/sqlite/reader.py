@@ -18,7 +18,7 @@ from mqlite.runtime.lazy_imports import asyncio
 from mqlite.stores.name_cache import NoNames
 from mqlite.stores.sqlite.failures import refuse
 from mqlite.stores.sqlite.file.presence import Presence
-from mqlite.stores.sqlite.loop_stalls import Stalls
+from mqlite.stores.sqlite.loop_stalls import StallDetector
 from mqlite.stores.sqlite.runner import SqliteRunner
 
 T = TypeVar("T")
@@ -65,7 +65,7 @@ class Reader:
         self.lock = threading.Lock()
         """Held while the connection is in use."""
         self._finished = False
-        self._stalls = Stalls()
+        self._stalls = StallDetector()
         self._executor = LastingExecutor(1, thread_name_prefix="mqlite-reader")
         self._capacity = threading.BoundedSemaphore(MAX_PENDING)
 
@@ -112,8 +112,6 @@ class Reader:
             raise
         finally:
             self.lock.release()
-
-    look = with_connection
 
     def between(self, work: Callable[[], T], timeout_s: float) -> T:
         """Calls `work` between two reads. If a read outlasts `timeout_s`, calls it anyway."""

@@ -18,7 +18,7 @@ from mqlite.errors import Canceled, Closed, InTransaction, InvalidArgument, Unav
 from mqlite.observation.schema import Pool
 from mqlite.observation.storage import Measured, MeasuredWaiter
 from mqlite.runtime import forks
-from mqlite.runtime.interrupts import InterruptibleEvent, undisturbed
+from mqlite.runtime.interrupts import InterruptibleEvent, run_uninterrupted
 from mqlite.runtime.lazy_imports import import_deferred
 from mqlite.stores.futures import MAX_PENDING, MAX_PENDING_BYTES, Backlog, Waiter
 from mqlite.stores.maintenance import Maintenance
@@ -113,7 +113,7 @@ class SqliteStore(Store):
         self._open_writer(undo, backlog, quick=path is None or synchronous in ("OFF", "NORMAL"))
         self._reader: Reader | None = None
         self._seeker: Reader | None = None
-        self._house: Checkpointer | None = None
+        self._checkpointer: Checkpointer | None = None
         if path is not None:
             self._open_file(undo, path)
         exclusive = self._writer.exclusive
@@ -121,7 +121,7 @@ class SqliteStore(Store):
             self.location,
             self.presence,
             membership,
-            self._house,
+            self._checkpointer,
             self.reserve,
             exclusive,
             self.waiters.wake,
@@ -149,7 +149,7 @@ class SqliteStore(Store):
     def _open_writer(self, undo: ExitStack, backlog: Backlog, *, quick: bool) -> None:
         if self.location.path is not None:
             self._publisher.mirror = self._membership.counters.count
-            self.waiters.elsewhere = self._membership.bell.ring_channel
+            self.waiters.notify_others = self._membership.bell.ring_channel
         self._foreign = ForeignCommits(self._connection, self.names, self._logger)
         self._committer = GroupCommitter(
             self._connection,
@@ -178,7 +178,7 @@ class SqliteStore(Store):
         connections.skip_checks(self._connection, True)
         second = connections.open_second(self.location)
         undo.callback(second.close)
-        checkpointer = self._house = Checkpointer(
+        checkpointer = self._checkpointer = Checkpointer(
             path,
             self._connection,
             second,
@@ -303,7 +303,7 @@ class SqliteStore(Store):
         if not self._started:
             self.admit()
             import_deferred()
-            undisturbed(self._start)
+            run_uninterrupted(self._start)
 
     def _start(self) -> None:
         if self._background:
@@ -326,9 +326,9 @@ class SqliteStore(Store):
                 self._upkeep.by_callers(False)
                 self._maintenance.defers = self._membership.defers_to_broker
                 if self.reserve.in_use:
-                    self._maintenance.ask(_RESERVE)
+                    self._maintenance.request(_RESERVE)
                 self._maintenance.start()
-            if self._house is not None and (self._background or self._shared):
+            if self._checkpointer is not None and (self._background or self._shared):
                 self._watch.start()
             self._started, self.waiters.poll = True, None
 
@@ -355,10 +355,10 @@ class SqliteStore(Store):
             raise
 
     def maintain(self) -> None:
-        self.look()
+        self.refresh()
         super().maintain()
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Checks immediately for other connections' commits. Raises Unavailable."""
         self.admit()
         self._watch.poll()
@@ -378,7 +378,7 @@ class SqliteStore(Store):
     def _admit_joined(self) -> None:
         self.admit()
         if monotonic() >= self._upkeep.due_at:
-            self.presence.look()
+            self.presence.refresh()
         self.check_present()
 
     @property
@@ -397,13 +397,18 @@ class SqliteStore(Store):
     def vacuum(self, *, full: bool = False) -> None:
         """Returns free pages to the disk. `full` rewrites the file, and blocks all writers."""
         self.admit()
-        if self._house is None:
+        if self._checkpointer is None:
             return
         if full:
-            self._house.vacuum()
+            self._checkpointer.vacuum()
             self._pragmas = connections.settings(self._connection)
         else:
-            drive(self._house.reclaim(), self._run_admitted, self.clock, Stop(InterruptibleEvent()))
+            drive(
+                self._checkpointer.reclaim(),
+                self._run_admitted,
+                self.clock,
+                Stop(InterruptibleEvent()),
+            )
 
     def examine(self) -> list[str]:
         self.admit()
@@ -424,12 +429,12 @@ class SqliteStore(Store):
 
     def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
         own: list[Pass] = []
-        if self._house is not None:
+        if self._checkpointer is not None:
             own = [
                 Pass("transactions", _TRANSACTIONS_EVERY_MS, self._transactions.report_long),
-                Pass("reclaim", _RECLAIM_EVERY_MS, self._house.reclaim_if_due),
-                Pass(_RESERVE, _RESERVE_EVERY_MS, self._house.keep_reserve),
-                Pass(_CHECKPOINT, _CHECKPOINT_EVERY_MS, self._house.checkpoint_if_due),
+                Pass("reclaim", _RECLAIM_EVERY_MS, self._checkpointer.reclaim_if_due),
+                Pass(_RESERVE, _RESERVE_EVERY_MS, self._checkpointer.keep_reserve),
+                Pass(_CHECKPOINT, _CHECKPOINT_EVERY_MS, self._checkpointer.checkpoint_if_due),
             ]
         return super()._maintained_by((*passes, *own))
 
@@ -441,8 +446,8 @@ class SqliteStore(Store):
 
     def _check_log(self) -> None:
         self._upkeep.watch_log()
-        if self._started and self._house is not None and self._house.pressing():
-            self._maintenance.ask(_CHECKPOINT)
+        if self._started and self._checkpointer is not None and self._checkpointer.is_urgent():
+            self._maintenance.request(_CHECKPOINT)
 
     def _status_fields(self, probe: Probe) -> dict[str, Any]:
         return {
@@ -467,13 +472,13 @@ class SqliteStore(Store):
             self.location.path,
             self.presence,
             self.reserve,
-            self._house,
+            self._checkpointer,
             self._meter,
         )
 
     def pool(self) -> Pool:
         readers = [each for each in (self._reader, self._seeker) if each is not None]
-        return health.pool(self._backlog, self._writer, readers, self._house)
+        return health.pool(self._backlog, self._writer, readers, self._checkpointer)
 
     def _with_connection(self, query: Callable[[sqlite3.Connection], T]) -> T:
         deadline = monotonic() + health.PROBE_WAIT_S

@@ -22,18 +22,20 @@ _UNITS: Final = ((3_600_000, "h"), (60_000, "m"), (1000, "s"), (1, "ms"))
 _LONGEST: Final = Decimal(2**63) / 1_000_000
 
 
-def milliseconds(text: str, field: str, *, above: str = "", most: str = "") -> int:
+def milliseconds(text: str, field: str, *, above: str = "", at_most: str = "") -> int:
     """Parses a duration in Go's syntax to whole milliseconds. A positive duration below one
     millisecond becomes 1.
 
-    Raises InvalidArgument if it is negative, not greater than `above`, or greater than `most`.
+    Raises InvalidArgument if it is negative, not greater than `above`, or greater than `at_most`.
     """
     exact = _exact(text) if len(text) <= _LONGEST_TEXT else None
     if exact is None or exact < 0 or exact >= _LONGEST:
         raise InvalidArgument(f"{field} must be a duration such as 500ms, 30s or 1h30m")
-    if (above and exact <= parse_duration(above)) or (most and exact > parse_duration(most)):
+    if (above and exact <= parse_duration(above)) or (at_most and exact > parse_duration(at_most)):
         low = f"more than {above}" if above else "at least 0"
-        raise InvalidArgument(f"{field} must be {low}" + (f" and at most {most}" if most else ""))
+        raise InvalidArgument(
+            f"{field} must be {low}" + (f" and at most {at_most}" if at_most else "")
+        )
     return max(int(exact), 1) if exact else 0
 
 

@@ -100,7 +100,7 @@ class Wakeups:
         self._deadlines = deadlines
         self._waiters = waiters
         self._awaited = InterruptibleEvent()
-        waiters.elsewhere = lambda queue_id: self._enqueue(str(queue_id))
+        waiters.notify_others = lambda queue_id: self._enqueue(str(queue_id))
         waiters.on_wait = self._on_wait
         self._logger = logger
         self._schema = schema
@@ -250,7 +250,7 @@ class Wakeups:
                 if f"-{id_}" in words:
                     self._waiters.wake_all(id_)
                 elif str(id_) in words:
-                    self._waiters.look(id_)
+                    self._waiters.wake_one(id_)
             if any(each.channel == self._own for each in notifications_received):
                 return True
         return False
@@ -276,7 +276,7 @@ class Wakeups:
         sql = qualified(self._schema, POLL_ALL if everything else POLL_QUEUES)
         [(ready, follow_ups, *rest)] = connection.execute(sql, (waiting,)).fetchall()
         for id_ in ready:
-            self._waiters.look(id_)
+            self._waiters.wake_one(id_)
         if follow_ups:
             self._deadlines.note(SLOT_DUE, self._clock.now())
         if not everything:
@@ -290,4 +290,4 @@ class Wakeups:
             self._deadlines.note(due.kind, due.at)
         if monotonic() - self._clock_set >= SYNC_EVERY_S:
             self._clock_set = monotonic()
-            self._clock.ask(connection)
+            self._clock.measure(connection)

@@ -14,7 +14,7 @@ from mqlite.errors import DatabaseLocked
 from mqlite.stores.sqlite.connection import retry_while_busy
 from mqlite.stores.sqlite.failures import refuse
 
-BOOKS: Final = """
+LEDGER_TABLES: Final = """
 CREATE TABLE IF NOT EXISTS mqlite_ledger (
     version    INTEGER PRIMARY KEY,
     name       TEXT    NOT NULL,
@@ -78,7 +78,7 @@ def migrate(connection: sqlite3.Connection, now: int) -> tuple[Migration, ...]:
         return ()
     try:
         # `executescript` commits any open transaction first, so the BEGIN must be in the script.
-        connection.executescript(f"BEGIN IMMEDIATE; {BOOKS} {_script(missing)}")
+        connection.executescript(f"BEGIN IMMEDIATE; {LEDGER_TABLES} {_script(missing)}")
         connection.executemany(
             INSERT_APPLIED, [(each.version, each.name, each.checksum, now) for each in missing]
         )
@@ -126,7 +126,7 @@ def expected_schema(version: int) -> dict[str, str]:
 def _schema_after(applied: tuple[Migration, ...]) -> dict[str, str]:
     connection = sqlite3.Connection(":memory:", isolation_level=None)
     try:
-        connection.executescript(BOOKS)
+        connection.executescript(LEDGER_TABLES)
         for migration in applied:
             connection.executescript(migration.script)
         return schema(connection)

@@ -47,7 +47,7 @@ class Presence:
                 file = path.with_name(path.name + suffix)
                 self._opened[suffix] = file, identity(file)
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Checks the files, and updates `lost` and `overwritten`."""
         with self._checking:
             # An overwrite is permanent, because SQLite's cached state of the file is now invalid.

@@ -45,7 +45,7 @@ _CONTENDED_BYTES: Final = 4 * CHECKPOINT_BYTES
 _LONG_COPY_BYTES: Final = 8 * CHECKPOINT_BYTES
 """From this size on, most of the log is copied before the write lock is taken. Otherwise an
 application's write could time out behind the checkpoint."""
-_OUTRUN_BYTES: Final = 6 * CHECKPOINT_BYTES
+_FORCE_RESET_BYTES: Final = 6 * CHECKPOINT_BYTES
 """From this size on, even an idle process blocks the writers, so that the log can be reset."""
 _SYNC_FILE_RANGE_WRITE: Final = 2
 _IN_PROGRESS_MS: Final = 250
@@ -106,7 +106,7 @@ class Checkpointer:
             reraise_if_interrupt(error)
             return 0
 
-    def pressing(self, size: int = 0) -> bool:
+    def is_urgent(self, size: int = 0) -> bool:
         """Whether the log has reached `size` (default: `CHECKPOINT_BYTES`) and needs a checkpoint
         now.
 
@@ -169,7 +169,7 @@ class Checkpointer:
     def _try_to_copy_log(self, wait_s: float) -> bool:
         # Check the files first. A log that another program has overwritten must not be copied, and
         # an overwritten database can be detected only before a checkpoint changes it.
-        self._presence.look()
+        self._presence.refresh()
         # While the writer connection holds the write lock, no other can write or reset the log.
         # That makes a checkpoint on a second connection safe despite SQLite's WAL-reset bug.
         try:
@@ -188,7 +188,7 @@ class Checkpointer:
         finally:
             self._committer.release_file()
             self._committer.rollback()
-        self._presence.look()
+        self._presence.refresh()
         if row[0] or row[1] != row[2]:  # busy, frames in the log, frames copied
             return False
         self._committer.copied = written
@@ -197,7 +197,7 @@ class Checkpointer:
 
     def _copy_unlocked(self) -> bool:
         """Checkpoints without the write lock. Returns whether the whole log was copied."""
-        self._presence.look()
+        self._presence.refresh()
         written = self._committer.written
         try:
             frames, copied = checkpoint_without_lock(self._connection, self._second)
@@ -206,7 +206,7 @@ class Checkpointer:
             raise
         finally:
             self._committer.release_file()
-        self._presence.look()
+        self._presence.refresh()
         self._advancing = copied not in (-1, self._copied_frames)  # -1: another checkpoint runs
         if self._advancing:
             self._copied_frames = copied
@@ -296,12 +296,12 @@ class Checkpointer:
             if quiet and self._would_delay_others():
                 _flush(self._log)  # as durable as a checkpoint, and needs no lock
                 self._committer.copied = written
-            elif quiet or self.pressing():
+            elif quiet or self.is_urgent():
                 # If only other connections write, avoid the write lock: SQLite would fail their
                 # statements that need it in the middle of a read.
                 if idle and written != own:
                     self.checkpoint(lock=False)
-                    if not quiet and self._advancing and has_reached(self._log, _OUTRUN_BYTES):
+                    if not quiet and self._advancing and has_reached(self._log, _FORCE_RESET_BYTES):
                         self.checkpoint()
                 else:
                     self.checkpoint()
@@ -366,7 +366,7 @@ class Checkpointer:
         own checkpoint, which on a full disk would fail and waste the consumers' space."""
         if self._growth_bytes() > self._reserve.growable_bytes:
             self._reserve.release()
-        self._presence.look()
+        self._presence.refresh()
         self.empty_log()
         self._reserve.leave()
 

@@ -51,7 +51,7 @@ class FileUpkeep:
         self._location = location
         self._presence = presence
         self._membership = membership
-        self._house = checkpointer
+        self._checkpointer = checkpointer
         self._reserve = reserve
         self._exclusive = exclusive
         self._wake = wake
@@ -62,22 +62,22 @@ class FileUpkeep:
 
     def by_callers(self, inline: bool) -> None:
         """Sets whether callers do the work before their operations."""
-        self._inline = inline and self._house is not None
+        self._inline = inline and self._checkpointer is not None
         self.due_at = 0 if self._inline else float("inf")
 
     def watch_log(self) -> None:
         """Checks the size of the write-ahead log after many writes. Requires the writer lock."""
-        if self._house is not None:
-            self._house.watch_log()
+        if self._checkpointer is not None:
+            self._checkpointer.watch_log()
             if self._inline:
-                self._house.start_flush()
-                if self._house.pressing(_PRODUCER_BYTES):
+                self._checkpointer.start_flush()
+                if self._checkpointer.is_urgent(_PRODUCER_BYTES):
                     self.due_at = 0
 
     def run(self) -> None:
         """Does the work on a caller's thread. A failure is retried later, and is not raised."""
         started = monotonic()
-        if self._house is None or not self._inline:
+        if self._checkpointer is None or not self._inline:
             self.due_at = float("inf")
             return
         self.due_at = started + _EVERY_S
@@ -89,15 +89,15 @@ class FileUpkeep:
                 return
             if started >= self._reserve_at:
                 self._reserve_at = started + _SLOW_INTERVAL_S
-                for _ in self._house.keep_reserve():  # the plan yields only pauses
+                for _ in self._checkpointer.keep_reserve():  # the plan yields only pauses
                     pass
-            if self._house.pressing(_PRODUCER_BYTES):
-                self._house.checkpoint(_CHECKPOINT_S)
+            if self._checkpointer.is_urgent(_PRODUCER_BYTES):
+                self._checkpointer.checkpoint(_CHECKPOINT_S)
 
     def check_files(self) -> bool:
         """Returns whether the database is still in place. Also recreates deleted companion
         files."""
-        self._presence.look()
+        self._presence.refresh()
         if self._presence.has_changed():
             self._moved()
         if monotonic() >= self._restore_at and not self._presence.lost:
@@ -120,8 +120,8 @@ class FileUpkeep:
         # Copy acknowledged writes into the database, wherever it is now. The log must also not
         # remain next to a replacement file, because SQLite would apply it to that file.
         until = monotonic() + WAIT_S
-        while self._house is not None and monotonic() < until:
+        while self._checkpointer is not None and monotonic() < until:
             with self._exclusive(until):
-                if self._house.empty_log():
+                if self._checkpointer.empty_log():
                     return
             time.sleep(SLICE_S)

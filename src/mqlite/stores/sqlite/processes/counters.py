@@ -27,7 +27,7 @@ _WIDTH: Final = 32
 storage operation. Record 0 belongs to the registry."""
 _BYTES: Final = 8 * _WIDTH
 _FIRST_RECORDS: Final = 16
-_MOST_RECORDS: Final = 16_384
+_MAX_RECORDS: Final = 16_384
 """Beyond this the oldest records are reused, since a program may keep creating and deleting
 queues."""
 _EVENTS: Final = (*EVENTS, *FILTER_EVENTS)
@@ -96,10 +96,10 @@ class SharedCounters:
             return self._records[key]
 
     def _next_record(self) -> memoryview:
-        if self._next >= _MOST_RECORDS:
+        if self._next >= _MAX_RECORDS:
             self._next = 1
         if self._next * _WIDTH >= len(self._numbers):
-            records = min(max(2 * self._next, _FIRST_RECORDS), _MOST_RECORDS)
+            records = min(max(2 * self._next, _FIRST_RECORDS), _MAX_RECORDS)
             with Companion(self._database, slot_suffix(self._slot), create=False) as file:
                 # Write real zeros: on a full disk, touching a sparse mapped page kills the process.
                 start = max(file.size, _BYTES)

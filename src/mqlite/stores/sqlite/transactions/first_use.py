@@ -53,7 +53,7 @@ def _create_tables(connection: sqlite3.Connection, now: int) -> None:
     cursor.execute("SAVEPOINT mqlite_create")
     try:
         for piece in "\n".join(
-            [migration_ledger.BOOKS, *(each.script for each in migrations())]
+            [migration_ledger.LEDGER_TABLES, *(each.script for each in migrations())]
         ).split(";"):
             if sqlite3.complete_statement(statement := f"{statement}{piece};"):
                 cursor.execute(statement).fetchall()

@@ -13,7 +13,7 @@ from time import monotonic
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from mqlite.runtime.interrupts import Elsewhere
+from mqlite.runtime.interrupts import ThreadCall
 from mqlite.stores.sqlite.caller_connections import Caller, ConnectionState, remember
 from mqlite.stores.sqlite.connection import open_second, retry_while_busy
 from mqlite.stores.sqlite.fork_safety import no_fork
@@ -27,7 +27,7 @@ from mqlite.stores.sqlite.processes.wakeups import announce_outbox
 
 _UNATTENDED_BYTES: Final = 3 * CHECKPOINT_BYTES
 """A log of this size shows that no maintenance thread is running checkpoints."""
-_OUTRUN_BYTES: Final = 2 * _UNATTENDED_BYTES
+_FORCE_RESET_BYTES: Final = 2 * _UNATTENDED_BYTES
 """From this size on, a checkpoint may block the writers so that the log can be reset."""
 _EVERY_S: Final = 0.05
 _STALLED_S: Final = 1.0
@@ -38,7 +38,7 @@ _OWN_CHECKPOINT_PAGES: Final = _UNATTENDED_BYTES // 4096
 _SHARED_S: Final = 10.0
 """How long after another connection's commit a sender assumes that it is not the only writer."""
 
-_attended: Final[dict[Path, _UnattendedLog]] = {}
+_watched_logs: Final[dict[Path, _UnattendedLog]] = {}
 _senders: Final[WeakKeyDictionary[ConnectionState, _PlainSender]] = WeakKeyDictionary()
 
 
@@ -97,10 +97,10 @@ def _pragma(connection: sqlite3.Connection, text: str) -> int:
 
 def watch_log_of(database: Path) -> None:
     """Include the file in `bound_logs`."""
-    if database not in _attended:
-        if len(_attended) >= _MAX_FILES:
-            _attended.pop(next(iter(_attended.copy())), None)
-        _attended[database] = _UnattendedLog(database)
+    if database not in _watched_logs:
+        if len(_watched_logs) >= _MAX_FILES:
+            _watched_logs.pop(next(iter(_watched_logs.copy())), None)
+        _watched_logs[database] = _UnattendedLog(database)
 
 
 def bound_logs(*, in_background: bool = False) -> None:
@@ -110,13 +110,13 @@ def bound_logs(*, in_background: bool = False) -> None:
     possible, pass `in_background`.
     """
     now = monotonic()
-    for log in _attended.copy().values():
+    for log in _watched_logs.copy().values():
         if now >= log.check_at:
             log.check_at = now + _EVERY_S
             if has_reached(log_of(log.database), _UNATTENDED_BYTES):
                 log.check_at = now + _STALLED_S
                 if in_background:
-                    Elsewhere(log.checkpoint).start()
+                    ThreadCall(log.checkpoint).start()
                 else:
                     log.checkpoint()
 
@@ -144,7 +144,7 @@ class _UnattendedLog:
             # Blocking the writers helps only if they keep appending, and no old reader pins the
             # log.
             outrun = frames > earlier_frames >= 0 and copied >= earlier_frames
-            if outrun and has_reached(log_of(self.database), _OUTRUN_BYTES):
+            if outrun and has_reached(log_of(self.database), _FORCE_RESET_BYTES):
                 _checkpoint_with_lock(first, second)
             if copied != self._copied:
                 self._copied, self.check_at = copied, monotonic() + _EVERY_S

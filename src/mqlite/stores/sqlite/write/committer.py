@@ -408,7 +408,7 @@ class Committer:
         self._open = True
         if self.check_files_at != inf and monotonic() >= self.check_files_at:
             self.check_files_at = monotonic() + SLICE_S
-            self._presence.look()
+            self._presence.refresh()
         if self._presence.lost:
             self._presence.check()
 

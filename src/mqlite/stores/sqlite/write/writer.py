@@ -25,7 +25,7 @@ from typing import Any, Final, TypeVar
 
 from mqlite.engine.steps import Operation
 from mqlite.errors import MqliteError, Unavailable
-from mqlite.runtime.interrupts import taken, undisturbed
+from mqlite.runtime.interrupts import run_uninterrupted, taken
 from mqlite.runtime.threads import daemon
 from mqlite.stores.futures import (
     AsyncTicket,
@@ -40,7 +40,7 @@ from mqlite.stores.futures import (
     deliver_outcomes,
     timeout_error,
 )
-from mqlite.stores.sqlite.loop_stalls import Stalls
+from mqlite.stores.sqlite.loop_stalls import StallDetector
 from mqlite.stores.sqlite.write.committer import Committer, WouldWait, locked
 from mqlite.stores.sqlite.write.group_commit import GroupCommitter
 
@@ -73,7 +73,7 @@ class Writer:
         self._backlog = backlog
         self._logger = logger
         self.quick = quick
-        self._stalls = Stalls()
+        self._stalls = StallDetector()
         self.lock = self._writer_lock = threading.Lock()
         """The writer lock."""
         self._tasks = TasksByLoop(backlog.drop, self._timeout_error)
@@ -88,7 +88,7 @@ class Writer:
 
     def _join(self, ticket: Ticket) -> None:
         if self._thread is None:
-            undisturbed(self.start)
+            run_uninterrupted(self.start)
         self._backlog.join(ticket)
 
     def start(self) -> None:
@@ -214,7 +214,7 @@ class Writer:
     def post(self, operation: Operation[Any], deadline: float) -> None:
         """Queues a follow-up to accepted work, without waiting for its result. Raises Closed."""
         if self._thread is None:
-            undisturbed(self.start)
+            run_uninterrupted(self.start)
         self._backlog.follow_up(Ticket(operation, deadline))
 
     def exclusive(self, deadline: float) -> Exclusive:

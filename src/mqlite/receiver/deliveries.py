@@ -15,10 +15,10 @@ import msgspec
 from mqlite.api.messages import AsyncMessage, BaseMessage, Message
 from mqlite.errors import Unavailable, Unsupported
 from mqlite.receiver.attempt_reports import with_report
-from mqlite.receiver.lanes import Blocked, Claim, ClaimState as ClaimState
 from mqlite.receiver.outcomes import Complete, Reject, outcome_of
+from mqlite.receiver.state import Blocked, Claim
 from mqlite.requests import settling
-from mqlite.requests.base import AsyncDoer, Doer, Request
+from mqlite.requests.base import AsyncRequestRunner, Request, RequestRunner
 from mqlite.requests.jobs import ReportProgress
 from mqlite.requests.settling import Renew, RenewBatch, Settlement
 from mqlite.types.messages import RenewResult
@@ -52,8 +52,8 @@ class Delivery(Message):
         return _attached(self.claim).canceled
 
     @property
-    def _doer(self) -> Doer:
-        return _Guarded(_attached(self.claim), super()._doer)
+    def _runner(self) -> RequestRunner:
+        return _Guarded(_attached(self.claim), super()._runner)
 
 
 class AsyncDelivery(AsyncMessage):
@@ -75,8 +75,8 @@ class AsyncDelivery(AsyncMessage):
         return _attached(self.claim).canceled
 
     @property
-    def _doer(self) -> AsyncDoer:
-        return _AsyncGuarded(_attached(self.claim), super()._doer)
+    def _runner(self) -> AsyncRequestRunner:
+        return _AsyncGuarded(_attached(self.claim), super()._runner)
 
 
 def _attached(claim: Claim | None) -> Claim:
@@ -87,7 +87,7 @@ def _attached(claim: Claim | None) -> Claim:
 class _Guarded:
     """Sends a handler's requests about its message, after checking that it still has the lease."""
 
-    def __init__(self, claim: Claim, mq: Doer) -> None:
+    def __init__(self, claim: Claim, mq: RequestRunner) -> None:
         self.clock = mq.clock
         self._claim = claim
         self._mq = mq
@@ -110,7 +110,7 @@ class _Guarded:
 class _AsyncGuarded:
     """The async version of `_Guarded`."""
 
-    def __init__(self, claim: Claim, mq: AsyncDoer) -> None:
+    def __init__(self, claim: Claim, mq: AsyncRequestRunner) -> None:
         self.clock = mq.clock
         self._claim = claim
         self._mq = mq

@@ -99,7 +99,7 @@ class Claim:
     blocked: Blocked | None = None
     retries = 0
     retry_at = 0
-    tell_lost: Callable[[Claim], object] | None = None
+    on_lost: Callable[[Claim], object] | None = None
     _on_settled: Callable[[], object] | None = None
 
     def __init__(self, message: BaseMessage, clock: Clock) -> None:
@@ -225,8 +225,8 @@ class Claim:
         """
         if not self._move("lose"):
             return False
-        if self.tell_lost is not None:
-            self.tell_lost(self)
+        if self.on_lost is not None:
+            self.on_lost(self)
         return True
 
     def clear_references(self) -> None:
@@ -236,7 +236,7 @@ class Claim:
         until the garbage collector runs.
         """
         self.message = _NO_MESSAGE
-        self.tell_lost = self.blocked = self.batch = None
+        self.on_lost = self.blocked = self.batch = None
 
     @contextmanager
     def settling(self, outcome: Outcome) -> Generator[None]:
@@ -377,8 +377,8 @@ class LaneGroup:
     def __init__(self, lanes: Sequence[QueueLane], pool: PoolSettings, executor: Executor) -> None:
         self.lanes = {lane.queue: lane for lane in lanes}
         self.executor = executor
-        self.most = pool.max_running or NEVER
-        self.capacity = min(sum(lane.concurrency for lane in lanes), self.most)
+        self.max_running = pool.max_running or NEVER
+        self.capacity = min(sum(lane.concurrency for lane in lanes), self.max_running)
         self.strict_order = pool.strict_order
         weights = {lane.settings.weight for lane in lanes}
         self.ordered = bool(pool.max_running) and len(lanes) > 1
